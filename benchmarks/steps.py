@@ -47,9 +47,9 @@ class Recorder:
 def instrument() -> Recorder:
     """Patch pyraft's internals in this process to record timestamps, and return the recorder."""
     from pyraft.core.apply.fsm_runner import FsmRunner
-    from pyraft.core.leader.inflight import Committing
-    from pyraft.core.replication.append_entries import Answers
-    from pyraft.core.replication.flow_control import Window
+    from pyraft.core.leader.inflight import InflightList
+    from pyraft.core.replication.append_entries import ResponseHandler
+    from pyraft.core.replication.flow_control import SendWindow
     from pyraft.core.state.node_log import NodeLog
     from pyraft.core.state.proposals import ProposalQueue
     from pyraft.transport.base import IncomingRpc
@@ -114,9 +114,9 @@ def instrument() -> Recorder:
     wrap(ProposalQueue, "take", take)
     wrap(NodeLog, "stage", stage)
     wrap(NodeLog, "write_staged", write_staged)
-    wrap(Window, "add", record_sent)
-    wrap(Answers, "report", report)
-    wrap(Committing, "_hand_over", record_commit)
+    wrap(SendWindow, "add", record_sent)
+    wrap(ResponseHandler, "report", report)
+    wrap(InflightList, "_send_to_fsm", record_commit)
     wrap(FsmRunner, "_apply_one_by_one", apply)
     wrap(NetworkTransport, "_deliver", deliver)
     wrap(NodeLog, "replace_suffix", replace_suffix)

@@ -177,7 +177,7 @@ __all__ = [
 ]
 
 # The submodule that defines each exported name. All other exported names are in ``errors``.
-_HOMES = {
+_NAMES_BY_MODULE = {
     "client": [
         "Client",
         "Codec",
@@ -211,9 +211,9 @@ _HOMES = {
     "store": ["Changes", "Entry", "Replicated", "Sessions", "Store", "command", "query"],
     "transport.base": ["Transport"],
 }
-_HOME_OF = {name: module for module, names in _HOMES.items() for name in names}
+_MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names}
 # Submodules that load on attribute access, so that ``pyraft.metrics.METRICS`` works after ``import pyraft``.
-_MODULES = {*(module.partition(".")[0] for module in _HOMES), "errors", "metrics", "runtime"}
+_MODULES = {*(module.partition(".")[0] for module in _NAMES_BY_MODULE), "errors", "metrics", "runtime"}
 
 if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute name
 
@@ -221,7 +221,7 @@ if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute name
         from importlib import import_module
 
         if name in __all__:
-            found = getattr(import_module(f"{__name__}.{_HOME_OF.get(name, 'errors')}"), name)
+            found = getattr(import_module(f"{__name__}.{_MODULE_BY_NAME.get(name, 'errors')}"), name)
             globals()[name] = found  # later lookups bypass __getattr__
             return found
         if name in _MODULES:

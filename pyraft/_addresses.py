@@ -12,34 +12,34 @@ from .errors import ConfigError
 
 _JOINERS = "\u200c\u200d"
 """The zero-width non-joiner and joiner. They are invisible, but some scripts need them within words."""
-_LONGEST_HOST, _LONGEST_LABEL = 253, 63
-_EXAMPLES = (
+_MAX_HOST_LENGTH, _MAX_LABEL_LENGTH = 253, 63
+_FORMAT_HINT = (
     "Use a form such as '10.0.0.1:7000', 'db1.example:7000' or '[::1]:7000', with a port from 0 to 65535"
 )
 
 
-def shown(text: str) -> str:
+def display_name(text: str) -> str:
     """Format ``text`` for a message, quoting it if it has surrounding whitespace or invisible characters."""
-    return text if _why_no_name(text) is None else repr(text)
+    return text if _name_problem(text) is None else repr(text)
 
 
-def check_new_id(id: str, where: str = "") -> None:
-    """Raise ConfigError, prefixed with ``where``, if ``id`` has surrounding whitespace or invisible
+def check_new_id(id: str, prefix: str = "") -> None:
+    """Raise ConfigError, prefixed with ``prefix``, if ``id`` has surrounding whitespace or invisible
     characters.
     """
-    why = _why_no_name(id)
+    why = _name_problem(id)
     if why is not None:
         raise ConfigError(
-            f"{where}the ID {id!r} {why}. IDs are permanent, and this one would be easy to confuse with "
-            f"another. {_better(id)}"
+            f"{prefix}the ID {id!r} {why}. IDs are permanent, and this one would be easy to confuse with "
+            f"another. {_suggest_name(id)}"
         )
 
 
-def check_new_address(address: str, where: str = "") -> None:
+def check_new_address(address: str, prefix: str = "") -> None:
     """Raise ConfigError if ``address`` has surrounding whitespace or invisible characters, for any transport."""
-    why = _why_no_name(address)
+    why = _name_problem(address)
     if why is not None:
-        raise ConfigError(f"{where}the address {address!r} {why}. {_better(address)}")
+        raise ConfigError(f"{prefix}the address {address!r} {why}. {_suggest_name(address)}")
 
 
 def split_address(address: object, name: str) -> tuple[str, int]:
@@ -55,20 +55,20 @@ def split_address(address: object, name: str) -> tuple[str, int]:
         ConfigError: If ``address`` is not of the form host:port.
     """
     if not isinstance(address, str):
-        raise _not_host_port(address, name, "it must be a str")
-    why = _why_not_host_port(address)
+        raise _host_port_error(address, name, "it must be a str")
+    why = _host_port_problem(address)
     if why is not None:
-        raise _not_host_port(address, name, why)
+        raise _host_port_error(address, name, why)
     host, _, port = address.rpartition(":")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
-def is_everywhere(host: str) -> bool:
+def is_wildcard_host(host: str) -> bool:
     """Return whether ``host`` is a wildcard address, which a server can listen on but others cannot dial."""
     return not host.strip("0:") if ":" in host else host in ("", "0.0.0.0")  # noqa: S104  (compared, never bound)
 
 
-def reachable(clients: str, address: str) -> str:
+def client_address(clients: str, address: str) -> str:
     """Return the address at which clients can reach a member.
 
     Args:
@@ -79,18 +79,18 @@ def reachable(clients: str, address: str) -> str:
         ConfigError: If an address is not of the form host:port.
     """
     host, port = split_address(clients, "clients")
-    if is_everywhere(host):
+    if is_wildcard_host(host):
         host = split_address(address, "address")[0]
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def check_callable(address: str) -> None:
+def check_dialable(address: str) -> None:
     """Raise ConfigError unless other servers could connect to ``address`` over a network."""
     host, port = split_address(address, "address")
-    why = _why_no_host(address.rpartition(":")[0])
+    why = _host_problem(address.rpartition(":")[0])
     if why is not None:
-        raise _not_host_port(address, "address", why)
-    if is_everywhere(host):
+        raise _host_port_error(address, "address", why)
+    if is_wildcard_host(host):
         raise ConfigError(
             f"address={address!r} is a wildcard address. Use the host name or IP address at which the other "
             "servers reach this one"
@@ -102,7 +102,7 @@ def check_callable(address: str) -> None:
         )
 
 
-def _why_no_name(text: str) -> str | None:
+def _name_problem(text: str) -> str | None:
     if text != text.strip():
         return "has leading or trailing whitespace"
     if text.isascii() and text.isprintable():
@@ -113,16 +113,16 @@ def _why_no_name(text: str) -> str | None:
     return None
 
 
-def _better(text: str) -> str:
-    plain = "".join(c for c in text if _why_no_name(f"x{c}x") is None).strip()
+def _suggest_name(text: str) -> str:
+    plain = "".join(c for c in text if _name_problem(f"x{c}x") is None).strip()
     return f"Did you mean {plain!r}?" if plain else "Use letters and digits"
 
 
-def _not_host_port(address: object, name: str, why: str) -> ConfigError:
-    return ConfigError(f"{name}={address!r} is not host:port ({why}). {_EXAMPLES}")
+def _host_port_error(address: object, name: str, why: str) -> ConfigError:
+    return ConfigError(f"{name}={address!r} is not host:port ({why}). {_FORMAT_HINT}")
 
 
-def is_number_for_name(address: str, named: str) -> bool:
+def is_ip_for_hostname(address: str, named: str) -> bool:
     """Return whether ``address`` has an IP address and ``named`` has a host name, with the same port."""
     host, _, port = address.rpartition(":")
     name, _, named_port = named.rpartition(":")
@@ -139,7 +139,7 @@ def _is_ip(host: str) -> bool:
     return True
 
 
-def _why_not_host_port(address: str) -> str | None:
+def _host_port_problem(address: str) -> str | None:
     host, colon, port = address.rpartition(":")
     if "://" in address:
         return "a URL is not allowed"
@@ -155,7 +155,7 @@ def _why_not_host_port(address: str) -> str | None:
     return None
 
 
-def _why_no_host(host: str) -> str | None:
+def _host_problem(host: str) -> str | None:
     from ipaddress import (
         AddressValueError,
         IPv4Address,
@@ -171,7 +171,7 @@ def _why_no_host(host: str) -> str | None:
     except AddressValueError as error:
         return f"invalid IP address: {error}"
     labels = host.removesuffix(".").split(".")
-    if host and ("" in labels or len(host) > _LONGEST_HOST or max(map(len, labels)) > _LONGEST_LABEL):
+    if host and ("" in labels or len(host) > _MAX_HOST_LENGTH or max(map(len, labels)) > _MAX_LABEL_LENGTH):
         return f"{host[:80]!r} is not a valid host name"
     for character in host:
         if character.isspace():

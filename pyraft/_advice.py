@@ -58,7 +58,7 @@ The CLI form is a template or a function. Either receives the string literals in
 _ANY_ADVICE = "|".join(f"(?P<_{index}>{pattern})" for index, (pattern, _) in enumerate(ADVICE))
 
 
-def in_commands(text: str) -> str:
+def to_cli_advice(text: str) -> str:
     """Return ``text`` with each Python call or argument replaced by its CLI form."""
     return re.sub(_ANY_ADVICE, _cli_form, text)
 

@@ -7,13 +7,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from ._addresses import check_callable, check_new_id, split_address
+from ._addresses import check_dialable, check_new_id, split_address
 from .config import Config
 from .configuration import Configuration, Server, check_configuration
 from .core.state.node_state import is_empty
 from .errors import ConfigError
 from .fsm import FSM
-from .logstore._lmdb.directory import is_made
+from .logstore._lmdb.directory import store_exists
 from .logstore.lmdb_store import LMDBStore
 from .snapshots.base import SnapshotStore
 from .snapshots.file_store import RETAIN, FileSnapshotStore, check_retain
@@ -24,20 +24,20 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
+class ServerComponents:
     """The components of a server, and a function that closes the store that was opened for it."""
 
     config: Config
     store: LMDBStore
     snapshot_store: SnapshotStore
     transport: Transport
-    first_members: Configuration | None
-    arrival: Configuration | None
+    initial_configuration: Configuration | None
+    discovery_configuration: Configuration | None
     """The initial configuration if the directory is empty, in which case the server starts with discovery."""
     close: Callable[[], None]
 
 
-def open_parts(
+def open_components(
     path: str | os.PathLike[str],
     id: str,
     fsm: FSM,
@@ -49,7 +49,7 @@ def open_parts(
     tls: Tls | None,
     snapshot_store: SnapshotStore | None,
     retain: int | None,
-) -> Parts:
+) -> ServerComponents:
     """Validate the arguments as far as possible, then open the stores and the transport.
 
     Raises:
@@ -61,10 +61,10 @@ def open_parts(
     _check_transport(transport, tls)
     _check_addresses(address, advertise, transport)
     _check_snapshot_options(snapshot_store, retain)
-    first_members = _first_members(bootstrap, id)
-    check_address = check_callable if transport is None else transport.check_address
+    first_members = _initial_configuration(bootstrap, id)
+    check_address = check_dialable if transport is None else transport.check_address
     newcomers = first_members or Configuration()
-    if not is_made(path):
+    if not store_exists(path):
         check_new_id(id)
         check_newcomers(check_address, newcomers)
     store = LMDBStore(os.fspath(path), server_id=id)
@@ -87,7 +87,7 @@ def open_parts(
         store.close()
         raise
     arrival = first_members if is_new else None
-    return Parts(config, store, snapshot_store, transport, first_members, arrival, store.close)
+    return ServerComponents(config, store, snapshot_store, transport, first_members, arrival, store.close)
 
 
 def _config_for(id: str, config: Config | None) -> Config:
@@ -158,7 +158,9 @@ def _check_snapshot_options(snapshot_store: SnapshotStore | None, retain: int | 
         )
 
 
-def _first_members(bootstrap: Mapping[str, str] | Configuration | None, id: str) -> Configuration | None:
+def _initial_configuration(
+    bootstrap: Mapping[str, str] | Configuration | None, id: str
+) -> Configuration | None:
     if bootstrap is None:
         return None
     if not isinstance(bootstrap, Mapping | Configuration):

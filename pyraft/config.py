@@ -8,11 +8,11 @@ from math import isfinite
 from .configuration import check_sendable
 from .errors import ConfigError
 
-LARGEST_MESSAGE_BYTES = 3 * 1024 * 1024
+MAX_MESSAGE_BYTES = 3 * 1024 * 1024
 """The maximum payload of one message. By default, gRPC rejects messages over 4 MiB, also in Go."""
 
-_SHORTEST_TIMEOUT = 0.005
-_LONGEST_TIMEOUT = 365 * 86_400.0
+_MIN_TIMEOUT = 0.005
+_MAX_TIMEOUT = 365 * 86_400.0
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -68,7 +68,7 @@ class Config:
     max_append_bytes: int = 1024 * 1024
     """The size in bytes at which no more entries are added to an AppendEntries request or a local log write."""
 
-    max_command_bytes: int = LARGEST_MESSAGE_BYTES
+    max_command_bytes: int = MAX_MESSAGE_BYTES
     """The maximum size in bytes of a command, including its extensions.
 
     Use the same value on all servers, so that every leader can replicate the commands that an earlier leader
@@ -155,9 +155,9 @@ class Config:
         for name in _SECONDS:
             _check_seconds(name, getattr(self, name))
         for name in _COUNTS:
-            _check_count(name, getattr(self, name), least=1)
+            _check_count(name, getattr(self, name), minimum=1)
         for name in _COUNTS_FROM_ZERO:
-            _check_count(name, getattr(self, name), least=0)
+            _check_count(name, getattr(self, name), minimum=0)
         _check_relations(self)
 
 
@@ -214,7 +214,7 @@ _COUNTS = (
 
 
 def _check_seconds(name: str, value: object) -> None:
-    minimum = 0.001 if name == "commit_timeout" else _SHORTEST_TIMEOUT
+    minimum = 0.001 if name == "commit_timeout" else _MIN_TIMEOUT
     if isinstance(value, bool) or not isinstance(value, int | float) or not isfinite(value):
         raise ConfigError(
             f"{name} must be a finite number of seconds, got {value!r}. Use at least {minimum:g}."
@@ -224,19 +224,19 @@ def _check_seconds(name: str, value: object) -> None:
             f"{name}={value:g} is too short: threads cannot be scheduled that precisely. Use at least "
             f"{minimum:g} seconds."
         )
-    if value > _LONGEST_TIMEOUT:
+    if value > _MAX_TIMEOUT:
         raise ConfigError(
             f"{name}={value:g} is longer than a year, which can overflow some clocks. Use at most "
-            f"{_LONGEST_TIMEOUT:.0f} seconds."
+            f"{_MAX_TIMEOUT:.0f} seconds."
         )
 
 
-def _check_count(name: str, value: object, least: int) -> None:
+def _check_count(name: str, value: object, minimum: int) -> None:
     if isinstance(value, bool) or not isinstance(value, int):
-        raise ConfigError(f"{name} must be an integer, got {value!r}. Use at least {least}.")
-    if value < least:
-        why = "must be positive" if least else "must not be negative"
-        raise ConfigError(f"{name} {why}, got {value}. Use at least {least}.")
+        raise ConfigError(f"{name} must be an integer, got {value!r}. Use at least {minimum}.")
+    if value < minimum:
+        why = "must be positive" if minimum else "must not be negative"
+        raise ConfigError(f"{name} {why}, got {value}. Use at least {minimum}.")
 
 
 def _check_relations(config: Config) -> None:
@@ -255,15 +255,15 @@ def _check_relations(config: Config) -> None:
             f"{config.heartbeat_timeout!r}, or a heartbeat_timeout of at least "
             f"{config.leader_lease_timeout!r}."
         )
-    if config.max_command_bytes > LARGEST_MESSAGE_BYTES:
+    if config.max_command_bytes > MAX_MESSAGE_BYTES:
         raise ConfigError(
             f"max_command_bytes={config.max_command_bytes} is too large: such an entry would not fit in a "
-            f"message, so it could be stored but never replicated. Use at most {LARGEST_MESSAGE_BYTES}."
+            f"message, so it could be stored but never replicated. Use at most {MAX_MESSAGE_BYTES}."
         )
-    if config.max_append_bytes > LARGEST_MESSAGE_BYTES:
+    if config.max_append_bytes > MAX_MESSAGE_BYTES:
         raise ConfigError(
             f"max_append_bytes={config.max_append_bytes} is too large: other servers reject messages over 4 "
-            f"MiB. Use at most {LARGEST_MESSAGE_BYTES}."
+            f"MiB. Use at most {MAX_MESSAGE_BYTES}."
         )
     for name in ("max_proposal_bytes", "max_uncommitted_bytes"):
         value = getattr(config, name)

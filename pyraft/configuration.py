@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any
 
-from ._addresses import shown
+from ._addresses import display_name
 from .errors import ConfigError, CorruptStoreError
 
-_LONGEST_ENCODED = 1024 * 1024
+_MAX_ENCODED_BYTES = 1024 * 1024
 """The maximum size in bytes of an encoded configuration, which is enough for ten thousand servers."""
 
-_LONGEST_TEXT = 1024
+_MAX_TEXT_LENGTH = 1024
 """The maximum length of an ID or an address, in characters. A host name has at most 253."""
 
 
@@ -112,7 +112,8 @@ def check_configuration(configuration: Configuration) -> None:
             raise ConfigError(f"duplicate ID {server.id} in the configuration: every server needs its own ID")
         if server.address in addresses:
             raise ConfigError(
-                f"servers {shown(addresses[server.address])} and {shown(server.id)} have the same address "
+                f"servers {display_name(addresses[server.address])} and {display_name(server.id)} have the "
+                f"same address "
                 f"{server.address}, so one would receive the other's messages"
             )
         ids.add(server.id)
@@ -144,10 +145,10 @@ def check_sendable(name: str, text: str) -> None:
             raise ConfigError(
                 f"the {name} {text!r} cannot be encoded as UTF-8, so it cannot be sent to other servers"
             ) from error
-    if len(text) > _LONGEST_TEXT:
+    if len(text) > _MAX_TEXT_LENGTH:
         raise ConfigError(
             f"the {name} {text[:40]!r}... has {len(text)} characters, which exceeds the limit of "
-            f"{_LONGEST_TEXT}"
+            f"{_MAX_TEXT_LENGTH}"
         )
 
 
@@ -179,7 +180,7 @@ def decode_configuration(data: bytes) -> Configuration:
     try:
         outer: Any = msgpack.unpackb(data, raw=True, strict_map_key=False)
         servers = outer[0] if isinstance(outer, list) else outer.get(b"Servers")
-        return Configuration(tuple(_server(fields) for fields in servers or ()))
+        return Configuration(tuple(_decode_server(fields) for fields in servers or ()))
     except (ValueError, TypeError, AttributeError, LookupError, msgpack.UnpackException) as error:
         raise CorruptStoreError(f"failed to decode a configuration entry: {error!r}") from error
 
@@ -205,7 +206,7 @@ def decode_peers(data: bytes) -> Configuration:
         raws: Any = msgpack.unpackb(data, raw=True)
         if not isinstance(raws, list):
             raise TypeError(f"expected a list, got {raws!r}")
-        addresses = [_text(raw) for raw in raws]
+        addresses = [_decode_text(raw) for raw in raws]
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise CorruptStoreError(f"failed to decode a list of peers: {error!r}") from error
     return Configuration(tuple(Server(address, address) for address in addresses))
@@ -214,21 +215,21 @@ def decode_peers(data: bytes) -> Configuration:
 def _check_length(data: bytes) -> None:
     # This data comes from other servers, and decoding empty lists takes a hundred times their encoded size in
     # memory.
-    if len(data) > _LONGEST_ENCODED:
+    if len(data) > _MAX_ENCODED_BYTES:
         raise CorruptStoreError(
-            f"an encoded configuration of {len(data)} bytes exceeds the limit of {_LONGEST_ENCODED}"
+            f"an encoded configuration of {len(data)} bytes exceeds the limit of {_MAX_ENCODED_BYTES}"
         )
 
 
-def _server(fields: Any) -> Server:
+def _decode_server(fields: Any) -> Server:
     if isinstance(fields, list):  # the field order of the Go struct
         suffrage, id_, address = fields[0], fields[1], fields[2]
     else:
         suffrage, id_, address = fields.get(b"Suffrage", 0), fields.get(b"ID"), fields.get(b"Address")
-    return Server(_text(id_), _text(address), Suffrage(suffrage))
+    return Server(_decode_text(id_), _decode_text(address), Suffrage(suffrage))
 
 
-def _text(raw: Any) -> str:
+def _decode_text(raw: Any) -> str:
     if raw is None:
         return ""
     if not isinstance(raw, bytes):  # do not convert: bytes(n) would turn a number into n zero bytes

@@ -245,14 +245,14 @@ class RaftShutdownError(RaftError):
     ) -> None:
         self.outcome_unknown = outcome_unknown
         if not message:
-            message = _SHUT_DOWN[outcome_unknown, failure is not None]
+            message = _SHUTDOWN_MESSAGES[outcome_unknown, failure is not None]
             if failure is not None:
                 message += f": {str(failure) or repr(failure)}"
         super().__init__(message)
         self.__cause__ = failure
 
 
-_SHUT_DOWN = {
+_SHUTDOWN_MESSAGES = {
     (False, False): "the server is shut down: open it again, or send the command to another server",
     (
         True,

@@ -128,7 +128,7 @@ class BackupRewriter(FSM):
         """
 
 
-def refuse_coroutines(fsm: FSM) -> None:
+def check_plain_methods(fsm: FSM) -> None:
     """Raise ConfigError if a method of ``fsm`` is a coroutine function or a generator function.
 
     Calling such a method does not run its body, so commands would be acknowledged without any effect.

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 from .errors import WouldDeadlockError
 from .runtime.threads import Runtime, Task, checked_timeout, new_condition
-from .runtime.waiters import nap
+from .runtime.waiters import new_loop_waiter
 
 if TYPE_CHECKING:
     from .configuration import Configuration
@@ -73,7 +73,7 @@ class RaftFuture(Future[T]):
         """
         self._wait(timeout)
         if self._exception is not None:
-            self._note_reading()
+            self._mark_exception_retrieved()
             try:
                 raise self._exception
             finally:
@@ -85,7 +85,7 @@ class RaftFuture(Future[T]):
         """Wait like ``result``, and return the operation's exception, or None if it succeeded."""
         self._wait(timeout)
         if self._exception is not None:
-            self._note_reading()
+            self._mark_exception_retrieved()
         return self._exception
 
     def done(self) -> bool:
@@ -114,8 +114,8 @@ class RaftFuture(Future[T]):
         if not self._is_done:
             if self._runtime.is_forked():
                 self._check_not_forked()
-            waiter = nap()
-            wake = waiter.end
+            waiter = new_loop_waiter()
+            wake = waiter.wake_soon
             self._queue("_wakers").append(wake)
             if self._is_done:
                 wake()
@@ -123,7 +123,7 @@ class RaftFuture(Future[T]):
                 yield waiter
             finally:
                 if not self._is_done:  # otherwise the completing thread drains the queue
-                    self._forget(wake)
+                    self._remove_waker(wake)
         return self.result()
 
     # Methods for the owner of the operation
@@ -149,7 +149,7 @@ class RaftFuture(Future[T]):
         """Whether the future's exception was raised by the state machine, as the command's result."""
         return "_on_read" in self.__dict__
 
-    def _note_reading(self) -> None:
+    def _mark_exception_retrieved(self) -> None:
         on_read: Callable[[], None] | None = self.__dict__.get("_on_read")
         if on_read is not None:
             on_read()
@@ -191,13 +191,13 @@ class RaftFuture(Future[T]):
         self._exception = error
         self._is_done = True  # publish after the outcome, and before checking for waiters
         if self._is_watched:
-            self._tell_watchers(run_callbacks)
+            self._notify_watchers(run_callbacks)
         return True
 
-    def _tell_watchers(self, run_callbacks: bool) -> None:
+    def _notify_watchers(self, run_callbacks: bool) -> None:
         attributes = self.__dict__
         if "_lazy_condition" in attributes:
-            self._tell_standard_waiters(attributes["_lazy_condition"])
+            self._notify_standard_waiters(attributes["_lazy_condition"])
         if "_wakers" in attributes:
             _call_all(attributes["_wakers"])
         if run_callbacks and "_callbacks" in attributes:
@@ -222,7 +222,7 @@ class RaftFuture(Future[T]):
         if self._is_done:
             return
         if not signal.wait(timeout) and not self._is_done:
-            self._forget(wake)
+            self._remove_waker(wake)
             raise TimeoutError(
                 f"the future is not done after {timeout:g} s; the operation is still in progress"
             )
@@ -235,7 +235,7 @@ class RaftFuture(Future[T]):
                 "process"
             )
 
-    def _forget(self, wake: Callable[[], None]) -> None:
+    def _remove_waker(self, wake: Callable[[], None]) -> None:
         """Remove the waker of an abandoned wait, so that wakers do not accumulate while a caller polls."""
         try:
             self._queue("_wakers").remove(wake)
@@ -263,7 +263,7 @@ class RaftFuture(Future[T]):
                 condition = self.__dict__.setdefault("_lazy_condition", _Condition(self))
             self._is_watched = True
             if self._is_done:  # the completing thread may have checked before the condition existed
-                self._tell_standard_waiters(condition)
+                self._notify_standard_waiters(condition)
             return condition
 
         @property
@@ -283,7 +283,7 @@ class RaftFuture(Future[T]):
             waiters: list[Any] = self.__dict__.setdefault("_lazy_waiters", [])
             return waiters
 
-    def _tell_standard_waiters(self, condition: Any) -> None:
+    def _notify_standard_waiters(self, condition: Any) -> None:
         """Notify the existing ``concurrent.futures`` waiters, once. Later waiters see the finished state."""
         if "_waiters_notified" in self.__dict__ or not condition.lock.acquire(blocking=False):
             return  # already notified, or the lock's holder notifies when it releases the lock
@@ -323,7 +323,7 @@ class _Condition:
         # Check after releasing the lock. The completing thread marks the future as done and then tries the
         # lock, so at least one of the two threads notifies the waiters.
         if future is not None and future.done():
-            future._tell_standard_waiters(self)
+            future._notify_standard_waiters(self)
 
     def __enter__(self) -> bool:
         return self.acquire()

@@ -95,7 +95,7 @@ class Log:
         if isinstance(found, int):
             return found
         self._appended_at = found = (
-            _appended_at_of(self.encoded) if found is None else _appended_at_of_field(found)
+            _decode_timestamp(self.encoded) if found is None else _decode_timestamp_cached(found)
         )
         return found
 
@@ -136,7 +136,7 @@ def uvarint(value: int) -> bytes:
     return bytes(out)
 
 
-_often = lru_cache(maxsize=256)(uvarint)
+_cached_uvarint = lru_cache(maxsize=256)(uvarint)
 """A cached ``uvarint`` for values that consecutive entries share, such as the term, a length or a second."""
 
 
@@ -147,10 +147,10 @@ def timestamp_field(appended_at: int) -> bytes:
     seconds, nanos = divmod(appended_at, 1_000_000_000)
     inner = b""
     if seconds:
-        inner += b"\x08" + _often(seconds & 0xFFFFFFFFFFFFFFFF)  # a negative int64 takes ten bytes
+        inner += b"\x08" + _cached_uvarint(seconds & 0xFFFFFFFFFFFFFFFF)  # a negative int64 takes ten bytes
     if nanos:
         inner += b"\x10" + uvarint(nanos)
-    return b"\x32" + _often(len(inner)) + inner
+    return b"\x32" + _cached_uvarint(len(inner)) + inner
 
 
 def encode_log(log: Log) -> bytes:
@@ -180,7 +180,7 @@ class EntryEncoder:
     """
 
     def __init__(self, term: int, appended_at: int) -> None:
-        self._term = b"\x10" + _often(term) if term else b""
+        self._term = b"\x10" + _cached_uvarint(term) if term else b""
         self._stamp = timestamp_field(appended_at)
         self._high = -1  # the index without its low seven bits
         self._high_bytes = b""
@@ -193,10 +193,10 @@ class EntryEncoder:
             return _encode(index, self._term, type, data, extensions, self._stamp)
         if index >> 7 != self._high:
             self._high = index >> 7
-            self._high_bytes = _often(self._high)
+            self._high_bytes = _cached_uvarint(self._high)
         if len(data) != self._length:
             self._length = len(data)
-            self._before_data = self._term + b"\x22" + _often(self._length)
+            self._before_data = self._term + b"\x22" + _cached_uvarint(self._length)
         return b"".join((_INDEX_LOW[index & 0x7F], self._high_bytes, self._before_data, data, self._stamp))
 
 
@@ -276,14 +276,14 @@ _GO_ZERO_SECONDS = -62_135_596_800
 
 
 @lru_cache(maxsize=256)
-def _appended_at_of_field(encoded: bytes) -> int:
+def _decode_timestamp_cached(encoded: bytes) -> int:
     """Decode a timestamp field. The cache almost always hits, because the entries of a batch share a
     timestamp.
     """
-    return _appended_at_of(encoded)
+    return _decode_timestamp(encoded)
 
 
-def _appended_at_of(encoded: bytes) -> int:
+def _decode_timestamp(encoded: bytes) -> int:
     seconds = nanos = 0
     for number, value in _fields(encoded):
         if number == 6 and isinstance(value, bytes):

@@ -197,7 +197,7 @@ BOUNDS = tuple(digit * 10.0**power for power in range(-5, 2) for digit in (1, 2,
 bucket.
 """
 
-_LE = tuple(f"_le_{bound:.5f}".rstrip("0").rstrip(".") for bound in BOUNDS)
+_BUCKET_SUFFIXES = tuple(f"_le_{bound:.5f}".rstrip("0").rstrip(".") for bound in BOUNDS)
 """The name suffix of each bucket, from "_le_0.00001" to "_le_50"."""
 
 
@@ -222,7 +222,7 @@ class Histogram:
         *upto, total = accumulate(self.counts)
         yield f"{name}_count", total
         yield f"{name}_sum", self.sum
-        for suffix, count in zip(_LE, upto, strict=True):
+        for suffix, count in zip(_BUCKET_SUFFIXES, upto, strict=True):
             yield name + suffix, count
 
 
@@ -245,7 +245,7 @@ def quantile(numbers: Mapping[str, int | float], name: str, share: float) -> flo
     if not wanted:
         return None
     lower, before = 0.0, 0.0
-    for bound, suffix in zip(BOUNDS, _LE, strict=True):
+    for bound, suffix in zip(BOUNDS, _BUCKET_SUFFIXES, strict=True):
         upto = numbers[name + suffix]
         if upto >= wanted:
             return lower + (bound - lower) * (wanted - before) / (upto - before)
@@ -254,7 +254,7 @@ def quantile(numbers: Mapping[str, int | float], name: str, share: float) -> flo
 
 
 _HISTOGRAMS = tuple(metric.name for metric in METRICS if metric.kind == HISTOGRAM)
-_NO_NUMBERS = (*_HISTOGRAMS, "on_entries", "log_write_began_at")
+_NON_SCALAR_SLOTS = (*_HISTOGRAMS, "on_entries", "log_write_began_at")
 
 
 class Metrics:
@@ -350,7 +350,7 @@ class Metrics:
     def as_dict(self) -> dict[str, int | float]:
         """Return all values in a new dictionary."""
         numbers: dict[str, int | float] = {
-            name: getattr(self, name) for name in self.__slots__ if name not in _NO_NUMBERS
+            name: getattr(self, name) for name in self.__slots__ if name not in _NON_SCALAR_SLOTS
         }
         for name in _HISTOGRAMS:
             histogram: Histogram = getattr(self, name)
@@ -400,10 +400,10 @@ class _Collector:
     def collect(self) -> list[Any]:
         found = {raft.status().id: raft for raft in self._rafts}
         numbers = {id: raft.metrics() for id, raft in found.items()}
-        return list(_families(numbers, {id: _numbers_of(raft) for id, raft in found.items()}))
+        return list(_families(numbers, {id: _status_values(raft) for id, raft in found.items()}))
 
 
-def _numbers_of(raft: Measured) -> dict[str, dict[str, int]]:
+def _status_values(raft: Measured) -> dict[str, dict[str, int]]:
     """Return the values of ``STATUS_METRICS`` by name and then by peer ID, which is "" if there is no peer."""
     status = raft.status()
     peers = {id: max(status.last_index - peer.match, 0) for id, peer in status.peers.items()}
@@ -455,7 +455,8 @@ def _buckets(numbers: Mapping[str, int | float], name: str) -> tuple[list[tuple[
     format.
     """
     buckets = [
-        (f"{bound:g}", float(numbers[name + suffix])) for bound, suffix in zip(BOUNDS, _LE, strict=True)
+        (f"{bound:g}", float(numbers[name + suffix]))
+        for bound, suffix in zip(BOUNDS, _BUCKET_SUFFIXES, strict=True)
     ]
     return [*buckets, ("+Inf", float(numbers[f"{name}_count"]))], float(numbers[f"{name}_sum"])
 

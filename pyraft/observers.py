@@ -79,7 +79,7 @@ class Observer:
         self.dropped_total = 0
         self._filter = filter
         self._capacity = capacity
-        self._waiting: deque[Observation] = deque()
+        self._queue: deque[Observation] = deque()
         self._waiters: Waiters | None = None
         self._servers: set[object] = set()  # the servers with which this observer is registered
 
@@ -102,7 +102,7 @@ class Observer:
                 not self._servers
             )  # read first, so that observations queued before the end are returned
             try:
-                taken.append(self._waiting.popleft())
+                taken.append(self._queue.popleft())
             except IndexError:  # the queue is empty, possibly because another thread took the item
                 return is_closed
             return True
@@ -137,10 +137,10 @@ class Observer:
         """
         if self._filter is not None and not self._filter(observation):
             return
-        if len(self._waiting) >= self._capacity:
+        if len(self._queue) >= self._capacity:
             self.dropped_total += 1
             return
-        self._waiting.append(observation)
+        self._queue.append(observation)
         self.observed_total += 1
         if self._waiters is not None:
             self._waiters.notify()
@@ -154,24 +154,24 @@ class Observer:
             self._waiters.notify()
 
 
-class Leaderships:
+class LeadershipCounter:
     """A count of the times that this server gained or lost leadership. Only the main thread updates it."""
 
     def __init__(self, runtime: Runtime) -> None:
-        self.news = Waiters(runtime)
+        self.waiters = Waiters(runtime)
         self.count = 0  # odd while this server is the leader
-        self.over = False
+        self.is_closed = False
 
-    def note(self, leads: bool) -> None:
+    def record(self, is_leader: bool) -> None:
         """Record whether this server is the leader, and wake the subscribers if that has changed."""
-        if leads != bool(self.count % 2):
+        if is_leader != bool(self.count % 2):
             self.count += 1
-            self.news.notify()
+            self.waiters.notify()
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Record that the server has stopped, and wake the subscribers."""
-        self.over = True
-        self.news.notify()
+        self.is_closed = True
+        self.waiters.notify()
 
 
 class LeadershipChanges:
@@ -181,7 +181,7 @@ class LeadershipChanges:
     regained it in between. Iteration ends when the server stops.
     """
 
-    def __init__(self, leaderships: Leaderships) -> None:
+    def __init__(self, leaderships: LeadershipCounter) -> None:
         self._leaderships = leaderships
         self._seen = leaderships.count
 
@@ -198,14 +198,14 @@ class LeadershipChanges:
         leaderships, changes = self._leaderships, list[int]()
 
         def changed_or_closed() -> bool:
-            is_closed, count = leaderships.over, leaderships.count
+            is_closed, count = leaderships.is_closed, leaderships.count
             if count == self._seen:
                 return is_closed
             self._seen = count
             changes.append(count)
             return True
 
-        if not leaderships.news.wait_until(changed_or_closed, timeout):
+        if not leaderships.waiters.wait_until(changed_or_closed, timeout):
             raise TimeoutError(f"leadership did not change within {timeout:g} s")
         if not changes:
             raise RaftError("the server has stopped, so there will be no more leadership changes")

@@ -13,16 +13,16 @@ from concurrent.futures import Future
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar, overload
 
-from ._addresses import check_new_id, shown
+from ._addresses import check_new_id, display_name
 from .config import Config, ReloadableConfig
 from .configuration import Configuration, Server, check_configuration, encode_configuration
-from .core.app_rpc import MAX_QUESTION_BYTES
+from .core.app_rpc import MAX_APP_RPC_BYTES
 from .core.node import Node
 from .core.read_index import StateRead
-from .core.read_lease import index_by_lease, leads_by_lease
-from .core.rules.election import Ballot, has_promised
+from .core.read_lease import leads_by_lease, lease_read_index
+from .core.rules.election import HardState, may_have_participated
 from .core.rules.membership import Change, MembershipChange
-from .core.snapshot.user_restore import LARGEST_INDEX, Restoring
+from .core.snapshot.user_restore import MAX_RESTORE_INDEX, UserRestoreRequest
 from .core.state.events import (
     BootstrapRequested,
     CampaignRequested,
@@ -31,8 +31,8 @@ from .core.state.events import (
     TransferRequested,
     VerifyRequested,
 )
-from .core.state.leadership import Session
-from .core.state.node_state import BALLOT_KEY, encode_ballot, load_ballot
+from .core.state.leadership import PeerReplication
+from .core.state.node_state import HARD_STATE_KEY, encode_hard_state, load_hard_state
 from .errors import (
     CantBootstrapError,
     CommandTooLargeError,
@@ -45,17 +45,17 @@ from .errors import (
     RaftShutdownError,
     WouldDeadlockError,
 )
-from .fsm import FSM, refuse_coroutines
+from .fsm import FSM, check_plain_methods
 from .futures import ApplyFuture, ConfigurationFuture, IndexFuture, RaftFuture, SnapshotFuture
 from .log import COMMAND, Log, LogType
 from .logstore.base import LogStore, StableStore, check_stores_available
 from .messages import OLDEST_ACCEPTED_PROTOCOL_VERSION
 from .observers import LeadershipChanges, Observer
 from .runtime.compiled import is_compiled
-from .runtime.process import ForkGuard, refuse_free_threads, refuse_patched_threads
+from .runtime.process import ForkGuard, check_gil_enabled, check_threads_not_patched
 from .runtime.threads import Runtime, ThreadRuntime, checked_timeout
 from .snapshots.base import SnapshotMeta, SnapshotStore
-from .status import LeaderToCome, PeerState, PeerStatus, RaftState, ServerInfo, Status
+from .status import PeerState, PeerStatus, PendingLeader, RaftState, ServerInfo, Status
 from .transport.base import Transport, check_newcomers
 
 if TYPE_CHECKING:
@@ -109,8 +109,8 @@ class Raft:
             ConfigError: If an argument is invalid.
             StorageError: If the stores cannot be read or their contents are inconsistent.
         """
-        _check_parts(config, fsm, log_store, stable_store, snapshot_store, transport)
-        if shown(config.local_id) != config.local_id and not has_existing_state(
+        _check_components(config, fsm, log_store, stable_store, snapshot_store, transport)
+        if display_name(config.local_id) != config.local_id and not has_existing_state(
             log_store, stable_store, snapshot_store
         ):
             check_new_id(config.local_id)
@@ -125,14 +125,14 @@ class Raft:
         snapshot_store: SnapshotStore,
         transport: Transport,
         runtime: Runtime | None,
-        arrival: Configuration | None = None,
+        discovery_configuration: Configuration | None = None,
         on_stopped: Callable[[], None] = lambda: None,
     ) -> None:
-        _check_parts(config, fsm, log_store, stable_store, snapshot_store, transport)
+        _check_components(config, fsm, log_store, stable_store, snapshot_store, transport)
         if runtime is None:
-            refuse_patched_threads()
+            check_threads_not_patched()
             # Check this late, because importing a store or a transport may have enabled the GIL.
-            refuse_free_threads()
+            check_gil_enabled()
         self._config = config
         self._fsm = fsm
         self._runtime = ThreadRuntime() if runtime is None else runtime
@@ -148,7 +148,7 @@ class Raft:
             snapshot_store=snapshot_store,
             transport=transport,
             runtime=self._runtime,
-            arrival=arrival,
+            discovery=discovery_configuration,
             on_stopped=on_stopped,
         )
         self._state = self._node.context.state
@@ -208,10 +208,10 @@ class Raft:
             TransportError: If the server cannot listen on the address.
         """
         # Check this first, because opening the stores and the transport may already wait for a thread.
-        refuse_patched_threads()
-        from ._open import open_parts
+        check_threads_not_patched()
+        from ._open import open_components
 
-        parts = open_parts(
+        parts = open_components(
             path, id, fsm, address, bootstrap, config, advertise, transport, tls, snapshot_store, retain
         )
         raft = cls.__new__(cls)
@@ -224,7 +224,7 @@ class Raft:
                 parts.snapshot_store,
                 parts.transport,
                 None,
-                parts.arrival,
+                parts.discovery_configuration,
                 parts.close,
             )
         except BaseException:
@@ -232,7 +232,7 @@ class Raft:
             if transport is None:
                 parts.transport.close()
             raise
-        raft._node.first_members = parts.first_members
+        raft._node.initial_configuration = parts.initial_configuration
         raft._node.is_joining = joining
         return raft
 
@@ -250,7 +250,7 @@ class Raft:
         self._fork_guard.check(f"server {self._config.local_id}")
         with self._lock:
             if self._node.is_down:
-                raise self._shut_down()
+                raise self._shutdown_error()
             if self._started:
                 return
             self._started = True
@@ -296,7 +296,7 @@ class Raft:
 
         # Keep a timer running. A forked child that closes its copy of the event loop also unregisters the
         # parent's wakeup descriptor, after which only timers can wake the parent's loop.
-        ticking = asyncio.ensure_future(_tick(asyncio.sleep))
+        ticking = asyncio.ensure_future(_keep_loop_awake(asyncio.sleep))
         try:
             await self.shutdown()
         finally:
@@ -424,16 +424,16 @@ class Raft:
         if state.role is not _LEADER:
             # Reject without involving the main thread. The role may change at any time, but a rejection is
             # correct for the moment at which it was read.
-            future.try_set_exception(self._refusal())
+            future.try_set_exception(self._rejection_error())
             return
         try:
             self._proposals.put((type, data, extensions, future), timeout)
         except RaftError as error:
             future.try_set_exception(error)
 
-    def _refusal(self) -> RaftError:
+    def _rejection_error(self) -> RaftError:
         if self._state.role is RaftState.SHUTDOWN:
-            return self._shut_down()
+            return self._shutdown_error()
         leader_id, address = self._state.leader or (None, None)
         return NotLeaderError(self._config.local_id, leader_id, address)
 
@@ -452,9 +452,9 @@ class Raft:
         self._check_usable()
         future: RaftFuture[None] = RaftFuture(self._runtime)
         if self._state.role is RaftState.SHUTDOWN:
-            future.try_set_exception(self._shut_down())
+            future.try_set_exception(self._shutdown_error())
         else:
-            self._node.ask(BootstrapRequested(configuration, future))
+            self._node.submit(BootstrapRequested(configuration, future))
         return future
 
     # Membership and leadership
@@ -489,7 +489,7 @@ class Raft:
             LeadershipLostError: Through the future, if this server lost leadership. The change may still take
                 effect.
         """
-        return self._change(MembershipChange(Change.ADD_VOTER, id, address, prev_index), timeout)
+        return self._change_membership(MembershipChange(Change.ADD_VOTER, id, address, prev_index), timeout)
 
     def add_nonvoter(
         self, id: str, address: str, prev_index: int = 0, timeout: float | None = None
@@ -500,7 +500,9 @@ class Raft:
         address is updated. The arguments and errors are the same as for ``add_voter``, but the leader does
         not wait for the server to catch up.
         """
-        return self._change(MembershipChange(Change.ADD_NONVOTER, id, address, prev_index), timeout)
+        return self._change_membership(
+            MembershipChange(Change.ADD_NONVOTER, id, address, prev_index), timeout
+        )
 
     def demote_voter(
         self, id: str, prev_index: int = 0, timeout: float | None = None, *, force: bool = False
@@ -509,7 +511,9 @@ class Raft:
 
         The arguments, the quorum check and the errors are the same as for ``remove_server``.
         """
-        return self._change(MembershipChange(Change.DEMOTE_VOTER, id, "", prev_index, force), timeout)
+        return self._change_membership(
+            MembershipChange(Change.DEMOTE_VOTER, id, "", prev_index, force), timeout
+        )
 
     def remove_server(
         self, id: str, prev_index: int = 0, timeout: float | None = None, *, force: bool = False
@@ -536,14 +540,16 @@ class Raft:
         Raises:
             QuorumLossError: Through the future, if too few voters responded. Nothing was changed.
         """
-        return self._change(MembershipChange(Change.REMOVE_SERVER, id, "", prev_index, force), timeout)
+        return self._change_membership(
+            MembershipChange(Change.REMOVE_SERVER, id, "", prev_index, force), timeout
+        )
 
-    def _change(self, change: MembershipChange, timeout: float | None) -> IndexFuture[None]:
+    def _change_membership(self, change: MembershipChange, timeout: float | None) -> IndexFuture[None]:
         _check_change(change)
         self._check_usable()
         future: IndexFuture[None] = IndexFuture(self._runtime)
         deadline = self._runtime.deadline(timeout)
-        self._ask_leader(MembershipRequested(future, change, deadline))
+        self._submit_to_leader(MembershipRequested(future, change, deadline))
         return future
 
     def get_configuration(self) -> ConfigurationFuture:
@@ -581,7 +587,7 @@ class Raft:
         """
         self._check_usable()
         future: RaftFuture[None] = RaftFuture(self._runtime)
-        self._ask_leader(TransferRequested(future, id, address))
+        self._submit_to_leader(TransferRequested(future, id, address))
         return future
 
     def campaign(self) -> RaftFuture[None]:
@@ -596,9 +602,9 @@ class Raft:
         self._check_usable()
         future: RaftFuture[None] = RaftFuture(self._runtime)
         if self._state.role is RaftState.SHUTDOWN:
-            future.try_set_exception(self._shut_down())
+            future.try_set_exception(self._shutdown_error())
         else:
-            self._node.ask(CampaignRequested(future))
+            self._node.submit(CampaignRequested(future))
         return future
 
     # Reads
@@ -620,7 +626,7 @@ class Raft:
         if self._config.lease_reads and leads_by_lease(self._node.context):
             future.try_set_result(None)
         else:
-            self._ask_leader(VerifyRequested(future))
+            self._submit_to_leader(VerifyRequested(future))
         return future
 
     def read_index(self, timeout: float | None = None) -> RaftFuture[int]:
@@ -643,7 +649,7 @@ class Raft:
         """
         self._check_usable()
         future: RaftFuture[int] = RaftFuture(self._runtime)
-        index = index_by_lease(self._node.context) if self._config.lease_reads else None
+        index = lease_read_index(self._node.context) if self._config.lease_reads else None
         if index is None:
             return self._read(future, timeout)
         checked_timeout(timeout)
@@ -680,16 +686,16 @@ class Raft:
     def _read(self, future: RaftFuture[_T], timeout: float | None) -> RaftFuture[_T]:
         deadline = self._runtime.deadline(timeout)
         if self._state.role is RaftState.SHUTDOWN:
-            future.try_set_exception(self._shut_down())
+            future.try_set_exception(self._shutdown_error())
         else:
-            self._node.reader.ask(future, deadline)
+            self._node.reader.submit(future, deadline)
         return future
 
-    def _ask_leader(self, request: LeaderRequest) -> None:
+    def _submit_to_leader(self, request: LeaderRequest) -> None:
         if self._state.role is RaftState.LEADER:
-            self._node.ask(request)
+            self._node.submit(request)
         else:
-            request.future.try_set_exception(self._refusal())
+            request.future.try_set_exception(self._rejection_error())
 
     # Application RPCs
 
@@ -721,9 +727,9 @@ class Raft:
                 request.
         """
         request = _as_bytes(request)
-        if len(request) > MAX_QUESTION_BYTES:
+        if len(request) > MAX_APP_RPC_BYTES:
             raise CommandTooLargeError(
-                f"the request is {len(request)} bytes, which exceeds the limit of {MAX_QUESTION_BYTES}. "
+                f"the request is {len(request)} bytes, which exceeds the limit of {MAX_APP_RPC_BYTES}. "
                 "Split it into smaller requests"
             )
         deadline = self._runtime.deadline(timeout)
@@ -731,18 +737,18 @@ class Raft:
             raise ConfigError("timeout must be a number of seconds for ask(), got None")
         self._check_usable()
         future: RaftFuture[bytes] = RaftFuture(self._runtime)
-        peer = self._find(id) if address is None else Server(id, address)
+        peer = self._find_member(id) if address is None else Server(id, address)
         if self._state.role is RaftState.SHUTDOWN:
-            future.try_set_exception(self._shut_down())
+            future.try_set_exception(self._shutdown_error())
         elif peer is None:
             future.try_set_exception(
                 NotDeliveredError(f"{id!r} is not a member known to {self._config.local_id}")
             )
         else:
-            self._node.questions.ask(peer, request, deadline, future)
+            self._node.app_rpc.send(peer, request, deadline, future)
         return future
 
-    def _find(self, id: str) -> Server | None:
+    def _find_member(self, id: str) -> Server | None:
         leader = self._state.leader  # may be more recent than the configuration in the local log
         if leader is not None and leader[0] == id:
             return Server(*leader)
@@ -766,7 +772,7 @@ class Raft:
             raise ConfigError(
                 f"handler must be a function that takes bytes and returns bytes, got {handler!r}"
             )
-        self._node.questions.handler = handler
+        self._node.app_rpc.handler = handler
 
     # Snapshots and backups
 
@@ -785,9 +791,9 @@ class Raft:
         self._check_usable()
         future = SnapshotFuture(self._runtime)
         if self._state.role is RaftState.SHUTDOWN:
-            future.try_set_exception(self._shut_down())
+            future.try_set_exception(self._shutdown_error())
         else:
-            self._node.snapshotter.ask(future)
+            self._node.snapshotter.request(future)
         return future
 
     def backup(self, file: str | os.PathLike[str] | BinaryIO) -> SnapshotFuture:
@@ -817,9 +823,9 @@ class Raft:
             raise ConfigError(f"backup() requires a path or a file opened for binary writing, got {file!r}")
         future = SnapshotFuture(self._runtime)
         if self._state.role is RaftState.SHUTDOWN:
-            future.try_set_exception(self._shut_down())
+            future.try_set_exception(self._shutdown_error())
         else:
-            self._node.backups.begin(file, future)
+            self._node.backups.start(file, future)
         return future
 
     def restore(
@@ -864,9 +870,9 @@ class Raft:
         """
         self._check_usable()
         future: IndexFuture[None] = IndexFuture(self._runtime)
-        restoring = _restoring(meta, reader, future, self._runtime.deadline(timeout))
+        restoring = _build_restore_request(meta, reader, future, self._runtime.deadline(timeout))
         if self._state.role is not RaftState.LEADER:
-            future.try_set_exception(self._refusal())
+            future.try_set_exception(self._rejection_error())
         else:
             self._node.snapshotter.restore(restoring)
         return future
@@ -900,16 +906,16 @@ class Raft:
                     f"{self._state.role}): {self._node.context.problems.why_no_leader()}"
                 )
             if not found:
-                raise self._shut_down()
+                raise self._shutdown_error()
             return ServerInfo(*found[-1])
 
-        waiters = self._node.context.leadership_news
+        waiters = self._node.context.leadership_changed
 
         async def wait() -> ServerInfo:
             return outcome(await waiters.until(known, timeout))
 
         if self._runtime.runs_loop() and not known():
-            return LeaderToCome(wait)
+            return PendingLeader(wait)
         return outcome(waiters.wait_until(known, timeout))
 
     def wait_applied(self, index: int, timeout: float | None = None) -> None:
@@ -929,7 +935,7 @@ class Raft:
                 f"{fsm.applied_index})"
             )
         if fsm.applied_index < index:
-            raise self._shut_down()
+            raise self._shutdown_error()
 
     # Status and settings
 
@@ -953,7 +959,7 @@ class Raft:
     @property
     def term(self) -> int:
         """The latest term that this server has seen."""
-        return self._state.ballot.term
+        return self._state.hard_state.term
 
     @property
     def last_index(self) -> int:
@@ -996,7 +1002,7 @@ class Raft:
             id=self._config.local_id,
             address=self._transport.local_address,
             state=state.role,
-            term=state.ballot.term,
+            term=state.hard_state.term,
             leader_id=leader_id,
             leader_address=leader_address,
             last_contact=self.last_contact,
@@ -1015,7 +1021,7 @@ class Raft:
             unapplied_entries=max(state.commit_index - context.fsm.applied_index, 0),
             peers=self._peers(),
             failure=self._node.failure,
-            problems=context.problems.tell(),
+            problems=context.problems.describe(),
             core="compiled" if is_compiled() else "source",
         )
 
@@ -1024,7 +1030,7 @@ class Raft:
         if leadership is None:
             return {}
         now = self._runtime.now()
-        return {id: _peer_status(session, members, now) for id, session in leadership.sessions.items()}
+        return {id: _peer_status(session, members, now) for id, session in leadership.peers.items()}
 
     def register_observer(self, observer: Observer) -> None:
         """Start delivering events to ``observer``.
@@ -1075,7 +1081,7 @@ class Raft:
                 "replace(raft.reloadable_config(), ...) to create one"
             )
         if self._state.role is RaftState.SHUTDOWN:
-            raise self._shut_down()
+            raise self._shutdown_error()
         with self._lock:
             self._config = settings.apply_to(self._config)
             self._node.reload(self._config)
@@ -1092,7 +1098,7 @@ class Raft:
         others = [s for s in configurations.latest.voters if s.id != self._config.local_id]
         return {
             "state": str(state.role),
-            "term": str(state.ballot.term),
+            "term": str(state.hard_state.term),
             "last_log_index": str(state.log.last.index),
             "last_log_term": str(state.log.last.term),
             "commit_index": str(state.commit_index),
@@ -1105,7 +1111,7 @@ class Raft:
             "protocol_version_max": "3",
             "snapshot_version_min": "0",
             "snapshot_version_max": "1",
-            "latest_configuration": _configuration_text(configurations.latest),
+            "latest_configuration": _format_configuration(configurations.latest),
             "latest_configuration_index": str(configurations.latest_index),
             "num_peers": str(len(others) if state.is_voter else 0),
             "last_contact": "never" if contact is None else ("0" if contact == 0 else f"{contact:.6f}s"),
@@ -1120,11 +1126,11 @@ class Raft:
         context = self._node.context
         numbers = context.metrics.as_dict()
         leadership = context.leadership
-        began = context.metrics.log_write_began_at if leadership is None else leadership.write_began_at
+        began = context.metrics.log_write_began_at if leadership is None else leadership.write_started_at
         if began is not None:
             so_far = self._runtime.now() - began
             numbers["log_write_latest_seconds"] = max(numbers["log_write_latest_seconds"], so_far)
-        numbers["unread_apply_errors_total"] = context.fsm.raised.unread
+        numbers["unread_apply_errors_total"] = context.fsm.unread_errors.unread
         numbers["proposals_waiting"] = len(context.proposals)
         numbers["proposals_waiting_bytes"] = context.proposals.waiting_bytes
         numbers["unapplied_entries"] = max(self._state.commit_index - context.fsm.applied_index, 0)
@@ -1167,7 +1173,7 @@ class Raft:
                 "block"
             )
 
-    def _shut_down(self) -> RaftShutdownError:
+    def _shutdown_error(self) -> RaftShutdownError:
         return self._node.context.shut_down_error()
 
 
@@ -1201,7 +1207,7 @@ def bootstrap_cluster(
     check_stores_available(log_store, stable_store, config.local_id)
     if has_existing_state(log_store, stable_store, snapshot_store):
         raise CantBootstrapError(f"{config.local_id} already has state: bootstrap only works on new clusters")
-    stable_store.set(BALLOT_KEY, encode_ballot(Ballot(1)))
+    stable_store.set(HARD_STATE_KEY, encode_hard_state(HardState(1)))
     log_store.store_log(Log(1, 1, LogType.CONFIGURATION, encode_configuration(configuration)))
 
 
@@ -1212,13 +1218,13 @@ def has_existing_state(log_store: LogStore, stable_store: StableStore, snapshot_
     count as existing state, so the bootstrap can be repeated.
     """
     return (
-        has_promised(load_ballot(stable_store))
+        may_have_participated(load_hard_state(stable_store))
         or log_store.last_index() > 0
         or len(snapshot_store.list()) > 0
     )
 
 
-async def _tick(sleep: Callable[[float], Awaitable[None]]) -> None:
+async def _keep_loop_awake(sleep: Callable[[float], Awaitable[None]]) -> None:
     while True:
         await sleep(0.25)
 
@@ -1232,7 +1238,7 @@ def _as_bytes(value: object) -> bytes:
     )
 
 
-def _peer_status(session: Session, members: Configuration, now: float) -> PeerStatus:
+def _peer_status(session: PeerReplication, members: Configuration, now: float) -> PeerStatus:
     peer = session.peer
     member = members.find(peer.id)
     return PeerStatus(
@@ -1247,22 +1253,24 @@ def _peer_status(session: Session, members: Configuration, now: float) -> PeerSt
     )
 
 
-def _restoring(meta: Any, reader: Any, future: RaftFuture[None], deadline: float | None) -> Restoring:
+def _build_restore_request(
+    meta: Any, reader: Any, future: RaftFuture[None], deadline: float | None
+) -> UserRestoreRequest:
     if reader is None and isinstance(meta, str | os.PathLike):
-        return Restoring(None, os.path.abspath(os.fsdecode(meta)), future, deadline)
+        return UserRestoreRequest(None, os.path.abspath(os.fsdecode(meta)), future, deadline)
     if reader is None and hasattr(meta, "read"):
-        return Restoring(None, meta, future, deadline)
+        return UserRestoreRequest(None, meta, future, deadline)
     if not isinstance(meta, SnapshotMeta) or not hasattr(reader, "read"):
         raise ConfigError(
             "restore() requires a path or a file written by backup(), or a SnapshotMeta and a binary "
             "reader such as those returned by SnapshotStore.open()"
         )
-    if type(meta.index) is not int or not 0 <= meta.index <= LARGEST_INDEX:
+    if type(meta.index) is not int or not 0 <= meta.index <= MAX_RESTORE_INDEX:
         raise ConfigError(
-            f"the snapshot's index must be an integer between 0 and {LARGEST_INDEX} so that the log can "
+            f"the snapshot's index must be an integer between 0 and {MAX_RESTORE_INDEX} so that the log can "
             f"continue after it, got {meta.index!r}"
         )
-    return Restoring(meta, reader, future, deadline)
+    return UserRestoreRequest(meta, reader, future, deadline)
 
 
 def _check_change(change: MembershipChange) -> None:
@@ -1277,11 +1285,11 @@ def _check_change(change: MembershipChange) -> None:
         )
 
 
-def _configuration_text(configuration: Configuration) -> str:
+def _format_configuration(configuration: Configuration) -> str:
     return "[" + " ".join(f"{{{s.suffrage.name} {s.id} {s.address}}}" for s in configuration.servers) + "]"
 
 
-def _check_parts(
+def _check_components(
     config: Config,
     fsm: FSM,
     log_store: LogStore,
@@ -1300,6 +1308,6 @@ def _check_parts(
     for name, value, kind in expected:
         if not isinstance(value, kind):
             raise ConfigError(f"{name} must be an instance of pyraft.{kind.__name__}, got {value!r}")
-    refuse_coroutines(fsm)
+    check_plain_methods(fsm)
     if not config.local_id:
         raise ConfigError("local_id must not be empty: give every server a unique, permanent ID")

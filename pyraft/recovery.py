@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 from zlib import crc32
 
-from ._addresses import check_callable
+from ._addresses import check_dialable
 from .config import Config
 from .configuration import (
     Configuration,
@@ -24,24 +24,24 @@ from .configuration import (
     decode_configuration,
     encode_configuration,
 )
-from .core.apply.events import Captured
+from .core.apply.events import CapturedState
 from .core.apply.fsm_runner import FsmRunner
 from .core.apply.persist import write_snapshot
-from .core.rules.election import LAST_TERM, START_OF_LOG, Ballot, LogPosition
-from .core.rules.log_checksum import data_of_its_own
+from .core.rules.election import MAX_TERM, START_OF_LOG, HardState, LogPosition
+from .core.rules.log_checksum import unique_noop_data
 from .core.snapshot.startup import check_reaches, restore_newest
 from .core.state.node_log import NodeLog
-from .core.state.node_state import BALLOT_KEY, encode_ballot, load_ballot
+from .core.state.node_state import HARD_STATE_KEY, encode_hard_state, load_hard_state
 from .errors import ConfigError, FSMFailedError, NodeFailedError, RaftError, SnapshotFailedError, StorageError
-from .fsm import FSM, FSMSnapshot, refuse_coroutines
+from .fsm import FSM, FSMSnapshot, check_plain_methods
 from .log import Log, LogType
 from .logstore.base import LogStore, StableStore, check_stores_available
 from .runtime.threads import Runtime, ThreadRuntime
 from .snapshots.base import SnapshotMeta, SnapshotStore
 from .transport.base import Transport, check_newcomers
 
-_PIECE_BYTES = 1 << 20
-_TERMS_APART = 2**16
+_CHUNK_BYTES = 1 << 20
+_TERM_GAP = 2**16
 """A term gap that exceeds the number of terms that a cluster could pass through without a survivor noticing."""
 
 
@@ -84,11 +84,11 @@ def recover_cluster(
     check_configuration(configuration)
     _check_can_lead(config.local_id, configuration)
     check_newcomers(transport.check_address, configuration, Configuration((Server(config.local_id, ""),)))
-    refuse_coroutines(fsm)
+    check_plain_methods(fsm)
     check_stores_available(log_store, stable_store, config.local_id)
     restored = restore_newest(snapshot_store, fsm, config.local_id, log_store, with_any_members=True)
     position = START_OF_LOG if restored is None else LogPosition(restored.term, restored.index)
-    if not load_ballot(stable_store).term and not log_store.last_index() and restored is None:
+    if not load_hard_state(stable_store).term and not log_store.last_index() and restored is None:
         raise ConfigError(
             f"refused to recover cluster with no initial state: the stores of {config.local_id} are empty. "
             "Check that this is the right directory"
@@ -98,12 +98,10 @@ def recover_cluster(
     if not log.last.index:
         raise ConfigError(f"the log of {config.local_id} is empty: bootstrap a new cluster instead")
     check_reaches(snapshot_store, None, log.last, log_store)
-    log.check_holds_commit(config.local_id)
-    hard_state = load_ballot(stable_store)
-    hard_state = replace(
-        hard_state, term=_term_of_its_own(hard_state, log.last, config.local_id), voted_for=None
-    )
-    _save(stable_store, hard_state)
+    log.check_reaches_commit(config.local_id)
+    hard_state = load_hard_state(stable_store)
+    hard_state = replace(hard_state, term=_unused_term(hard_state, log.last, config.local_id), voted_for=None)
+    _save_hard_state(stable_store, hard_state)
     try:
         state = fsm.snapshot()
     except Exception as error:
@@ -115,11 +113,11 @@ def recover_cluster(
         raise SnapshotFailedError(
             f"FSM.snapshot must return bytes or an FSMSnapshot, got {type(state).__name__}"
         )
-    captured = Captured(state, log.last.index, log.last.term, configuration, log.last.index)
-    meta = write_snapshot(snapshot_store, captured, transport, log.checksum.upto(log.last))
+    captured = CapturedState(state, log.last.index, log.last.term, configuration, log.last.index)
+    meta = write_snapshot(snapshot_store, captured, transport, log.checksum.encode_prefix(log.last))
     _check_newest(snapshot_store, meta)
-    if hard_state.newborn is not None:  # no leader remains that could help it reach its catch-up target
-        _save(stable_store, replace(hard_state, newborn=None))
+    if hard_state.catch_up is not None:  # no leader remains that could help it reach its catch-up target
+        _save_hard_state(stable_store, replace(hard_state, catch_up=None))
     log.reset(log.last)
 
 
@@ -145,23 +143,23 @@ def recover_members(
     _check_can_lead(server_id, configuration)
     check_stores_available(log_store, stable_store, server_id)
     runtime = ThreadRuntime() if runtime is None else runtime
-    restored = restore_newest(snapshot_store, AnyState(), server_id, log_store)
+    restored = restore_newest(snapshot_store, DiscardingFSM(), server_id, log_store)
     position = START_OF_LOG if restored is None else LogPosition(restored.term, restored.index)
     log = NodeLog(log_store, position, b"" if restored is None else restored.lineage)
     if not log.last.index:
         raise ConfigError(f"the log of {server_id} is empty: bootstrap a new cluster instead")
     check_reaches(snapshot_store, restored, log.last, log_store)
-    log.check_holds_commit(server_id)
-    hard_state = load_ballot(stable_store)
-    hard_state = replace(hard_state, term=_term_of_its_own(hard_state, log.last, server_id), voted_for=None)
+    log.check_reaches_commit(server_id)
+    hard_state = load_hard_state(stable_store)
+    hard_state = replace(hard_state, term=_unused_term(hard_state, log.last, server_id), voted_for=None)
     # Save the term before the entries, so that this server cannot vote in that term for a candidate that
     # lacks them.
-    _save(stable_store, hard_state)
+    _save_hard_state(stable_store, hard_state)
     if not _ends_with(log, configuration):  # an earlier attempt may already have appended it
         now = runtime.wall_time_ns()
-        log.replace_suffix(_entries_of_a_leader(log.last.index, hard_state.term, configuration, now))
-    if hard_state.newborn is not None:  # no leader remains that could help it reach its catch-up target
-        _save(stable_store, replace(hard_state, newborn=None))
+        log.replace_suffix(_recovery_entries(log.last.index, hard_state.term, configuration, now))
+    if hard_state.catch_up is not None:  # no leader remains that could help it reach its catch-up target
+        _save_hard_state(stable_store, replace(hard_state, catch_up=None))
 
 
 def _ends_with(log: NodeLog, members: Configuration) -> bool:
@@ -171,15 +169,15 @@ def _ends_with(log: NodeLog, members: Configuration) -> bool:
     return last.type is LogType.CONFIGURATION and decode_configuration(last.data) == members
 
 
-def _entries_of_a_leader(last: int, term: int, members: Configuration, now: int) -> list[Log]:
+def _recovery_entries(last: int, term: int, members: Configuration, now: int) -> list[Log]:
     """Return the entries that a leader of ``term`` would append: a unique no-op, then the configuration."""
     return [
-        Log(last + 1, term, LogType.NOOP, data_of_its_own(now), appended_at=now),
+        Log(last + 1, term, LogType.NOOP, unique_noop_data(now), appended_at=now),
         Log(last + 2, term, LogType.CONFIGURATION, encode_configuration(members), appended_at=now),
     ]
 
 
-class AnyState(FSM):
+class DiscardingFSM(FSM):
     """A state machine that reads and discards any snapshot, so that recovery can verify the snapshot."""
 
     def apply(self, log: Log) -> None:
@@ -189,7 +187,7 @@ class AnyState(FSM):
         return b""
 
     def restore(self, source: BinaryIO) -> None:
-        while source.read(_PIECE_BYTES):
+        while source.read(_CHUNK_BYTES):
             pass
 
 
@@ -215,15 +213,13 @@ def _check_can_lead(server_id: str, configuration: Configuration) -> None:
     )
 
 
-def _term_of_its_own(hard_state: Ballot, last: LogPosition, server_id: str) -> int:
+def _unused_term(hard_state: HardState, last: LogPosition, server_id: str) -> int:
     """Return a term that neither a lost server nor a separately recovered server has used as leader.
 
     A leader in a term that this server never saw may have written different entries at the next indexes. If
     recovery reused that term and the lost disk came back, the conflicting entries would be indistinguishable.
     """
-    return min(
-        max(hard_state.term, last.term) + _TERMS_APART + crc32(server_id.encode()) % _TERMS_APART, LAST_TERM
-    )
+    return min(max(hard_state.term, last.term) + _TERM_GAP + crc32(server_id.encode()) % _TERM_GAP, MAX_TERM)
 
 
 def _check_newest(store: SnapshotStore, meta: SnapshotMeta) -> None:
@@ -239,9 +235,9 @@ def _check_newest(store: SnapshotStore, meta: SnapshotMeta) -> None:
         )
 
 
-def _save(stable_store: StableStore, hard_state: Ballot) -> None:
+def _save_hard_state(stable_store: StableStore, hard_state: HardState) -> None:
     try:
-        stable_store.set(BALLOT_KEY, encode_ballot(hard_state))
+        stable_store.set(HARD_STATE_KEY, encode_hard_state(hard_state))
     except NodeFailedError:
         raise
     except Exception as error:
@@ -287,7 +283,9 @@ def read_peers_json(path: str | os.PathLike[str], *, transport: Transport | None
     addresses = _read_json(path)
     if not isinstance(addresses, list) or not all(isinstance(address, str) for address in addresses):
         raise ConfigError(f'{path}: expected a list of addresses, such as ["host:port", ...]')
-    return _checked(path, Configuration(tuple(Server(address, address) for address in addresses)), transport)
+    return _validate_configuration(
+        path, Configuration(tuple(Server(address, address) for address in addresses)), transport
+    )
 
 
 def read_config_json(path: str | os.PathLike[str], *, transport: Transport | None = None) -> Configuration:
@@ -308,10 +306,12 @@ def read_config_json(path: str | os.PathLike[str], *, transport: Transport | Non
         raise ConfigError(
             f'{path}: expected a list of servers, such as [{{"id": "n1", "address": "host:port"}}, ...]'
         )
-    return _checked(path, Configuration(tuple(_member(path, member) for member in members)), transport)
+    return _validate_configuration(
+        path, Configuration(tuple(_parse_member(path, member) for member in members)), transport
+    )
 
 
-def _member(path: str | os.PathLike[str], member: Any) -> Server:
+def _parse_member(path: str | os.PathLike[str], member: Any) -> Server:
     known = {"id": str, "address": str, "non_voter": bool}
     if not isinstance(member, dict) or not {"id", "address"} <= member.keys() <= known.keys():
         raise ConfigError(
@@ -336,18 +336,18 @@ def _read_json(path: str | os.PathLike[str]) -> Any:
         ) from error
 
 
-def _checked(
+def _validate_configuration(
     path: str | os.PathLike[str], configuration: Configuration, transport: Transport | None
 ) -> Configuration:
     try:
         check_configuration(configuration)
-        check_newcomers(_check_in_file if transport is None else transport.check_address, configuration)
+        check_newcomers(_check_file_address if transport is None else transport.check_address, configuration)
     except RaftError as error:
         raise ConfigError(f"{path}: {error}") from error
     return configuration
 
 
-def _check_in_file(address: str) -> None:
+def _check_file_address(address: str) -> None:
     """Validate ``address`` as host:port, unless it is a plain word, as in-memory transports use."""
     if not address.isalnum() or address.isdecimal():
-        check_callable(address)
+        check_dialable(address)

@@ -39,7 +39,7 @@ class ServerInfo:
         yield
 
 
-class LeaderToCome(ServerInfo):
+class PendingLeader(ServerInfo):
     """The awaitable that ``wait_for_leader`` returns in a coroutine if no leader is known yet."""
 
     __slots__ = ("_is_awaited", "_wait")
@@ -54,7 +54,7 @@ class LeaderToCome(ServerInfo):
         object.__setattr__(self, "_is_awaited", True)
         return self._wait().__await__()
 
-    def _refuse(self) -> NoReturn:
+    def _raise_not_awaited(self) -> NoReturn:
         object.__setattr__(self, "_is_awaited", True)  # suppress the additional warning in __del__
         raise WouldDeadlockError(
             "no leader is known yet, and this thread runs an asyncio event loop and cannot block. Use "
@@ -63,11 +63,11 @@ class LeaderToCome(ServerInfo):
 
     @property
     def id(self) -> str:
-        self._refuse()
+        self._raise_not_awaited()
 
     @property
     def address(self) -> str:
-        self._refuse()
+        self._raise_not_awaited()
 
     def __repr__(self) -> str:
         return "<pending leader: await this object>"

@@ -49,7 +49,7 @@ def connection(reader: Any) -> list[str]:
     found: list[str] = []
 
     def read() -> str:
-        while reader.begin():
+        while reader.start_message():
             call, fields = read_request(reader)
             decode = partial(call.decode_request, fields)
             found.append(describe_outcome(decode))
@@ -73,7 +73,7 @@ def describe_outcome(decode: Callable[[], object]) -> str:
         return " < ".join(chain)
     logs = [
         (log.index, log.term, log.type, log.data, log.extensions, log.encoded, log.appended_at)
-        for log in getattr(message, "entries", [message] if hasattr(message, "encoded") else ())
+        for log in getattr(message, "entries", [message] if hasattr(message, "encode_request_line") else ())
     ]
     return f"{message!r} {logs}"
 

@@ -80,7 +80,7 @@ class Worker:
 def serve(seconds: float) -> None:
     """Read one seed per line from standard input, run it, and print the outcome as JSON."""
     from pyraft.runtime.compiled import is_compiled
-    from pyraft.testing.runner.options import Options
+    from pyraft.testing.runner.options import ScenarioOptions
     from pyraft.testing.scenario import run_scenario
 
     logging.disable()
@@ -88,7 +88,7 @@ def serve(seconds: float) -> None:
     print(json.dumps("compiled" if is_compiled() else "source"), flush=True)
     for line in sys.stdin:
         start = process_time()
-        result = run_scenario(Options(seconds=seconds, preempt_lines=0.0).scenario(int(line)))
+        result = run_scenario(ScenarioOptions(seconds=seconds, preempt_lines=0.0).scenario(int(line)))
         seen = repr((result.history, result.strikes, result.begun))
         outcome = {
             "digest": f"{result.digest:016x}",

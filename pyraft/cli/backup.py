@@ -7,18 +7,18 @@ from argparse import Namespace
 from typing import Any
 from urllib.parse import urlencode
 
-from ..client.http.retry import reason_of
+from ..client.http.retry import error_text
 from ..errors import ConfigError, SnapshotFailedError
 from ..snapshots.backup_file import check_backup, read_backup, save_backup
 from ..snapshots.base import SnapshotMeta
-from .cluster import CODES, Cluster, code_of
-from .entries import members_text
-from .exit_codes import DAMAGED, DONE, NOT_APPLIED, USAGE, End
-from .output import Progress, confirm, printable, say, say_json, size_of
+from .cluster import EXIT_CODES, ClusterClient, exit_code_for
+from .entries import format_members
+from .exit_codes import CORRUPT, NOT_APPLIED, SUCCESS, USAGE, ExitError
+from .output import ProgressLine, confirm, format_size, print_json, print_out, printable
 
-_SILENCE_SECONDS = 600.0
+_IDLE_TIMEOUT = 600.0
 """A server may need minutes to write or load a state of many gigabytes."""
-_CODES = CODES | {307: NOT_APPLIED, 404: USAGE, 422: DAMAGED}
+_RESTORE_EXIT_CODES = EXIT_CODES | {307: NOT_APPLIED, 404: USAGE, 422: CORRUPT}
 """The exit codes of a restore. 307: the leader has changed; 404: the server is too old; 422: the backup is
 corrupt.
 """
@@ -29,79 +29,79 @@ def backup(options: Namespace) -> int:
     _check_target(options.file)
     path = f"/v1/backup?{urlencode({'max_age': options.max_age, 'timeout': options.timeout})}"
     with (
-        Cluster(options).download(path, _SILENCE_SECONDS) as response,
-        Progress("backup", int(response.headers["content-length"] or 0)) as progress,
+        ClusterClient(options).download(path, _IDLE_TIMEOUT) as response,
+        ProgressLine("backup", int(response.headers["content-length"] or 0)) as progress,
     ):
         try:
-            meta, state = read_backup(progress.reading(response))
+            meta, state = read_backup(progress.wrap(response))
             save_backup(meta, state, options.file)
         except SnapshotFailedError as error:
-            raise End(NOT_APPLIED, str(error)) from error
+            raise ExitError(NOT_APPLIED, str(error)) from error
         except ConfigError as error:
-            raise End(USAGE, str(error)) from error
+            raise ExitError(USAGE, str(error)) from error
     if options.json:
-        say_json({"file": options.file, "index": meta.index, "term": meta.term, "bytes": meta.size})
+        print_json({"file": options.file, "index": meta.index, "term": meta.term, "bytes": meta.size})
     else:
-        say(f"{printable(options.file)}: {_described(meta)}; verified and synced to disk")
-    return DONE
+        print_out(f"{printable(options.file)}: {_describe(meta)}; verified and synced to disk")
+    return SUCCESS
 
 
 def _check_target(path: str) -> None:
     """Validate the destination before requesting a download that may be gigabytes long."""
     if path == "-" or (os.path.exists(path) and not os.path.isfile(path)):
-        raise End(
+        raise ExitError(
             USAGE,
             f"{printable(path)!r} is not a regular file, which a backup needs because it is renamed into "
             "place once complete. Write to a file, then copy or compress it",
         )
     folder = os.path.dirname(os.path.abspath(path))
     if not os.path.isdir(folder):
-        raise End(USAGE, f"directory {printable(folder)!r} does not exist; create it first")
+        raise ExitError(USAGE, f"directory {printable(folder)!r} does not exist; create it first")
 
 
 def restore(options: Namespace) -> int:
     """Replace the state of the entire cluster with a backup."""
-    meta = _check(options.file)
-    servers = Cluster(options)
-    cluster, place = servers.leader()
+    meta = _verify_file(options.file)
+    servers = ClusterClient(options)
+    cluster, endpoint = servers.find_leader()
     id = cluster["leader"]
-    members = [f"{one['id']} at {one['address']}" for one in cluster["members"]]
-    last = max(one.get("commit_index", 0) for one in cluster["members"])
+    members = [f"{member['id']} at {member['address']}" for member in cluster["members"]]
+    last = max(member.get("commit_index", 0) for member in cluster["members"])
     confirm(
         options,
-        f"{printable(options.file)} is intact: {_described(meta)}.\nThe restore replaces all data in the "
+        f"{printable(options.file)} is intact: {_describe(meta)}.\nThe restore replaces all data in the "
         f"cluster of {printable(', '.join(members))}, which has committed {last} entries. The membership "
         "does not change. To be able to undo the restore, take a backup "
-        f"first.{_versions_differ(cluster['members'])}",
+        f"first.{_version_warning(cluster['members'])}",
         "Replace the data?",
     )
     size = os.path.getsize(options.file)
-    with open(options.file, "rb") as file, Progress("restore", size) as progress:
-        answer = servers.upload(place, "/v1/backup", progress.reading(file), size, _SILENCE_SECONDS)
-    if answer.status >= 300:
-        raise End(code_of(answer.status, _CODES), reason_of(answer))
+    with open(options.file, "rb") as file, ProgressLine("restore", size) as progress:
+        response = servers.upload(endpoint, "/v1/backup", progress.wrap(file), size, _IDLE_TIMEOUT)
+    if response.status >= 300:
+        raise ExitError(exit_code_for(response.status, _RESTORE_EXIT_CODES), error_text(response))
     if options.json:
-        say_json({"file": options.file, "index": meta.index, "bytes": meta.size, "leader": id})
+        print_json({"file": options.file, "index": meta.index, "bytes": meta.size, "leader": id})
     else:
-        say("done: a quorum has the restored state, and the remaining members will catch up")
-    return DONE
+        print_out("done: a quorum has the restored state, and the remaining members will catch up")
+    return SUCCESS
 
 
 def check_file(options: Namespace) -> int:
     """Run ``check`` on a backup file, without contacting a server."""
-    meta = _check(options.directory)
+    meta = _verify_file(options.directory)
     if options.json:
-        say_json({"index": meta.index, "term": meta.term, "bytes": meta.size, "damage": []})
+        print_json({"index": meta.index, "term": meta.term, "bytes": meta.size, "damage": []})
     else:
-        say(f"{printable(options.directory)} is intact: {_described(meta)}")
-    return DONE
+        print_out(f"{printable(options.directory)} is intact: {_describe(meta)}")
+    return SUCCESS
 
 
-def _versions_differ(members: list[dict[str, Any]]) -> str:
+def _version_warning(members: list[dict[str, Any]]) -> str:
     """Return a warning if an upgrade is in progress, because only the leader checks that it can read the
     backup.
     """
-    versions = sorted({str(one["version"]) for one in members if one.get("version")})
+    versions = sorted({str(member["version"]) for member in members if member.get("version")})
     if len(versions) < 2:
         return ""
     return (
@@ -111,23 +111,23 @@ def _versions_differ(members: list[dict[str, Any]]) -> str:
     )
 
 
-def _check(path: str) -> SnapshotMeta:
+def _verify_file(path: str) -> SnapshotMeta:
     try:
-        with open(path, "rb") as file, Progress("check", os.path.getsize(path)) as progress:
-            return check_backup(progress.reading(file))
+        with open(path, "rb") as file, ProgressLine("check", os.path.getsize(path)) as progress:
+            return check_backup(progress.wrap(file))
     except SnapshotFailedError as error:
-        raise End(DAMAGED, f"{printable(path)}: {error}") from error
+        raise ExitError(CORRUPT, f"{printable(path)}: {error}") from error
     except IsADirectoryError as error:
-        raise End(
+        raise ExitError(
             USAGE,
             f"{printable(path)} is a directory, but a backup is a file written by `pyraft backup`. To back "
             "up a server's data directory, start that server (after `pyraft recover` if it must run alone) "
             "and run `pyraft backup` against it",
         ) from error
     except OSError as error:
-        raise End(USAGE, f"failed to read {printable(path)}: {error.strerror}") from error
+        raise ExitError(USAGE, f"failed to read {printable(path)}: {error.strerror}") from error
 
 
-def _described(meta: SnapshotMeta) -> str:
-    members = printable(members_text(meta.configuration))
-    return f"the state after entry {meta.index}, {size_of(meta.size)}, from the cluster of {members}"
+def _describe(meta: SnapshotMeta) -> str:
+    members = printable(format_members(meta.configuration))
+    return f"the state after entry {meta.index}, {format_size(meta.size)}, from the cluster of {members}"

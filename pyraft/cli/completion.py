@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 from argparse import Namespace
 
-from .exit_codes import DONE
-from .output import say
+from .exit_codes import SUCCESS
+from .output import print_out
 
 _BASH = """\
 # eval "$(pyraft completion {shell})"
@@ -30,15 +30,15 @@ def completion(options: Namespace) -> int:
     """Print the completion script."""
     from .main import make_parser
 
-    words = dict(_words("", make_parser()))
+    words = dict(_completions("", make_parser()))
     cases = "\n".join(f'        "{path}") words="{" ".join(found)}" ;;' for path, found in words.items())
     paths = "|".join(f'"{path}"' for path in words if path)
     start = "autoload -U +X bashcompinit && bashcompinit\n" if options.shell == "zsh" else ""
-    say(_BASH.format(shell=options.shell, start=start, paths=paths, cases=cases))
-    return DONE
+    print_out(_BASH.format(shell=options.shell, start=start, paths=paths, cases=cases))
+    return SUCCESS
 
 
-def _words(path: str, parser: argparse.ArgumentParser) -> list[tuple[str, list[str]]]:
+def _completions(path: str, parser: argparse.ArgumentParser) -> list[tuple[str, list[str]]]:
     """Return each command path with the words that may follow it."""
     here: list[str] = []
     below: list[tuple[str, list[str]]] = []
@@ -46,7 +46,7 @@ def _words(path: str, parser: argparse.ArgumentParser) -> list[tuple[str, list[s
         if isinstance(action, argparse._SubParsersAction):
             for name, child in action.choices.items():
                 here.append(name)
-                below += _words(f"{path} {name}", child)
+                below += _completions(f"{path} {name}", child)
         elif action.help != argparse.SUPPRESS:
             here += [option for option in action.option_strings if option.startswith("--")]
             here += [str(choice) for choice in action.choices or () if not action.option_strings]

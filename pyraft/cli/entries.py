@@ -15,14 +15,14 @@ from ..store.calls import decode_call
 from ..store.extensions import Do, End, Open, SetLimit, read_extension
 from .output import printable
 
-_MOST_CHARACTERS = 60
-_MOST_PARTS = 20
+_MAX_CHARACTERS = 60
+_MAX_PARTS = 20
 
 
-def text_of(log: Log) -> str:
+def describe_entry(log: Log) -> str:
     """Describe ``log`` on one line, with control characters escaped."""
     try:
-        return printable(_TEXTS[log.type](log))
+        return printable(_DESCRIBERS[log.type](log))
     except (ConfigError, CorruptStoreError, ValueError, OverflowError) as error:
         return printable(f"unreadable {log.type.name.lower()} entry: {error}")
 
@@ -33,8 +33,8 @@ def as_json(log: Log) -> dict[str, Any]:
         "index": log.index,
         "term": log.term,
         "type": log.type.name.lower(),
-        "at": time_of(log),
-        "text": text_of(log),
+        "at": appended_time(log),
+        "text": describe_entry(log),
         "data_base64": b64encode(log.data).decode(),
     }
     if log.extensions:
@@ -42,7 +42,7 @@ def as_json(log: Log) -> dict[str, Any]:
     return fields
 
 
-def time_of(log: Log) -> str | None:
+def appended_time(log: Log) -> str | None:
     """Return the time at which the leader appended ``log``, by the leader's clock, or None if it is unknown."""
     try:
         moment = datetime.fromtimestamp(log.appended_at / 1e9, UTC) if log.appended_at else None
@@ -51,7 +51,7 @@ def time_of(log: Log) -> str | None:
     return None if moment is None else moment.strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def members_text(configuration: Configuration) -> str:
+def format_members(configuration: Configuration) -> str:
     """List the members with their addresses, marking the non-voters."""
     found = [
         f"{server.id} at {server.address}" + ("" if server.suffrage is Suffrage.VOTER else " (non-voter)")
@@ -60,7 +60,7 @@ def members_text(configuration: Configuration) -> str:
     return _joined(found) or "none"
 
 
-def _command(log: Log) -> str:
+def _describe_command(log: Log) -> str:
     extension = read_extension(log)
     match extension:
         case Open(ttl):
@@ -72,81 +72,81 @@ def _command(log: Log) -> str:
         case SetLimit(name, value):
             return f"limit {name} to {value}"
         case Do(session, number, _, ttl) if session:
-            return f"session {session}, command {number}: {_data(log.data)}"
+            return f"session {session}, command {number}: {_describe_data(log.data)}"
         case Do(_, _, _, ttl) if ttl:
-            return f"with ttl {ttl:g} s: {_data(log.data)}"
-    return _data(log.data)
+            return f"with ttl {ttl:g} s: {_describe_data(log.data)}"
+    return _describe_data(log.data)
 
 
-def _data(data: bytes) -> str:
+def _describe_data(data: bytes) -> str:
     try:
-        return _store_command(commands.decode(data))
+        return _describe_store_command(commands.decode(data))
     except (ConfigError, CommandTooLargeError):
         pass
     try:
         name, arguments = decode_call(data)
     except ConfigError:
-        return f"command {short(data)}"
-    return f"{name}({_joined([short(one) for one in arguments])})"
+        return f"command {abbreviate(data)}"
+    return f"{name}({_joined([abbreviate(argument) for argument in arguments])})"
 
 
-def _store_command(command: list[Any]) -> str:
+def _describe_store_command(command: list[Any]) -> str:
     match command[1:]:
         case ["write", puts, deletes, expect, bound]:
-            parts = [f"put {short(key)} = {short(value)}" for key, value in puts.items()]
-            parts += [f"delete {short(key)}" for key in deletes]
+            parts = [f"put {abbreviate(key)} = {abbreviate(value)}" for key, value in puts.items()]
+            parts += [f"delete {abbreviate(key)}" for key in deletes]
             text = _joined(parts) or "no-op"
             if bound:
                 text += ", ephemeral"
-            revisions = [f"{short(key)} has revision {revision}" for key, revision in expect.items()]
+            revisions = [f"{abbreviate(key)} has revision {revision}" for key, revision in expect.items()]
             return text + (f", if {_joined(revisions)}" if revisions else "")
         case ["add", key, amount]:
-            return f"add {amount} to {short(key)}"
-        case ["stock", shelf, item]:
-            return f"enqueue in {short(shelf)}: {short(item)}"
-        case ["take", shelf, slots, note]:
-            said = f", note {short(note)}" if note else ""
-            return f"acquire {'lock' if slots else 'an item of queue'} {short(shelf)}{said}"
-        case ["back", shelf, ticket]:
-            return f"release ticket {ticket} of {short(shelf)}"
-        case [_, shelf, ticket]:
-            return f"ack ticket {ticket} of {short(shelf)}"
-    return short(command)
+            return f"add {amount} to {abbreviate(key)}"
+        case ["stock", name, item]:
+            return f"enqueue in {abbreviate(name)}: {abbreviate(item)}"
+        case ["take", name, slots, note]:
+            suffix = f", note {abbreviate(note)}" if note else ""
+            return f"acquire {'lock' if slots else 'an item of queue'} {abbreviate(name)}{suffix}"
+        case ["back", name, ticket]:
+            return f"release ticket {ticket} of {abbreviate(name)}"
+        case [_, name, ticket]:
+            return f"ack ticket {ticket} of {abbreviate(name)}"
+    return abbreviate(command)
 
 
-def short(value: Any) -> str:
+def abbreviate(value: Any) -> str:
     """Return a truncated ``repr`` of ``value``.
 
     Bytes are shown as text if they are UTF-8, and otherwise in hex.
     """
     if isinstance(value, bytes):
         try:
-            text = value[: 4 * _MOST_CHARACTERS].decode(errors="strict" if len(value) < 240 else "ignore")
+            text = value[: 4 * _MAX_CHARACTERS].decode(errors="strict" if len(value) < 240 else "ignore")
         except UnicodeDecodeError:
             return f"{value[:16].hex(' ')}{' …' * (len(value) > 16)} ({len(value)} bytes)"
-        return _cut(text, len(value))
+        return _truncate(text, len(value))
     if isinstance(value, str):
-        return _cut(value, len(value))
+        return _truncate(value, len(value))
     text = repr(value)
-    return text if len(text) <= _MOST_CHARACTERS else f"{text[:_MOST_CHARACTERS]}…"
+    return text if len(text) <= _MAX_CHARACTERS else f"{text[:_MAX_CHARACTERS]}…"
 
 
-def _cut(text: str, length: int) -> str:
-    if len(text) <= _MOST_CHARACTERS:
+def _truncate(text: str, length: int) -> str:
+    if len(text) <= _MAX_CHARACTERS:
         return repr(text)
-    return f"{text[:_MOST_CHARACTERS]!r}… (length {length})"
+    return f"{text[:_MAX_CHARACTERS]!r}… (length {length})"
 
 
 def _joined(parts: list[str]) -> str:
-    more = len(parts) - _MOST_PARTS
-    return ", ".join(parts[:_MOST_PARTS]) + (f", and {more} more" if more > 0 else "")
+    more = len(parts) - _MAX_PARTS
+    return ", ".join(parts[:_MAX_PARTS]) + (f", and {more} more" if more > 0 else "")
 
 
-_TEXTS: dict[LogType, Callable[[Log], str]] = {
-    LogType.COMMAND: _command,
+_DESCRIBERS: dict[LogType, Callable[[Log], str]] = {
+    LogType.COMMAND: _describe_command,
     LogType.NOOP: lambda log: f"no-op from the new leader of term {log.term}",
     LogType.BARRIER: lambda log: "barrier",
-    LogType.CONFIGURATION: lambda log: f"members: {members_text(decode_configuration(log.data))}",
-    LogType.ADD_PEER_DEPRECATED: lambda log: f"members: {members_text(decode_peers(log.data))}",
-    LogType.REMOVE_PEER_DEPRECATED: lambda log: f"members: {members_text(decode_peers(log.data))}",
+    LogType.CONFIGURATION: lambda log: f"members: {format_members(decode_configuration(log.data))}",
+    LogType.ADD_PEER_DEPRECATED: lambda log: f"members: {format_members(decode_peers(log.data))}",
+    LogType.REMOVE_PEER_DEPRECATED: lambda log: f"members: {format_members(decode_peers(log.data))}",
 }

@@ -12,7 +12,7 @@ from types import FrameType
 
 from ..client import Client, Hold
 from ..client.context import ClientRuntime
-from ..client.http.transport import HttpWire
+from ..client.http.transport import SocketTransport
 from ..errors import (
     ConfigError,
     LockLostError,
@@ -22,13 +22,13 @@ from ..errors import (
     RaftError,
     UnsupportedProtocolError,
 )
-from .cluster import tls_contexts, token_of
-from .exit_codes import NO, NOT_APPLIED, UNKNOWN, USAGE, End
-from .output import tell
+from .cluster import read_token, tls_contexts
+from .exit_codes import NEGATIVE, NOT_APPLIED, UNKNOWN, USAGE, ExitError
+from .output import print_safely
 
-_WARN_SHARE, _KILL_SHARE = 0.4, 0.1
+_TERMINATE_FRACTION, _KILL_FRACTION = 0.4, 0.1
 """The fractions of the ttl that remain when the program receives SIGTERM and SIGKILL, respectively."""
-_LOOK_SECONDS = 0.02
+_POLL_INTERVAL = 0.02
 _FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 
 
@@ -38,10 +38,15 @@ def lock(options: Namespace) -> int:
     Exit with 1 if the wait times out, or with 4 if the lock is lost.
     """
     runtime = ClientRuntime()
-    new_wire = partial(HttpWire, runtime, token_of(options), tls_contexts(options))
+    new_transport = partial(SocketTransport, runtime, read_token(options), tls_contexts(options))
     try:
         client = Client.over(
-            new_wire, runtime, servers=options.servers, ttl=options.ttl, timeout=options.timeout, follow=True
+            new_transport,
+            runtime,
+            servers=options.servers,
+            ttl=options.ttl,
+            timeout=options.timeout,
+            follow=True,
         )
         with client:
             note = options.note.encode("utf-8", "surrogateescape")
@@ -49,18 +54,18 @@ def lock(options: Namespace) -> int:
             with waiting as hold:
                 code = _run(options.program, hold, options.ttl)
                 if hold.is_lost:
-                    raise End(UNKNOWN, f"lost lock {options.name!r}; the program was stopped")
+                    raise ExitError(UNKNOWN, f"lost lock {options.name!r}; the program was stopped")
                 return code
     except LockTimeoutError as error:
-        raise End(NO, str(error)) from error
+        raise ExitError(NEGATIVE, str(error)) from error
     except (ConfigError, UnsupportedProtocolError) as error:
-        raise End(USAGE, str(error)) from error
+        raise ExitError(USAGE, str(error)) from error
     except NotAppliedError as error:
-        raise End(NOT_APPLIED, str(error)) from error
+        raise ExitError(NOT_APPLIED, str(error)) from error
     except (OutcomeUnknownError, LockLostError) as error:
-        raise End(UNKNOWN, str(error)) from error
+        raise ExitError(UNKNOWN, str(error)) from error
     except RaftError as error:
-        raise End(NO, str(error)) from error
+        raise ExitError(NEGATIVE, str(error)) from error
 
 
 def _run(program: list[str], hold: Hold, ttl: float) -> int:
@@ -68,43 +73,43 @@ def _run(program: list[str], hold: Hold, ttl: float) -> int:
     command = [sys.executable, "-I", "-S", os.path.join(os.path.dirname(__file__), "lock_exec.py")]
     command += [str(os.getpid()), *program]
     environment = {**os.environ, "PYRAFT_TOKEN_OF_LOCK": str(hold.token)}
-    with _Forwarding() as forwarding:
+    with _SignalForwarder() as forwarding:
         process = subprocess.Popen(command, env=environment, process_group=0)  # noqa: S603  (the user chose the program)
-        forwarding.begin(process)
-        return _look_after(process, hold, ttl)
+        forwarding.attach(process)
+        return _supervise(process, hold, ttl)
 
 
-def _look_after(process: subprocess.Popen[bytes], hold: Hold, ttl: float) -> int:
+def _supervise(process: subprocess.Popen[bytes], hold: Hold, ttl: float) -> int:
     hold.when_lost(partial(_signal, process, signal.SIGKILL))
-    is_warned = False
+    is_terminating = False
     try:
         with _Foreground(process):
             while True:
                 try:
-                    code = process.wait(_LOOK_SECONDS)
+                    code = process.wait(_POLL_INTERVAL)
                     return 128 - code if code < 0 else code
                 except subprocess.TimeoutExpired:
                     pass
                 if _is_suspended(process):
                     _signal(process, signal.SIGCONT)
-                    tell(
+                    print_safely(
                         "pyraft: resuming the suspended program, because it holds a lock that others may "
                         "be waiting for",
                         sys.stderr,
                     )
-                if hold.remaining < ttl * _KILL_SHARE:
+                if hold.remaining < ttl * _KILL_FRACTION:
                     _signal(process, signal.SIGKILL)
-                elif hold.remaining < ttl * _WARN_SHARE and not is_warned:
-                    is_warned = True
+                elif hold.remaining < ttl * _TERMINATE_FRACTION and not is_terminating:
+                    is_terminating = True
                     _signal(process, signal.SIGTERM)
-                    tell("pyraft: failed to renew the lock; stopping the program", sys.stderr)
+                    print_safely("pyraft: failed to renew the lock; stopping the program", sys.stderr)
     finally:
         if process.poll() is None:
             _signal(process, signal.SIGKILL)
             process.wait()
 
 
-class _Forwarding:
+class _SignalForwarder:
     """A context manager that forwards signals to the program, including those that arrive while it starts.
 
     Otherwise, Ctrl-C would make this process release the lock and leave the program running.
@@ -112,25 +117,25 @@ class _Forwarding:
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
-        self._early: list[int] = []
+        self._pending: list[int] = []
 
-    def __enter__(self) -> _Forwarding:
-        self._before = {number: signal.signal(number, self._take) for number in _FORWARDED}
+    def __enter__(self) -> _SignalForwarder:
+        self._previous_handlers = {number: signal.signal(number, self._on_signal) for number in _FORWARDED}
         return self
 
     def __exit__(self, *error: object) -> None:
-        for number, handler in self._before.items():
+        for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
 
-    def begin(self, process: subprocess.Popen[bytes]) -> None:
+    def attach(self, process: subprocess.Popen[bytes]) -> None:
         """Start forwarding to ``process``, and deliver the signals received so far."""
         self._process = process
-        for number in self._early:
+        for number in self._pending:
             _signal(process, number)
 
-    def _take(self, number: int, frame: FrameType | None) -> None:
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
         if self._process is None:
-            self._early.append(number)
+            self._pending.append(number)
         else:
             _signal(self._process, number)
 
@@ -143,15 +148,15 @@ class _Foreground:
         self._has_terminal = os.isatty(0) and os.tcgetpgrp(0) == os.getpgrp()
 
     def __enter__(self) -> None:
-        self._set(self._process.pid)
+        self._set_foreground(self._process.pid)
         # The program may have been stopped for reading the terminal from the background.
         if self._has_terminal:
             _signal(self._process, signal.SIGCONT)
 
     def __exit__(self, *error: object) -> None:
-        self._set(os.getpgrp())
+        self._set_foreground(os.getpgrp())
 
-    def _set(self, group: int) -> None:
+    def _set_foreground(self, group: int) -> None:
         if self._has_terminal:
             before = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
             try:

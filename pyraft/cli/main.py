@@ -12,15 +12,15 @@ from typing import Any
 
 from .. import __version__
 from .cluster import DEFAULT_SERVERS
-from .exit_codes import UNKNOWN, End
-from .output import fill_gaps, printable, silence, tell
+from .exit_codes import UNKNOWN, ExitError
+from .output import discard_output, ensure_standard_streams, print_safely, printable
 
-_HIDDEN = "\0--"
+_DASHES_PLACEHOLDER = "\0--"
 """A placeholder for ``--``. It cannot collide with a real argument, which never contains a NUL."""
 
 _Add = Callable[..., argparse.ArgumentParser]
 
-_CODES = (
+_EXIT_CODES_HELP = (
     "exit codes: 0 success; 1 negative result (key not found, revision mismatch, cluster unhealthy); 2 "
     "usage error; 3 not applied, safe to retry; 4 outcome unknown; 5 corruption found"
 )
@@ -28,24 +28,24 @@ _CODES = (
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command, and return its exit code."""
-    fill_gaps()
+    ensure_standard_streams()
     options = _parse(sys.argv[1:] if arguments is None else arguments)
     module, _, name = options.run.partition(":")
     try:
         code: int = getattr(import_module(f".{module}", __package__), name)(options)
         return code
-    except End as end:
-        if str(end):  # The message may quote a server or the user, so escape it.
-            tell("pyraft: " + "\n".join(map(printable, str(end).split("\n"))), sys.stderr)
-        return end.code
+    except ExitError as exit_error:
+        if str(exit_error):  # The message may quote a server or the user, so escape it.
+            print_safely("pyraft: " + "\n".join(map(printable, str(exit_error).split("\n"))), sys.stderr)
+        return exit_error.code
     except KeyboardInterrupt:
         return 130
     except BrokenPipeError:  # The reader closed the pipe, as `head` does.
-        silence(sys.stdout)
+        discard_output(sys.stdout)
         return 0
     # For example, the output device is full. The request may already have been applied.
     except OSError as error:
-        tell(f"pyraft: {error}", sys.stderr)
+        print_safely(f"pyraft: {error}", sys.stderr)
         return UNKNOWN
 
 
@@ -56,12 +56,14 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     meaning.
     """
     first = arguments.index("--") + 1 if "--" in arguments else len(arguments)
-    hidden = [_HIDDEN if one == "--" else one for one in arguments[first:]]
+    hidden = [_DASHES_PLACEHOLDER if argument == "--" else argument for argument in arguments[first:]]
     options = make_parser().parse_args([*arguments[:first], *hidden])
     for name, value in vars(options).items():
         if isinstance(value, list):
-            setattr(options, name, ["--" if one == _HIDDEN else one for one in value])
-        elif value == _HIDDEN:
+            setattr(
+                options, name, ["--" if argument == _DASHES_PLACEHOLDER else argument for argument in value]
+            )
+        elif value == _DASHES_PLACEHOLDER:
             setattr(options, name, "--")
     return options
 
@@ -69,7 +71,7 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
 def make_parser() -> argparse.ArgumentParser:
     """Build the parser for all commands and options."""
     parser = argparse.ArgumentParser(
-        "pyraft", description="Run and manage a replicated key-value store.", epilog=_CODES
+        "pyraft", description="Run and manage a replicated key-value store.", epilog=_EXIT_CODES_HELP
     )
     parser.add_argument("--version", action="version", version=f"pyraft {__version__}")
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
@@ -77,7 +79,7 @@ def make_parser() -> argparse.ArgumentParser:
 
     def add(name: str, run: str, help: str, **more: Any) -> argparse.ArgumentParser:
         command = commands.add_parser(
-            name, help=help, description=help, epilog=_CODES, parents=[client], **more
+            name, help=help, description=help, epilog=_EXIT_CODES_HELP, parents=[client], **more
         )
         command.set_defaults(run=run)
         return command
@@ -92,7 +94,7 @@ def make_parser() -> argparse.ArgumentParser:
     _add_lock(add)
     _add_members(commands)
     _add_backups(add)
-    _add_stopped(commands)
+    _add_offline(commands)
     completion = commands.add_parser(
         "completion",
         help="print a shell completion script",
@@ -153,7 +155,7 @@ def _add_serving(commands: Any) -> None:
         help="run a server",
         description="Run a server. The same command line works for the first start, for a restart, and after the "
         "loss of the disk.",
-        epilog=_CODES,
+        epilog=_EXIT_CODES_HELP,
     )
     serve.add_argument(
         "directory", type=_path, metavar="DIR", help="data directory; created if it does not exist"
@@ -239,7 +241,9 @@ def _add_serving(commands: Any) -> None:
     )
     serve.set_defaults(run="serve:serve")
 
-    dev = commands.add_parser("dev", help="run a local development cluster until Ctrl-C", epilog=_CODES)
+    dev = commands.add_parser(
+        "dev", help="run a local development cluster until Ctrl-C", epilog=_EXIT_CODES_HELP
+    )
     dev.add_argument(
         "directory",
         type=_path,
@@ -382,12 +386,12 @@ def _add_backups(add: _Add) -> None:
     restore.add_argument("--yes", action="store_true", help="skip the confirmation prompt")
 
 
-def _add_stopped(commands: Any) -> None:
+def _add_offline(commands: Any) -> None:
     """Add the commands that work on the data directory of a stopped server."""
 
     def add(name: str, run: str, help: str, what: str = "") -> argparse.ArgumentParser:
         command: argparse.ArgumentParser = commands.add_parser(
-            name, help=help, description=help, epilog=_CODES
+            name, help=help, description=help, epilog=_EXIT_CODES_HELP
         )
         command.add_argument(
             "directory", type=_path, metavar="DIR", help=f"data directory of a stopped server{what}"

@@ -7,9 +7,9 @@ from argparse import Namespace
 from typing import Any
 from urllib.parse import quote
 
-from .cluster import Cluster, checked_text
-from .exit_codes import DONE, NO, NOT_APPLIED, UNKNOWN, USAGE, End
-from .output import printable, say, say_json, say_table, tell
+from .cluster import ClusterClient, checked_text
+from .exit_codes import NEGATIVE, NOT_APPLIED, SUCCESS, UNKNOWN, USAGE, ExitError
+from .output import print_json, print_out, print_safely, print_table, printable
 
 _CATCH_UP_SECONDS = 30.0
 """Long enough for the leader to give up on an unreachable server (ten election timeouts) and report the
@@ -23,26 +23,26 @@ def status(options: Namespace) -> int:
     Exit with 1 if the cluster cannot accept writes.
     """
     try:
-        found = Cluster(options).get_json("/v1/status")
-    except End as end:
-        if end.code != NOT_APPLIED:
+        cluster = ClusterClient(options).get_json("/v1/status")
+    except ExitError as error:
+        if error.code != NOT_APPLIED:
             raise
         if options.json:
-            say_json({"leader": None, "healthy": False, "members": [], "error": str(end)})
-        raise End(NO, str(end)) from end
+            print_json({"leader": None, "healthy": False, "members": [], "error": str(error)})
+        raise ExitError(NEGATIVE, str(error)) from error
     if options.json:
-        say_json(found)
+        print_json(cluster)
     else:
-        _say_status(found)
-    for member in found["members"]:
+        _print_status(cluster)
+    for member in cluster["members"]:
         for warning in member.get("warnings", ()):
-            tell(printable(f"pyraft: warning from {member['id']}: {warning}"), sys.stderr)
-    return DONE if found["healthy"] else NO
+            print_safely(printable(f"pyraft: warning from {member['id']}: {warning}"), sys.stderr)
+    return SUCCESS if cluster["healthy"] else NEGATIVE
 
 
-def _say_status(found: dict[str, Any]) -> None:
-    last = max((member.get("last_index", 0) for member in found["members"]), default=0)
-    say_table(
+def _print_status(cluster: dict[str, Any]) -> None:
+    last = max((member.get("last_index", 0) for member in cluster["members"]), default=0)
+    print_table(
         (
             "ID",
             "ROLE",
@@ -57,19 +57,20 @@ def _say_status(found: dict[str, Any]) -> None:
             "PID",
             "VERSION",
         ),
-        [_row(member, last) for member in found["members"]],
+        [_row(member, last) for member in cluster["members"]],
     )
-    wrong = found.get("wrong", ())  # Older servers report neither this field nor a headline.
-    if wrong or not found["healthy"] or any(member["answers"] is None for member in found["members"]):
-        say(
+    problems = cluster.get("wrong", ())  # Older servers report neither this field nor a headline.
+    if problems or not cluster["healthy"] or any(member["answers"] is None for member in cluster["members"]):
+        print_out(
             printable(
-                found.get(
-                    "headline", "the cluster is degraded" if found["healthy"] else "the cluster has no leader"
+                cluster.get(
+                    "headline",
+                    "the cluster is degraded" if cluster["healthy"] else "the cluster has no leader",
                 )
             )
         )
-    for text in wrong:
-        say(f"- {printable(text)}")
+    for text in problems:
+        print_out(f"- {printable(text)}")
 
 
 def _row(member: dict[str, Any], last: int) -> list[object]:
@@ -100,66 +101,74 @@ def _milliseconds(seconds: float | None) -> str | None:
 
 
 def list_members(options: Namespace) -> int:
-    members = Cluster(options).get_json("/v1/members")["members"]
+    members = ClusterClient(options).get_json("/v1/members")["members"]
     if options.json:
         for member in members:
-            say_json(member)
+            print_json(member)
     else:
-        say_table(
+        print_table(
             ("ID", "SUFFRAGE", "ADDRESS", "CLIENTS"),
-            [(one["id"], one["suffrage"], one["address"], one.get("clients")) for one in members],
+            [(entry["id"], entry["suffrage"], entry["address"], entry.get("clients")) for entry in members],
         )
-    return DONE
+    return SUCCESS
 
 
 def add(options: Namespace) -> int:
-    return _change(options, "PUT", "" if options.vote else "?vote=false", options.address, _CATCH_UP_SECONDS)
+    return _change_member(
+        options, "PUT", "" if options.vote else "?vote=false", options.address, _CATCH_UP_SECONDS
+    )
 
 
 def move(options: Namespace) -> int:
     """Change a member's address without changing its suffrage."""
-    member = _find(options)
-    return _change(options, "PUT", "" if member["suffrage"] == "voter" else "?vote=false", options.address)
+    member = _find_member(options)
+    return _change_member(
+        options, "PUT", "" if member["suffrage"] == "voter" else "?vote=false", options.address
+    )
 
 
 def promote(options: Namespace) -> int:
-    return _change(options, "PUT", "", _find(options)["address"], _CATCH_UP_SECONDS)
+    return _change_member(options, "PUT", "", _find_member(options)["address"], _CATCH_UP_SECONDS)
 
 
 def demote(options: Namespace) -> int:
-    return _change(options, "PUT", "?vote=false", _find(options)["address"])
+    return _change_member(options, "PUT", "?vote=false", _find_member(options)["address"])
 
 
 def remove(options: Namespace) -> int:
-    return _change(options, "DELETE")
+    return _change_member(options, "DELETE")
 
 
 def lead(options: Namespace) -> int:
-    return _change(options, "POST", "/lead")
+    return _change_member(options, "POST", "/lead")
 
 
-def _find(options: Namespace) -> dict[str, Any]:
-    members: list[dict[str, Any]] = Cluster(options).get_json("/v1/members")["members"]
+def _find_member(options: Namespace) -> dict[str, Any]:
+    members: list[dict[str, Any]] = ClusterClient(options).get_json("/v1/members")["members"]
     found = next((member for member in members if member["id"] == options.id), None)
     if found is None:
-        raise End(NO, f"there is no member {options.id!r}")
+        raise ExitError(NEGATIVE, f"there is no member {options.id!r}")
     return found
 
 
-def _change(options: Namespace, method: str, rest: str = "", address: str = "", patience: float = 0.0) -> int:
+def _change_member(
+    options: Namespace, method: str, suffix: str = "", address: str = "", min_timeout: float = 0.0
+) -> int:
     if not options.id:
-        raise End(USAGE, "ID must not be empty")
-    path = f"/v1/members/{quote(checked_text('the id', options.id), safe='')}{rest}"
+        raise ExitError(USAGE, "ID must not be empty")
+    path = f"/v1/members/{quote(checked_text('the id', options.id), safe='')}{suffix}"
     checked_text("the address", address)
-    patience = 0.0 if options.timeout else patience  # An explicit --timeout takes precedence.
+    min_timeout = 0.0 if options.timeout else min_timeout  # An explicit --timeout takes precedence.
     try:
-        Cluster(options).ask(method, path, address.encode(), patience=patience)
-    except End as end:
-        if end.code != UNKNOWN:
+        ClusterClient(options).request(method, path, address.encode(), min_timeout=min_timeout)
+    except ExitError as error:
+        if error.code != UNKNOWN:
             raise
-        raise End(UNKNOWN, f"{end}. Run `pyraft members` to check whether the change was applied") from end
+        raise ExitError(
+            UNKNOWN, f"{error}. Run `pyraft members` to check whether the change was applied"
+        ) from error
     if options.json:
-        say_json({"id": options.id, "done": True})
+        print_json({"id": options.id, "done": True})
     else:
-        say(f"{options.id}: done")
-    return DONE
+        print_out(f"{options.id}: done")
+    return SUCCESS

@@ -10,28 +10,28 @@ from contextlib import closing
 from dataclasses import dataclass
 
 from ..configuration import Configuration, decode_configuration
-from ..core.rules.election import START_OF_LOG, Ballot, LogPosition
+from ..core.rules.election import START_OF_LOG, HardState, LogPosition
 from ..core.snapshot.startup import check_reaches, restore_newest
 from ..core.state.node_log import NodeLog
-from ..core.state.node_state import load_ballot
+from ..core.state.node_state import load_hard_state
 from ..errors import REJOIN, ConfigError, CorruptStoreError, RaftError, StorageError
 from ..log import Log
 from ..logstore.offline import StoppedStore
-from ..recovery import AnyState
+from ..recovery import DiscardingFSM
 from ..snapshots import FileSnapshotStore, InmemSnapshotStore
 from ..snapshots.base import SnapshotMeta, SnapshotStore
 from ..snapshots.file_store import FOLDER
 from .backup import check_file
-from .entries import as_json, members_text, text_of, time_of
-from .exit_codes import DAMAGED, DONE, NO, USAGE, End
-from .output import printable, say, say_json, say_next
+from .entries import appended_time, as_json, describe_entry, format_members
+from .exit_codes import CORRUPT, NEGATIVE, SUCCESS, USAGE, ExitError
+from .output import print_json, print_out, print_streaming, printable
 
 _READ_BYTES = 1 << 20
-_ALL = 1 << 30
+_RETAIN_ALL = 1 << 30
 
 
 @dataclass
-class Stopped:
+class StoppedServer:
     """The persistent state of a stopped server.
 
     Attributes:
@@ -41,7 +41,7 @@ class Stopped:
 
     store: StoppedStore
     snapshots: SnapshotStore
-    ballot: Ballot
+    hard_state: HardState
     newest: SnapshotMeta | None
     end: LogPosition
     configuration: Configuration
@@ -56,14 +56,14 @@ def open_stopped(directory: str) -> StoppedStore:
     try:
         return StoppedStore(directory)
     except CorruptStoreError as error:
-        raise End(DAMAGED, printable(str(error))) from error
+        raise ExitError(CORRUPT, printable(str(error))) from error
     except ConfigError as error:
-        raise End(USAGE, printable(str(error))) from error
+        raise ExitError(USAGE, printable(str(error))) from error
     except StorageError as error:
-        raise End(NO, printable(str(error))) from error
+        raise ExitError(NEGATIVE, printable(str(error))) from error
 
 
-def look(store: StoppedStore) -> Stopped:
+def read_state(store: StoppedStore) -> StoppedServer:
     """Read a stopped server's state from ``store`` and the snapshots in the same directory.
 
     Raises:
@@ -72,7 +72,9 @@ def look(store: StoppedStore) -> Stopped:
     assert store.directory is not None
     has_snapshots = os.path.isdir(os.path.join(store.directory, FOLDER))
     snapshots = (
-        FileSnapshotStore(store.directory, _ALL, read_only=True) if has_snapshots else InmemSnapshotStore()
+        FileSnapshotStore(store.directory, _RETAIN_ALL, read_only=True)
+        if has_snapshots
+        else InmemSnapshotStore()
     )
     newest = next(iter(snapshots.list()), None)
     last = store.last_index()
@@ -84,8 +86,8 @@ def look(store: StoppedStore) -> Stopped:
     later = [index for index in store.configurations if index > at]
     if later:
         configuration = decode_configuration(store.get_log(later[-1]).data)
-    return Stopped(
-        store, snapshots, load_ballot(store), newest, max(ends, default=START_OF_LOG), configuration
+    return StoppedServer(
+        store, snapshots, load_hard_state(store), newest, max(ends, default=START_OF_LOG), configuration
     )
 
 
@@ -93,18 +95,18 @@ def log(options: Namespace) -> int:
     """Print the log entries, oldest first."""
     with closing(open_stopped(options.directory)) as store:
         if not options.json:
-            say(f"{'ENTRY':>10}  {'TERM':>6}  {'APPENDED':20}  WHAT")
+            print_out(f"{'ENTRY':>10}  {'TERM':>6}  {'APPENDED':20}  WHAT")
         try:
             for entry in _entries(store, options.first, options.last):
                 if options.json:
-                    say_next(as_json(entry))
+                    print_streaming(as_json(entry))
                 else:
-                    say_next(
-                        f"{entry.index:>10}  {entry.term:>6}  {time_of(entry) or '-':20}  {text_of(entry)}"
+                    print_streaming(
+                        f"{entry.index:>10}  {entry.term:>6}  {appended_time(entry) or '-':20}  {describe_entry(entry)}"
                     )
         except CorruptStoreError as error:
-            raise End(DAMAGED, printable(str(error))) from error
-    return DONE
+            raise ExitError(CORRUPT, printable(str(error))) from error
+    return SUCCESS
 
 
 def _entries(store: StoppedStore, first: int, last: int | None) -> Iterator[Log]:
@@ -122,29 +124,33 @@ def check(options: Namespace) -> int:
         return check_file(options)
     try:
         opened = open_stopped(options.directory)
-    except End as end:
-        if end.code != DAMAGED:
+    except ExitError as exit_error:
+        if exit_error.code != CORRUPT:
             raise
-        return _say_damage(options, [str(end)])
+        return _report_corruption(options, [str(exit_error)])
     with closing(opened) as store:
-        findings = [*_caught(store.findings), *_damaged_snapshots(store)]
+        findings = [*_caught(store.findings), *_snapshot_findings(store)]
         try:
-            found = look(store)
-            findings += [one for one in _why_no_start(found) if not any(known in one for known in findings)]
+            state = read_state(store)
+            findings += [
+                finding
+                for finding in _startup_errors(state)
+                if not any(known in finding for known in findings)
+            ]
         except StorageError as error:
             findings.append(str(error))
         if findings:
-            return _say_damage(options, findings)
+            return _report_corruption(options, findings)
         if options.json:
-            say_json(_as_json(found))
+            print_json(_as_json(state))
         else:
-            _say_whole(found)
-    return DONE
+            _report_intact(state)
+    return SUCCESS
 
 
-def _damaged_snapshots(store: StoppedStore) -> Iterator[str]:
+def _snapshot_findings(store: StoppedStore) -> Iterator[str]:
     if os.path.isdir(os.path.join(str(store.directory), FOLDER)):
-        snapshots = FileSnapshotStore(str(store.directory), _ALL, read_only=True)
+        snapshots = FileSnapshotStore(str(store.directory), _RETAIN_ALL, read_only=True)
         yield from _caught(lambda: map(str, snapshots.findings()))
 
 
@@ -156,61 +162,61 @@ def _caught(findings: Callable[[], Iterator[str]]) -> Iterator[str]:
         yield str(error)
 
 
-def _why_no_start(found: Stopped) -> Iterator[str]:
+def _startup_errors(state: StoppedServer) -> Iterator[str]:
     """Yield the error that the files would cause at startup, if there is one."""
-    id = found.store.server_id or ""
+    id = state.store.server_id or ""
     logging.disable()  # The startup code would log what this command reports itself.
     try:
-        restored = restore_newest(found.snapshots, AnyState(), id, found.store)
+        restored = restore_newest(state.snapshots, DiscardingFSM(), id, state.store)
         position = START_OF_LOG if restored is None else LogPosition(restored.term, restored.index)
-        log = NodeLog(found.store, position, b"" if restored is None else restored.lineage)
-        check_reaches(found.snapshots, restored, log.last, found.store)
-        log.check_holds_commit(id)
+        log = NodeLog(state.store, position, b"" if restored is None else restored.lineage)
+        check_reaches(state.snapshots, restored, log.last, state.store)
+        log.check_reaches_commit(id)
     except RaftError as error:
         yield str(error)
     finally:
         logging.disable(logging.NOTSET)
 
 
-def _say_damage(options: Namespace, findings: list[str]) -> int:
-    texts = [printable(one.replace(REJOIN, "").rstrip(". ")) for one in findings]
+def _report_corruption(options: Namespace, findings: list[str]) -> int:
+    texts = [printable(finding.replace(REJOIN, "").rstrip(". ")) for finding in findings]
     if options.json:
-        say_json({"damage": texts, "advice": REJOIN})
+        print_json({"damage": texts, "advice": REJOIN})
     else:
         for text in texts:
-            say(f"corrupt: {text}")
-        say(f"To fix this: {REJOIN}.")
-    return DAMAGED
+            print_out(f"corrupt: {text}")
+        print_out(f"To fix this: {REJOIN}.")
+    return CORRUPT
 
 
-def _say_whole(found: Stopped) -> None:
-    store, ballot = found.store, found.ballot
-    vote = "" if ballot.voted_for is None else f", voted for {printable(ballot.voted_for)}"
-    say(
+def _report_intact(state: StoppedServer) -> None:
+    store, hard_state = state.store, state.hard_state
+    vote = "" if hard_state.voted_for is None else f", voted for {printable(hard_state.voted_for)}"
+    print_out(
         f"{printable(store.server_id or 'a server without an id')} is intact. It is in term "
-        f"{ballot.term}{vote}."
+        f"{hard_state.term}{vote}."
     )
     if store.last_index():
-        say(f"log: entries {store.first_index()} to {store.last_index()}")
-    for meta in found.snapshots.list():
-        say(f"snapshot: the state after entry {meta.index} of term {meta.term}, {meta.size} bytes")
-    say(f"members: {printable(members_text(found.configuration))}")
-    say(
-        f"Its last entry is {found.end.index} of term {found.end.term}, and its stored commit index is "
+        print_out(f"log: entries {store.first_index()} to {store.last_index()}")
+    for meta in state.snapshots.list():
+        print_out(f"snapshot: the state after entry {meta.index} of term {meta.term}, {meta.size} bytes")
+    print_out(f"members: {printable(format_members(state.configuration))}")
+    print_out(
+        f"Its last entry is {state.end.index} of term {state.end.term}, and its stored commit index is "
         f"{store.get_commit_index()}."
     )
 
 
-def _as_json(found: Stopped) -> dict[str, object]:
+def _as_json(state: StoppedServer) -> dict[str, object]:
     return {
-        "id": found.store.server_id,
-        "term": found.ballot.term,
-        "voted_for": found.ballot.voted_for,
-        "first_index": found.store.first_index(),
-        "last_index": found.end.index,
-        "last_term": found.end.term,
-        "committed": found.store.get_commit_index(),
-        "snapshots": [meta.index for meta in found.snapshots.list()],
-        "members": {server.id: server.address for server in found.configuration.servers},
+        "id": state.store.server_id,
+        "term": state.hard_state.term,
+        "voted_for": state.hard_state.voted_for,
+        "first_index": state.store.first_index(),
+        "last_index": state.end.index,
+        "last_term": state.end.term,
+        "committed": state.store.get_commit_index(),
+        "snapshots": [meta.index for meta in state.snapshots.list()],
+        "members": {server.id: server.address for server in state.configuration.servers},
         "damage": [],
     }

@@ -15,23 +15,23 @@ from types import TracebackType
 from typing import Any, BinaryIO, TextIO, cast
 
 from ..runtime.fs import occupy_standard_streams
-from .exit_codes import NO, USAGE, End
+from .exit_codes import NEGATIVE, USAGE, ExitError
 
-_EVERY_SECONDS = 0.2
+_PROGRESS_INTERVAL = 0.2
 _CLEAR = "\r\033[K"
 
 
-def say(text: str) -> None:
+def print_out(text: str) -> None:
     """Print a line on standard output, and flush it in case a pipe's reader is waiting."""
-    tell(text, sys.stdout)
+    print_safely(text, sys.stdout)
 
 
-def say_json(value: Any) -> None:
+def print_json(value: Any) -> None:
     """Print ``value`` as one line of JSON."""
-    say(json.dumps(value))
+    print_out(json.dumps(value))
 
 
-def say_next(line: str | dict[str, Any]) -> None:
+def print_streaming(line: str | dict[str, Any]) -> None:
     """Print one line of a long or endless output. A dict is printed as JSON.
 
     Raises:
@@ -40,12 +40,12 @@ def say_next(line: str | dict[str, Any]) -> None:
     write(line if isinstance(line, str) else json.dumps(line), sys.stdout)
 
 
-def say_table(heads: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+def print_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print a table with aligned columns."""
-    table = [list(heads), *([_cell(cell) for cell in row] for row in rows)]
+    table = [list(headers), *([_cell(cell) for cell in row] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     for row in table:
-        say("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
+        print_out("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
 
 
 def _cell(value: object) -> str:
@@ -57,7 +57,7 @@ def printable(text: str) -> str:
     return text if text.isprintable() else ascii(text)[1:-1]
 
 
-def unwrapped(text: str) -> str:
+def strip_quotes(text: str) -> str:
     """Strip whitespace, a Windows byte order mark, and the quotes that ``docker --env-file`` leaves in
     values.
     """
@@ -65,7 +65,7 @@ def unwrapped(text: str) -> str:
     return text[1:-1] if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'" else text
 
 
-def say_bytes(data: bytes) -> None:
+def print_bytes(data: bytes) -> None:
     """Write ``data`` unchanged to standard output, adding a newline only on a terminal."""
     sys.stdout.buffer.write(data)
     if sys.stdout.isatty():
@@ -73,26 +73,26 @@ def say_bytes(data: bytes) -> None:
     sys.stdout.buffer.flush()
 
 
-def fill_gaps() -> None:
+def ensure_standard_streams() -> None:
     """Point any standard stream that was closed at startup to the null device."""
     occupy_standard_streams()
     # Python sets closed streams to None. Leave stdin that way, so that missing input is not read as an empty
     # value.
-    sys.stdout = sys.stdout or _nowhere(1)
-    sys.stderr = sys.stderr or _nowhere(2)
+    sys.stdout = sys.stdout or _open_stream(1)
+    sys.stderr = sys.stderr or _open_stream(2)
 
 
-def _nowhere(number: int) -> TextIO:
+def _open_stream(number: int) -> TextIO:
     return open(number, "w", encoding="utf-8", closefd=False)
 
 
-def silence(stream: TextIO) -> None:
+def discard_output(stream: TextIO) -> None:
     """Redirect ``stream`` to the null device after a broken pipe, so that later writes and the final flush
     succeed.
     """
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, stream.fileno())
-    os.close(nowhere)
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, stream.fileno())
+    os.close(devnull)
 
 
 def write(text: str, stream: TextIO, end: str = "\n") -> None:
@@ -120,27 +120,27 @@ def _encoded(text: str, encoding: str) -> bytes:
         return text.encode(encoding, "backslashreplace")
 
 
-def tell(text: str, stream: TextIO, end: str = "\n") -> None:
+def print_safely(text: str, stream: TextIO, end: str = "\n") -> None:
     """Like ``write``, but ignore a broken pipe, for commands that must continue even if their output is not
     read.
     """
     try:
         write(text, stream, end)
     except BrokenPipeError:
-        silence(stream)
+        discard_output(stream)
 
 
-class Progress:
+class ProgressLine:
     """A byte counter that shows a progress line on standard error if that is a terminal."""
 
-    def __init__(self, what: str, all: int) -> None:
+    def __init__(self, label: str, total: int) -> None:
         """Start at 0 of ``total`` bytes."""
-        self._what = what
-        self._all = all
+        self._label = label
+        self._total = total
         self._done = 0
-        self._said_at = 0.0
+        self._printed_at = 0.0
 
-    def __enter__(self) -> Progress:
+    def __enter__(self) -> ProgressLine:
         return self
 
     def __exit__(
@@ -149,28 +149,28 @@ class Progress:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if self._said_at:
+        if self._printed_at:
             print(end=_CLEAR, file=sys.stderr, flush=True)
 
     def add(self, count: int) -> None:
         """Record ``count`` more bytes."""
         self._done += count
         now = time.monotonic()
-        if now - self._said_at >= _EVERY_SECONDS and sys.stderr.isatty():
-            self._said_at = now
-            share = 100 * self._done // max(self._all, 1)
-            text = f"{_CLEAR}{self._what}: {share} % of {size_of(self._all)}"
+        if now - self._printed_at >= _PROGRESS_INTERVAL and sys.stderr.isatty():
+            self._printed_at = now
+            percent = 100 * self._done // max(self._total, 1)
+            text = f"{_CLEAR}{self._label}: {percent} % of {format_size(self._total)}"
             print(text, end="", file=sys.stderr, flush=True)
 
-    def reading(self, file: BinaryIO) -> BinaryIO:
+    def wrap(self, file: BinaryIO) -> BinaryIO:
         """Wrap ``file`` so that reading from it advances the progress."""
-        return cast(BinaryIO, _Counted(file, self))
+        return cast(BinaryIO, _CountingReader(file, self))
 
 
-class _Counted:
+class _CountingReader:
     """A counting reader. It has no ``fileno``, so that callers cannot bypass it."""
 
-    def __init__(self, file: BinaryIO, progress: Progress) -> None:
+    def __init__(self, file: BinaryIO, progress: ProgressLine) -> None:
         self._file = file
         self._progress = progress
 
@@ -185,7 +185,7 @@ class _Counted:
         return data
 
 
-def size_of(count: int) -> str:
+def format_size(count: int) -> str:
     """Format a byte count in decimal units."""
     if count < 1000:
         return f"{count} bytes"
@@ -197,21 +197,21 @@ def size_of(count: int) -> str:
     return f"{size / 1000:.1f} TB"
 
 
-def confirm(options: Namespace, what: str, question: str) -> None:
+def confirm(options: Namespace, description: str, question: str) -> None:
     """Print ``description`` and prompt for confirmation, unless ``--yes`` was given.
 
     Raises:
         ExitError: The user declined, or there is no input.
     """
-    tell(what, sys.stderr)
+    print_safely(description, sys.stderr)
     if options.yes:
         return
-    tell(f"{question} Type yes: ", sys.stderr, end="")
+    print_safely(f"{question} Type yes: ", sys.stderr, end="")
     answer = sys.stdin.readline() if sys.stdin else ""
     if not answer:
-        tell("", sys.stderr)
-        raise End(
+        print_safely("", sys.stderr)
+        raise ExitError(
             USAGE, "no confirmation on standard input, so nothing was changed; use --yes to skip the prompts"
         )
     if answer.strip().lower() != "yes":
-        raise End(NO, "nothing was changed")
+        raise ExitError(NEGATIVE, "nothing was changed")

@@ -12,17 +12,17 @@ from types import FrameType
 STARTUP_LINE = "{id} serves clients at {clients}"
 """The start of the line that ``pyraft serve`` prints once it listens. ``pyraft dev`` and scripts wait for it."""
 
-_MEMORY = "/dev/shm"  # noqa: S108  (tempfile chooses the file names)
+_SHARED_MEMORY = "/dev/shm"  # noqa: S108  (tempfile chooses the file names)
 
 
-def on_hangup(end: Callable[[int, FrameType | None], None]) -> None:
+def on_hangup(handler: Callable[[int, FrameType | None], None]) -> None:
     """Install ``handler`` for the loss of the controlling terminal.
 
     Without a terminal, SIGHUP conventionally requests a reload and must not stop the process, so it is
     ignored. It also stays ignored under ``nohup``.
     """
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
-        signal.signal(signal.SIGHUP, end if _has_terminal() else lambda number, frame: None)
+        signal.signal(signal.SIGHUP, handler if _has_terminal() else lambda number, frame: None)
 
 
 def _has_terminal() -> bool:
@@ -33,7 +33,7 @@ def _has_terminal() -> bool:
     return True
 
 
-def find_place(directory: str | None = None) -> None:
+def ensure_temp_dir(directory: str | None = None) -> None:
     """Ensure that ``tempfile`` works, even in a container with a read-only file system.
 
     If the system has no temporary directory, use ``directory``, creating it if necessary, or else shared
@@ -43,9 +43,9 @@ def find_place(directory: str | None = None) -> None:
     try:
         tempfile.gettempdir()
     except FileNotFoundError:
-        for place in filter(None, (directory, _MEMORY)):
+        for candidate in filter(None, (directory, _SHARED_MEMORY)):
             with suppress(OSError):
-                os.makedirs(place, 0o700, exist_ok=True)
-                with tempfile.TemporaryFile(dir=place):
-                    tempfile.tempdir = os.path.abspath(place)
+                os.makedirs(candidate, 0o700, exist_ok=True)
+                with tempfile.TemporaryFile(dir=candidate):
+                    tempfile.tempdir = os.path.abspath(candidate)
                     return

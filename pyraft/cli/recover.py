@@ -18,10 +18,10 @@ from ..recovery import read_config_json, recover_cluster, recover_members
 from ..snapshots import FileSnapshotStore
 from ..store import Sessions, Store, commands, session_snapshot, store_snapshot
 from ..transport import InmemNetwork, InmemTransport
-from .entries import members_text
-from .exit_codes import DAMAGED, DONE, NO, USAGE, End
-from .offline import Stopped, look, open_stopped
-from .output import confirm, printable, say, size_of
+from .entries import format_members
+from .exit_codes import CORRUPT, NEGATIVE, SUCCESS, USAGE, ExitError
+from .offline import StoppedServer, open_stopped, read_state
+from .output import confirm, format_size, print_out, printable
 
 _READ_BYTES = 1 << 20
 
@@ -31,44 +31,44 @@ def recover(options: Namespace) -> int:
     directory = os.path.abspath(options.directory)
     with closing(open_stopped(directory)) as store:
         try:
-            found = look(store)
-            is_of_store = _is_of_store(found)
+            state = read_state(store)
+            uses_store = _uses_store(state)
         except StorageError as error:
-            raise End(DAMAGED, printable(f"{error} Nothing was changed")) from error
+            raise ExitError(CORRUPT, printable(f"{error} Nothing was changed")) from error
         id = store.server_id
         if id is None:
-            raise End(
+            raise ExitError(
                 USAGE, f"{printable(directory)} does not record a server id; start its server once first"
             )
-        members = _members(options.file, id, found.configuration)
-        _explain(options, id, found)
+        members = _new_members(options.file, id, state.configuration)
+        _confirm_preconditions(options, id, state)
     confirm(
         options,
-        f"Step 2. The new members will be: {printable(members_text(members))}. Every entry in this log will "
+        f"Step 2. The new members will be: {printable(format_members(members))}. Every entry in this log will "
         "be treated as committed.",
         "Modify the directory?",
     )
     if options.copy:
         # Lock the directory again: the server may have been started during the prompt.
         with closing(open_stopped(directory)):
-            _copy(directory)
+            _save_copy(directory)
     try:
-        _change(directory, id, members, is_of_store)
+        _rewrite_configuration(directory, id, members, uses_store)
     finally:
-        _leave_to_owner(directory, directory)
-    _say_what_is_left(id, members, found, is_of_store)
-    return DONE
+        _restore_ownership(directory, directory)
+    _print_next_steps(id, members, state, uses_store)
+    return SUCCESS
 
 
-def _is_of_store(found: Stopped) -> bool:
+def _uses_store(stopped: StoppedServer) -> bool:
     """Return whether the state machine is a ``Store``.
 
     The CLI cannot apply the log of a custom state machine.
     """
-    newest, store = found.newest, found.store
+    newest, store = stopped.newest, stopped.store
     if newest is not None:
         # Corruption is reported by a later step.
-        with suppress(StorageError), found.snapshots.open(newest.id)[1] as state:
+        with suppress(StorageError), stopped.snapshots.open(newest.id)[1] as state:
             if session_snapshot.read(state)[1].read(len(store_snapshot.MAGIC)) != store_snapshot.MAGIC:
                 return False
     index, last = store.first_index(), store.last_index()
@@ -84,15 +84,15 @@ def _is_of_store(found: Stopped) -> bool:
     return True
 
 
-def _members(file: str | None, id: str, before: Configuration) -> Configuration:
+def _new_members(file: str | None, id: str, before: Configuration) -> Configuration:
     if file is not None:
         try:
             return read_config_json(file)
         except ConfigError as error:
-            raise End(USAGE, printable(str(error))) from error
+            raise ExitError(USAGE, printable(str(error))) from error
     own = before.find(id)
     if own is None:
-        raise End(
+        raise ExitError(
             USAGE,
             f"{printable(id)} is not in its own latest configuration, so its address is unknown. List the "
             f'members in FILE, as [{{"id": "n1", "address": "host:port"}}]. Nothing was changed',
@@ -100,16 +100,16 @@ def _members(file: str | None, id: str, before: Configuration) -> Configuration:
     return Configuration((Member(own.id, own.address),))
 
 
-def _explain(options: Namespace, id: str, found: Stopped) -> None:
-    end = found.end
+def _confirm_preconditions(options: Namespace, id: str, state: StoppedServer) -> None:
+    end = state.end
     if not end.index:
-        raise End(
+        raise ExitError(
             USAGE, f"the log of {printable(id)} is empty; start a new cluster and restore a backup instead"
         )
     confirm(
         options,
         f"The last entry of {printable(id)} is {end.index} of term {end.term}.\n"
-        f"Its current members are: {printable(members_text(found.configuration))}.\n"
+        f"Its current members are: {printable(format_members(state.configuration))}.\n"
         "Step 1. Recover only if the quorum is permanently lost. Writes that only the lost servers stored are "
         "lost too, even if they were acknowledged.\n"
         "- Stop every remaining server. `pyraft check DIR` shows the last entry of each. Recover the server whose "
@@ -119,7 +119,7 @@ def _explain(options: Namespace, id: str, found: Stopped) -> None:
     )
 
 
-def _copy(directory: str) -> None:
+def _save_copy(directory: str) -> None:
     copy = f"{directory}.before-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
     size = sum(
         os.path.getsize(os.path.join(folder, name))
@@ -128,17 +128,17 @@ def _copy(directory: str) -> None:
     )
     free = shutil.disk_usage(os.path.dirname(directory)).free
     if free < size:
-        raise End(
-            NO,
-            f"a copy of {printable(directory)} needs {size_of(size)}, but only {size_of(free)} are free. "
+        raise ExitError(
+            NEGATIVE,
+            f"a copy of {printable(directory)} needs {format_size(size)}, but only {format_size(free)} are free. "
             "Free some disk space, or copy the directory elsewhere and use --no-copy. Nothing was changed",
         )
     try:
         # Never reuse a directory: it may hold the only copy from before an earlier attempt.
         os.mkdir(copy, 0o700)
     except OSError as error:
-        raise End(
-            NO,
+        raise ExitError(
+            NEGATIVE,
             printable(
                 f"failed to create {copy}: {error.strerror}. Nothing was changed. If the directory is a "
                 "mounted volume, as in a container, copy it elsewhere and use --no-copy"
@@ -148,19 +148,19 @@ def _copy(directory: str) -> None:
         shutil.copytree(directory, copy, dirs_exist_ok=True)
     except (OSError, shutil.Error) as error:
         shutil.rmtree(copy, ignore_errors=True)
-        raise End(
-            NO, printable(f"failed to copy {directory} to {copy}: {error}. Nothing was changed")
+        raise ExitError(
+            NEGATIVE, printable(f"failed to copy {directory} to {copy}: {error}. Nothing was changed")
         ) from error
-    _leave_to_owner(copy, directory)
-    say(f"saved a copy of the original directory: {printable(copy)}")
+    _restore_ownership(copy, directory)
+    print_out(f"saved a copy of the original directory: {printable(copy)}")
     if os.stat(copy).st_dev != os.stat(directory).st_dev:
-        say(
+        print_out(
             "The copy is on a different file system than the directory. In a container it is lost with the "
             "container, so move it to a safe place"
         )
 
 
-def _leave_to_owner(path: str, directory: str) -> None:
+def _restore_ownership(path: str, directory: str) -> None:
     """Transfer root's files under ``path`` to the owner of ``directory``, so that the server can read them."""
     owner = os.stat(directory)
     if os.geteuid() != 0 or not owner.st_uid:
@@ -171,47 +171,49 @@ def _leave_to_owner(path: str, directory: str) -> None:
                 os.chown(one, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 
-def _change(directory: str, id: str, members: Configuration, is_of_store: bool) -> None:
+def _rewrite_configuration(directory: str, id: str, members: Configuration, uses_store: bool) -> None:
     own = members.find(id)
     transport = InmemTransport(InmemNetwork(), own.address if own is not None else "127.0.0.1:7000")
     try:
         with closing(LMDBStore(directory, server_id=id)) as store:
             snapshots = FileSnapshotStore(directory)
-            if not is_of_store:
+            if not uses_store:
                 recover_members(id, store, store, snapshots, members)
                 return
             fsm = Sessions(Store())
             recover_cluster(Config(local_id=id), fsm, store, store, snapshots, transport, members)
     except CorruptStoreError as error:
-        raise End(DAMAGED, printable(str(error))) from error
+        raise ExitError(CORRUPT, printable(str(error))) from error
     except ConfigError as error:
-        raise End(USAGE, printable(str(error))) from error
+        raise ExitError(USAGE, printable(str(error))) from error
     except RaftError as error:
-        raise End(NO, printable(str(error))) from error
+        raise ExitError(NEGATIVE, printable(str(error))) from error
 
 
-def _say_what_is_left(id: str, members: Configuration, found: Stopped, is_of_store: bool) -> None:
+def _print_next_steps(id: str, members: Configuration, state: StoppedServer, uses_store: bool) -> None:
     own = members.find(id)
     address = "" if own is None else own.address
-    look_at = (
+    how_to_check = (
         "pyraft status, pyraft list"
-        if is_of_store
+        if uses_store
         else "use your application, because the state machine is a custom one"
     )
-    say(f"done. Step 3. Start this server as usual, and check its state: {look_at}")
-    others = [server for server in found.configuration.servers if members.find(server.id) is None]
-    if others and not is_of_store:
+    print_out(f"done. Step 3. Start this server as usual, and check its state: {how_to_check}")
+    others = [server for server in state.configuration.servers if members.find(server.id) is None]
+    if others and not uses_store:
         ids = printable(", ".join(server.id for server in others))
-        say(
+        print_out(
             f"Step 4. Start {ids} with empty directories and without bootstrap=, and call add_voter for each on "
             f"{printable(id)}"
         )
     elif others:
         from .._advice import shell_word  # Import late: it is slow to load and needed only here.
 
-        say("Step 4. Start the other servers with empty directories, and with --join instead of --members:")
+        print_out(
+            "Step 4. Start the other servers with empty directories, and with --join instead of --members:"
+        )
         for server in others:
-            say(
+            print_out(
                 f"  pyraft serve EMPTY_DIR --id {shell_word(server.id)} --address {shell_word(server.address)} "
                 f"--join {shell_word(address)}"
             )

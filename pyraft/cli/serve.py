@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any
 from ..config import Config
 from ..errors import ConfigError, CorruptStoreError, RaftError, StorageError
 from ..logstore._lmdb.directory import IDENTITY
-from .exit_codes import DAMAGED, DONE, NO, USAGE, End
-from .output import printable, say, unwrapped
-from .process import STARTUP_LINE, find_place, on_hangup
+from .exit_codes import CORRUPT, NEGATIVE, SUCCESS, USAGE, ExitError
+from .output import print_out, printable, strip_quotes
+from .process import STARTUP_LINE, ensure_temp_dir, on_hangup
 
 if TYPE_CHECKING:
     from ..configuration import Configuration
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from ..transport.tls import Tls
 
 _log = logging.getLogger(__name__)
-_MOST_FILES = 8192
-_LOOK_SECONDS = 0.2
+_MAX_OPEN_FILES = 8192
+_POLL_INTERVAL = 0.2
 
 _DEFAULTS: dict[str, Any] = {
     field.name: field.default for field in fields(Config) if field.name != "local_id"
@@ -38,20 +38,20 @@ _FLAGS = {"true": True, "false": False}
 _KINDS = {bool: "true or false", int: "an integer", float: "a number of seconds"}
 
 
-def members_of(text: str) -> dict[str, str]:
+def parse_members(text: str) -> dict[str, str]:
     """Parse ``n1=host:port,n2=...`` into a mapping from id to address.
 
     Raises:
         ExitError: An element is malformed, or an id is repeated.
     """
     members: dict[str, str] = {}
-    text = unwrapped(text)
+    text = strip_quotes(text)
     # A list from a file may have one member per line.
     parts = (part.strip() for part in re.split("[,;\n]", text))
     for part in filter(None, parts):
         id, equals, address = map(str.strip, part.partition("="))
         if not equals or not id or not address or id in members:
-            raise End(
+            raise ExitError(
                 USAGE,
                 "--members must list ID=HOST:PORT with each id once, as in n1=10.0.0.1:7000,n2=..., got "
                 f"{part!r}",
@@ -60,7 +60,7 @@ def members_of(text: str) -> dict[str, str]:
     return members
 
 
-class _Lines(logging.Formatter):
+class _LogFormatter(logging.Formatter):
     """A log formatter that rewrites the library's advice as ``pyraft`` commands and escapes control
     characters.
     """
@@ -70,20 +70,20 @@ class _Lines(logging.Formatter):
 
 
 def _in_commands(text: str) -> str:
-    from .._advice import in_commands  # Import late: it is slow to load.
+    from .._advice import to_cli_advice  # Import late: it is slow to load.
 
-    return in_commands(text)
+    return to_cli_advice(text)
 
 
 def serve(options: Namespace) -> int:
     """Run a server. The same command line works for the first start and for every restart."""
     output = logging.StreamHandler()
-    output.setFormatter(_Lines("%(asctime)s %(levelname)s %(message)s"))
+    output.setFormatter(_LogFormatter("%(asctime)s %(levelname)s %(message)s"))
     logging.basicConfig(level=options.log_level.upper(), handlers=[output])
     logging.getLogger("uvicorn").setLevel(logging.WARNING)
-    _warn_root(options.directory)
-    find_place(options.directory)
-    _allow_files()
+    _warn_if_root(options.directory)
+    ensure_temp_dir(options.directory)
+    _raise_file_limit()
     stopping = threading.Event()
     signals: list[int] = []
 
@@ -99,23 +99,27 @@ def serve(options: Namespace) -> int:
     try:
         with _open(options) as server:
             status = server.raft.status()
-            say(STARTUP_LINE.format(id=status.id, clients=server.clients) + f", members at {status.address}")
-            _warn_alone(options, status.configuration)
-            while not signals and not stopping.wait(_LOOK_SECONDS) and server.raft.state.name != "SHUTDOWN":
+            print_out(
+                STARTUP_LINE.format(id=status.id, clients=server.clients) + f", members at {status.address}"
+            )
+            _warn_if_join_missing(options, status.configuration)
+            while not signals and not stopping.wait(_POLL_INTERVAL) and server.raft.state.name != "SHUTDOWN":
                 pass
             failure = server.raft.failure
     except CorruptStoreError as error:
-        raise End(DAMAGED, str(error)) from error
+        raise ExitError(CORRUPT, str(error)) from error
     except ConfigError as error:
-        raise End(USAGE, _in_commands(str(error))) from error
+        raise ExitError(USAGE, _in_commands(str(error))) from error
     except RaftError as error:
-        raise End(NO, _in_commands(str(error))) from error
+        raise ExitError(NEGATIVE, _in_commands(str(error))) from error
     if failure is not None:
-        raise End(DAMAGED if isinstance(failure, StorageError) else NO, f"the server stopped: {failure}")
-    return DONE
+        raise ExitError(
+            CORRUPT if isinstance(failure, StorageError) else NEGATIVE, f"the server stopped: {failure}"
+        )
+    return SUCCESS
 
 
-def _warn_root(directory: str) -> None:
+def _warn_if_root(directory: str) -> None:
     """Warn if root runs another user's server, as with ``sudo``, because that user's next start would fail."""
     from .._advice import shell_word
 
@@ -134,10 +138,10 @@ def _warn_root(directory: str) -> None:
         )
 
 
-def _warn_alone(options: Namespace, members: Configuration) -> None:
+def _warn_if_join_missing(options: Namespace, members: Configuration) -> None:
     """Warn if this command line would bootstrap a new, empty cluster after the loss of the disk."""
     other = next((one for one in members.servers if one.id != options.id), None)
-    if other is not None and not options.join and len(members_of(options.members or "")) < 2:
+    if other is not None and not options.join and len(parse_members(options.members or "")) < 2:
         _log.warning(
             "%r was bootstrapped alone, but the cluster now has other members. Add --join %s to its "
             "command line. Otherwise, after losing its disk, it would bootstrap a separate cluster and "
@@ -150,60 +154,60 @@ def _warn_alone(options: Namespace, members: Configuration) -> None:
 def _open(options: Namespace) -> Server:
     from ..server import Rights, Server
 
-    members = members_of(options.members or "")
+    members = parse_members(options.members or "")
     if members and options.join:
-        raise End(
+        raise ExitError(
             USAGE,
             "--members and --join cannot be combined: --members bootstraps a cluster, and --join joins a "
             "running one",
         )
     if options.members is not None and not members and not options.join:
-        raise End(
+        raise ExitError(
             USAGE,
             "--members is empty, so each server would bootstrap its own cluster. Check for an unset "
             "variable, or omit --members to run a single server",
         )
     own = members.get(options.id)
     if members and own is None:
-        raise End(
+        raise ExitError(
             USAGE,
             f"--members lists {', '.join(map(repr, members))} but not this server; add {options.id!r}",
         )
     if not options.join and len(members) < 2:
-        _check_level(options.directory, options.id)
+        _check_misplaced_data(options.directory, options.id)
     address = options.address or own or "127.0.0.1:7000"
-    reached_at = options.advertise or own or address
+    advertised = options.advertise or own or address
     return Server(
         options.directory,
         id=options.id,
         address=address,
         clients=options.clients,
-        bootstrap=None if options.join else members or {options.id: reached_at},
+        bootstrap=None if options.join else members or {options.id: advertised},
         join=options.join,
         tls=_tls(options),
         rights=Rights.load(options.tokens) if options.tokens else None,
         insecure=options.insecure,
         hosts=options.host,
-        advertise=reached_at if reached_at != address else None,
-        config=config_of(options.set, lease_reads=options.lease_reads),
+        advertise=advertised if advertised != address else None,
+        config=parse_config(options.set, lease_reads=options.lease_reads),
     )
 
 
-def _check_level(directory: str, id: str) -> None:
+def _check_misplaced_data(directory: str, id: str) -> None:
     """Abort the start if this server's data is in the parent or a child of ``directory``.
 
     That happens when a volume is mounted at a different level than before. A single server would silently
     bootstrap an empty cluster.
     """
     here = Path(directory).absolute()
-    if _owner(here) is not None:
+    if _stored_server_id(here) is not None:
         return
     below: list[Path] = []
     with suppress(OSError):
         below = sorted(here.iterdir())
     for other in (here.parent, *below):
-        if _owner(other) == id:
-            raise End(
+        if _stored_server_id(other) == id:
+            raise ExitError(
                 USAGE,
                 f"{directory!r} contains no server data, but the data of {id!r} is in {str(other)!r}. "
                 "Specify that directory, or, to start from scratch, one that is neither its parent nor its "
@@ -211,7 +215,7 @@ def _check_level(directory: str, id: str) -> None:
             )
 
 
-def _owner(directory: Path) -> object:
+def _stored_server_id(directory: Path) -> object:
     """Return the server id recorded in ``directory``, "" if it is unknown, or None if there is no server
     data.
     """
@@ -229,25 +233,25 @@ def _tls(options: Namespace) -> Tls | None:
 
     files = [options.certificate, options.private_key, options.ca]
     if options.client_ca and not all(files):
-        raise End(USAGE, "--client-ca needs --certificate, --key and --ca")
+        raise ExitError(USAGE, "--client-ca needs --certificate, --key and --ca")
     if not any(files):
         return None
     if not all(files):
-        raise End(USAGE, "TLS needs all of --certificate, --key and --ca")
+        raise ExitError(USAGE, "TLS needs all of --certificate, --key and --ca")
     try:
         return Tls.from_files(*files, client_ca=options.client_ca)
     except ConfigError as error:
-        raise End(USAGE, str(error)) from error
+        raise ExitError(USAGE, str(error)) from error
 
 
-def _allow_files() -> None:
+def _raise_file_limit() -> None:
     """Raise the limit on open files, which is often 1,024, because each client connection needs one."""
     try:
         import resource
     except ImportError:  # The module exists only on Unix.
         return
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = _MOST_FILES if hard == resource.RLIM_INFINITY else min(_MOST_FILES, hard)
+    wanted = _MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(_MAX_OPEN_FILES, hard)
     if soft != resource.RLIM_INFINITY and soft < wanted:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
@@ -258,27 +262,27 @@ def _wait_for_eof(stopping: threading.Event) -> None:
     stopping.set()
 
 
-def config_of(texts: Iterable[str], **values: Any) -> Config:
+def parse_config(texts: Iterable[str], **values: Any) -> Config:
     """Build a ``Config`` from ``values`` and the ``--set NAME=VALUE`` arguments, which take precedence.
 
     Raises:
         ExitError: A setting is unknown or repeated, or its value has the wrong type.
         ConfigError: The resulting configuration is invalid.
     """
-    typed: dict[str, Any] = {}
+    overrides: dict[str, Any] = {}
     for text in texts:
         name, _, value = map(str.strip, text.partition("="))
         if name not in _DEFAULTS:
-            raise End(USAGE, f"--set {text!r:.80}: unknown setting; use one of {', '.join(_DEFAULTS)}")
-        if name in typed:
-            raise End(USAGE, f"--set {text!r:.80}: the setting is given more than once")
-        typed[name] = _read(name, value)
-    return Config(**{**values, **typed})
+            raise ExitError(USAGE, f"--set {text!r:.80}: unknown setting; use one of {', '.join(_DEFAULTS)}")
+        if name in overrides:
+            raise ExitError(USAGE, f"--set {text!r:.80}: the setting is given more than once")
+        overrides[name] = _parse_setting(name, value)
+    return Config(**{**values, **overrides})
 
 
-def _read(name: str, text: str) -> Any:
+def _parse_setting(name: str, text: str) -> Any:
     kind = type(_DEFAULTS[name])
     try:
         return _FLAGS[text.lower()] if kind is bool else kind(text)
     except (KeyError, ValueError) as error:
-        raise End(USAGE, f"--set {name} must be {_KINDS[kind]}, got {text!r:.80}") from error
+        raise ExitError(USAGE, f"--set {name} must be {_KINDS[kind]}, got {text!r:.80}") from error

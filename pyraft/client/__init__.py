@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Client", "Codec", "Hold", "Holder", "Job", "Json", "Lock", "Queue", "ReplicatedDict", "Watch"]
 
-_HOMES = {
+_EXPORT_MODULES = {
     "Client": ".client",
     "Codec": ".recipes.mapping",
     "Hold": ".recipes.grants",
@@ -35,11 +35,11 @@ if not TYPE_CHECKING:  # A type checker would otherwise accept any name.
 
     def __getattr__(name: str) -> object:
         # Import late: the CLI needs only the HTTP layer, and the rest would triple its start-up time.
-        if name not in _HOMES:
+        if name not in _EXPORT_MODULES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from importlib import import_module
 
-        return getattr(import_module(_HOMES[name], __name__), name)
+        return getattr(import_module(_EXPORT_MODULES[name], __name__), name)
 
 
 def __dir__() -> list[str]:

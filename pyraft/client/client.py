@@ -14,14 +14,14 @@ from ..store import commands
 from ..store.calls import MARK, encode_call
 from ..store.changes import Entry
 from ..store.extensions import LONGEST_TTL
-from .context import ClientRuntime, Core, checked_ttl
-from .http.transport import HttpWire, Wire
+from .context import ClientContext, ClientRuntime, checked_ttl
+from .http.transport import HttpTransport, SocketTransport
 from .reads import checked_max_age
-from .recipes.grants import Loans
+from .recipes.grants import GrantTracker
 from .recipes.lock import Lock
 from .recipes.mapping import Codec, Json, ReplicatedDict
 from .recipes.queue import Queue
-from .recipes.watch import Feed, Watch, checked_cursor
+from .recipes.watch import Watch, WatchStream, checked_cursor
 
 if TYPE_CHECKING:
     import ssl
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_MOST_IN_PAGE = 1000
+_MAX_PAGE_ENTRIES = 1000
 
 
 class Client:
@@ -75,12 +75,12 @@ class Client:
             ConfigError: An argument is invalid.
         """
         runtime = ClientRuntime()
-        context = None if tls is None else _context(tls, runtime)
-        new_wire = partial(HttpWire, runtime, _checked_token(token), context)
-        self._open(Core(servers, runtime, new_wire, ttl=ttl, timeout=timeout, follow=follow))
+        context = None if tls is None else _tls_context_source(tls, runtime)
+        new_wire = partial(SocketTransport, runtime, _checked_token(token), context)
+        self._open(ClientContext(servers, runtime, new_wire, ttl=ttl, timeout=timeout, follow=follow))
 
     @classmethod
-    def over(cls, new_wire: Callable[[], Wire], runtime: Runtime, **settings: Any) -> Client:
+    def over(cls, new_wire: Callable[[], HttpTransport], runtime: Runtime, **settings: Any) -> Client:
         """Create a client with a custom transport and runtime, such as an in-process one.
 
         Args:
@@ -91,13 +91,13 @@ class Client:
         """
         client = cls.__new__(cls)
         settings = {"servers": "here:1", "ttl": 10.0, "timeout": 10.0, "follow": False, **settings}
-        client._open(Core(settings.pop("servers"), runtime, new_wire, **settings))
+        client._open(ClientContext(settings.pop("servers"), runtime, new_wire, **settings))
         return client
 
-    def _open(self, core: Core) -> None:
-        self._core = core
-        self._loans = Loans(core)
-        self._finalizer = finalize(self, core.forget)
+    def _open(self, context: ClientContext) -> None:
+        self._context = context
+        self._grants = GrantTracker(context)
+        self._finalizer = finalize(self, context.close_soon)
         self._finalizer.atexit = False
 
     # ── Reads ──
@@ -115,10 +115,10 @@ class Client:
             ReadTimeoutError: Through the future, if no server responded in time.
         """
         commands.check_key("key", key)
-        promise = self._core.promise("get")
-        finish = promise.follow(lambda found: None if found is None else Entry(key, *found))
-        self._core.read(["get", key], checked_max_age(max_age), finish)
-        return promise
+        future = self._context.new_future("get")
+        finish = future.map_callback(lambda found: None if found is None else Entry(key, *found))
+        self._context.read(["get", key], checked_max_age(max_age), finish)
+        return future
 
     def list(
         self, prefix: str = "", *, after: str = "", limit: int = 1000, max_age: float = 0.0
@@ -139,26 +139,26 @@ class Client:
                 commands.check_key(name, text)
         if type(limit) is not int or limit < 1:
             raise ConfigError(f"limit must be a positive integer, got {limit!r:.80}")
-        age, deadline = checked_max_age(max_age), self._core.deadline()
-        promise = self._core.promise("list")
+        age, deadline = checked_max_age(max_age), self._context.deadline()
+        future = self._context.new_future("list")
         entries: list[Entry] = []
 
-        def ask() -> None:
+        def request_page() -> None:
             last = entries[-1].key if entries else after
-            count = min(limit - len(entries), _MOST_IN_PAGE)
-            self._core.read(["list", prefix, last, count], age, promise.guard(take), deadline)
+            count = min(limit - len(entries), _MAX_PAGE_ENTRIES)
+            self._context.read(["list", prefix, last, count], age, future.chain_callback(on_page), deadline)
 
-        def take(page: Any) -> None:
+        def on_page(page: Any) -> None:
             found, has_more, *_ = page
             entries.extend(Entry(*entry) for entry in found)
             if has_more and found and len(entries) < limit:
-                ask()
+                request_page()
             else:
-                promise.finish(entries)
+                future.finish(entries)
 
-        ask()
-        self._core.will_go_on(promise)
-        return promise
+        request_page()
+        self._context.register_operation(future)
+        return future
 
     def watch(self, prefix: str = "", *, after: str | None = None) -> Watch:
         """Watch the keys that start with ``prefix``.
@@ -172,12 +172,14 @@ class Client:
         """
         if prefix != "":
             commands.check_key("prefix", prefix)
-        core, cursor = self._core, checked_cursor(after)
-        core.check()
-        new_future = partial(core.promise, "watch")
-        feed = Feed(core.runtime, core.new_wire(), core.servers, prefix, cursor, new_future)
-        core.end_with_us(feed)
-        return Watch(self, feed)
+        context, cursor = self._context, checked_cursor(after)
+        context.check_usable()
+        new_future = partial(context.new_future, "watch")
+        stream = WatchStream(
+            context.runtime, context.new_transport(), context.endpoints, prefix, cursor, new_future
+        )
+        context.register_stream(stream)
+        return Watch(self, stream)
 
     # ── Writes ──
 
@@ -209,7 +211,7 @@ class Client:
                 "client's session"
             )
         seconds = 0.0 if ttl is None else checked_ttl(ttl, LONGEST_TTL)
-        data = commands.write({key: value}, expect=_expected(key, expect), bound=bound or seconds > 0)
+        data = commands.write({key: value}, expect=_expectation(key, expect), bound=bound or seconds > 0)
         return self._send("put", data, ttl=seconds)
 
     def delete(self, key: str, *, expect: int | None = None) -> RaftFuture[bool]:
@@ -222,7 +224,7 @@ class Client:
         Raises:
             ConflictError: Through the future, if the key does not have the expected revision.
         """
-        return self._send("delete", commands.write(deletes=[key], expect=_expected(key, expect)), bool)
+        return self._send("delete", commands.write(deletes=[key], expect=_expectation(key, expect)), bool)
 
     def write(
         self, puts: Mapping[str, bytes], deletes: Iterable[str] = (), expect: Mapping[str, int] | None = None
@@ -264,14 +266,14 @@ class Client:
         commands.check_key("key", key)
         if not callable(change):
             raise ConfigError(f"change must be callable, got {change!r:.80}")
-        core, deadline = self._core, self._core.deadline()
-        promise = core.promise("update")
+        context, deadline = self._context, self._context.deadline()
+        future = context.new_future("update")
 
         def read() -> None:
-            core.read(
+            context.read(
                 ["get", key],
                 0.0,
-                promise.guard(lambda found: core.changer.put(partial(write, found))),
+                future.chain_callback(lambda found: context.updater.submit(partial(write, found))),
                 deadline,
             )
 
@@ -280,26 +282,26 @@ class Client:
             try:
                 new = change(value)
                 puts, deletes = ({}, [key]) if new is None else ({key: new}, [])
-                core.send(commands.write(puts, deletes, {key: revision}), written, deadline=deadline)
+                context.send(commands.write(puts, deletes, {key: revision}), written, deadline=deadline)
             except Exception as error:
-                promise.finish(None, error)
+                future.finish(None, error)
 
         def written(revision: Any, error: BaseException | None) -> None:
             if not isinstance(error, ConflictError):
-                promise.finish(revision, error)
-            elif core.runtime.now() >= deadline:
-                promise.finish(
+                future.finish(revision, error)
+            elif context.runtime.now() >= deadline:
+                future.finish(
                     None,
                     NotAppliedError(
                         f"failed to update {key!r:.200}: every attempt conflicted with another write"
                     ),
                 )
             else:
-                promise.attempt(read)
+                future.run_step(read)
 
         read()
-        core.will_go_on(promise)
-        return promise
+        context.register_operation(future)
+        return future
 
     def mapping(self, prefix: str, codec: Codec | None = None) -> ReplicatedDict:
         """Return a dict-like view of the keys that start with ``prefix``, backed by a local cache.
@@ -309,8 +311,8 @@ class Client:
             codec: The encoding of the values. Defaults to ``Json()``.
         """
         commands.check_key("prefix", prefix)
-        self._core.check()
-        return ReplicatedDict(self, self._core, prefix, Json() if codec is None else codec)
+        self._context.check_usable()
+        return ReplicatedDict(self, self._context, prefix, Json() if codec is None else codec)
 
     # ── Locks and queues ──
 
@@ -325,13 +327,13 @@ class Client:
                 elected leader.
             timeout: Seconds to wait for the lock, or None to wait indefinitely.
         """
-        self._core.check()
-        return Lock(self, self._loans, name, slots, note, timeout)
+        self._context.check_usable()
+        return Lock(self, self._grants, name, slots, note, timeout)
 
     def queue(self, name: str) -> Queue:
         """Return the distributed work queue called ``name``. The first ``put`` creates it."""
-        self._core.check()
-        return Queue(self, self._loans, name)
+        self._context.check_usable()
+        return Queue(self, self._grants, name)
 
     # ── Custom state machines ──
 
@@ -344,7 +346,7 @@ class Client:
         """
         if not isinstance(command, bytes):
             raise ConfigError(f"command must be bytes, got {type(command).__name__}")
-        return self._send("apply", command, is_for_any=True)
+        return self._send("apply", command, any_state_machine=True)
 
     def call(
         self, method: Callable[Concatenate[Any, P], T], *args: P.args, **kwargs: P.kwargs
@@ -357,23 +359,23 @@ class Client:
         data = encode_call(method, *args, **kwargs)
         call = getattr(method, MARK)
         if call.kind == "command":
-            return self._send(call.name, data, is_for_any=True)
-        promise = self._core.promise(call.name)
-        self._core.read(["query", data], 0.0, promise.finish)
-        return promise
+            return self._send(call.name, data, any_state_machine=True)
+        future = self._context.new_future(call.name)
+        self._context.read(["query", data], 0.0, future.finish)
+        return future
 
     def _send(
         self,
-        what: str,
+        description: str,
         data: bytes,
-        change: Callable[[Any], Any] | None = None,
+        transform: Callable[[Any], Any] | None = None,
         ttl: float = 0.0,
-        is_for_any: bool = False,
+        any_state_machine: bool = False,
     ) -> RaftFuture[Any]:
-        promise = self._core.promise(what)
-        finish = promise.finish if change is None else promise.follow(change)
-        self._core.send(data, finish, ttl=ttl, is_for_any=is_for_any)
-        return promise
+        future = self._context.new_future(description)
+        finish = future.finish if transform is None else future.map_callback(transform)
+        self._context.send(data, finish, ttl=ttl, any_state_machine=any_state_machine)
+        return future
 
     # ── Shutdown ──
 
@@ -384,23 +386,23 @@ class Client:
         thread that must not block, such as an event loop's, the client closes in the background.
         """
         self._finalizer.detach()
-        core = self._core
-        if core.runtime.must_not_wait() is None:
-            core.finish()
+        context = self._context
+        if context.runtime.must_not_wait() is None:
+            context.close_and_wait()
         else:
-            core.end()
+            context.close_in_background()
 
     def leave(self, seconds: float) -> None:
         """Close the client like ``close``, but wait at most ``seconds`` for each of its threads.
 
         A server calls this on its in-process clients when it stops.
         """
-        self._core.close()
-        if self._core.runtime.must_not_wait() is None:
-            self._core.join(seconds)
+        self._context.close()
+        if self._context.runtime.must_not_wait() is None:
+            self._context.join(seconds)
 
     def __enter__(self) -> Client:
-        self._core.check()
+        self._context.check_usable()
         return self
 
     def __exit__(
@@ -425,7 +427,7 @@ class Client:
         await asyncio.to_thread(self.close)
 
 
-def _expected(key: str, revision: int | None) -> dict[str, int]:
+def _expectation(key: str, revision: int | None) -> dict[str, int]:
     return {} if revision is None else {key: revision}
 
 
@@ -439,11 +441,11 @@ def _checked_token(token: Any) -> str | None:
     )  # Never show a secret.
 
 
-def _context(tls: Any, runtime: Runtime) -> Callable[[], ssl.SSLContext]:
+def _tls_context_source(tls: Any, runtime: Runtime) -> Callable[[], ssl.SSLContext]:
     import ssl
 
     from ..transport.tls import Tls
-    from .http.tls import Contexts
+    from .http.tls import TlsContexts
 
     if isinstance(tls, ssl.SSLContext):
         if tls.protocol == ssl.PROTOCOL_TLS_SERVER:
@@ -453,4 +455,4 @@ def _context(tls: Any, runtime: Runtime) -> Callable[[], ssl.SSLContext]:
         raise ConfigError(
             f"tls must be a pyraft.transport.Tls or an ssl.SSLContext, got {type(tls).__name__}"
         )
-    return Contexts(tls, runtime)
+    return TlsContexts(tls, runtime)

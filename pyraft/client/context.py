@@ -15,19 +15,19 @@ from weakref import WeakSet
 from ..errors import ConfigError, NotAppliedError, RaftError, TransportError
 from ..runtime import ForkGuard, Signal, ThreadRuntime, checked_timeout
 from ..store.extensions import LONGEST_TTL
-from .futures import Alarms, Promise, Worker, run_safely
-from .http.endpoints import Meeting, Servers
-from .http.transport import Place, Question, Wire
-from .outbox import Command, Done
-from .reads import Reader, Reading
-from .session import Conversation
+from .futures import ClientFuture, SerialWorker, Timers, run_safely
+from .http.endpoints import EndpointPool, IdentityCheck
+from .http.transport import Endpoint, HttpRequest, HttpTransport
+from .outbox import Command, DoneCallback
+from .reads import PendingRead, ReadBatcher
+from .session import ClientSession
 
 if TYPE_CHECKING:
     from ..runtime import Runtime
 
-_LEAST_TTL = 0.1
-_LONGEST_TTL = 86_400.0
-_LOOK_SECONDS = 5.0
+_MIN_TTL = 0.1
+_MAX_SESSION_TTL = 86_400.0
+_DISCOVERY_TIMEOUT = 5.0
 
 
 class ClientRuntime(ThreadRuntime):
@@ -44,7 +44,7 @@ class Closeable(Protocol):
         """Stop the stream without blocking."""
 
 
-class Core:
+class ClientContext:
     """A client's threads and shared state. Each thread starts on first use.
 
     Attributes:
@@ -61,7 +61,7 @@ class Core:
         self,
         servers: str | Iterable[str],
         runtime: Runtime,
-        new_wire: Callable[[], Wire],
+        new_transport: Callable[[], HttpTransport],
         *,
         ttl: float,
         timeout: float,
@@ -75,29 +75,37 @@ class Core:
         if not isinstance(follow, bool):
             raise ConfigError(f"follow must be True or False, got {follow!r:.80}")
         self.runtime = runtime
-        self.timeout = _seconds("timeout", timeout, 0.001, LONGEST_TTL)
+        self.timeout = _checked_seconds("timeout", timeout, 0.001, LONGEST_TTL)
         self.ttl = checked_ttl(ttl)
-        self.servers = Servers(servers, follow, runtime)
-        self._scout = Worker(runtime, "pyraft-client-members")
-        self._meeting = Meeting()
-        self.servers.scout = lambda place: self._scout.put(partial(self._look, place))
-        self.alarms = Alarms(runtime)
-        self.on_life: list[Callable[[], None]] = []
-        self.on_end: list[Callable[[int], None]] = []
-        self.conversation = Conversation(
-            runtime, new_wire(), self.servers, self.alarms, self.ttl, self._session_lives, self._session_ended
+        self.endpoints = EndpointPool(servers, follow, runtime)
+        self._discovery_worker = SerialWorker(runtime, "pyraft-client-members")
+        self._identity_check = IdentityCheck()
+        self.endpoints.discover = lambda place: self._discovery_worker.submit(
+            partial(self._discover_members, place)
         )
-        self.changer = Worker(runtime, "pyraft-client-update")
-        self._new_wire = new_wire
-        self._guard = ForkGuard()
-        self.callbacks = Worker(runtime, "pyraft-client-callbacks", may_wait=True)
+        self.timers = Timers(runtime)
+        self.on_alive: list[Callable[[], None]] = []
+        self.on_end: list[Callable[[int], None]] = []
+        self.session = ClientSession(
+            runtime,
+            new_transport(),
+            self.endpoints,
+            self.timers,
+            self.ttl,
+            self._on_session_alive,
+            self._on_session_end,
+        )
+        self.updater = SerialWorker(runtime, "pyraft-client-update")
+        self._new_transport = new_transport
+        self._fork_guard = ForkGuard()
+        self.callbacks = SerialWorker(runtime, "pyraft-client-callbacks", may_wait=True)
         self._lock = runtime.lock()
-        self._readers: dict[bool, Reader] = {}
+        self._readers: dict[bool, ReadBatcher] = {}
         self._listeners: WeakSet[Closeable] = WeakSet()
-        self._chains: WeakSet[Promise[Any]] = WeakSet()
+        self._operations: WeakSet[ClientFuture[Any]] = WeakSet()
         self.is_closed = False
 
-    def check(self) -> None:
+    def check_usable(self) -> None:
         """Raise ``ForkedProcessError`` in a forked child, or ``NotAppliedError`` if the client is closed."""
         self.check_process()
         self._check_open()
@@ -108,11 +116,11 @@ class Core:
 
     def check_process(self) -> None:
         """Raise ``ForkedProcessError`` in a forked child."""
-        self._guard.check("the client")
+        self._fork_guard.check("the client")
 
-    def promise(self, what: str) -> Promise[Any]:
+    def new_future(self, description: str) -> ClientFuture[Any]:
         """Return a future for the application. ``description`` names the operation in log messages."""
-        return Promise(self.runtime, self.callbacks, what)
+        return ClientFuture(self.runtime, self.callbacks, description)
 
     def deadline(self, timeout: float | None = None) -> float:
         """Return the deadline of a call that starts now."""
@@ -121,24 +129,35 @@ class Core:
     def send(
         self,
         data: bytes,
-        done: Done,
+        done: DoneCallback,
         *,
         deadline: float | None = None,
         ttl: float = 0.0,
-        late: Callable[[Any], None] | None = None,
-        is_for_any: bool = False,
+        on_late_result: Callable[[Any], None] | None = None,
+        any_state_machine: bool = False,
     ) -> None:
         """Submit the command ``data``, and call ``done`` with its result or error.
 
         See ``Command`` for the other arguments.
         """
-        self.check()
+        self.check_usable()
         deadline = self.deadline() if deadline is None else deadline
-        self.conversation.send(Command(data, deadline, done, ttl=ttl, late=late, is_for_any=is_for_any))
+        self.session.send(
+            Command(
+                data,
+                deadline,
+                done,
+                ttl=ttl,
+                on_late_result=on_late_result,
+                any_state_machine=any_state_machine,
+            )
+        )
 
-    def read(self, read: list[Any], max_age: float, done: Done, deadline: float | None = None) -> None:
+    def read(
+        self, read: list[Any], max_age: float, done: DoneCallback, deadline: float | None = None
+    ) -> None:
         """Submit a read, and call ``done`` with its result or error."""
-        self.check()
+        self.check_usable()
         # Local reads have their own reader, so that they never queue behind reads that wait for a quorum.
         is_local = max_age == float("inf")
         with self._lock:
@@ -146,118 +165,120 @@ class Core:
             self._check_open()
             reader = self._readers.get(is_local)
             if reader is None:
-                reader = Reader(self.runtime, self._new_wire(), self.servers, self.alarms)
+                reader = ReadBatcher(self.runtime, self._new_transport(), self.endpoints, self.timers)
                 self._readers[is_local] = reader
-        reader.ask(Reading(read, max_age, self.deadline() if deadline is None else deadline, done))
+        reader.submit(PendingRead(read, max_age, self.deadline() if deadline is None else deadline, done))
 
-    def end_with_us(self, listener: Closeable) -> None:
+    def register_stream(self, listener: Closeable) -> None:
         """Close ``listener`` when the client closes, or immediately if it is already closed."""
-        self.alarms.start()  # The finalizer of an unreferenced client needs the timer thread to be running.
+        self.timers.start()  # The finalizer of an unreferenced client needs the timer thread to be running.
         with self._lock:
             self._listeners.add(listener)
             is_closed = self.is_closed
         if is_closed:
             listener.close()
 
-    def new_wire(self) -> Wire:
+    def new_transport(self) -> HttpTransport:
         """Return a new transport, which has its own connection."""
-        return self._new_wire()
+        return self._new_transport()
 
     # ── Shutdown ──
 
-    def will_go_on(self, promise: Promise[Any]) -> None:
+    def register_operation(self, future: ClientFuture[Any]) -> None:
         """Register a multi-step operation that must complete before the client closes.
 
         Call this after submitting the first step.
         """
         with self._lock:
-            self._chains.add(promise)
+            self._operations.add(future)
 
-    def finish_chains(self) -> None:
+    def wait_for_operations(self) -> None:
         """Wait for the multi-step operations, but for only one timeout in total: a user function may never
         return.
         """
-        if self.is_closed or self._guard.is_child:
+        if self.is_closed or self._fork_guard.is_child:
             return
         with self._lock:  # Copy the set, so that the lock is not held while waiting.
-            chains = [*self._chains]
+            chains = [*self._operations]
         until = self.deadline(self.timeout + 1.0)
-        for promise in chains:
-            promise.wait(max(until - self.runtime.now(), 0.0))
+        for future in chains:
+            future.wait(max(until - self.runtime.now(), 0.0))
 
     def close(self) -> None:
         """Reject new calls and let those in flight finish. Thread-safe and non-blocking."""
-        if self._guard.is_child or self.is_closed:
+        if self._fork_guard.is_child or self.is_closed:
             return  # A forked child shares its connections with the parent.
         with self._lock:
             self.is_closed = True
             readers, listeners = [*self._readers.values()], [*self._listeners]
         for listener in listeners:
             listener.close()
-        self.conversation.close()
+        self.session.close()
         for reader in readers:
             reader.close()
 
-    def join(self, patience: float | None = None) -> None:
+    def join(self, timeout: float | None = None) -> None:
         """Wait for the requests in flight, then stop the remaining threads."""
-        if self._guard.is_child:
+        if self._fork_guard.is_child:
             return
-        patience = self.timeout + 5.0 if patience is None else patience
-        self.conversation.join(patience)
+        timeout = self.timeout + 5.0 if timeout is None else timeout
+        self.session.join(timeout)
         for reader in self._readers.values():
-            reader.join(patience)
-        self.changer.stop()
-        self._scout.stop()
+            reader.join(timeout)
+        self.updater.stop()
+        self._discovery_worker.stop()
         self.callbacks.stop()
-        self.alarms.stop()
+        self.timers.stop()
 
-    def forget(self) -> None:
+    def close_soon(self) -> None:
         """Schedule the shutdown of a client that was garbage collected, together with its grants and watches.
 
         This runs in a finalizer, so it must not take a lock.
         """
-        self.alarms.soon(self.end)
+        self.timers.call_soon(self.close_in_background)
 
-    def end(self) -> None:
+    def close_in_background(self) -> None:
         """Close the client on a new thread."""
-        if not self._guard.is_child and not self.is_closed:
-            self.runtime.spawn_for_program("pyraft-client-end", self.finish)
+        if not self._fork_guard.is_child and not self.is_closed:
+            self.runtime.spawn_for_program("pyraft-client-end", self.close_and_wait)
 
-    def finish(self) -> None:
+    def close_and_wait(self) -> None:
         """Close the client, and wait until its requests have finished."""
-        self.finish_chains()
+        self.wait_for_operations()
         self.close()
         self.join()
 
     # ── Session events and member discovery ──
 
-    def _session_lives(self) -> None:
-        for tell in self.on_life:
-            run_safely(tell)  # An exception would kill the session thread.
+    def _on_session_alive(self) -> None:
+        for callback in self.on_alive:
+            run_safely(callback)  # An exception would kill the session thread.
 
-    def _session_ended(self, session: int) -> None:
-        for tell in self.on_end:
-            run_safely(partial(tell, session))
+    def _on_session_end(self, session: int) -> None:
+        for callback in self.on_end:
+            run_safely(partial(callback, session))
 
-    def _look(self, place: Place) -> None:
+    def _discover_members(self, endpoint: Endpoint) -> None:
         """Fetch the member list from ``endpoint``, and update the endpoint pool."""
-        wire = self._new_wire()
+        transport = self._new_transport()
         try:
-            reply = wire.ask(place, Question("GET", "/v1/members?timeout=1"), _LOOK_SECONDS)
-            if not self.servers.note_members(reply.headers.get("pyraft-members")):
-                self.servers.look_soon()  # The server is lagging or was removed.
-            elif reply.status == 200:
-                members = json.loads(reply.body).get("members")
-                self.servers.learn(self._meeting.without_strangers(members, wire))
+            response = transport.request(
+                endpoint, HttpRequest("GET", "/v1/members?timeout=1"), _DISCOVERY_TIMEOUT
+            )
+            if not self.endpoints.record_members_version(response.headers.get("pyraft-members")):
+                self.endpoints.schedule_discovery()  # The server is lagging or was removed.
+            elif response.status == 200:
+                members = json.loads(response.body).get("members")
+                self.endpoints.update_members(self._identity_check.without_foreign(members, transport))
         except TransportError:
-            self.servers.look_soon()
+            self.endpoints.schedule_discovery()
         except (ValueError, AttributeError):
             pass  # The response is malformed; a later discovery tries again.
         finally:
-            wire.close()
+            transport.close()
 
 
-def checked_ttl(ttl: Any, most: float = _LONGEST_TTL) -> float:
+def checked_ttl(ttl: Any, maximum: float = _MAX_SESSION_TTL) -> float:
     """Validate ``ttl`` and return it in seconds.
 
     Args:
@@ -266,14 +287,14 @@ def checked_ttl(ttl: Any, most: float = _LONGEST_TTL) -> float:
     Raises:
         ConfigError: ``ttl`` is not a number in the range that servers accept.
     """
-    return _seconds("ttl", ttl, _LEAST_TTL, most)
+    return _checked_seconds("ttl", ttl, _MIN_TTL, maximum)
 
 
-def _seconds(name: str, value: Any, least: float, most: float) -> float:
+def _checked_seconds(name: str, value: Any, minimum: float, maximum: float) -> float:
     try:
         seconds = checked_timeout(value)
     except RaftError:
         seconds = None
-    if not seconds or not least <= seconds <= most:
-        raise ConfigError(f"{name} must be between {least:g} and {most:.10g} seconds, got {value!r:.80}")
+    if not seconds or not minimum <= seconds <= maximum:
+        raise ConfigError(f"{name} must be between {minimum:g} and {maximum:.10g} seconds, got {value!r:.80}")
     return seconds

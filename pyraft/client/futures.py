@@ -21,10 +21,10 @@ T = TypeVar("T")
 Call = Callable[[], Any]
 
 
-class Promise(RaftFuture[T]):
+class ClientFuture(RaftFuture[T]):
     """The future of a client call. An error that the application never retrieves is logged."""
 
-    def __init__(self, runtime: Runtime, teller: Worker, what: str) -> None:
+    def __init__(self, runtime: Runtime, callback_worker: SerialWorker, description: str) -> None:
         """Create a future.
 
         Args:
@@ -32,9 +32,9 @@ class Promise(RaftFuture[T]):
             description: Names the operation in log messages.
         """
         super().__init__(runtime)
-        self._teller = teller
-        self._what = what
-        self._is_read = False
+        self._callback_worker = callback_worker
+        self._description = description
+        self._is_retrieved = False
 
     def finish(self, value: Any, error: BaseException | None = None) -> None:
         """Set the result, or ``error`` if one is given. Do nothing if the future is already done."""
@@ -43,31 +43,31 @@ class Promise(RaftFuture[T]):
         else:
             self.try_set_exception(error)
 
-    def follow(self, change: Callable[[Any], T]) -> Callable[[Any, BaseException | None], None]:
+    def map_callback(self, transform: Callable[[Any], T]) -> Callable[[Any, BaseException | None], None]:
         """Return a callback that completes this future with ``transform(value)``, or with any error."""
 
         def finish(value: Any, error: BaseException | None) -> None:
             if error is None:
                 try:
-                    value = change(value)
+                    value = transform(value)
                 except Exception as raised:
                     error = raised
             self.finish(value, error)
 
         return finish
 
-    def guard(self, take: Callable[[Any], None]) -> Callable[[Any, BaseException | None], None]:
+    def chain_callback(self, next_step: Callable[[Any], None]) -> Callable[[Any, BaseException | None], None]:
         """Return a callback that passes a result to ``next_step``, and fails this future on any error."""
 
         def done(value: Any, error: BaseException | None) -> None:
             if error is None:
-                self.attempt(lambda: take(value))
+                self.run_step(lambda: next_step(value))
             else:
                 self.finish(None, error)
 
         return done
 
-    def attempt(self, call: Callable[[], None]) -> None:
+    def run_step(self, call: Callable[[], None]) -> None:
         """Run ``call``, and fail this future if it raises."""
         try:
             call()
@@ -81,23 +81,25 @@ class Promise(RaftFuture[T]):
         except TimeoutError:
             pass
 
-    def _tell_watchers(self, run_callbacks: bool) -> None:
-        super()._tell_watchers(False)
+    def _notify_watchers(self, run_callbacks: bool) -> None:
+        super()._notify_watchers(False)
         if run_callbacks and "_callbacks" in self.__dict__:
             # Starting the callback thread may fail, and the calling thread still has other futures to
             # complete.
-            run_safely(partial(self._teller.put, self.run_callbacks))
+            run_safely(partial(self._callback_worker.submit, self.run_callbacks))
 
-    def _note_reading(self) -> None:
-        self._is_read = True
-        super()._note_reading()
+    def _mark_exception_retrieved(self) -> None:
+        self._is_retrieved = True
+        super()._mark_exception_retrieved()
 
     def __del__(self) -> None:
-        if self._is_done and self._exception is not None and not self._is_read:
-            _log.warning("%s failed, and its error was never retrieved: %r", self._what, self._exception)
+        if self._is_done and self._exception is not None and not self._is_retrieved:
+            _log.warning(
+                "%s failed, and its error was never retrieved: %r", self._description, self._exception
+            )
 
 
-class Worker:
+class SerialWorker:
     """A thread that runs submitted calls in order. It starts on first use."""
 
     def __init__(self, runtime: Runtime, name: str, may_wait: bool = False) -> None:
@@ -111,9 +113,9 @@ class Worker:
         self._inbox = runtime.inbox(name)
         self._lock = runtime.lock()
         self._task: Task | None = None
-        self._is_over = False
+        self._is_stopped = False
 
-    def put(self, call: Call) -> None:
+    def submit(self, call: Call) -> None:
         """Submit ``call``. Thread-safe and non-blocking."""
         self._inbox.put(call)
         if self._task is None:
@@ -122,12 +124,12 @@ class Worker:
     def stop(self) -> None:
         """Stop after the calls submitted so far. Later calls run on the thread that submits them."""
         with self._lock:
-            self._is_over = True
+            self._is_stopped = True
             has_thread = self._task is not None
         if has_thread:
             self._inbox.put(None)
         else:
-            self._inbox.close(_dispose)
+            self._inbox.close(_run_leftover)
 
     def join(self, timeout: float) -> None:
         """Wait for the thread to exit."""
@@ -136,22 +138,22 @@ class Worker:
 
     def _start(self) -> None:
         with self._lock:
-            if self._task is None and not self._is_over:
+            if self._task is None and not self._is_stopped:
                 spawn = self._runtime.spawn_for_program if self._may_wait else self._runtime.spawn
                 self._task = spawn(self._name, self._run)
 
     def _run(self) -> None:
         while (call := self._inbox.take()) is not None:
             run_safely(call)
-        self._inbox.close(_dispose)
+        self._inbox.close(_run_leftover)
 
 
-def _dispose(call: Call | None) -> None:
+def _run_leftover(call: Call | None) -> None:
     if call is not None:
         run_safely(call)
 
 
-class Alarms:
+class Timers:
     """A dedicated timer thread, so that deadlines fire even while other threads are blocked.
 
     Calls must not block.
@@ -163,13 +165,13 @@ class Alarms:
         self._lock = runtime.lock()
         self._task: Task | None = None
         self._heap: list[tuple[float, int, Call]] = []
-        self._numbers = count()
-        self._is_over = False
+        self._sequence = count()
+        self._is_stopped = False
 
-    def at(self, when: float, call: Call) -> None:
+    def call_at(self, when: float, call: Call) -> None:
         """Schedule ``call`` for the time ``when`` on ``Runtime.now``. Thread-safe."""
         with self._lock:
-            heappush(self._heap, (when, next(self._numbers), call))
+            heappush(self._heap, (when, next(self._sequence), call))
             is_first = self._heap[0][2] is call
         self.start()
         if is_first:
@@ -178,10 +180,10 @@ class Alarms:
     def start(self) -> None:
         """Start the thread, which ``call_soon`` does not do."""
         with self._lock:
-            if self._task is None and not self._is_over:
+            if self._task is None and not self._is_stopped:
                 self._task = self._runtime.spawn("pyraft-client-alarms", self._run)
 
-    def soon(self, call: Call) -> None:
+    def call_soon(self, call: Call) -> None:
         """Schedule ``call`` to run immediately, provided that the thread was started.
 
         This takes no lock, because the garbage collector may call it while any lock is held.
@@ -191,11 +193,11 @@ class Alarms:
     def stop(self) -> None:
         """Stop the thread and discard the pending timers."""
         with self._lock:
-            self._is_over = True
+            self._is_stopped = True
         self._inbox.put(True)
 
     def _run(self) -> None:
-        while not self._is_over:
+        while not self._is_stopped:
             with self._lock:
                 next_at = self._heap[0][0] if self._heap else None
             if next_at is None or next_at > self._runtime.now():

@@ -23,53 +23,53 @@ from ..errors import (
 )
 from ..store import commands
 from .futures import run_safely
-from .http.codec import outcome_of
+from .http.codec import decode_result
 
 if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext
 
     from ..runtime import Runtime
-    from .futures import Alarms
+    from .futures import Timers
 
-MOST_COMMANDS = 1024
-MOST_BYTES = 1 << 20
+MAX_BATCH_COMMANDS = 1024
+MAX_BATCH_BYTES = 1 << 20
 """The size limit of a batch. A single command may exceed it."""
-_MOST_WAITING = 100_000
-_MOST_WAITING_BYTES = 256 << 20
-_NOTHING = commands.write()
+_MAX_PENDING = 100_000
+_MAX_PENDING_BYTES = 256 << 20
+_NOOP = commands.write()
 
-Done = Callable[[Any, BaseException | None], None]
+DoneCallback = Callable[[Any, BaseException | None], None]
 
 
 class Command:
     """A command for the state machine, with its callbacks and delivery state."""
 
     __slots__ = (
+        "any_state_machine",
         "data",
         "deadline",
         "done",
-        "is_for_any",
-        "is_open",
-        "is_told",
-        "is_under_way",
-        "late",
+        "flush_until",
+        "is_in_flight",
+        "is_reported",
+        "may_be_applied",
         "number",
+        "on_late_result",
         "session",
         "span",
         "ttl",
-        "until",
     )
 
     def __init__(
         self,
         data: bytes,
         deadline: float,
-        done: Done,
+        done: DoneCallback,
         *,
         ttl: float = 0.0,
-        late: Callable[[Any], None] | None = None,
-        until: float = -inf,
-        is_for_any: bool = False,
+        on_late_result: Callable[[Any], None] | None = None,
+        flush_until: float = -inf,
+        any_state_machine: bool = False,
         session: str = "",
     ) -> None:
         """Create a command.
@@ -90,32 +90,32 @@ class Command:
         self.deadline = deadline
         self.done = done
         self.ttl = ttl
-        self.late = late
-        self.until = until
-        self.is_for_any = is_for_any
+        self.on_late_result = on_late_result
+        self.flush_until = flush_until
+        self.any_state_machine = any_state_machine
         self.session = session
         self.number = 0
         self.span: SpanContext | None = None
-        self.is_open = False  # Whether an earlier attempt may have been applied, or may still be.
-        self.is_under_way = False
-        self.is_told = False
+        self.may_be_applied = False  # Whether an earlier attempt may have been applied, or may still be.
+        self.is_in_flight = False
+        self.is_reported = False
 
 
 class Outbox:
     """A client's pending commands. Thread-safe, except for the methods reserved for the session thread."""
 
-    def __init__(self, runtime: Runtime, alarms: Alarms) -> None:
-        self.trouble = ""  # The last error since a successful response, for error messages.
+    def __init__(self, runtime: Runtime, timers: Timers) -> None:
+        self.last_error = ""  # The last error since a successful response, for error messages.
         self.has_store = True  # Whether the cluster's state machine is a ``Store``.
         self.session = ""  # The path of the open session.
         self._runtime = runtime
-        self._alarms = alarms
+        self._timers = timers
         self._lock = runtime.lock()
-        self._waiting: deque[Command] = deque()
+        self._unsent: deque[Command] = deque()
         self._bytes = 0
         self._numbered: deque[Command] = deque()
-        self._next = 1
-        self._alarm_at = inf
+        self._next_number = 1
+        self._timer_at = inf
 
     def put(self, command: Command) -> None:
         """Queue a command.
@@ -128,20 +128,20 @@ class Outbox:
         """
         size = len(command.data)
         with self._lock:
-            if (command.deadline < inf and self._waiting) and (
-                len(self._waiting) >= _MOST_WAITING or self._bytes + size > _MOST_WAITING_BYTES
+            if (command.deadline < inf and self._unsent) and (
+                len(self._unsent) >= _MAX_PENDING or self._bytes + size > _MAX_PENDING_BYTES
             ):
                 raise NotAppliedError(
-                    f"command rejected: this client already has {len(self._waiting)} pending commands. Wait "
-                    f"for some of them to complete. {self.trouble}"
+                    f"command rejected: this client already has {len(self._unsent)} pending commands. Wait "
+                    f"for some of them to complete. {self.last_error}"
                 )
-            self._waiting.append(command)
+            self._unsent.append(command)
             self._bytes += size
-            is_earlier = command.deadline < self._alarm_at
+            is_earlier = command.deadline < self._timer_at
             if is_earlier:
-                self._alarm_at = command.deadline
+                self._timer_at = command.deadline
         if is_earlier:
-            self._alarms.at(command.deadline, self._expire)
+            self._timers.call_at(command.deadline, self._expire)
 
     @property
     def is_empty(self) -> bool:
@@ -152,25 +152,27 @@ class Outbox:
         now = self._runtime.now()
         with self._lock:
             return all(
-                one.is_told or (one.deadline == inf and one.until <= now)
-                for one in (*self._numbered, *self._waiting)
+                command.is_reported or (command.deadline == inf and command.flush_until <= now)
+                for command in (*self._numbered, *self._unsent)
             )
 
     def needs_session(self) -> bool:
         """Return whether an unsent command needs a session, after failing leading commands whose session has
         ended.
         """
-        over = []
+        stale = []
         with self._lock:
-            while self._waiting and (self._waiting[0].is_told or self._is_too_late(self._waiting[0])):
-                over.append(self._waiting.popleft())
-                self._bytes -= len(over[-1].data)
-            is_needed = bool(self._waiting)
-        for command in over:
-            self.tell(command, None, SessionEndedError())
+            while self._unsent and (
+                self._unsent[0].is_reported or self._is_from_ended_session(self._unsent[0])
+            ):
+                stale.append(self._unsent.popleft())
+                self._bytes -= len(stale[-1].data)
+            is_needed = bool(self._unsent)
+        for command in stale:
+            self.report(command, None, SessionEndedError())
         return is_needed
 
-    def _is_too_late(self, command: Command) -> bool:
+    def _is_from_ended_session(self, command: Command) -> bool:
         """Return whether the command's session has ended.
 
         In another session or cluster, it could affect the wrong grant.
@@ -180,41 +182,41 @@ class Outbox:
     @property
     def next_number(self) -> int:
         """The next sequence number. If no command is in flight, all lower numbers have been applied."""
-        return self._next
+        return self._next_number
 
     # ── Session thread only ──
 
-    def next_batch(self, most_command_bytes: int) -> list[Command]:
+    def next_batch(self, max_command_bytes: int) -> list[Command]:
         """Assign sequence numbers and return the next batch, which starts with the commands to be retried."""
-        refused = []
+        rejected = []
         with self._lock:
             for command in self._numbered:
-                if command.is_told and self._can_replace(command):
-                    command.data, command.ttl = _NOTHING, 0.0
+                if command.is_reported and self._can_replace(command):
+                    command.data, command.ttl = _NOOP, 0.0
             size = sum(len(command.data) for command in self._numbered)
-            while self._waiting and len(self._numbered) < MOST_COMMANDS:
-                command = self._waiting[0]
+            while self._unsent and len(self._numbered) < MAX_BATCH_COMMANDS:
+                command = self._unsent[0]
                 size += len(command.data)
-                is_sendable = not command.is_told and len(command.data) <= most_command_bytes
-                is_sendable = is_sendable and not self._is_too_late(command)
-                is_sendable = is_sendable and (self.has_store or command.is_for_any)
-                if is_sendable and self._numbered and size > MOST_BYTES:
+                is_sendable = not command.is_reported and len(command.data) <= max_command_bytes
+                is_sendable = is_sendable and not self._is_from_ended_session(command)
+                is_sendable = is_sendable and (self.has_store or command.any_state_machine)
+                if is_sendable and self._numbered and size > MAX_BATCH_BYTES:
                     break
-                self._waiting.popleft()
+                self._unsent.popleft()
                 self._bytes -= len(command.data)
                 if is_sendable:
-                    command.number = self._next
-                    self._next += 1
+                    command.number = self._next_number
+                    self._next_number += 1
                     self._numbered.append(command)
                     continue
                 size -= len(command.data)
-                refused.append(command)
+                rejected.append(command)
             batch = list(self._numbered)
-        for command in refused:
+        for command in rejected:
             error: RaftError
-            if self._is_too_late(command):
+            if self._is_from_ended_session(command):
                 error = SessionEndedError()
-            elif not self.has_store and not command.is_for_any:
+            elif not self.has_store and not command.any_state_machine:
                 error = UnsupportedProtocolError(
                     "the cluster runs a custom state machine without keys, locks or queues; use call() or "
                     "apply()"
@@ -222,22 +224,22 @@ class Outbox:
             else:
                 text = (
                     f"the command has {len(command.data)} bytes, but the servers accept at most "
-                    f"{most_command_bytes}"
+                    f"{max_command_bytes}"
                 )
                 error = CommandTooLargeError(f"{text}; split it into smaller commands")
-            self.tell(command, None, error)
+            self.report(command, None, error)
         return batch
 
-    def begin(self, batch: Sequence[Command]) -> bool:
+    def start_attempt(self, batch: Sequence[Command]) -> bool:
         """Mark ``batch`` as in flight and return True, or return False if it must no longer be sent."""
         with self._lock:
-            if any(command.is_told and command.data is not _NOTHING for command in batch):
+            if any(command.is_reported and command.data is not _NOOP for command in batch):
                 return False  # The caller may have been notified that the command was not applied.
             for command in batch:
-                command.is_under_way = True
+                command.is_in_flight = True
             return True
 
-    def end(self, batch: Sequence[Command], is_known: bool) -> None:
+    def finish_attempt(self, batch: Sequence[Command], is_not_applied: bool) -> None:
         """Finish an attempt, and requeue the trailing commands that cannot have been applied.
 
         Args:
@@ -245,28 +247,32 @@ class Outbox:
         """
         with self._lock:
             for command in batch:
-                command.is_open |= command.is_under_way and not is_known
-                command.is_under_way = False
-            while self._numbered and not self._numbered[-1].is_open:
+                command.may_be_applied |= command.is_in_flight and not is_not_applied
+                command.is_in_flight = False
+            while self._numbered and not self._numbered[-1].may_be_applied:
                 command = self._numbered.pop()
-                self._next = command.number
-                self._waiting.appendleft(command)
+                self._next_number = command.number
+                self._unsent.appendleft(command)
                 self._bytes += len(command.data)
 
-    def answer(self, batch: Sequence[Command], answers: Sequence[bytes]) -> None:
+    def complete(self, batch: Sequence[Command], results: Sequence[bytes]) -> None:
         """Complete the leading commands of ``batch`` with their encoded results."""
-        for command, answer in zip(batch, answers, strict=False):
-            value, error = outcome_of(answer)
+        for command, result in zip(batch, results, strict=False):
+            value, error = decode_result(result)
             # The command was out of order or over a limit, and will be retried.
             if isinstance(error, NotAppliedError):
-                self.trouble = str(error)
+                self.last_error = str(error)
                 return
             with self._lock:
                 self._numbered.popleft()
-            if not self.tell(command, value, error) and error is None and command.late is not None:
-                run_safely(partial(command.late, value))
+            if (
+                not self.report(command, value, error)
+                and error is None
+                and command.on_late_result is not None
+            ):
+                run_safely(partial(command.on_late_result, value))
 
-    def refuse(self, batch: Sequence[Command], error: RaftError, may_change: bool = False) -> None:
+    def reject(self, batch: Sequence[Command], error: RaftError, is_denial: bool = False) -> None:
         """Fail the commands in ``batch`` after a final rejection.
 
         Args:
@@ -275,52 +281,52 @@ class Outbox:
                 long as the session lasts.
         """
         for command in batch:
-            heard = _unknown(command, str(error)) if command.is_open else error
-            if may_change and command.deadline == inf:
-                command.until = -inf
-                run_safely(partial(command.done, None, heard))
+            reported = _outcome_unknown(command, str(error)) if command.may_be_applied else error
+            if is_denial and command.deadline == inf:
+                command.flush_until = -inf
+                run_safely(partial(command.done, None, reported))
             else:
-                self.tell(command, None, heard)
+                self.report(command, None, reported)
 
-    def leave_session(self, error: RaftError) -> None:
+    def abandon_session(self, error: RaftError) -> None:
         """Fail the commands that may have reached the ended session. The others are sent in the next session."""
         with self._lock:
-            over = [*self._numbered]
+            sent = [*self._numbered]
             self._numbered.clear()
-            self._next = 1
+            self._next_number = 1
             self.session = ""
-        for command in over:
-            self.tell(command, None, error)
+        for command in sent:
+            self.report(command, None, error)
 
-    def refuse_waiting(self, error: RaftError) -> None:
+    def reject_unsent(self, error: RaftError) -> None:
         """Fail all unsent commands, because no session can be opened for them."""
         with self._lock:
-            refused = [*self._waiting]
-            self._waiting.clear()
+            rejected = [*self._unsent]
+            self._unsent.clear()
             self._bytes = 0
-        for command in refused:
-            self.tell(command, None, error)
+        for command in rejected:
+            self.report(command, None, error)
 
     @property
-    def has_hole(self) -> bool:
+    def has_gap(self) -> bool:
         """Whether a sequence number is in use by a command that can be neither retried nor replaced with a
         no-op.
         """
         with self._lock:
-            return any(command.is_told and not self._can_replace(command) for command in self._numbered)
+            return any(command.is_reported and not self._can_replace(command) for command in self._numbered)
 
     def _can_replace(self, command: Command) -> bool:
         """Return whether a no-op can be sent under the command's sequence number."""
-        return self.has_store and _is_of_store(command.data)
+        return self.has_store and _is_store_command(command.data)
 
     # ── Completion ──
 
-    def tell(self, command: Command, value: Any, error: BaseException | None) -> bool:
+    def report(self, command: Command, value: Any, error: BaseException | None) -> bool:
         """Report the outcome of ``command`` to its caller. Return False if an outcome was already reported."""
         with self._lock:
-            if command.is_told:
+            if command.is_reported:
                 return False
-            command.is_told = True
+            command.is_reported = True
         run_safely(partial(command.done, value, error))  # An exception would kill the session thread.
         return True
 
@@ -328,19 +334,24 @@ class Outbox:
         """Fail the commands whose deadline has passed, and set a timer for the next deadline."""
         now = self._runtime.now()
         with self._lock:
-            alive = [command for command in (*self._numbered, *self._waiting) if not command.is_told]
-            over = [(one, one.is_open or one.is_under_way) for one in alive if one.deadline <= now]
-            for command, _ in over:
-                command.is_told = True
-            self._alarm_at = min((one.deadline for one in alive if one.deadline > now), default=inf)
-            next_at = self._alarm_at
-        for command, is_unknown in over:
-            command.done(None, _unknown(command, self.trouble) if is_unknown else _not_applied(self.trouble))
+            pending = [command for command in (*self._numbered, *self._unsent) if not command.is_reported]
+            expired = [
+                (one, one.may_be_applied or one.is_in_flight) for one in pending if one.deadline <= now
+            ]
+            for command, _ in expired:
+                command.is_reported = True
+            self._timer_at = min((one.deadline for one in pending if one.deadline > now), default=inf)
+            next_at = self._timer_at
+        for command, is_unknown in expired:
+            command.done(
+                None,
+                _outcome_unknown(command, self.last_error) if is_unknown else _not_applied(self.last_error),
+            )
         if next_at < inf:
-            self._alarms.at(next_at, self._expire)
+            self._timers.call_at(next_at, self._expire)
 
 
-def _is_of_store(data: bytes) -> bool:
+def _is_store_command(data: bytes) -> bool:
     try:
         commands.check(data)
     except RaftError:
@@ -348,17 +359,17 @@ def _is_of_store(data: bytes) -> bool:
     return True
 
 
-def _unknown(command: Command, why: str) -> OutcomeUnknownError:
-    if command.late is not None:
+def _outcome_unknown(command: Command, reason: str) -> OutcomeUnknownError:
+    if command.on_late_result is not None:
         return OutcomeUnknownError(
             "the request did not complete in time. It is safe to retry, because a late grant is released "
-            f"automatically. {why}"
+            f"automatically. {reason}"
         )
     return OutcomeUnknownError(
         "the command did not complete in time, and may have been applied or may still be. Read the state "
-        f"before retrying. {why}"
+        f"before retrying. {reason}"
     )
 
 
-def _not_applied(why: str) -> NotAppliedError:
-    return NotAppliedError(f"no server accepted the command in time, and nothing was changed. {why}")
+def _not_applied(reason: str) -> NotAppliedError:
+    return NotAppliedError(f"no server accepted the command in time, and nothing was changed. {reason}")

@@ -20,10 +20,10 @@ from ..errors import (
 )
 from ..runtime import NotifyChannel
 from ..store.codec import pack
-from .http.codec import fields_of
-from .http.endpoints import Servers
-from .http.retry import Patience, RetryPolicy, error_of, is_for_another, not_yet
-from .http.transport import Question, Reply, TooLateError, Wire
+from .http.codec import decode_fields
+from .http.endpoints import EndpointPool
+from .http.retry import AttemptTimeout, RetryPolicy, is_retryable, no_response_yet, response_error
+from .http.transport import HttpRequest, HttpResponse, HttpTransport, RequestExpiredError
 from .outbox import Command, Outbox
 from .tracing import ClientTracing, find_tracer
 
@@ -31,21 +31,21 @@ if TYPE_CHECKING:
     import random
 
     from ..runtime import Runtime, Task
-    from .futures import Alarms
+    from .futures import Timers
 
-_CLOCKS_AGREE = 0.95
+_CLOCK_DRIFT_FACTOR = 0.95
 """The fraction of the ttl that the client relies on, because its clock may run slower than the servers'."""
-_SIGNS = 5
-_LEAST_PATIENCE = 0.5
-_LONGEST_PATIENCE = 30.0
+_KEEPALIVES_PER_TTL = 5
+_MIN_ATTEMPT_TIMEOUT = 0.5
+_MAX_ATTEMPT_TIMEOUT = 30.0
 _GRACE = 0.5
 """Seconds allowed for the response to arrive after the server's own timeout has expired."""
-_FAREWELL_SECONDS = 1.0
-_ENDED = (200, 204, 410)
+_CLOSE_TIMEOUT = 1.0
+_CLOSED_STATUSES = (200, 204, 410)
 _NO_HEADERS: Mapping[str, str] = {}
 
 
-class Conversation:
+class ClientSession:
     """The write path of a client. It opens sessions, keeps them alive, and sends commands through them.
 
     Attributes:
@@ -59,11 +59,11 @@ class Conversation:
     def __init__(
         self,
         runtime: Runtime,
-        wire: Wire,
-        servers: Servers,
-        alarms: Alarms,
+        transport: HttpTransport,
+        endpoints: EndpointPool,
+        timers: Timers,
         ttl: float,
-        on_life: Callable[[], None],
+        on_alive: Callable[[], None],
         on_end: Callable[[int], None],
     ) -> None:
         """Create the session object. Nothing is sent before the first command.
@@ -72,30 +72,32 @@ class Conversation:
             on_alive: Called whenever the cluster confirms that the session is alive. It must not block.
             on_end: Called with the id of a session that has ended. It must not block.
         """
-        self.session = 0
-        self.address = ""
+        self.id = 0
+        self.path = ""
         self.alive_until = -inf
         self._runtime = runtime
-        self._wire = wire
-        self._servers = servers
+        self._transport = transport
+        self._endpoints = endpoints
         self._ttl = ttl
         self._rng = runtime.random("client-session")
         self.session_ttl = 0.0
-        self._on_life = on_life
+        self._on_alive = on_alive
         self._on_end = on_end
-        self._outbox = Outbox(runtime, alarms)
+        self._outbox = Outbox(runtime, timers)
         self._inbox = runtime.inbox("pyraft-client-commands")
-        self._news = NotifyChannel(self._inbox, True)
+        self._wakeup = NotifyChannel(self._inbox, True)
         self._lock = runtime.lock()
         self._task: Task | None = None
         self._is_closing = False
-        self._retry = RetryPolicy(servers, runtime, "client-commands")
-        self._patience = Patience(max(ttl / _SIGNS, _LEAST_PATIENCE), _LONGEST_PATIENCE, runtime)
-        self._sign_at = inf
-        self._must_sign = False
-        self._is_over = False
-        self._most_command_bytes = 0
-        self._to_end: list[str] = []  # The paths of abandoned sessions that must still be closed.
+        self._retry = RetryPolicy(endpoints, runtime, "client-commands")
+        self._attempt_timeout = AttemptTimeout(
+            max(ttl / _KEEPALIVES_PER_TTL, _MIN_ATTEMPT_TIMEOUT), _MAX_ATTEMPT_TIMEOUT, runtime
+        )
+        self._keepalive_at = inf
+        self._keepalive_requested = False
+        self._is_stopped = False
+        self._max_command_bytes = 0
+        self._abandoned: list[str] = []  # The paths of abandoned sessions that must still be closed.
         tracer = find_tracer()
         self._tracing = None if tracer is None else ClientTracing(tracer)
 
@@ -106,25 +108,25 @@ class Conversation:
             NotAppliedError: The client is closed, or too many commands are pending.
         """
         if self._is_closing:
-            raise _closed()
+            raise _closed_error()
         if self._tracing is not None:
-            command.span = self._tracing.here()
+            command.span = self._tracing.current_span()
         self._outbox.put(command)
         if self._task is None:
             self._start()
-        self._news.poke()
+        self._wakeup.poke()
         # The thread may have drained the outbox for the last time before the command was added.
-        if self._is_over:
-            self._outbox.refuse_waiting(_closed())
+        if self._is_stopped:
+            self._outbox.reject_unsent(_closed_error())
 
-    def say_something(self) -> None:
+    def request_keepalive(self) -> None:
         """Request an early keepalive to find out whether the session is alive. Thread-safe."""
-        self._must_sign = True
-        self._news.poke()
+        self._keepalive_requested = True
+        self._wakeup.poke()
 
     def _start(self) -> None:
         with self._lock:
-            if self._task is None and not self._is_over:
+            if self._task is None and not self._is_stopped:
                 self._task = self._runtime.spawn("pyraft-client-commands", self._run)
 
     def close(self) -> None:
@@ -134,16 +136,16 @@ class Conversation:
         """
         self._is_closing = True
         if self._outbox.is_empty:
-            self._wire.interrupt()
-        self._news.poke()
+            self._transport.interrupt()
+        self._wakeup.poke()
 
     def join(self, timeout: float | None) -> None:
         """Wait for the session thread to exit."""
         with self._lock:
             task = self._task
-            self._is_over = self._is_over or task is None  # Prevent a thread from starting later.
+            self._is_stopped = self._is_stopped or task is None  # Prevent a thread from starting later.
         if task is None:
-            self._wire.close()
+            self._transport.close()
         else:
             task.join(timeout)
 
@@ -152,16 +154,16 @@ class Conversation:
     def _run(self) -> None:
         while not self._is_done:
             if not self._step() and not self._is_done:
-                self._inbox.take(None if self._sign_at == inf else self._sign_at)
-                self._news.clear()
-        if self.session:
-            self._to_end.append(self.address)
-            self._lose(SessionEndedError(self.session))
-        self._is_over = True
-        self._outbox.refuse_waiting(_closed())
-        for address in self._to_end:
-            self._say_farewell(address)
-        self._wire.close()
+                self._inbox.take(None if self._keepalive_at == inf else self._keepalive_at)
+                self._wakeup.clear()
+        if self.id:
+            self._abandoned.append(self.path)
+            self._abandon(SessionEndedError(self.id))
+        self._is_stopped = True
+        self._outbox.reject_unsent(_closed_error())
+        for address in self._abandoned:
+            self._try_close(address)
+        self._transport.close()
 
     @property
     def _is_done(self) -> bool:
@@ -170,202 +172,208 @@ class Conversation:
 
     def _step(self) -> bool:
         """Send at most one request, and return whether there was work to do."""
-        if self._outbox.has_hole:
-            self._to_end.append(self.address)
-            self._lose(
+        if self._outbox.has_gap:
+            self._abandoned.append(self.path)
+            self._abandon(
                 OutcomeUnknownError(
                     "an earlier command timed out, so the outcome of this one is unknown too; it may have "
                     "been applied"
                 )
             )
-        if self._to_end:
-            self._end_one()
-        elif not self.session:
+        if self._abandoned:
+            self._close_abandoned()
+        elif not self.id:
             if not self._outbox.needs_session():
                 return False
             self._open()
         else:
-            batch = self._outbox.next_batch(self._most_command_bytes)
-            if not batch and self._runtime.now() < self._sign_at and not self._must_sign:
+            batch = self._outbox.next_batch(self._max_command_bytes)
+            if not batch and self._runtime.now() < self._keepalive_at and not self._keepalive_requested:
                 return False
-            self._must_sign = False
-            self._say(batch)
+            self._keepalive_requested = False
+            self._send_batch(batch)
         return True
 
     def _open(self) -> None:
         """Open a session. If the response is lost, the orphaned session expires on its own."""
         now = self._runtime.through_sleep()
-        ttl = _of_its_own(self._ttl, self._rng)
+        ttl = _unique_ttl(self._ttl, self._rng)
         try:
-            reply = self._ask("POST", f"/v1/sessions?ttl={ttl!r}")
-            if reply.status != 200:
-                self._take_refusal(reply, [], self._outbox.refuse_waiting)
+            response = self._request("POST", f"/v1/sessions?ttl={ttl!r}")
+            if response.status != 200:
+                self._handle_rejection(response, [], self._outbox.reject_unsent)
                 return
-            _, session, most, *_ = fields_of(self._retry.place, reply, 3)
+            _, session, max_command_bytes, *_ = decode_fields(self._retry.endpoint, response, 3)
         except Exception as error:  # No error may kill the session thread.
-            self._pause(error)
+            self._fail_over(error)
             return
-        self._most_command_bytes = most
-        self._outbox.has_store = reply.headers.get("pyraft-state") != "other"
+        self._max_command_bytes = max_command_bytes
+        self._outbox.has_store = response.headers.get("pyraft-state") != "other"
         self.session_ttl = ttl
         # Set the path before the id: a thread that sees the id goes on to read the path.
-        self.address = f"/v1/sessions/{session}?ttl={ttl!r}"
-        self._outbox.session = self.address
-        self.session = session
-        self._is_alive(now)
+        self.path = f"/v1/sessions/{session}?ttl={ttl!r}"
+        self._outbox.session = self.path
+        self.id = session
+        self._record_alive(now)
 
-    def _say(self, batch: list[Command]) -> None:
+    def _send_batch(self, batch: list[Command]) -> None:
         """Send a batch of commands. An empty batch is a keepalive."""
-        now, place = self._runtime.through_sleep(), self._retry.place
+        now, endpoint = self._runtime.through_sleep(), self._retry.endpoint
         number = batch[0].number if batch else self._outbox.next_number
-        data = [[one.data, one.ttl] if one.ttl else one.data for one in batch]
+        data = [[command.data, command.ttl] if command.ttl else command.data for command in batch]
         body = pack([1, number, number, data, self.session_ttl])
         try:
-            reply = self._ask_traced(
-                batch, f"/v1/sessions/{self.session}", body, lambda: not batch or self._outbox.begin(batch)
+            response = self._request_traced(
+                batch, f"/v1/sessions/{self.id}", body, lambda: not batch or self._outbox.start_attempt(batch)
             )
-            if reply.status != 200:
-                self._take_refusal(
-                    reply, batch, lambda error: self._outbox.refuse(batch, error, reply.is_closed_to_us)
+            if response.status != 200:
+                self._handle_rejection(
+                    response, batch, lambda error: self._outbox.reject(batch, error, response.is_denial)
                 )
                 return
-            _, index, answers, *_ = fields_of(place, reply, 3)
-        except TooLateError:
-            self._outbox.end(batch, is_known=True)
+            _, index, results, *_ = decode_fields(endpoint, response, 3)
+        except RequestExpiredError:
+            self._outbox.finish_attempt(batch, is_not_applied=True)
             return
         except Exception as error:  # No error may kill the session thread.
-            self._outbox.end(batch, is_known=isinstance(error, NotDeliveredError))
-            self._pause(error)
+            self._outbox.finish_attempt(batch, is_not_applied=isinstance(error, NotDeliveredError))
+            self._fail_over(error)
             return
-        self._servers.see(place, index)
-        self._is_alive(now)
-        self._outbox.answer(batch, answers)
-        self._outbox.end(batch, is_known=False)  # The outcome of commands without a result is unknown.
-        if batch and not answers:
-            self._pause(OutcomeUnknownError(self._outbox.trouble))
+        self._endpoints.record_response(endpoint, index)
+        self._record_alive(now)
+        self._outbox.complete(batch, results)
+        self._outbox.finish_attempt(
+            batch, is_not_applied=False
+        )  # The outcome of commands without a result is unknown.
+        if batch and not results:
+            self._fail_over(OutcomeUnknownError(self._outbox.last_error))
 
-    def _take_refusal(self, reply: Reply, batch: list[Command], refuse: Callable[[RaftError], None]) -> None:
+    def _handle_rejection(
+        self, response: HttpResponse, batch: list[Command], reject: Callable[[RaftError], None]
+    ) -> None:
         """Fail the affected commands if the rejection is final, and switch to the next server."""
-        place = self._retry.place
-        error = error_of(place, reply, self.session)
+        endpoint = self._retry.endpoint
+        error = response_error(endpoint, response, self.id)
         if isinstance(error, SessionEndedError):
-            self._lose(error)
+            self._abandon(error)
             return
-        self._outbox.end(batch, is_known=not isinstance(error, OutcomeUnknownError))
-        if self._retry.is_final(place, reply):
-            number = reply.details.get("number")
-            wrong = [command for command in batch if command.number == number]
-            if wrong:
-                self._outbox.refuse(wrong, error)
+        self._outbox.finish_attempt(batch, is_not_applied=not isinstance(error, OutcomeUnknownError))
+        if self._retry.is_final(endpoint, response):
+            number = response.details.get("number")
+            invalid = [command for command in batch if command.number == number]
+            if invalid:
+                self._outbox.reject(invalid, error)
             else:
-                refuse(error)
-        self._pause(error)
+                reject(error)
+        self._fail_over(error)
 
     # ── Session state ──
 
-    def _is_alive(self, since: float) -> None:
+    def _record_alive(self, since: float) -> None:
         """Record that a quorum confirmed the session after ``since``, the time at which the request was sent.
 
         ``since`` comes from the suspend-aware clock, because the servers' clocks keep running while this
         machine is suspended.
         """
         self._retry.record_success()
-        self._outbox.trouble = ""
+        self._outbox.last_error = ""
         passed = self._runtime.through_sleep() - since
-        self.alive_until = max(self.alive_until, since + self._ttl * _CLOCKS_AGREE)
-        self._sign_at = self._runtime.now() + self._ttl / _SIGNS - passed
-        self._on_life()
+        self.alive_until = max(self.alive_until, since + self._ttl * _CLOCK_DRIFT_FACTOR)
+        self._keepalive_at = self._runtime.now() + self._ttl / _KEEPALIVES_PER_TTL - passed
+        self._on_alive()
 
-    def _lose(self, error: RaftError) -> None:
+    def _abandon(self, error: RaftError) -> None:
         """Stop using the session, which may still be open on the servers, and fail the commands sent in it."""
-        session, self.session = self.session, 0
+        session, self.id = self.id, 0
         self.alive_until = -inf
-        self._sign_at = inf
-        self._outbox.leave_session(error)
+        self._keepalive_at = inf
+        self._outbox.abandon_session(error)
         self._on_end(session)
 
-    def _end_one(self) -> None:
+    def _close_abandoned(self) -> None:
         """Close an abandoned session, so that none of its delayed commands can be applied after newer ones."""
         try:
-            place = self._retry.place
-            reply = self._ask("DELETE", self._to_end[0])
-            if reply.status not in _ENDED:
-                if reply.is_closed_to_us:
-                    self._servers.avoid(place)
-                raise error_of(place, reply)
+            endpoint = self._retry.endpoint
+            response = self._request("DELETE", self._abandoned[0])
+            if response.status not in _CLOSED_STATUSES:
+                if response.is_denial:
+                    self._endpoints.avoid(endpoint)
+                raise response_error(endpoint, response)
         except RaftError as error:
-            self._pause(error)
+            self._fail_over(error)
             return
-        del self._to_end[0]
+        del self._abandoned[0]
 
-    def _say_farewell(self, address: str) -> None:
+    def _try_close(self, path: str) -> None:
         """Try briefly to close a session and release its grants.
 
         If that fails, the session expires on its own.
         """
-        deadline = self._runtime.now() + _FAREWELL_SECONDS
-        while (left := deadline - self._runtime.now()) > 0:
+        deadline = self._runtime.now() + _CLOSE_TIMEOUT
+        while (remaining := deadline - self._runtime.now()) > 0:
             try:
-                reply = self._ask("DELETE", address, most=left)
-                if not is_for_another(reply) and not reply.is_closed_to_us:
+                response = self._request("DELETE", path, max_seconds=remaining)
+                if not is_retryable(response) and not response.is_denial:
                     return
-                self._pause(error_of(self._retry.place, reply))
+                self._fail_over(response_error(self._retry.endpoint, response))
             except TransportError as error:
-                self._pause(error)
+                self._fail_over(error)
 
     # ── Requests ──
 
-    def _ask_traced(self, batch: list[Command], path: str, body: bytes, may_go: Callable[[], bool]) -> Reply:
+    def _request_traced(
+        self, batch: list[Command], path: str, body: bytes, should_send: Callable[[], bool]
+    ) -> HttpResponse:
         if self._tracing is None:
-            return self._ask("POST", path, body, may_go)
-        with self._tracing.sending(batch) as headers:
-            return self._ask("POST", path, body, may_go, headers)
+            return self._request("POST", path, body, should_send)
+        with self._tracing.request_span(batch) as headers:
+            return self._request("POST", path, body, should_send, headers)
 
-    def _ask(
+    def _request(
         self,
         method: str,
         path: str,
         body: bytes = b"",
-        may_go: Callable[[], bool] = lambda: True,
+        should_send: Callable[[], bool] = lambda: True,
         headers: Mapping[str, str] = _NO_HEADERS,
-        most: float = inf,
-    ) -> Reply:
+        max_seconds: float = inf,
+    ) -> HttpResponse:
         """Send one request to the leader, or to the next server if the leader is unknown."""
         # Limit the attempt to half the ttl, so that an unresponsive server cannot make the session expire.
-        seconds = min(self._patience.begin(self._ttl / 2 if self.session else inf), most)
-        mark = "&" if "?" in path else "?"
-        question = Question(
-            method, f"{path}{mark}timeout={seconds:.3f}", body, headers, may_go, wants_receipt=True
+        seconds = min(self._attempt_timeout.start(self._ttl / 2 if self.id else inf), max_seconds)
+        separator = "&" if "?" in path else "?"
+        request = HttpRequest(
+            method, f"{path}{separator}timeout={seconds:.3f}", body, headers, should_send, wants_receipt=True
         )
-        place = self._retry.place
-        self._outbox.trouble = self._outbox.trouble or not_yet(place)
+        endpoint = self._retry.endpoint
+        self._outbox.last_error = self._outbox.last_error or no_response_yet(endpoint)
         try:
-            reply = self._wire.ask(place, question, seconds + _GRACE)
-        except TooLateError:
+            response = self._transport.request(endpoint, request, seconds + _GRACE)
+        except RequestExpiredError:
             raise
         except TransportError:
-            self._patience.miss()
-            self._retry.record_unreachable(place)
+            self._attempt_timeout.record_failure()
+            self._retry.record_unreachable(endpoint)
             raise
-        self._patience.reset()
-        self._servers.note_members(reply.headers.get("pyraft-members"))
-        if "pyraft-leader" in reply.headers:
-            self._servers.note_leader(reply.headers["pyraft-leader"])
-        if reply.status == 200:
+        self._attempt_timeout.reset()
+        self._endpoints.record_members_version(response.headers.get("pyraft-members"))
+        if "pyraft-leader" in response.headers:
+            self._endpoints.record_leader_hint(response.headers["pyraft-leader"])
+        if response.status == 200:
             self._retry.prefer_leader()
-        return reply
+        return response
 
-    def _pause(self, error: Exception) -> None:
+    def _fail_over(self, error: Exception) -> None:
         """Record a failed attempt, switch to the next server, and back off."""
-        self._outbox.trouble = self._retry.explain(error)
+        self._outbox.last_error = self._retry.explain(error)
         self._retry.rotate()
 
 
-def _closed() -> NotAppliedError:
+def _closed_error() -> NotAppliedError:
     return NotAppliedError("the client is closed; create a new one")
 
 
-def _of_its_own(ttl: float, rng: random.Random) -> float:
+def _unique_ttl(ttl: float, rng: random.Random) -> float:
     """Return ``ttl`` changed by a random factor of less than 1e-7, which makes it a unique tag for the
     session.
 

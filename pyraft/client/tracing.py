@@ -30,7 +30,7 @@ def find_tracer() -> Tracer | None:
     return tracer
 
 
-def headers_of(span: SpanContext) -> dict[str, str]:
+def trace_headers(span: SpanContext) -> dict[str, str]:
     """Return the headers that make a request a child of ``span`` (https://www.w3.org/TR/trace-context/)."""
     return {"traceparent": f"00-{span.trace_id:032x}-{span.span_id:016x}-{span.trace_flags:02x}"}
 
@@ -41,7 +41,7 @@ class ClientTracing:
     def __init__(self, tracer: Tracer) -> None:
         self._tracer = tracer
 
-    def here(self) -> SpanContext | None:
+    def current_span(self) -> SpanContext | None:
         """Return the calling code's span context, or None if it is not sampled."""
         from opentelemetry import trace
 
@@ -49,7 +49,7 @@ class ClientTracing:
         return context if context.is_valid and context.trace_flags.sampled else None
 
     @contextmanager
-    def sending(self, batch: Iterable[Command]) -> Iterator[Mapping[str, str]]:
+    def request_span(self, batch: Iterable[Command]) -> Iterator[Mapping[str, str]]:
         """Open a span around the request that carries ``batch``, and yield the request's trace headers."""
         from opentelemetry import trace
 
@@ -63,4 +63,4 @@ class ClientTracing:
             trace.SpanKind.CLIENT,
             links=[trace.Link(span) for span in spans[1:]],
         ) as span:
-            yield headers_of(span.get_span_context())
+            yield trace_headers(span.get_span_context())

@@ -15,46 +15,46 @@ from ..configuration import Server
 from ..errors import NotDeliveredError, RaftError, TransportError, UnsupportedProtocolError
 from ..futures import RaftFuture
 from ..messages import AskRequest, AskResponse
-from ..runtime.executor import Workers
+from ..runtime.executor import DaemonExecutor
 from ..transport.base import IncomingRpc, ask_peer
-from .services import Parts
+from .services import NodeServices
 
 Handler = Callable[[bytes], "bytes | Future[bytes]"]
 """The application's request handler. It returns the response, or a future that resolves to it."""
 
-MAX_QUESTION_BYTES = 16 * 1024 * 1024
+MAX_APP_RPC_BYTES = 16 * 1024 * 1024
 """The maximum size of a request or a response."""
-_MAX_QUESTIONS = 32
+_MAX_IN_FLIGHT = 32
 """The maximum number of requests in flight in each direction.
 
 A gRPC server handles 128 concurrent calls, and some must remain available for Raft's own RPCs.
 """
-_MAX_HEARD_BYTES = 64 * 1024 * 1024
+_MAX_INBOUND_BYTES = 64 * 1024 * 1024
 """The maximum total size of the requests being handled."""
 _NO_LIMIT = 1 << 30
-_END_SECONDS = 5.0
+_JOIN_TIMEOUT = 5.0
 """The time that sender threads get to notice that the transport is closed."""
 
 
-class Questions:
+class AppRpc:
     """The sender and receiver of one server's application RPCs. All methods are thread-safe."""
 
-    def __init__(self, node: Parts) -> None:
+    def __init__(self, node: NodeServices) -> None:
         self.handler: Handler | None = None
         self._node = node
         runtime = node.runtime
         # The executors are unbounded, because a job still waiting for a thread would be dropped at shutdown.
-        self._askers = Workers(runtime, f"pyraft-{node.id}-question", _NO_LIMIT)
-        self._answerers = Workers(
+        self._senders = DaemonExecutor(runtime, f"pyraft-{node.id}-question", _NO_LIMIT)
+        self._handlers = DaemonExecutor(
             runtime, f"pyraft-{node.id}-answer", _NO_LIMIT, spawn=runtime.spawn_for_program
         )
         self._lock = runtime.lock()
-        self._asked = 0
-        self._heard: set[IncomingRpc] = set()
+        self._outbound = 0
+        self._inbound: set[IncomingRpc] = set()
 
     # -- Sending --
 
-    def ask(self, peer: Server, data: bytes, deadline: float, future: RaftFuture[bytes]) -> None:
+    def send(self, peer: Server, data: bytes, deadline: float, future: RaftFuture[bytes]) -> None:
         """Send ``data`` to ``peer`` and resolve ``future`` with the response. Never blocks.
 
         The future fails if the request fails or no response arrives by ``deadline``.
@@ -70,30 +70,30 @@ class Questions:
             )
             return
         with self._lock:
-            has_room = self._asked < _MAX_QUESTIONS
-            self._asked += has_room
-        if not has_room:
+            has_capacity = self._outbound < _MAX_IN_FLIGHT
+            self._outbound += has_capacity
+        if not has_capacity:
             text = (
-                f"{self._node.id} already has {_MAX_QUESTIONS} application requests in flight; retry when "
+                f"{self._node.id} already has {_MAX_IN_FLIGHT} application requests in flight; retry when "
                 "some have completed"
             )
             self._node.notifier.fail_one(future, NotDeliveredError(text))
             return
         try:
-            self._askers.begin(partial(self._ask, peer, data, deadline, future))
+            self._senders.run_detached(partial(self._send, peer, data, deadline, future))
         except RuntimeError as error:  # The executor is shut down, or no thread could be started.
-            self._forget_asked()
+            self._release_outbound()
             self._node.notifier.fail_one(
                 future, NotDeliveredError(f"the request to {peer.id} was not delivered: {error}")
             )
 
-    def _ask(self, peer: Server, data: bytes, deadline: float, future: RaftFuture[bytes]) -> None:
+    def _send(self, peer: Server, data: bytes, deadline: float, future: RaftFuture[bytes]) -> None:
         node = self._node
-        patience = max(deadline - node.runtime.now(), 0.001)
+        timeout = max(deadline - node.runtime.now(), 0.001)
         request = AskRequest(node.header, peer.id, data)
         error: RaftError | None = None
         try:
-            response = ask_peer(node.transport, peer, request, patience)
+            response = ask_peer(node.transport, peer, request, timeout)
             if not isinstance(response, AskResponse):
                 error = TransportError(
                     f"{peer.id} sent an unexpected {type(response).__name__} in response to an application "
@@ -109,15 +109,15 @@ class Questions:
                 f"{type(node.transport).__name__} failed to send an application request: {failure!r}"
             )
         finally:
-            self._forget_asked()
+            self._release_outbound()
         if error is None:
             node.notifier.resolve(future, response.data)  # type: ignore[union-attr]
         else:
             node.notifier.fail_one(future, error)
 
-    def _forget_asked(self) -> None:
+    def _release_outbound(self) -> None:
         with self._lock:
-            self._asked -= 1
+            self._outbound -= 1
 
     # -- Receiving --
 
@@ -125,80 +125,80 @@ class Questions:
         """Dispatch ``request`` to the handler, or reject it. Runs on a transport thread and never blocks."""
         node, handler = self._node, self.handler
         if request.to not in ("", node.id):
-            self._refuse(rpc, f"the server at {node.header.addr} is {node.id}, not {request.to!r:.200}")
+            self._reject(rpc, f"the server at {node.header.addr} is {node.id}, not {request.to!r:.200}")
         elif not request.data:
             rpc.respond(AskResponse(node.header))
-        elif len(request.data) > MAX_QUESTION_BYTES:
-            self._refuse(
-                rpc, f"the request is {len(request.data)} bytes, but the limit is {MAX_QUESTION_BYTES}"
+        elif len(request.data) > MAX_APP_RPC_BYTES:
+            self._reject(
+                rpc, f"the request is {len(request.data)} bytes, but the limit is {MAX_APP_RPC_BYTES}"
             )
         elif handler is None:
-            self._refuse(
+            self._reject(
                 rpc, f"{node.id} has no request handler; its application must call Raft.answer_with()"
             )
         elif not self._admit(rpc):
             node.metrics.rejected_rpcs_total += 1
-            self._refuse(rpc, f"{node.id} is busy with other application requests")
+            self._reject(rpc, f"{node.id} is busy with other application requests")
         else:
             try:
-                self._answerers.begin(partial(self._answer, handler, rpc, request.data))
+                self._handlers.run_detached(partial(self._handle, handler, rpc, request.data))
             except RuntimeError as error:  # The executor is shut down, or no thread could be started.
-                self._forget_heard(rpc)
-                self._refuse(rpc, f"{node.id} failed to start the request handler: {error}")
+                self._release_inbound(rpc)
+                self._reject(rpc, f"{node.id} failed to start the request handler: {error}")
 
-    def _refuse(self, rpc: IncomingRpc, why: str) -> None:
+    def _reject(self, rpc: IncomingRpc, why: str) -> None:
         rpc.respond(AskResponse(self._node.header, refusal=why))
 
     def _admit(self, rpc: IncomingRpc) -> bool:
         with self._lock:
-            if not self._has_room_for(rpc):
+            if not self._has_capacity_for(rpc):
                 # Stop counting requests whose sender has given up, even if their handlers are still running.
-                self._heard = {one for one in self._heard if not one.abandoned}
-                if not self._has_room_for(rpc):
+                self._inbound = {one for one in self._inbound if not one.abandoned}
+                if not self._has_capacity_for(rpc):
                     return False
-            self._heard.add(rpc)
+            self._inbound.add(rpc)
             return True
 
-    def _has_room_for(self, rpc: IncomingRpc) -> bool:
-        waiting = sum(one.size_bytes for one in self._heard)
-        return len(self._heard) < _MAX_QUESTIONS and waiting + rpc.size_bytes <= _MAX_HEARD_BYTES
+    def _has_capacity_for(self, rpc: IncomingRpc) -> bool:
+        waiting = sum(one.size_bytes for one in self._inbound)
+        return len(self._inbound) < _MAX_IN_FLIGHT and waiting + rpc.size_bytes <= _MAX_INBOUND_BYTES
 
-    def _forget_heard(self, rpc: IncomingRpc) -> None:
+    def _release_inbound(self, rpc: IncomingRpc) -> None:
         with self._lock:
-            self._heard.discard(rpc)
+            self._inbound.discard(rpc)
 
-    def _answer(self, handler: Handler, rpc: IncomingRpc, data: bytes) -> None:
+    def _handle(self, handler: Handler, rpc: IncomingRpc, data: bytes) -> None:
         """Run the application's handler and send its response. Runs on a dedicated thread."""
         if rpc.abandoned:
-            self._forget_heard(rpc)
+            self._release_inbound(rpc)
             return
         try:
             answer = handler(data)
         except BaseException as error:  # Includes SystemExit: the handler must not terminate this thread.
             self._node.log.exception("the application's request handler failed")
-            self._respond(rpc, _failed(error))
+            self._respond(rpc, _handler_error(error))
             return
         if isinstance(answer, Future):
-            answer.add_done_callback(partial(self._answered, rpc))
+            answer.add_done_callback(partial(self._on_handler_done, rpc))
         else:
             self._respond(rpc, answer)
 
-    def _answered(self, rpc: IncomingRpc, future: Future[bytes]) -> None:
+    def _on_handler_done(self, rpc: IncomingRpc, future: Future[bytes]) -> None:
         try:
             answer: object = future.result()
         except (Exception, CancelledError) as error:
-            answer = _failed(error)
+            answer = _handler_error(error)
         self._respond(rpc, answer)
 
     def _respond(self, rpc: IncomingRpc, answer: object) -> None:
-        self._forget_heard(rpc)
+        self._release_inbound(rpc)
         if isinstance(answer, RaftError):
             rpc.respond(answer)
         elif not isinstance(answer, bytes):
             rpc.respond(TransportError(f"the request handler must return bytes, got {type(answer).__name__}"))
-        elif len(answer) > MAX_QUESTION_BYTES:
+        elif len(answer) > MAX_APP_RPC_BYTES:
             rpc.respond(
-                TransportError(f"the response is {len(answer)} bytes, but the limit is {MAX_QUESTION_BYTES}")
+                TransportError(f"the response is {len(answer)} bytes, but the limit is {MAX_APP_RPC_BYTES}")
             )
         else:
             rpc.respond(AskResponse(self._node.header, answer))
@@ -207,17 +207,17 @@ class Questions:
 
     def stop(self) -> None:
         """Reject new requests. The caller has closed the transport, which fails the requests being sent."""
-        self._askers.shutdown(wait=False)
-        self._answerers.shutdown(wait=False)
+        self._senders.shutdown(wait=False)
+        self._handlers.shutdown(wait=False)
 
     def join(self, deadline: float) -> bool:
         """Wait until ``deadline`` for running handlers to return, and return whether they all did."""
-        if not self._askers.has_ended:
-            self._askers.join(_END_SECONDS)
-        if self._answerers.has_ended:
+        if not self._senders.is_terminated:
+            self._senders.join(_JOIN_TIMEOUT)
+        if self._handlers.is_terminated:
             return True
-        return self._answerers.join(max(deadline - self._node.runtime.now(), 0.1))
+        return self._handlers.join(max(deadline - self._node.runtime.now(), 0.1))
 
 
-def _failed(error: BaseException) -> TransportError:
+def _handler_error(error: BaseException) -> TransportError:
     return TransportError(f"the request handler raised {error!r}")

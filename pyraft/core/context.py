@@ -6,12 +6,12 @@ from collections.abc import Callable
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from .._addresses import shown
+from .._addresses import display_name
 from ..config import Config
 from ..errors import RaftError, TransferFailedError
 from ..futures import RaftFuture
 from ..messages import AppendEntriesRequest, InstallSnapshotRequest
-from ..observers import LeaderObservation, Leaderships
+from ..observers import LeaderObservation, LeadershipCounter
 from ..runtime.threads import Inbox, Runtime, Task
 from ..runtime.waiters import Waiters
 from ..snapshots.base import SnapshotMeta
@@ -20,11 +20,11 @@ from .apply.fsm_runner import FsmRunner
 from .notifier import Notifier
 from .rules.election import LogPosition
 from .rules.membership import Configurations
-from .services import Parts
-from .state.events import CompactFurther, ConfigReloaded, SnapshotTaken
-from .state.foreign_logs import ForeignLogs
+from .services import NodeServices
+from .state.events import CompactionPending, ConfigReloaded, SnapshotTaken
+from .state.foreign_logs import ForeignLogFilter
 from .state.leadership import Leadership
-from .state.lease_grant import Promise
+from .state.lease_grant import LeaseGrant
 from .state.node_state import NodeState, RaftState
 from .state.problems import Problems
 from .state.proposals import ProposalQueue
@@ -41,7 +41,7 @@ class Spawn(Protocol):
     def __call__(self, name: str, run: Callable[[], None]) -> Task: ...
 
 
-class NodeContext(Parts):
+class NodeContext(NodeServices):
     """A server's shared services plus the main thread's own state. Main thread only, unless noted otherwise."""
 
     snapshots: Snapshotter  # Set by node.py, because the snapshotter needs the context to be constructed.
@@ -71,45 +71,45 @@ class NodeContext(Parts):
         self.proposals = proposals
         self.spawn = spawn
         self.rng: random.Random = runtime.random(f"election:{config.local_id}")
-        self.foreign_logs = ForeignLogs(state, self.header)
-        self.leadership_news = Waiters(runtime)
-        self.leaderships = Leaderships(runtime)
+        self.foreign_logs = ForeignLogFilter(state, self.header)
+        self.leadership_changed = Waiters(runtime)
+        self.leaderships = LeadershipCounter(runtime)
         self.problems = Problems(
             state,
             transport.local_address,
             runtime.now,
             warn=lambda text: self.log.warning("%s", text),
-            of_transport=transport.problems,
+            transport_problems=transport.problems,
         )
-        self.looked_around_at = -inf  # When the peers were last probed; see roles/probes.py.
-        self.heard_itself = 0  # The number of this server's own probes that it has received itself.
-        self.has_double = False  # The result of the latest duplicate ID check; see roles/probes.py.
+        self.peers_probed_at = -inf  # When the peers were last probed; see roles/probes.py.
+        self.own_probes_received = 0  # The number of this server's own probes that it has received itself.
+        self.has_duplicate_id = False  # The result of the latest duplicate ID check; see roles/probes.py.
         self.voted_at = 0.0  # When this server last voted for another server.
         self.leadership: Leadership | None = None  # Set while this server is the leader.
-        uses_promises = config.lease_reads or state.ballot.bound_for
-        self.promise = Promise(runtime, state) if uses_promises else None  # See read_lease.py.
+        uses_leases = config.lease_reads or state.hard_state.max_lease_s
+        self.lease_grant = LeaseGrant(runtime, state) if uses_leases else None  # See read_lease.py.
         # The ID of the last rejected non-member leader, so that it is logged only once.
-        self.stray_leader = ""
+        self.rejected_leader = ""
         # The ID and address of a leader whose log showed that it belongs to another cluster.
         self.foreign_leader: tuple[str, str] | None = None
-        self._disputed: tuple[int, LogPosition] | None = None  # See mark_diverged().
-        self._told_leader: tuple[str, str] | None = None  # The leader last reported to observers.
-        self._transfer_watch: _TransferWatch | None = None
+        self._diverged: tuple[int, LogPosition] | None = None  # See mark_diverged().
+        self._observed_leader: tuple[str, str] | None = None  # The leader last reported to observers.
+        self._pending_transfer: _PendingTransfer | None = None
         self._compacting = False
-        self.in_hand: Any = None  # The event that the current role is handling.
+        self.current_event: Any = None  # The event that the current role is handling.
         self._rpc_lock = runtime.lock()
         self._waiting_rpc_bytes = 0
 
-    def take(self, deadline: float) -> Any:
+    def next_event(self, deadline: float) -> Any:
         """Return the next event for the current role, or None once ``deadline`` passes.
 
         Events that do not depend on the role are handled here.
         """
-        self.in_hand = None
+        self.current_event = None
         while True:
-            if self.state.leader != self._told_leader:
-                self._tell_leader()  # A vote or a heartbeat timeout may have cleared the leader.
-            watch = self._transfer_watch
+            if self.state.leader != self._observed_leader:
+                self._publish_leader()  # A vote or a heartbeat timeout may have cleared the leader.
+            watch = self._pending_transfer
             until = deadline if watch is None else min(deadline, watch.deadline)
             event = self.inbox.take(until)
             self.runtime.look_after_callers()
@@ -117,10 +117,10 @@ class NodeContext(Parts):
                 if watch is None or until == deadline:
                     now = self.runtime.now()
                     self.metrics.main_woke_late(now - deadline)
-                    self.fsm.raised.say(now)
-                    self.problems.say(now)
+                    self.fsm.unread_errors.log_pending(now)
+                    self.problems.log_periodically(now)
                     return None
-                self.end_transfer_watch(_not_handed_over(f"{watch.target} did not become leader in time"))
+                self.finish_transfer(_transfer_failed(f"{watch.target} did not become leader in time"))
             elif isinstance(event, ConfigReloaded):
                 self._reload(event.config)
                 return event
@@ -129,20 +129,20 @@ class NodeContext(Parts):
                     self._snapshot_taken(event.meta)
                 finally:
                     event.finish()  # The snapshot is durable even if compaction failed.
-            elif isinstance(event, CompactFurther):
+            elif isinstance(event, CompactionPending):
                 self._compacting = False
                 self.compact()
             else:
                 if isinstance(event, IncomingRpc):
-                    self.forget_rpc_bytes(event.size_bytes)
-                    if self._refuses_log(event):
+                    self.release_rpc_bytes(event.size_bytes)
+                    if self._reject_foreign_log(event):
                         continue
-                self.in_hand = event
+                self.current_event = event
                 return event
 
-    def _refuses_log(self, rpc: IncomingRpc) -> bool:
+    def _reject_foreign_log(self, rpc: IncomingRpc) -> bool:
         """Reject the request if its sender has a foreign log, and return whether it was rejected."""
-        found = self.foreign_logs.answer(rpc.request)
+        found = self.foreign_logs.check(rpc.request)
         if found is None:
             return False
         answer, why = found
@@ -151,7 +151,7 @@ class NodeContext(Parts):
             self.log.error("rejected a request: %s", why)
         if isinstance(rpc.request, AppendEntriesRequest | InstallSnapshotRequest):
             sender = rpc.request.header.id or rpc.request.header.addr
-            self.problems.has_another_log(sender, self.foreign_logs.told[sender])
+            self.problems.set_foreign_log(sender, self.foreign_logs.reported[sender])
         rpc.respond(answer)  # type: ignore[arg-type]  # of a snapshot, to who asks about one
         return True
 
@@ -183,18 +183,18 @@ class NodeContext(Parts):
             return
         log, leadership = self.state.log, self.leadership
         upto = max(
-            log.last.index - self.config.trailing_logs, log.sizes.begins(self.config.trailing_bytes) - 1
+            log.last.index - self.config.trailing_logs, log.sizes.suffix_start(self.config.trailing_bytes) - 1
         )
         if leadership is not None:
             # A disk that stalls during compaction must also cause a failover.
-            leadership.write_began_at = self.runtime.now()
+            leadership.write_started_at = self.runtime.now()
         if log.drop_prefix(upto, self.runtime.limits.compact_entries):
             self._compacting = True
-            self.inbox.put(CompactFurther())
+            self.inbox.put(CompactionPending())
         if leadership is not None:
-            leadership.write_began_at = None
+            leadership.write_started_at = None
 
-    def has_room_for_rpc(self, size_bytes: int, limit: int) -> bool:
+    def reserve_rpc_bytes(self, size_bytes: int, limit: int) -> bool:
         """Reserve ``size_bytes`` in the main thread's RPC backlog, or return False if that would exceed
         ``limit``.
 
@@ -208,7 +208,7 @@ class NodeContext(Parts):
             self._waiting_rpc_bytes = waiting
             return True
 
-    def forget_rpc_bytes(self, size_bytes: int) -> None:
+    def release_rpc_bytes(self, size_bytes: int) -> None:
         with self._rpc_lock:
             self._waiting_rpc_bytes -= size_bytes
 
@@ -217,68 +217,68 @@ class NodeContext(Parts):
         before = self.state.role
         self._set_leader(leader)
         self.state.role = role
-        self.leaderships.note(role is RaftState.LEADER)
+        self.leaderships.record(role is RaftState.LEADER)
         if role is not before:
             self.notifier.observe(role)
         if role is RaftState.LEADER:
-            self.end_transfer_watch(_not_handed_over(f"{self.id} became leader again"))
-        self.leadership_news.notify()
+            self.finish_transfer(_transfer_failed(f"{self.id} became leader again"))
+        self.leadership_changed.notify()
 
-    def dispute(self, request: AppendEntriesRequest | InstallSnapshotRequest) -> None:
+    def mark_diverged(self, request: AppendEntriesRequest | InstallSnapshotRequest) -> None:
         """Stop following a leader whose log diverges from the local snapshot while neither is committed."""
         self.state.leader = None
-        snapshot, disputed = self.state.log.snapshot, self._disputed
+        snapshot, disputed = self.state.log.snapshot, self._diverged
         if disputed is None or disputed[1] != snapshot:  # Log once per snapshot, not once per term.
             self.log.warning(
                 "not following leader=%s: its log diverges from the local snapshot at index %d, and "
                 "neither is known to be committed. This resolves once a quorum is available to commit one "
                 "of them",
-                shown(request.header.id or request.header.addr),
+                display_name(request.header.id or request.header.addr),
                 snapshot.index,
             )
-        self._disputed = (request.term, snapshot)
+        self._diverged = (request.term, snapshot)
 
-    def disputes(self, term: int) -> bool:
+    def is_diverged(self, term: int) -> bool:
         """Return whether the leader of ``term`` is known to have diverged from the current snapshot."""
-        return self._disputed == (term, self.state.log.snapshot)
+        return self._diverged == (term, self.state.log.snapshot)
 
-    def heard_leader(self, request: AppendEntriesRequest | InstallSnapshotRequest) -> None:
+    def record_leader_contact(self, request: AppendEntriesRequest | InstallSnapshotRequest) -> None:
         """Record the sender as the current leader and update the last contact time, unless its log has
         diverged.
         """
-        if self.disputes(request.term):
+        if self.is_diverged(request.term):
             return
         leader = (request.header.id or request.header.addr, request.header.addr)
         self.state.last_contact = self.runtime.now()
         if self.state.leader != leader:
-            self.problems.led_by_another()
+            self.problems.clear_peer_problems()
             self._set_leader(leader)
-            self.log.info("following leader=%s address=%s", *map(shown, leader))
-            self.leadership_news.notify()
-        watch = self._transfer_watch
+            self.log.info("following leader=%s address=%s", *map(display_name, leader))
+            self.leadership_changed.notify()
+        watch = self._pending_transfer
         if watch is not None and request.term > watch.term:
             won = leader[0] == watch.target
-            self.end_transfer_watch(None if won else _not_handed_over(f"{leader[0]} became leader instead"))
+            self.finish_transfer(None if won else _transfer_failed(f"{leader[0]} became leader instead"))
 
     def _set_leader(self, leader: tuple[str, str] | None) -> None:
         self.state.leader = leader
-        if leader != self._told_leader:
-            self._tell_leader()
+        if leader != self._observed_leader:
+            self._publish_leader()
 
-    def _tell_leader(self) -> None:
+    def _publish_leader(self) -> None:
         """Notify observers of the current leader."""
-        self._told_leader = leader = self.state.leader
+        self._observed_leader = leader = self.state.leader
         self.notifier.observe(LeaderObservation(*(leader or (None, None))))
 
-    def watch_transfer(self, future: RaftFuture[None], target: str, term: int, deadline: float) -> None:
+    def track_transfer(self, future: RaftFuture[None], target: str, term: int, deadline: float) -> None:
         """Resolve ``future`` once the leader after ``term`` is known. It succeeds only if that leader is
         ``target``.
         """
-        self._transfer_watch = _TransferWatch(future, target, term, deadline)
+        self._pending_transfer = _PendingTransfer(future, target, term, deadline)
 
-    def end_transfer_watch(self, make_error: Callable[[], RaftError] | None) -> None:
+    def finish_transfer(self, make_error: Callable[[], RaftError] | None) -> None:
         """Complete the pending leadership transfer, if any. It succeeds if ``make_error`` is None."""
-        watch, self._transfer_watch = self._transfer_watch, None
+        watch, self._pending_transfer = self._pending_transfer, None
         if watch is None:
             return
         if make_error is None:
@@ -299,17 +299,18 @@ class NodeContext(Parts):
             return None
         return leader[0]
 
-    def configurations_changed(self, before: Configurations) -> None:
+    def log_configuration_change(self, before: Configurations) -> None:
         """Log the latest configuration if it differs from the one in ``before``."""
         now = self.state.configurations
         if now.latest_index != before.latest_index:
             members = ", ".join(
-                f"{shown(s.id)}@{shown(s.address)}({s.suffrage.name})" for s in now.latest.servers
+                f"{display_name(s.id)}@{display_name(s.address)}({s.suffrage.name})"
+                for s in now.latest.servers
             )
             self.log.info("configuration changed index=%d members=[%s]", now.latest_index, members)
 
 
-class _TransferWatch(NamedTuple):
+class _PendingTransfer(NamedTuple):
     """A leadership transfer whose outcome is still unknown after the old leader has stepped down."""
 
     future: RaftFuture[None]
@@ -318,5 +319,5 @@ class _TransferWatch(NamedTuple):
     deadline: float
 
 
-def _not_handed_over(why: str) -> Callable[[], RaftError]:
+def _transfer_failed(why: str) -> Callable[[], RaftError]:
     return lambda: TransferFailedError(f"failed to transfer leadership: {why}")

@@ -13,22 +13,22 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from ..runtime.threads import Inbox, Runtime
-from .services import Parts
+from .services import NodeServices
 
 if TYPE_CHECKING:
     from .services import NodeLogger
 
-_LOW_SHARE = 20  # A disk is nearly full when less than 1/20 of it is free.
+_LOW_SPACE_DIVISOR = 20  # A disk is nearly full when less than 1/20 of it is free.
 _LOW_BYTES = 1024**3  # On large disks, the threshold is capped at this size.
 _MB = 1_000_000
 
-EVERY = 1.0  # Seconds.
+CHECK_INTERVAL = 1.0  # Seconds.
 
 # Seconds between snapshot attempts. A large snapshot takes time, and a full disk may be cleaned up.
-_AGAIN_AFTER = 30.0
+_SNAPSHOT_RETRY_INTERVAL = 30.0
 
 
-class DiskWatch:
+class DiskSpaceMonitor:
     """A check that logs once when a disk becomes nearly full and once when it recovers."""
 
     def __init__(self, runtime: Runtime, log: NodeLogger, directories: Iterable[object]) -> None:
@@ -39,7 +39,7 @@ class DiskWatch:
         self._directories = sorted({os.fsdecode(path) for path in paths})
         self._low: set[str] = set()
 
-    def look(self, snapshot_bytes: int) -> None:
+    def check(self, snapshot_bytes: int) -> None:
         """Check the free space in each directory.
 
         Args:
@@ -47,11 +47,11 @@ class DiskWatch:
                 needs.
         """
         for directory in self._directories:
-            room = self._runtime.disk_room(directory)
-            if room is None:
+            space = self._runtime.disk_room(directory)
+            if space is None:
                 continue
-            free, size = room
-            needed = max(min(size // _LOW_SHARE, _LOW_BYTES), snapshot_bytes)
+            free, size = space
+            needed = max(min(size // _LOW_SPACE_DIVISOR, _LOW_BYTES), snapshot_bytes)
             if free < needed and directory not in self._low:
                 self._low.add(directory)
                 self._log.warning(
@@ -73,7 +73,7 @@ class _Stop:
     pass
 
 
-class DirectoryWatch:
+class DirectoryMonitor:
     """A loop that periodically runs checks, each of which raises an exception if it finds a fatal problem."""
 
     def __init__(self, runtime: Runtime, server_id: str, checks: Sequence[Callable[[], None]]) -> None:
@@ -91,12 +91,12 @@ class DirectoryWatch:
         Raises:
             StorageError: If a check fails. The server must stop.
         """
-        while not isinstance(self._inbox.take(self._runtime.now() + EVERY), _Stop):
+        while not isinstance(self._inbox.take(self._runtime.now() + CHECK_INTERVAL), _Stop):
             for check in self._checks:
                 check()
 
 
-def checks_of(*parts: object) -> list[Callable[[], None]]:
+def file_checks(*parts: object) -> list[Callable[[], None]]:
     """Return the ``check_files`` method of each distinct object in ``parts`` that has one."""
     found = [getattr(part, "check_files", None) for part in {id(part): part for part in parts}.values()]
     return [check for check in found if callable(check)]
@@ -106,28 +106,28 @@ class _Store(Protocol):
     def still_reaches(self, index: int) -> bool: ...
 
 
-class SnapshotWatch:
+class SnapshotMonitor:
     """A check for deleted snapshots. A server cannot restart from a compacted log without its snapshot."""
 
-    def __init__(self, node: Parts, store: _Store, take: Callable[[], None]) -> None:
+    def __init__(self, node: NodeServices, store: _Store, request_snapshot: Callable[[], None]) -> None:
         self._node = node
         self._store = store
-        self._take = take
-        self._ask_at = 0.0
+        self._request_snapshot = request_snapshot
+        self._retry_at = 0.0
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Request a new snapshot if no stored snapshot covers the compacted entries."""
         entries = self._node.state.log
         first = entries.first_index
         needed = first - 1 if first else entries.snapshot.index
         now = self._node.runtime.now()
         if not needed or self._store.still_reaches(needed):
-            self._ask_at = 0.0
-        elif now >= self._ask_at:
-            self._ask_at = now + _AGAIN_AFTER
+            self._retry_at = 0.0
+        elif now >= self._retry_at:
+            self._retry_at = now + _SNAPSHOT_RETRY_INTERVAL
             self._node.log.error(
                 "the snapshots were deleted while the server was running, and the log is compacted up to "
                 "entry %d, so a restart would fail; taking a new snapshot",
                 needed,
             )
-            self._take()
+            self._request_snapshot()

@@ -14,51 +14,57 @@ from ..messages import InstallSnapshotRequest, InstallSnapshotResponse
 from ..snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
 from ..transport.base import IncomingRpc, SnapshotSource
 from .context import NodeContext
-from .read_lease import remember_promises
-from .rpc_handlers import OLD_CHANGES, grow_up, object_to, object_to_stray_leader, refuse_stranded
-from .rules.bootstrap import ballot_on_refusal
+from .read_lease import persist_max_lease
+from .rpc_handlers import (
+    DEPRECATED_ENTRIES_TOPIC,
+    check_leader_membership,
+    finish_catch_up,
+    reject_diverged,
+    validate_request,
+)
+from .rules.bootstrap import state_after_rejection
 from .rules.election import LogPosition
-from .rules.replication import went_another_way
+from .rules.replication import has_diverged
 
 _CHUNK_BYTES = 256 * 1024
 
-Verdict = InstallSnapshotResponse | RaftError | None
+SnapshotDecision = InstallSnapshotResponse | RaftError | None
 """The response for the sender, or None to proceed with the transfer."""
 
 
 class SnapshotStep(IncomingRpc):
     """A request for the main thread's decision on a snapshot. ``stored`` is set once the snapshot is durable."""
 
-    __slots__ = ("_over", "_verdict", "snapshot", "stored")
+    __slots__ = ("_decided", "_decision", "snapshot", "stored")
 
     def __init__(
         self, node: NodeContext, request: InstallSnapshotRequest, stored: SnapshotMeta | None
     ) -> None:
         # InstallSnapshot is a streaming RPC, but the main thread handles each step like a unary one.
-        super().__init__(request, self.go_on)  # type: ignore[arg-type]
+        super().__init__(request, self.decide)  # type: ignore[arg-type]
         self.snapshot = request
         self.stored = stored
-        self._over = node.runtime.signal()
-        self._verdict: Verdict = None
+        self._decided = node.runtime.signal()
+        self._decision: SnapshotDecision = None
 
-    def go_on(self, verdict: Verdict) -> None:
+    def decide(self, decision: SnapshotDecision) -> None:
         """Deliver the decision to the waiting transport thread. Never blocks."""
-        self._verdict = verdict
-        self._over.set()
+        self._decision = decision
+        self._decided.set()
 
-    def wait(self) -> Verdict:
+    def wait(self) -> SnapshotDecision:
         """Block until the main thread decides or the server shuts down."""
-        self._over.wait()
-        return self._verdict
+        self._decided.wait()
+        return self._decision
 
 
 def receive_snapshot(
     node: NodeContext, store: SnapshotStore, request: InstallSnapshotRequest, source: SnapshotSource
 ) -> InstallSnapshotResponse | RaftError:
     """Receive and install a snapshot. Runs on a transport thread and blocks until the snapshot is durable."""
-    verdict = _object_to(request) or _ask_main(node, request, None)
-    if verdict is not None:
-        return verdict
+    decision = _validate(request) or _consult_main_thread(node, request, None)
+    if decision is not None:
+        return decision
     node.log.info(
         "receiving a snapshot from=%s index=%d bytes=%d",
         request.header.id,
@@ -70,20 +76,22 @@ def receive_snapshot(
     except RaftError as error:
         node.log.warning("failed to receive a snapshot from=%s: %s", request.header.id, error)
         return error
-    verdict = _ask_main(node, request, meta)
-    return verdict if verdict is not None else TransportError("the snapshot was not installed")
+    decision = _consult_main_thread(node, request, meta)
+    return decision if decision is not None else TransportError("the snapshot was not installed")
 
 
-def _object_to(request: InstallSnapshotRequest) -> RaftError | None:
-    refusal = object_to(request)
-    if refusal is None and (not 0 < request.last_log_term <= request.term or request.last_log_index < 1):
+def _validate(request: InstallSnapshotRequest) -> RaftError | None:
+    error = validate_request(request)
+    if error is None and (not 0 < request.last_log_term <= request.term or request.last_log_index < 1):
         return TransportError(
             "corrupt request: the snapshot's index or term is zero, or its term is higher than the sender's"
         )
-    return refusal
+    return error
 
 
-def _ask_main(node: NodeContext, request: InstallSnapshotRequest, stored: SnapshotMeta | None) -> Verdict:
+def _consult_main_thread(
+    node: NodeContext, request: InstallSnapshotRequest, stored: SnapshotMeta | None
+) -> SnapshotDecision:
     step = SnapshotStep(node, request, stored)
     node.inbox.put(step)
     return step.wait()
@@ -137,9 +145,9 @@ def _copy(source: SnapshotSource, sink: SnapshotSink) -> None:
         sink.write(chunk)
 
 
-def answer_snapshot(
+def on_install_snapshot(
     node: NodeContext, request: InstallSnapshotRequest, stored: SnapshotMeta | None
-) -> Verdict:
+) -> SnapshotDecision:
     """Decide whether to receive a snapshot, or install it if it is already ``stored``. Main thread only.
 
     The caller must be in a role that can follow the sender.
@@ -151,38 +159,40 @@ def answer_snapshot(
         CorruptStoreError: If the leader's committed log has diverged from the local snapshot.
     """
     state = node.state
-    refusal = _object_to(request) or object_to_stray_leader(node, request)
-    if refusal is not None:
-        return refusal
-    if request.term < state.ballot.term:
-        return InstallSnapshotResponse(node.header, state.ballot.term, False)
+    error = _validate(request) or check_leader_membership(node, request)
+    if error is not None:
+        return error
+    if request.term < state.hard_state.term:
+        return InstallSnapshotResponse(node.header, state.hard_state.term, False)
     state.adopt_term(request.term)
-    remember_promises(node)
-    node.heard_leader(request)
-    if state.ballot.newborn is None and state.has_just_come:
+    persist_max_lease(node)
+    node.record_leader_contact(request)
+    if state.hard_state.catch_up is None and state.is_pristine:
         # The request does not reveal how far the leader has committed beyond the snapshot, so the catch-up
         # target requires an entry of the leader's term.
         position = LogPosition(request.term, request.last_log_index)
-        state.save_ballot(
-            ballot_on_refusal(state.ballot, True, request.term, request.last_log_index, position)
+        state.save_hard_state(
+            state_after_rejection(state.hard_state, True, request.term, request.last_log_index, position)
         )
     # A snapshot at or below the commit index adds nothing, and installing it would roll back the FSM.
     if request.last_log_index > state.commit_index:
         if stored is None:
             return None
         _install(node, stored)
-    elif went_another_way(state.log.snapshot, request.last_log_index, request.last_log_term):
-        return refuse_stranded(node, request, is_committed=True)
-    return InstallSnapshotResponse(node.header, state.ballot.term, True)
+    elif has_diverged(state.log.snapshot, request.last_log_index, request.last_log_term):
+        return reject_diverged(node, request, is_committed=True)
+    return InstallSnapshotResponse(node.header, state.hard_state.term, True)
 
 
 def _install(node: NodeContext, meta: SnapshotMeta) -> None:
     state = node.state
     before = state.configurations
-    state.take_snapshot_position(meta)
-    node.configurations_changed(before)
-    node.problems.note(OLD_CHANGES, None)  # The snapshot replaces any unsupported entries.
+    state.install_snapshot(meta)
+    node.log_configuration_change(before)
+    node.problems.set_problem(
+        DEPRECATED_ENTRIES_TOPIC, None
+    )  # The snapshot replaces any unsupported entries.
     node.log.info("installed snapshot=%s index=%d log_ends=%d", meta.id, meta.index, state.log.last.index)
     node.fsm.restore(meta, node.snapshots.opener(meta))
-    grow_up(node)
+    finish_catch_up(node)
     node.compact()

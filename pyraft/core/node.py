@@ -36,20 +36,20 @@ from ..runtime.threads import Inbox, NotifyChannel, Runtime, Task
 from ..runtime.waiters import Waiters
 from ..snapshots.base import SnapshotStore
 from ..transport.base import IncomingRpc, SnapshotSource, Transport
-from .app_rpc import Questions
+from .app_rpc import AppRpc
 from .apply.fsm_runner import FsmRunner
 from .context import NodeContext
-from .disk_monitor import DirectoryWatch, SnapshotWatch, checks_of
+from .disk_monitor import DirectoryMonitor, SnapshotMonitor, file_checks
 from .install_snapshot import receive_snapshot
 from .leader.leader import Leader
 from .notifier import Notifier
-from .read_index import Reader
-from .roles.base import Next, Role, RoleName
+from .read_index import ReadIndexThread
+from .roles.base import Role, RoleName, Transition
 from .roles.candidate import Candidate
-from .roles.discovery import Arrival
+from .roles.discovery import Discovery
 from .roles.follower import Follower
 from .roles.vote_guard import screen_candidate
-from .rpc_handlers import answer_heartbeat, grow_up, object_to, with_sender
+from .rpc_handlers import finish_catch_up, handle_heartbeat_fast, validate_request, with_sender
 from .rules.election import must_screen_candidates
 from .snapshot.backups import Backups
 from .snapshot.snapshotter import Snapshotter
@@ -59,16 +59,16 @@ from .state.events import (
     BootstrapRequested,
     CampaignRequested,
     ConfigReloaded,
-    LeaderQuestion,
+    LeaderQuery,
     LeaderRequest,
     ProposalsWaiting,
     SnapshotTaken,
     StopRequested,
 )
 from .state.node_state import NodeState, RaftState
-from .state.problems import contradictions
+from .state.problems import startup_warnings
 from .state.proposals import ProposalQueue, futures_of
-from .supervisor import ServerThreads
+from .supervisor import Supervisor
 
 _WITH_FUTURE = BootstrapRequested | CampaignRequested | LeaderRequest
 _VOTE_REQUESTS = (RequestVoteRequest, RequestPreVoteRequest)
@@ -87,7 +87,7 @@ class Node:
         snapshot_store: SnapshotStore,
         transport: Transport,
         runtime: Runtime,
-        arrival: Configuration | None,
+        discovery: Configuration | None,
         on_stopped: Callable[[], None],
     ) -> None:
         """Load the state from the stores without starting any threads.
@@ -103,20 +103,20 @@ class Node:
         """
         self.snapshot_store = snapshot_store
         # The initial configuration given at startup, even if the stored configuration overrides it.
-        self.first_members: Configuration | None = None
+        self.initial_configuration: Configuration | None = None
         self.is_joining = False  # Set before start(); see must_screen_candidates().
         self._runtime = runtime
         self._on_stopped = on_stopped
-        self._arrival = arrival
+        self._discovery = discovery
         self._inbox: Inbox = runtime.inbox(f"{config.local_id}-main")
         channel = NotifyChannel(self._inbox, ProposalsWaiting())
         proposals = ProposalQueue(runtime, channel, config.max_proposals, config.max_proposal_bytes)
         check_stores_available(log_store, stable_store, config.local_id)
-        _refuse_used_transport(transport)
+        _check_transport_available(transport)
         restored = restore_newest(snapshot_store, fsm, config.local_id, log_store)
         state = NodeState(config.local_id, log_store, stable_store, restored)
         check_reaches(snapshot_store, restored, state.log.last, log_store)
-        state.check_ballot()
+        state.check_hard_state()
         state.log.limits = runtime.limits
         notifier = Notifier(runtime, config.local_id)
         self.context = NodeContext(
@@ -131,7 +131,7 @@ class Node:
                 config.local_id,
                 fsm,
                 state.log,
-                on_progress=partial(self._fsm_got_on, proposals),
+                on_progress=partial(self._on_fsm_progress, proposals),
                 fail=notifier.fail,
                 restored=restored,
             ),
@@ -140,22 +140,24 @@ class Node:
         )
         if config.restore_committed_logs:
             self._restore_committed()
-        self.questions = Questions(self.context)
-        self.reader = Reader(self.context)
-        self.context.fsm.ask_again = self.reader.ask_again
+        self.app_rpc = AppRpc(self.context)
+        self.reader = ReadIndexThread(self.context)
+        self.context.fsm.retry_reads = self.reader.resubmit
         self.snapshotter = self.context.snapshots = Snapshotter(
             self.context, snapshot_store, log_store.directory
         )
         self.backups = Backups(self.context, self.snapshotter)
         self._parts = (log_store, stable_store, transport)
         self._fsm = fsm
-        checks = checks_of(log_store, stable_store)
+        checks = file_checks(log_store, stable_store)
         if hasattr(snapshot_store, "still_reaches"):
-            checks.append(SnapshotWatch(self.context, snapshot_store, self.snapshotter.want).look)
-        self._directory_watch = DirectoryWatch(runtime, config.local_id, checks) if checks else None
-        self._mark_parts(config.local_id)
-        self._threads: ServerThreads = ServerThreads(
-            self.context, self.reader, self.snapshotter, self.backups, self.questions, self._directory_watch
+            checks.append(
+                SnapshotMonitor(self.context, snapshot_store, self.snapshotter.request_for_peer).check
+            )
+        self._directory_monitor = DirectoryMonitor(runtime, config.local_id, checks) if checks else None
+        self._mark_in_use(config.local_id)
+        self._threads: Supervisor = Supervisor(
+            self.context, self.reader, self.snapshotter, self.backups, self.app_rpc, self._directory_monitor
         )
         self._main: Task | None = None
         self._grace: float | None = None
@@ -164,7 +166,7 @@ class Node:
         self._stop_waiters = Waiters(runtime)
         self.stopped_future: ShutdownFuture = ShutdownFuture(runtime, lambda: self._main)
 
-    def _mark_parts(self, user: str | None) -> None:
+    def _mark_in_use(self, user: str | None) -> None:
         """Mark the stores and the transport as used by ``user``, so that no other server in this process uses
         them.
         """
@@ -186,10 +188,10 @@ class Node:
         """Start the threads and serve requests for ``raft``. On failure, shut down and release all resources."""
         context = self.context
         known = context.state.configuration
-        context.problems.first_members = self.first_members or Configuration()
-        for text in contradictions(context.id, context.header.addr, known, self.first_members):
+        context.problems.initial_configuration = self.initial_configuration or Configuration()
+        for text in startup_warnings(context.id, context.header.addr, known, self.initial_configuration):
             context.log.warning("%s", text)
-        used = problems.begin(self._fsm, self, is_restored=context.fsm.has_changed)
+        used = problems.register_fsm(self._fsm, self, is_restored=context.fsm.has_changed)
         if used:
             context.log.warning("%s", used)
         try:
@@ -197,7 +199,7 @@ class Node:
             self._threads.start()
             self._main = self._runtime.spawn(f"pyraft-{context.id}-main", self._run)
         except BaseException:
-            self._close_down()
+            self._shut_down()
             raise
         try:
             context.transport.serve(self)
@@ -224,18 +226,18 @@ class Node:
         if request.header.id == request.header.addr:
             rpc.request = request = with_sender(request, context.state.configuration)
         if isinstance(request, AppendEntriesRequest) and request.is_heartbeat:
-            response = answer_heartbeat(context, request)
+            response = handle_heartbeat_fast(context, request)
             if response is not None:
                 rpc.respond(response)
                 return
-        refusal = object_to(request)
-        if refusal is not None:
-            rpc.respond(refusal)
+        error = validate_request(request)
+        if error is not None:
+            rpc.respond(error)
             return
         if isinstance(request, AskRequest):
-            self.questions.receive(rpc, request)
+            self.app_rpc.receive(rpc, request)
             return
-        if not context.has_room_for_rpc(rpc.size_bytes, self._runtime.limits.waiting_rpc_bytes):
+        if not context.reserve_rpc_bytes(rpc.size_bytes, self._runtime.limits.waiting_rpc_bytes):
             rpc.respond(
                 TransportError(f"{context.id} is busy: its backlog of requests has reached the size limit")
             )
@@ -249,7 +251,7 @@ class Node:
         request = with_sender(request, self.context.state.configuration)
         return receive_snapshot(self.context, self.snapshot_store, request, source)
 
-    def ask(self, request: LeaderRequest | BootstrapRequested | CampaignRequested) -> None:
+    def submit(self, request: LeaderRequest | BootstrapRequested | CampaignRequested) -> None:
         """Queue ``request`` for the main thread. Its future is always completed eventually."""
         self._inbox.put(request)
 
@@ -265,7 +267,7 @@ class Node:
 
     def stop_unstarted(self) -> None:
         """Shut down a server whose threads were never started."""
-        self._close_down()
+        self._shut_down()
 
     def wait_stopped(self, timeout: float | None) -> bool:
         return self._stop_waiters.wait_until(lambda: self._stopped, timeout)
@@ -302,25 +304,25 @@ class Node:
             failure.__cause__ = error
             self._failed(failure)
         finally:
-            self._close_down()
+            self._shut_down()
 
     def _failed(self, failure: NodeFailedError) -> None:
         self.context.failure = failure
-        self.context.problems.note("failure", f"this server stopped after a fatal error: {failure}")
+        self.context.problems.set_problem("failure", f"this server stopped after a fatal error: {failure}")
 
     def _serve_roles(self) -> None:
         """Run one role after another until one requests a stop. Each transition creates a new role object."""
         context = self.context
-        grow_up(context)
+        finish_catch_up(context)
         context.compact()  # The previous run may have stopped between a snapshot and its compaction.
-        transition = Next(RoleName.FOLLOWER)
-        if self._arrival is not None:
-            transition = Arrival(context, self._arrival).run()
+        transition = Transition(RoleName.FOLLOWER)
+        if self._discovery is not None:
+            transition = Discovery(context, self._discovery).run()
         while transition.role is not RoleName.STOP:
             transition = self._role_for(transition).run()
         self._drain = transition.drain
 
-    def _role_for(self, transition: Next) -> Role:
+    def _role_for(self, transition: Transition) -> Role:
         match transition.role:
             case RoleName.CANDIDATE:
                 return Candidate(self.context)
@@ -329,23 +331,23 @@ class Node:
             case RoleName.LEADER:
                 return Leader(self.context)
             case _:
-                return Follower(self.context, transition.carry)
+                return Follower(self.context, transition.pending_rpc)
 
-    def _fsm_got_on(self, proposals: ProposalQueue) -> None:
+    def _on_fsm_progress(self, proposals: ProposalQueue) -> None:
         """Wake the leader loop and the snapshotter after the FSM applies entries, which frees capacity for
         proposals.
         """
         if len(proposals):
             proposals.channel.poke()
-        self.snapshotter.has_applied()
+        self.snapshotter.on_applied()
 
     # -- Shutdown --
 
-    def _close_down(self) -> None:
+    def _shut_down(self) -> None:
         """Shut down in order. Runs on the main thread or, if that never started, on the caller's thread."""
         problem: RaftError | None = None
         try:
-            self._refuse_everybody()
+            self._reject_pending()
             stuck = self._threads.join(self._grace)
             if stuck is not None:
                 problem = ShutdownTimeoutError(stuck)
@@ -359,45 +361,45 @@ class Node:
             problem.__cause__ = error
         self._finish(problem)
 
-    def _refuse_everybody(self) -> None:
+    def _reject_pending(self) -> None:
         """Reject new work, fail pending requests, and signal the threads to exit."""
         context = self.context
         context.enter(RaftState.SHUTDOWN)
         self._runtime.release_callers()
-        refused = context.shut_down_error
-        context.end_transfer_watch(refused)
-        waiting = context.proposals.close(refused)
-        context.notifier.fail(futures_of(waiting), refused)
-        if context.failure is not None and isinstance(context.in_hand, _WITH_FUTURE):
+        make_error = context.shut_down_error
+        context.finish_transfer(make_error)
+        waiting = context.proposals.close(make_error)
+        context.notifier.fail(futures_of(waiting), make_error)
+        if context.failure is not None and isinstance(context.current_event, _WITH_FUTURE):
             # The main thread may have failed partway through this request, so its outcome is unknown.
-            context.notifier.fail([context.in_hand.future], lambda: refused(outcome_unknown=True))
-        self._inbox.close(lambda event: _dispose(event, context.notifier, refused))
+            context.notifier.fail([context.current_event.future], lambda: make_error(outcome_unknown=True))
+        self._inbox.close(lambda event: _dispose(event, context.notifier, make_error))
         self.reader.stop()
         self.snapshotter.stop()
         self.backups.stop()
-        if self._directory_watch is not None:
-            self._directory_watch.stop()
+        if self._directory_monitor is not None:
+            self._directory_monitor.stop()
         try:
             context.transport.close()
         except Exception:
             context.log.exception("failed to close the transport")
-        self.questions.stop()
+        self.app_rpc.stop()
         context.fsm.stop(drain=self._drain)
 
     def _finish(self, problem: RaftError | None) -> None:
-        self._mark_parts(None)
-        problems.end(self._fsm, self, self.context.fsm.has_changed)
+        self._mark_in_use(None)
+        problems.unregister_fsm(self._fsm, self, self.context.fsm.has_changed)
         try:
             self._on_stopped()
         except Exception:
             self.context.log.exception("failed to close the stores")
         self._stopped = True
         self._stop_waiters.notify()
-        self.context.leadership_news.notify()
-        self.context.leaderships.end()
-        self.context.notifier.end_observers()
+        self.context.leadership_changed.notify()
+        self.context.leaderships.close()
+        self.context.notifier.deregister_all()
         self.context.fsm.wake_waiting()
-        self.context.fsm.raised.close()
+        self.context.fsm.unread_errors.close()
         self.context.log.info("stopped")
         if problem is None:
             self.stopped_future.try_set_result(None)
@@ -406,7 +408,7 @@ class Node:
             self.stopped_future.try_set_exception(problem)
 
 
-def _refuse_used_transport(transport: Transport) -> None:
+def _check_transport_available(transport: Transport) -> None:
     """Raise ``ConfigError`` if another server uses ``transport``, because it would stop receiving requests."""
     user = getattr(transport, "in_use_by", None)
     if user is not None:
@@ -416,12 +418,12 @@ def _refuse_used_transport(transport: Transport) -> None:
         )
 
 
-def _dispose(event: Any, notifier: Notifier, refused: Callable[[], RaftError]) -> None:
+def _dispose(event: Any, notifier: Notifier, make_error: Callable[[], RaftError]) -> None:
     """Complete an event that arrives after the main loop has exited."""
     if isinstance(event, _WITH_FUTURE):
-        notifier.fail([event.future], refused)
-    elif isinstance(event, LeaderQuestion):
-        event.answer(refused())
+        notifier.fail([event.future], make_error)
+    elif isinstance(event, LeaderQuery):
+        event.respond(make_error())
     elif isinstance(event, SnapshotTaken):
         event.finish()  # The snapshot is durable even though the main thread did not record it.
     elif isinstance(event, IncomingRpc):

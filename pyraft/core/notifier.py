@@ -78,7 +78,7 @@ class Notifier:
             self._observers = tuple(known for known in self._observers if known is not observer)
             observer.end(self)
 
-    def end_observers(self) -> None:
+    def deregister_all(self) -> None:
         """Deregister all observers at shutdown."""
         for observer in self._observers:
             self.deregister(observer)
@@ -95,7 +95,7 @@ class Notifier:
                 if isinstance(event, _Stop):
                     return
                 if isinstance(event, _Observed):
-                    self._show(event.observation)
+                    self._deliver(event.observation)
                     continue
                 self._current = event
                 _finish(event)
@@ -103,7 +103,7 @@ class Notifier:
         finally:
             self._inbox.close(_finish)
 
-    def _show(self, observation: Observation) -> None:
+    def _deliver(self, observation: Observation) -> None:
         for observer in self._observers:
             try:
                 observer.offer(observation)

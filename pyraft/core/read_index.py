@@ -27,13 +27,13 @@ from ..messages import ReadIndexRequest, ReadIndexResponse, Response
 from ..runtime.threads import Inbox, Runtime
 from ..transport.base import ask_peer
 from .apply.fsm_runner import FsmRunner
-from .services import Parts
-from .state.events import ReadIndexAsked
+from .services import NodeServices
+from .state.events import ReadIndexRequested
 from .state.node_state import RaftState
 
-_PAUSE = 0.02
+_RETRY_DELAY = 0.02
 """Seconds to wait before retrying a failed round, for example while there is no leader."""
-_LONG_READ = 10.0
+_SLOW_READ_SECONDS = 10.0
 """Seconds that a read function may run before a warning is logged."""
 
 _UNCONFIRMED = "no leader confirmed a read index; check that there is a leader and that it can reach a quorum"
@@ -43,7 +43,7 @@ _BEHIND = (
 )
 _RUNNING = "the read function has not returned yet and is blocking all commands on this server"
 
-_LATER = CO_COROUTINE | CO_GENERATOR | CO_ASYNC_GENERATOR
+_DEFERRED_CODE_FLAGS = CO_COROUTINE | CO_GENERATOR | CO_ASYNC_GENERATOR
 
 
 class _Read(NamedTuple):
@@ -51,18 +51,18 @@ class _Read(NamedTuple):
     deadline: float
 
 
-class _Question(NamedTuple):
+class _RoundRequest(NamedTuple):
     round: object
     leader: Server
     until: float
 
 
-class _Answer(NamedTuple):
+class _RoundResult(NamedTuple):
     round: object
     result: int | Response | RaftError
 
 
-class _Again(NamedTuple):
+class _RetryReads(NamedTuple):
     futures: Sequence[RaftFuture[int]]
 
 
@@ -70,35 +70,35 @@ class _Stop:
     pass
 
 
-class Reader:
+class ReadIndexThread:
     """The state of the read thread and the call thread. ``submit`` and ``stop`` never block."""
 
-    def __init__(self, node: Parts) -> None:
+    def __init__(self, node: NodeServices) -> None:
         self._node = node
         self._inbox: Inbox = node.runtime.inbox(f"{node.id}-read")
-        self._questions: Inbox = node.runtime.inbox(f"{node.id}-call")
+        self._calls: Inbox = node.runtime.inbox(f"{node.id}-call")
         self._waiting: list[_Read] = []  # Reads waiting for the next round.
-        self._asking: list[_Read] = []  # Reads in the current round.
+        self._in_round: list[_Read] = []  # Reads in the current round.
         self._confirmed: list[_Read] = []  # Reads waiting for the FSM to apply their index.
-        self._soonest = inf  # A lower bound on the deadlines of all pending reads.
-        self._look_at = inf  # When to check next for slow read functions.
+        self._next_deadline = inf  # A lower bound on the deadlines of all pending reads.
+        self._slow_check_at = inf  # When to check next for slow read functions.
         self._has_failed = False  # Whether the last round failed.
         self._stopping = False
 
     # -- Any thread --
 
-    def ask(self, future: RaftFuture[Any], deadline: float | None) -> None:
+    def submit(self, future: RaftFuture[Any], deadline: float | None) -> None:
         """Resolve ``future`` with a read index once the FSM has applied that index."""
         self._inbox.put(_Read(future, inf if deadline is None else deadline))
 
-    def ask_again(self, futures: Sequence[RaftFuture[int]]) -> None:
+    def resubmit(self, futures: Sequence[RaftFuture[int]]) -> None:
         """Request a new read index for ``futures``, whose previous index is no longer valid."""
-        self._inbox.put(_Again(futures))
+        self._inbox.put(_RetryReads(futures))
 
     def stop(self) -> None:
         """Signal both threads to exit. Pending reads fail."""
         self._inbox.put(_Stop())
-        self._questions.put(_Stop())
+        self._calls.put(_Stop())
 
     def abandon(self) -> None:
         """Fail the pending reads if the read thread was never started."""
@@ -107,18 +107,18 @@ class Reader:
 
     # -- Call thread --
 
-    def call(self) -> None:
+    def run_calls(self) -> None:
         """Send ReadIndex requests to the leader until stopped. Blocking here does not delay the read thread."""
-        while isinstance(question := self._questions.take(), _Question):
-            patience = question.until - self._node.runtime.now()
+        while isinstance(call := self._calls.take(), _RoundRequest):
+            timeout = call.until - self._node.runtime.now()
             request = ReadIndexRequest(self._node.header)
             try:
                 result: Response | RaftError = ask_peer(
-                    self._node.transport, question.leader, request, max(patience, 0.001)
+                    self._node.transport, call.leader, request, max(timeout, 0.001)
                 )
             except RaftError as error:
                 result = error
-            self._inbox.put(_Answer(question.round, result))
+            self._inbox.put(_RoundResult(call.round, result))
 
     # -- Read thread --
 
@@ -126,65 +126,65 @@ class Reader:
         """Run rounds and expire reads until stopped."""
         try:
             while not self._stopping:
-                self._take(self._wake_at())
+                self._drain_inbox(self._wake_at())
                 self._confirmed = [read for read in self._confirmed if not read.future.done()]
                 self._expire_late()
-                self._look_for_long_reads()
+                self._warn_about_slow_reads()
                 if self._waiting and not self._stopping:
-                    self._round()
+                    self._run_round()
         finally:
-            waiting, self._waiting, self._asking = self._asking + self._waiting, [], []
+            waiting, self._waiting, self._in_round = self._in_round + self._waiting, [], []
             self._inbox.close(self._dispose)
             for read in waiting:
                 self._dispose(read)
 
     def _wake_at(self) -> float | None:
-        soonest = min(self._soonest, self._look_at)
+        soonest = min(self._next_deadline, self._slow_check_at)
         if self._waiting:  # These reads arrived during the last round, or that round failed.
-            soonest = min(soonest, self._node.runtime.now() + (_PAUSE if self._has_failed else 0))
+            soonest = min(soonest, self._node.runtime.now() + (_RETRY_DELAY if self._has_failed else 0))
         return None if soonest == inf else soonest
 
-    def _take(self, until: float | None) -> _Answer | None:
+    def _drain_inbox(self, until: float | None) -> _RoundResult | None:
         """Drain the inbox, waiting no longer than ``until`` for the first event. Return early with a round's
         result.
         """
         event = self._inbox.take(until)
         now = self._node.runtime.now()
         while event is not None:
-            if isinstance(event, _Answer):
+            if isinstance(event, _RoundResult):
                 return event
             if isinstance(event, _Stop):
                 self._stopping = True
                 return None
-            if isinstance(event, _Again):
-                self._waiting += self._reads_of(event.futures)
+            if isinstance(event, _RetryReads):
+                self._waiting += self._unconfirm(event.futures)
             else:
                 self._waiting.append(event)
-                self._soonest = min(self._soonest, event.deadline)
+                self._next_deadline = min(self._next_deadline, event.deadline)
             event = self._inbox.take(now)  # Does not block.
         return None
 
-    def _reads_of(self, futures: Sequence[RaftFuture[int]]) -> list[_Read]:
+    def _unconfirm(self, futures: Sequence[RaftFuture[int]]) -> list[_Read]:
         """Remove the reads for ``futures`` from the confirmed list, and return those that are still pending."""
         deadlines = {id(read.future): read.deadline for read in self._confirmed}
         self._confirmed = [read for read in self._confirmed if read.future not in futures]
         return [_Read(future, deadlines.get(id(future), inf)) for future in futures if not future.done()]
 
-    def _round(self) -> None:
+    def _run_round(self) -> None:
         """Request one read index for all waiting reads. After a transient failure, they wait for the next
         round.
         """
-        self._asking, self._waiting = self._waiting, []
+        self._in_round, self._waiting = self._waiting, []
         began = self._node.runtime.measured()
-        result = self._ask_leader()
+        result = self._request_read_index()
         self._node.metrics.read_round_seconds.add(self._node.runtime.measured() - began)
-        reads, self._asking = self._asking, []
+        reads, self._in_round = self._in_round, []
         self._has_failed = False
         if isinstance(result, int):
             self._node.fsm.read_at(result, [read.future for read in reads])
             self._confirmed += [r for r in reads if r.deadline < inf or isinstance(r.future, StateRead)]
-            if self._look_at == inf and any(isinstance(read.future, StateRead) for read in reads):
-                self._look_at = self._node.runtime.now() + _LONG_READ
+            if self._slow_check_at == inf and any(isinstance(read.future, StateRead) for read in reads):
+                self._slow_check_at = self._node.runtime.now() + _SLOW_READ_SECONDS
         elif isinstance(result, UnsupportedProtocolError):
             futures = [read.future for read in reads]
             text = (
@@ -196,26 +196,28 @@ class Reader:
             self._waiting = reads + self._waiting
             self._has_failed = True
 
-    def _ask_leader(self) -> int | RaftError:
+    def _request_read_index(self) -> int | RaftError:
         node, this_round = self._node, object()
         # Use the latest deadline. With the earliest, a steady stream of reads with short timeouts would abort
         # every round before its response arrives.
-        most_patient = max(read.deadline for read in self._asking)
-        until = min(node.runtime.now() + node.config.election_timeout, most_patient)
+        latest_deadline = max(read.deadline for read in self._in_round)
+        until = min(node.runtime.now() + node.config.election_timeout, latest_deadline)
         leader = node.state.leader
         if leader is None:
             return ReadTimeoutError("no leader is known")
         if node.state.role is RaftState.LEADER:
-            node.inbox.put(ReadIndexAsked(lambda result: self._inbox.put(_Answer(this_round, result))))
+            node.inbox.put(
+                ReadIndexRequested(lambda result: self._inbox.put(_RoundResult(this_round, result)))
+            )
         else:
-            self._questions.put(_Question(this_round, Server(*leader), until))
-        result = self._answer_to(this_round, until)
-        return result if isinstance(result, int | RaftError) else self._index_in(result)
+            self._calls.put(_RoundRequest(this_round, Server(*leader), until))
+        result = self._await_result(this_round, until)
+        return result if isinstance(result, int | RaftError) else self._index_from_response(result)
 
-    def _answer_to(self, this_round: object, until: float) -> int | Response | RaftError:
+    def _await_result(self, this_round: object, until: float) -> int | Response | RaftError:
         """Wait for the round's result while any read still needs it, accepting and expiring reads meanwhile."""
-        while self._asking and not self._stopping:
-            answer = self._take(min(until, self._soonest))
+        while self._in_round and not self._stopping:
+            answer = self._drain_inbox(min(until, self._next_deadline))
             if answer is not None and answer.round is this_round:
                 return answer.result
             self._expire_late()
@@ -223,7 +225,7 @@ class Reader:
                 break
         return ReadTimeoutError("timed out waiting for the leader's response")
 
-    def _index_in(self, answer: Response) -> int | RaftError:
+    def _index_from_response(self, answer: Response) -> int | RaftError:
         if not isinstance(answer, ReadIndexResponse):
             return ReadTimeoutError("the leader sent an unexpected response type")
         snapshot = self._node.state.log.snapshot
@@ -234,32 +236,32 @@ class Reader:
         return answer.index
 
     def _expire_late(self) -> None:
-        if self._node.runtime.now() < self._soonest:
+        if self._node.runtime.now() < self._next_deadline:
             return  # Avoid scanning the lists: this runs for every read, and thousands may be pending.
         self._waiting = self._expire(self._waiting, _UNCONFIRMED)
-        self._asking = self._expire(self._asking, _UNCONFIRMED)
-        running = [read for read in self._confirmed if _began(read) is not None]
+        self._in_round = self._expire(self._in_round, _UNCONFIRMED)
+        running = [read for read in self._confirmed if _started_at(read) is not None]
         if running:
-            behind = [read for read in self._confirmed if _began(read) is None]
+            behind = [read for read in self._confirmed if _started_at(read) is None]
             self._confirmed = self._expire(running, _RUNNING) + self._expire(behind, _BEHIND)
         else:
             self._confirmed = self._expire(self._confirmed, _BEHIND)
-        left = [*self._waiting, *self._asking, *self._confirmed]
-        self._soonest = min((read.deadline for read in left), default=inf)
+        left = [*self._waiting, *self._in_round, *self._confirmed]
+        self._next_deadline = min((read.deadline for read in left), default=inf)
 
-    def _look_for_long_reads(self) -> None:
+    def _warn_about_slow_reads(self) -> None:
         """Log a warning for each read function that has blocked the FSM thread for too long."""
-        if self._look_at == inf or (now := self._node.runtime.now()) < self._look_at:
+        if self._slow_check_at == inf or (now := self._node.runtime.now()) < self._slow_check_at:
             return
         reads = [read.future for read in self._confirmed if isinstance(read.future, StateRead)]
-        self._look_at = now + _LONG_READ if reads else inf
+        self._slow_check_at = now + _SLOW_READ_SECONDS if reads else inf
         for read in reads:
-            if read.began is not None and now - read.began >= _LONG_READ:
+            if read.started_at is not None and now - read.started_at >= _SLOW_READ_SECONDS:
                 self._node.log.warning(
                     "the function %s passed to read() has been running for %.0f s and is blocking all "
                     "commands. Copy the data in the function and process it afterward",
                     read.function,
-                    now - read.began,
+                    now - read.started_at,
                 )
 
     def _expire(self, reads: list[_Read], why: str) -> list[_Read]:
@@ -273,13 +275,13 @@ class Reader:
     def _dispose(self, event: Any) -> None:
         if isinstance(event, _Read):
             self._node.notifier.fail([event.future], self._node.shut_down_error)
-        elif isinstance(event, _Again):
+        elif isinstance(event, _RetryReads):
             self._node.notifier.fail(event.futures, self._node.shut_down_error)
 
 
-def _began(read: _Read) -> float | None:
+def _started_at(read: _Read) -> float | None:
     """Return the time at which the read's function was called, or None if it has none or has not started."""
-    return read.future.began if isinstance(read.future, StateRead) else None
+    return read.future.started_at if isinstance(read.future, StateRead) else None
 
 
 class StateRead(RaftFuture[Any]):
@@ -297,19 +299,19 @@ class StateRead(RaftFuture[Any]):
             ConfigError: If ``function`` is not callable, or is a coroutine or generator function.
         """
         super().__init__(runtime)
-        self._call = _bound(function, fsm)
+        self._call = _bind_fsm(function, fsm)
         self._runner = runner
         self.function = getattr(function, "__qualname__", None) or repr(function)
-        self.began: float | None = None
+        self.started_at: float | None = None
 
     def try_set_result(self, value: Any) -> bool:
         """Call the function and complete with its result or exception. FSM thread only, between two commands."""
         if self.done():
             return False  # The read has already timed out.
         self._runner.calling = "read"
-        self.began = self._runtime.now()
+        self.started_at = self._runtime.now()
         try:
-            result = _at_once(self._call())
+            result = _require_value(self._call())
         except BaseException as error:  # Includes SystemExit: the function must not terminate the FSM thread.
             # Drop this frame from the traceback to avoid a reference cycle (frame, future, exception).
             return self.try_set_exception(
@@ -320,7 +322,7 @@ class StateRead(RaftFuture[Any]):
         return super().try_set_result(result)
 
 
-def _bound(function: Callable[..., Any], fsm: FSM) -> Callable[[], Any]:
+def _bind_fsm(function: Callable[..., Any], fsm: FSM) -> Callable[[], Any]:
     """Return a callable that passes ``fsm`` to ``function``, unless the function needs no argument."""
     if not callable(function):
         raise ConfigError(
@@ -328,15 +330,15 @@ def _bound(function: Callable[..., Any], fsm: FSM) -> Callable[[], Any]:
             "read(lambda fsm: fsm.total)"
         )
     code = getattr(function, "__code__", None)
-    if code is not None and code.co_flags & _LATER:
+    if code is not None and code.co_flags & _DEFERRED_CODE_FLAGS:
         raise ConfigError(
             f"read() requires a plain function, got {function!r}. A coroutine or generator would run when "
             "it is awaited or iterated, not between two commands; remove async and yield"
         )
-    return function if _needs_nothing(function) else lambda: function(fsm)
+    return function if _needs_no_argument(function) else lambda: function(fsm)
 
 
-def _needs_nothing(function: Callable[..., Any]) -> bool:
+def _needs_no_argument(function: Callable[..., Any]) -> bool:
     try:
         parameters = signature(function).parameters.values()
     except (TypeError, ValueError):  # Some functions implemented in C have no signature.
@@ -347,7 +349,7 @@ def _needs_nothing(function: Callable[..., Any]) -> bool:
     return all(p.default is not p.empty or p.kind is p.VAR_KEYWORD for p in parameters)
 
 
-def _at_once(result: Any) -> Any:
+def _require_value(result: Any) -> Any:
     if isinstance(result, Generator | Coroutine | AsyncGenerator):
         result.close() if not isinstance(result, AsyncGenerator) else None
         raise ConfigError(

@@ -20,12 +20,12 @@ from dataclasses import replace
 
 from ..messages import ASKS_FOR_LEASE, GIVES_LEASE_BACK, AppendEntriesRequest
 from .context import NodeContext
-from .rules.election import Ballot
-from .rules.read_lease import lease_ends
+from .rules.election import HardState
+from .rules.read_lease import read_lease_expiry
 from .state.leadership import Leadership
 
 
-def index_by_lease(node: NodeContext) -> int | None:
+def lease_read_index(node: NodeContext) -> int | None:
     """Return a read index that the FSM has applied, or None if the read must be confirmed by a quorum."""
     leadership = node.leadership
     if leadership is None or not node.config.lease_reads:
@@ -39,7 +39,7 @@ def index_by_lease(node: NodeContext) -> int | None:
         return None
     # Check these last: a user restore may have started meanwhile, or the FSM may still hold the state of an
     # aborted one.
-    return commit if was_readable and leadership.is_readable and not node.fsm.is_on_trial else None
+    return commit if was_readable and leadership.is_readable and not node.fsm.has_staged_restore else None
 
 
 def leads_by_lease(node: NodeContext) -> bool:
@@ -54,39 +54,41 @@ def has_lease(node: NodeContext, leadership: Leadership) -> bool:
         return False
     now = node.runtime.through_sleep()
     configurations = node.state.configurations
-    counted_by, until = leadership.lease
-    if counted_by is not configurations or now >= until:
-        sessions = leadership.sessions
-        promises = {id: session.promised_until for id, session in sessions.items() if session.alive}
-        until = lease_ends(configurations, node.id, promises)
+    computed_for, until = leadership.lease
+    if computed_for is not configurations or now >= until:
+        peers = leadership.peers
+        grants = {id: session.lease_granted_until for id, session in peers.items() if session.alive}
+        until = read_lease_expiry(configurations, node.id, grants)
         leadership.lease = (configurations, until)
         if now >= until:
             return False
     # Read these last: the main thread updates them before it votes for another server, transfers leadership
     # or changes the voters.
-    return leadership.alive and not leadership.is_lease_over and node.state.configurations is configurations
+    return (
+        leadership.alive and not leadership.is_lease_revoked and node.state.configurations is configurations
+    )
 
 
-def promise_for(node: NodeContext, request: AppendEntriesRequest) -> int:
+def grant_lease(node: NodeContext, request: AppendEntriesRequest) -> int:
     """Handle the lease field of a heartbeat, and return the granted duration in milliseconds, or 0.
 
     May be called from any thread.
     """
-    promise = node.promise
-    if promise is None:
+    grant = node.lease_grant
+    if grant is None:
         return 0
     if request.lease == GIVES_LEASE_BACK:
-        promise.give_back(request.term)
+        grant.release(request.term)
     if request.lease != ASKS_FOR_LEASE or not node.config.lease_reads:
         return 0
     leader = request.header.id or request.header.addr
     # Do not use state.last_contact. Another thread may overwrite it with a time from before the leader sent
     # this request, and the grant would then expire too early.
     now = node.runtime.now()
-    return int(1000 * promise.give(leader, request.term, now, node.config.heartbeat_timeout))
+    return int(1000 * grant.grant(leader, request.term, now, node.config.heartbeat_timeout))
 
 
-def remember_promises(node: NodeContext) -> None:
+def persist_max_lease(node: NodeContext) -> None:
     """Persist the maximum grant duration before any lease is granted, so that a restart honors the grant.
 
     If lease reads have been disabled, clear the value once the last grant has expired, because older versions
@@ -95,41 +97,47 @@ def remember_promises(node: NodeContext) -> None:
     Raises:
         StorageError: If the write fails. The server must stop.
     """
-    ballot, config = node.state.ballot, node.config
+    hard_state, config = node.state.hard_state, node.config
     if config.lease_reads:
-        if ballot.bound_for < config.heartbeat_timeout:
-            node.state.save_ballot(replace(ballot, bound_for=config.heartbeat_timeout))
-    elif ballot.bound_for and node.promise is not None and node.promise.until <= node.runtime.now():
-        node.state.save_ballot(replace(ballot, bound_for=0.0))
+        if hard_state.max_lease_s < config.heartbeat_timeout:
+            node.state.save_hard_state(replace(hard_state, max_lease_s=config.heartbeat_timeout))
+    elif (
+        hard_state.max_lease_s
+        and node.lease_grant is not None
+        and node.lease_grant.until <= node.runtime.now()
+    ):
+        node.state.save_hard_state(replace(hard_state, max_lease_s=0.0))
 
 
 def is_free_to_elect(node: NodeContext, candidate: str) -> bool:
     """Return whether the read lease allows this server to help elect ``candidate``. Main thread only."""
-    if node.promise is None:
+    if node.lease_grant is None:
         return True
     if node.leadership is not None:  # A leader counts itself in the quorum that grants its lease.
-        return node.leadership.is_lease_over or not node.config.lease_reads
-    return not node.promise.binds(candidate)
+        return node.leadership.is_lease_revoked or not node.config.lease_reads
+    return not node.lease_grant.forbids(candidate)
 
 
-def begin_electing(node: NodeContext, candidate: str) -> bool:
+def begin_vote(node: NodeContext, candidate: str) -> bool:
     """Return ``is_free_to_elect`` and, if it is True, suspend new grants until ``end_vote`` is called."""
-    if node.promise is None:
+    if node.lease_grant is None:
         return True
-    return is_free_to_elect(node, candidate) and node.promise.begin_electing(candidate)
+    return is_free_to_elect(node, candidate) and node.lease_grant.begin_vote(candidate)
 
 
-def end_electing(node: NodeContext) -> None:
+def end_vote(node: NodeContext) -> None:
     """Allow new grants again after the vote has been persisted or denied."""
-    if node.promise is not None:
-        node.promise.end_electing()
+    if node.lease_grant is not None:
+        node.lease_grant.end_vote()
 
 
-def without_promise(node: NodeContext, ballot: Ballot) -> Ballot:
+def with_current_max_lease(node: NodeContext, hard_state: HardState) -> HardState:
     """Return ``hard_state`` with the maximum grant duration reset to match the current settings.
 
     Call this only when earlier grants no longer bind this server, so that the value must cover only future
     grants.
     """
-    bound_for = node.config.heartbeat_timeout if node.config.lease_reads else 0.0
-    return ballot if ballot.bound_for == bound_for else replace(ballot, bound_for=bound_for)
+    max_lease_s = node.config.heartbeat_timeout if node.config.lease_reads else 0.0
+    return (
+        hard_state if hard_state.max_lease_s == max_lease_s else replace(hard_state, max_lease_s=max_lease_s)
+    )

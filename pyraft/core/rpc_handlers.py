@@ -33,34 +33,34 @@ from ..messages import (
 )
 from .context import NodeContext
 from .read_lease import (
-    begin_electing,
-    end_electing,
+    begin_vote,
+    end_vote,
+    grant_lease,
     is_free_to_elect,
-    promise_for,
-    remember_promises,
-    without_promise,
+    persist_max_lease,
+    with_current_max_lease,
 )
-from .rules.bootstrap import ballot_on_refusal, is_grown_up
+from .rules.bootstrap import is_caught_up, state_after_rejection
 from .rules.commitment import follower_commit_index
 from .rules.election import (
-    LAST_TERM,
+    MAX_TERM,
     START_OF_LOG,
     LogPosition,
     decide_vote,
-    grants,
+    grants_vote,
+    is_competing_leader,
     is_member,
-    is_stray_leader,
-    may_be_heard,
+    should_consider_candidate,
     would_vote,
 )
-from .rules.replication import agreement_bound, count_already_stored, is_contiguous, went_another_way
+from .rules.replication import agreement_bound, count_already_stored, has_diverged, is_contiguous
 from .state.node_state import NodeState, RaftState
 
 # These texts are part of the protocol and must match those of hashicorp/raft.
 VERSION_TEXT = "operation not supported with current protocol version"
 UNEXPECTED_TEXT = "unexpected command"
 
-OLD_CHANGES = "old changes"
+DEPRECATED_ENTRIES_TOPIC = "old changes"
 """The problem topic for deprecated membership entries, which this server rejects."""
 
 R = TypeVar("R", bound=Request | InstallSnapshotRequest)
@@ -73,20 +73,22 @@ def check_version(header: RpcHeader) -> UnsupportedProtocolError | None:
     return UnsupportedProtocolError(VERSION_TEXT)
 
 
-def object_to(request: Request | InstallSnapshotRequest) -> UnsupportedProtocolError | TransportError | None:
+def validate_request(
+    request: Request | InstallSnapshotRequest,
+) -> UnsupportedProtocolError | TransportError | None:
     """Return an error if the request is invalid in every role, or None.
 
     This check must come before the term is examined, or an invalid request could make a leader step down.
     """
-    refusal = check_version(request.header)
-    if refusal is not None:
-        return refusal
-    if getattr(request, "term", 0) > LAST_TERM:
+    error = check_version(request.header)
+    if error is not None:
+        return error
+    if getattr(request, "term", 0) > MAX_TERM:
         return TransportError("corrupt request: the term is out of range")
     return None
 
 
-def object_to_stray_leader(
+def check_leader_membership(
     node: NodeContext, request: Request | InstallSnapshotRequest
 ) -> TransportError | None:
     """Return an error if the sender leads another cluster that was given this server's address, or None."""
@@ -100,19 +102,19 @@ def object_to_stray_leader(
     ):
         return None
     leader = node.current_leader()
-    if (sender, header.addr) != node.foreign_leader and not is_stray_leader(leader, sender):
+    if (sender, header.addr) != node.foreign_leader and not is_competing_leader(leader, sender):
         return None
     error = TransportError(
         f"{sender} at {header.addr} is not a member of the cluster of {node.id} (leader: "
         f"{leader or 'unknown'}). Check whether two clusters use the address of {node.id}"
     )
-    if node.stray_leader != sender:  # Log once, not for every heartbeat.
-        node.stray_leader = sender
+    if node.rejected_leader != sender:  # Log once, not for every heartbeat.
+        node.rejected_leader = sender
         node.log.error("rejected a leader: %s", error, extra={"unknown_leader": (node.id, sender)})
     return error
 
 
-def refuse_foreign_leader(
+def reject_foreign_leader(
     node: NodeContext, request: AppendEntriesRequest | InstallSnapshotRequest
 ) -> TransportError:
     """Record that the sender's log belongs to another cluster, and return the error to respond with.
@@ -122,12 +124,12 @@ def refuse_foreign_leader(
     node.state.leader = None
     header = request.header
     node.foreign_leader = (header.id or header.addr, header.addr)
-    refusal = object_to_stray_leader(node, request)
-    assert refusal is not None
-    return refusal
+    error = check_leader_membership(node, request)
+    assert error is not None
+    return error
 
 
-def answer_request(
+def handle_request(
     node: NodeContext, request: Request
 ) -> Response | UnsupportedProtocolError | TransportError:
     """Handle ``request`` and return the response, after persisting any state that it depends on.
@@ -135,9 +137,9 @@ def answer_request(
     Raises:
         StorageError: If the state cannot be persisted. No response may be sent.
     """
-    refusal = object_to(request)
-    if refusal is not None:
-        return refusal
+    error = validate_request(request)
+    if error is not None:
+        return error
     if isinstance(request, AppendEntriesRequest):
         return on_append_entries(node, request)
     if isinstance(request, RequestVoteRequest):
@@ -148,8 +150,8 @@ def answer_request(
         return on_request_pre_vote(node, request)
     if isinstance(request, StandingRequest):
         if request.header.id == node.id:  # The duplicate ID check relies on this count; see roles/probes.py.
-            node.heard_itself += 1
-        return on_standing(node)
+            node.own_probes_received += 1
+        return on_peer_info(node)
     return TransportError(UNEXPECTED_TEXT)
 
 
@@ -168,41 +170,45 @@ def on_append_entries(
         CorruptStoreError: If the leader tries to overwrite a committed entry.
     """
     state = node.state
-    refusal = object_to_stray_leader(node, request)
-    if refusal is not None:
-        return refusal
-    if request.term < state.ballot.term:  # Step 1.
+    error = check_leader_membership(node, request)
+    if error is not None:
+        return error
+    if request.term < state.hard_state.term:  # Step 1.
         return _append_reply(node, success=False)
     state.adopt_term(request.term)
-    remember_promises(node)
-    node.heard_leader(request)
+    persist_max_lease(node)
+    node.record_leader_contact(request)
     is_heartbeat = request.is_heartbeat
-    if is_heartbeat and node.disputes(request.term):
-        return _refuse_disputed(node)
+    if is_heartbeat and node.is_diverged(request.term):
+        return _diverged_rejection(node)
     if not is_contiguous(request.prev_log_entry, request.prev_log_term, request.entries, request.term):
         return TransportError("corrupt request: the entries are not consecutive")
 
-    if not is_heartbeat and _went_another_way(state, request, request.prev_log_entry + len(request.entries)):
-        return refuse_stranded(node, request, _went_another_way(state, request, request.leader_commit_index))
-    if not is_heartbeat and not _holds_prev(state, request):  # Step 2.
-        return _refuse_prev(node, request)
+    if not is_heartbeat and _leader_has_diverged(
+        state, request, request.prev_log_entry + len(request.entries)
+    ):
+        return reject_diverged(
+            node, request, _leader_has_diverged(state, request, request.leader_commit_index)
+        )
+    if not is_heartbeat and not _prev_entry_matches(state, request):  # Step 2.
+        return _reject_prev_entry(node, request)
 
     log = state.log
-    log.checksum.take_over(LogPosition(request.prev_log_term, request.prev_log_entry), request.lineage)
+    log.checksum.adopt(LogPosition(request.prev_log_term, request.prev_log_entry), request.lineage)
     known = count_already_stored(request.entries, log.last.index, log.term_at, log.snapshot.index)
     missing = list(request.entries[known:])
-    last_proven = request.prev_log_entry + len(request.entries)
-    commit = follower_commit_index(state.commit_index, request.leader_commit_index, last_proven)
+    last_verified = request.prev_log_entry + len(request.entries)
+    commit = follower_commit_index(state.commit_index, request.leader_commit_index, last_verified)
     if missing:  # Steps 3 and 4.
         if missing[0].index <= state.commit_index:
-            return _refuse_conflict(node, request, missing[0].index)
-        refusal = _store_missing(node, request, missing, commit)
-        if refusal is not None:
-            return refusal
+            return _reject_conflict(node, request, missing[0].index)
+        error = _store_missing(node, request, missing, commit)
+        if error is not None:
+            return error
 
     state.advance_commit(commit)  # Step 5. apply_committed() passes the entries to the FSM.
-    if state.ballot.newborn is not None:
-        grow_up(node)
+    if state.hard_state.catch_up is not None:
+        finish_catch_up(node)
     # Refresh the contact time after the write, so that a slow local disk is not mistaken for a silent leader.
     state.last_contact = node.runtime.now()
     return _heartbeat_reply(node, request) if is_heartbeat else _append_reply(node, success=True)
@@ -219,24 +225,26 @@ def on_request_vote(node: NodeContext, request: RequestVoteRequest) -> RequestVo
     state = node.state
     candidate = request.header.id or request.header.addr
     candidate_last = LogPosition(request.last_log_term, request.last_log_index)
-    members = _members_to_judge_by(state, candidate_last)
+    members = _configuration_for_vote(state, candidate_last)
     granted = False
-    is_heard = may_be_heard(members, node.current_leader(), candidate, request.leadership_transfer)
-    if is_heard and begin_electing(node, candidate):
-        before = state.ballot
+    is_considered = should_consider_candidate(
+        members, node.current_leader(), candidate, request.leadership_transfer
+    )
+    if is_considered and begin_vote(node, candidate):
+        before = state.hard_state
         if node.foreign_logs.lacks_committed(request):
             candidate_last = START_OF_LOG
-        ballot = decide_vote(before, state.log.last, members, candidate, request.term, candidate_last)
-        ballot = without_promise(node, ballot)
-        state.save_ballot(ballot)
-        granted = grants(ballot, candidate, request.term)
+        hard_state = decide_vote(before, state.log.last, members, candidate, request.term, candidate_last)
+        hard_state = with_current_max_lease(node, hard_state)
+        state.save_hard_state(hard_state)
+        granted = grants_vote(hard_state, candidate, request.term)
         if granted:
             # Restart the election timer to give the candidate time to win (§5.2).
             node.voted_at = node.runtime.now()
-            if before != ballot:
+            if before != hard_state:
                 node.log.info("voted for candidate=%s", candidate)
-        end_electing(node)
-    return RequestVoteResponse(node.header, state.ballot.term, granted)
+        end_vote(node)
+    return RequestVoteResponse(node.header, state.hard_state.term, granted)
 
 
 def on_request_pre_vote(node: NodeContext, request: RequestPreVoteRequest) -> RequestPreVoteResponse:
@@ -247,20 +255,20 @@ def on_request_pre_vote(node: NodeContext, request: RequestPreVoteRequest) -> Re
     state = node.state
     candidate = request.header.id or request.header.addr
     candidate_last = LogPosition(request.last_log_term, request.last_log_index)
-    members = _members_to_judge_by(state, candidate_last)
+    members = _configuration_for_vote(state, candidate_last)
     if node.foreign_logs.lacks_committed(request):
         candidate_last = START_OF_LOG
     granted = (
-        may_be_heard(members, node.current_leader(), candidate, False)
+        should_consider_candidate(members, node.current_leader(), candidate, False)
         and is_free_to_elect(node, candidate)
-        and would_vote(state.ballot, state.log.last, members, candidate, request.term, candidate_last)
+        and would_vote(state.hard_state, state.log.last, members, candidate, request.term, candidate_last)
     )
     # A granted pre-vote carries the proposed term, and a rejected one carries the local term.
-    term = request.term if granted else state.ballot.term
+    term = request.term if granted else state.hard_state.term
     return RequestPreVoteResponse(node.header, term, granted)
 
 
-def _members_to_judge_by(state: NodeState, candidate_last: LogPosition) -> Configuration:
+def _configuration_for_vote(state: NodeState, candidate_last: LogPosition) -> Configuration:
     """Return the configuration in which to look up a candidate, or an empty one to skip the check.
 
     A candidate whose log is ahead may be a voter in a configuration that this server has not received yet. If
@@ -269,13 +277,13 @@ def _members_to_judge_by(state: NodeState, candidate_last: LogPosition) -> Confi
     return state.configuration if candidate_last <= state.log.last else Configuration()
 
 
-def on_standing(node: NodeContext) -> StandingResponse:
+def on_peer_info(node: NodeContext) -> StandingResponse:
     """Report this server's term, last index and configuration to a peer, for example during its discovery."""
     state = node.state
-    return StandingResponse(node.header, state.ballot.term, state.log.last.index, state.configuration)
+    return StandingResponse(node.header, state.hard_state.term, state.log.last.index, state.configuration)
 
 
-def answer_heartbeat(node: NodeContext, request: AppendEntriesRequest) -> AppendEntriesResponse | None:
+def handle_heartbeat_fast(node: NodeContext, request: AppendEntriesRequest) -> AppendEntriesResponse | None:
     """Respond to a heartbeat on a transport thread, or return None if the main thread must handle it.
 
     This fast path applies only if the server is a follower and the term and leader are unchanged. It only
@@ -285,7 +293,7 @@ def answer_heartbeat(node: NodeContext, request: AppendEntriesRequest) -> Append
     state = node.state
     header = request.header
     if (
-        request.term != state.ballot.term
+        request.term != state.hard_state.term
         or state.role is not RaftState.FOLLOWER
         or state.leader != (header.id or header.addr, header.addr)
         or check_version(header) is not None
@@ -295,7 +303,7 @@ def answer_heartbeat(node: NodeContext, request: AppendEntriesRequest) -> Append
     return _heartbeat_reply(node, request)
 
 
-def grow_up(node: NodeContext) -> None:
+def finish_catch_up(node: NodeContext) -> None:
     """Allow this server to vote and campaign once it has reached its catch-up target.
 
     Also called at startup, because the server may have crashed after storing the entries but before clearing
@@ -305,11 +313,11 @@ def grow_up(node: NodeContext) -> None:
         StorageError: If the change cannot be persisted. The server must stop.
     """
     state = node.state
-    newborn, commit = state.ballot.newborn, state.commit_index
-    if newborn is None:
+    catch_up, commit = state.hard_state.catch_up, state.commit_index
+    if catch_up is None:
         return
-    if is_grown_up(newborn, committed_position(node), state.log.last):
-        state.save_ballot(replace(state.ballot, newborn=None))
+    if is_caught_up(catch_up, committed_position(node), state.log.last):
+        state.save_hard_state(replace(state.hard_state, catch_up=None))
         node.log.info("caught up after starting with an empty disk; voting is enabled commit=%d", commit)
 
 
@@ -322,7 +330,7 @@ def committed_position(node: NodeContext) -> LogPosition:
 def _heartbeat_reply(node: NodeContext, request: AppendEntriesRequest) -> AppendEntriesResponse:
     """Build a successful heartbeat response. May be called from any thread."""
     state = node.state
-    promised_ms = promise_for(node, request) if request.lease else 0
+    promised_ms = grant_lease(node, request) if request.lease else 0
     return AppendEntriesResponse(
         node.header,
         request.term,
@@ -338,11 +346,11 @@ def _append_reply(
 ) -> AppendEntriesResponse:
     state = node.state
     return AppendEntriesResponse(
-        node.header, state.ballot.term, state.log.last.index, success, no_retry_backoff
+        node.header, state.hard_state.term, state.log.last.index, success, no_retry_backoff
     )
 
 
-def _went_another_way(state: NodeState, request: AppendEntriesRequest, upto: int) -> bool:
+def _leader_has_diverged(state: NodeState, request: AppendEntriesRequest, upto: int) -> bool:
     """Return whether the request, up to index ``upto``, shows that the leader diverged from the local
     snapshot.
     """
@@ -351,10 +359,10 @@ def _went_another_way(state: NodeState, request: AppendEntriesRequest, upto: int
         return False
     covered = min(len(entries), min(upto, snapshot.index) - prev)
     term = entries[covered - 1].term if covered else request.prev_log_term
-    return went_another_way(snapshot, prev + covered, term)
+    return has_diverged(snapshot, prev + covered, term)
 
 
-def refuse_stranded(
+def reject_diverged(
     node: NodeContext, request: AppendEntriesRequest | InstallSnapshotRequest, is_committed: bool
 ) -> TransportError:
     """Reject a leader whose log has diverged from the local snapshot.
@@ -368,14 +376,14 @@ def refuse_stranded(
     """
     header = request.header
     if not is_member(node.state.configuration, header.id or header.addr, header.addr):
-        return refuse_foreign_leader(node, request)
+        return reject_foreign_leader(node, request)
     if is_committed:
-        raise stranded(node.state, header)
-    node.dispute(request)
-    return _refuse_disputed(node)
+        raise diverged_error(node.state, header)
+    node.mark_diverged(request)
+    return _diverged_rejection(node)
 
 
-def _refuse_disputed(node: NodeContext) -> TransportError:
+def _diverged_rejection(node: NodeContext) -> TransportError:
     snapshot = node.state.log.snapshot
     return TransportError(
         f"{node.id} has a snapshot at index {snapshot.index} (term {snapshot.term}) and rejects a leader "
@@ -383,7 +391,7 @@ def _refuse_disputed(node: NodeContext) -> TransportError:
     )
 
 
-def stranded(state: NodeState, leader: RpcHeader) -> CorruptStoreError:
+def diverged_error(state: NodeState, leader: RpcHeader) -> CorruptStoreError:
     """Return the fatal error for a local snapshot that conflicts with the leader's committed log."""
     snapshot = state.log.snapshot
     return CorruptStoreError(
@@ -396,7 +404,7 @@ def stranded(state: NodeState, leader: RpcHeader) -> CorruptStoreError:
     )
 
 
-def _holds_prev(state: NodeState, request: AppendEntriesRequest) -> bool:
+def _prev_entry_matches(state: NodeState, request: AppendEntriesRequest) -> bool:
     log, prev = state.log, request.prev_log_entry
     if prev < log.oldest_known():
         # The previous entry is covered by the snapshot, so it is committed and every leader has it (§5.4.3).
@@ -405,20 +413,20 @@ def _holds_prev(state: NodeState, request: AppendEntriesRequest) -> bool:
     return prev == 0 or log.term_at(prev) == request.prev_log_term
 
 
-def _refuse_prev(node: NodeContext, request: AppendEntriesRequest) -> AppendEntriesResponse:
+def _reject_prev_entry(node: NodeContext, request: AppendEntriesRequest) -> AppendEntriesResponse:
     """Reject a request whose previous entry does not match, with a hint about where the logs may match.
 
     Raises:
         StorageError: If the catch-up target cannot be persisted.
     """
     state, log = node.state, node.state.log
-    is_empty = state.has_just_come
-    before = state.ballot.newborn
+    is_empty = state.is_pristine
+    before = state.hard_state.catch_up
     prev = LogPosition(request.prev_log_term, request.prev_log_entry)
-    state.save_ballot(
-        ballot_on_refusal(state.ballot, is_empty, request.term, request.leader_commit_index, prev)
+    state.save_hard_state(
+        state_after_rejection(state.hard_state, is_empty, request.term, request.leader_commit_index, prev)
     )
-    if before is None and state.ballot.newborn is not None:
+    if before is None and state.hard_state.catch_up is not None:
         node.log.info(
             "joining with an empty log; this server will not campaign until it has caught up with the leader"
         )
@@ -433,7 +441,7 @@ def _refuse_prev(node: NodeContext, request: AppendEntriesRequest) -> AppendEntr
     return replace(reply, hint_index=bound.index, hint_term=bound.term)
 
 
-def _refuse_conflict(node: NodeContext, request: AppendEntriesRequest, index: int) -> TransportError:
+def _reject_conflict(node: NodeContext, request: AppendEntriesRequest, index: int) -> TransportError:
     """Reject a request that would overwrite the committed entry at ``index``.
 
     Raises:
@@ -447,7 +455,7 @@ def _refuse_conflict(node: NodeContext, request: AppendEntriesRequest, index: in
             f"committed up to {state.commit_index}. Keep both servers' data directories and report a bug: "
             "Raft forbids this (§5.4)."
         )
-    return refuse_foreign_leader(node, request)
+    return reject_foreign_leader(node, request)
 
 
 def _store_missing(
@@ -459,35 +467,35 @@ def _store_missing(
     state = node.state
     special = [log for log in missing if log.type is not COMMAND]
     if special:
-        refusal = _object_to_old_changes(special)
-        node.problems.note(
-            OLD_CHANGES, None if refusal is None else f"this server is rejecting entries: {refusal}"
+        error = _check_deprecated_entries(special)
+        node.problems.set_problem(
+            DEPRECATED_ENTRIES_TOPIC, None if error is None else f"this server is rejecting entries: {error}"
         )
-        if refusal is not None:
-            return refusal
+        if error is not None:
+            return error
     first = missing[0].index
     before = state.configurations
-    began = node.metrics.log_write_began_at = node.runtime.now()
+    started_at = node.metrics.log_write_began_at = node.runtime.now()
     if first <= state.log.last.index:
         node.log.warning("overwriting conflicting entries first=%d last=%d", first, state.log.last.index)
         state.configurations = state.configurations.with_truncation(first)
     state.log.replace_suffix(missing, commit)
-    node.metrics.log_written(node.runtime.now() - began, first, missing[-1].index)
+    node.metrics.log_written(node.runtime.now() - started_at, first, missing[-1].index)
     node.metrics.received_entries_total += len(missing)
     if special:
-        state.take_configurations(special)
+        state.activate_configurations(special)
     if state.configurations is not before:
-        node.configurations_changed(before)
+        node.log_configuration_change(before)
     return None
 
 
-def _object_to_old_changes(special: list[Log]) -> TransportError | None:
+def _check_deprecated_entries(special: list[Log]) -> TransportError | None:
     """Return an error if any entry is a membership change from a protocol version below 3, or None.
 
     pyraft cannot interpret these entries, so it would not know the resulting configuration.
     """
     for log in special:
-        name = _OLD_CHANGES.get(log.type)
+        name = _DEPRECATED_ENTRY_TYPES.get(log.type)
         if name is not None:
             return TransportError(
                 f"entry {log.index} is a {name}, which hashicorp/raft writes below protocol version 3 and "
@@ -498,7 +506,7 @@ def _object_to_old_changes(special: list[Log]) -> TransportError | None:
     return None
 
 
-_OLD_CHANGES = {
+_DEPRECATED_ENTRY_TYPES = {
     LogType.ADD_PEER_DEPRECATED: "LogAddPeerDeprecated",
     LogType.REMOVE_PEER_DEPRECATED: "LogRemovePeerDeprecated",
 }

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from .._addresses import shown
+from .._addresses import display_name
 from ..config import Config
 from ..errors import NodeFailedError, RaftShutdownError
 from ..messages import RpcHeader
@@ -20,7 +20,7 @@ from .state.node_state import NodeState
 from .state.problems import Problems
 
 
-class Parts:
+class NodeServices:
     """The components shared by a server's threads. Instantiated only as the base class of ``NodeContext``."""
 
     problems: Problems  # Set by NodeContext.
@@ -63,5 +63,5 @@ class NodeLogger(logging.LoggerAdapter[logging.Logger]):
         kwargs["stacklevel"] = kwargs.get("stacklevel", 1) + 1
         # Pass the ID as an argument rather than in the format string, because it may contain "%"
         # (fe80::1%eth0).
-        args = (*args, shown(state.server_id), state.ballot.term, state.role)
+        args = (*args, display_name(state.server_id), state.hard_state.term, state.role)
         self.logger.log(level, f"{msg} [id=%s term=%d role=%s]", *args, **kwargs)

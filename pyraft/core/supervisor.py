@@ -6,37 +6,37 @@ from collections.abc import Callable
 
 from ..errors import NodeFailedError
 from ..runtime.threads import Task
-from .app_rpc import Questions
+from .app_rpc import AppRpc
 from .context import NodeContext
-from .disk_monitor import DirectoryWatch
-from .read_index import Reader
+from .disk_monitor import DirectoryMonitor
+from .read_index import ReadIndexThread
 from .snapshot.backups import Backups
 from .snapshot.snapshotter import Snapshotter
 from .state.events import NodeFailed
 
-_OWN_CODE_SECONDS = 5.0
+_INTERNAL_JOIN_TIMEOUT = 5.0
 """The time that a thread gets to exit when it is not running user code."""
 
 
-class ServerThreads:
+class Supervisor:
     """The owner of all of a server's threads except the main thread, which belongs to ``Node``."""
 
     def __init__(
         self,
         context: NodeContext,
-        reader: Reader,
+        reader: ReadIndexThread,
         snapshotter: Snapshotter,
         backups: Backups,
-        questions: Questions,
-        directory_watch: DirectoryWatch | None,
+        app_rpc: AppRpc,
+        directory_monitor: DirectoryMonitor | None,
     ) -> None:
         self._context = context
         self._runtime = context.runtime
         self._reader = reader
         self._snapshotter = snapshotter
         self._backups = backups
-        self._questions = questions
-        self._directory_watch = directory_watch
+        self._app_rpc = app_rpc
+        self._directory_monitor = directory_monitor
         self._tasks: list[Task] = [_NoThread(reader.abandon)]
         self._fsm_task: Task = _NoThread(context.fsm.abandon)
         self._notify_task: Task = _NoThread(context.notifier.abandon)
@@ -51,10 +51,10 @@ class ServerThreads:
         )
         self._fsm_task = self._runtime.spawn(f"{name}-fsm", self._guarded("fsm", context.fsm.run))
         self._tasks = [self._runtime.spawn(f"{name}-read", self._guarded("read", self._reader.run))]
-        self._tasks.append(self._runtime.spawn(f"{name}-call", self._guarded("call", self._reader.call)))
-        if self._directory_watch is not None:
+        self._tasks.append(self._runtime.spawn(f"{name}-call", self._guarded("call", self._reader.run_calls)))
+        if self._directory_monitor is not None:
             self._tasks.append(
-                self._runtime.spawn(f"{name}-disk", self._guarded("disk", self._directory_watch.run))
+                self._runtime.spawn(f"{name}-disk", self._guarded("disk", self._directory_monitor.run))
             )
         self._snap_task = self._runtime.spawn(f"{name}-snap", self._guarded("snap", self._snapshotter.run))
 
@@ -110,16 +110,16 @@ class ServerThreads:
         stuck = None
         # A thread that is not in user code will exit on its own, so wait for it even after the grace period.
         if not self._fsm_task.join(max(deadline - runtime.now(), 0)) and (
-            context.fsm.calling is not None or not self._fsm_task.join(_OWN_CODE_SECONDS)
+            context.fsm.calling is not None or not self._fsm_task.join(_INTERNAL_JOIN_TIMEOUT)
         ):
-            stuck = _describe_stuck(self._fsm_task, context.fsm.busy_with, grace)
+            stuck = _describe_stuck(self._fsm_task, context.fsm.current_call, grace)
             context.fsm.abandon()
         if not self._snap_task.join(max(deadline - runtime.now(), 0)) and (
-            self._snapshotter.is_writing or not self._snap_task.join(_OWN_CODE_SECONDS)
+            self._snapshotter.is_in_user_code or not self._snap_task.join(_INTERNAL_JOIN_TIMEOUT)
         ):
-            stuck = stuck or _describe_stuck(self._snap_task, self._snapshotter.calls, grace)
+            stuck = stuck or _describe_stuck(self._snap_task, self._snapshotter.current_call, grace)
             self._snapshotter.abandon()
-        if not self._questions.join(deadline):
+        if not self._app_rpc.join(deadline):
             stuck = stuck or (
                 "the server has stopped, but the application's request handler is still running after "
                 f"{grace:g} s"

@@ -66,18 +66,18 @@ class LogCache(LogStore):
 
     def store_logs(self, logs: Sequence[Log]) -> None:
         if logs and logs[0].index <= self._store.last_index():
-            self._empty()
+            self._invalidate()
         self._store.store_logs(logs)
         self._fill(logs)
 
     def replace_suffix(self, logs: Sequence[Log]) -> None:
         if logs and logs[0].index <= self._store.last_index():
-            self._empty()
+            self._invalidate()
         self._store.replace_suffix(logs)
         self._fill(logs)
 
     def delete_range(self, first: int, last: int) -> None:
-        self._empty()
+        self._invalidate()
         self._store.delete_range(first, last)
 
     def stage_commit_index(self, index: int) -> None:
@@ -90,10 +90,10 @@ class LogCache(LogStore):
         return self._store.is_monotonic()
 
     def close(self) -> None:
-        self._empty()
+        self._invalidate()
         self._store.close()
 
-    def _empty(self) -> None:
+    def _invalidate(self) -> None:
         # Replace the list instead of clearing it, so that a read in progress keeps a consistent view.
         self._ring = [None] * self._capacity
 

@@ -88,7 +88,7 @@ class InmemStore(LogStore, StableStore):
             self.store_logs(logs)
         else:
             self._committed = self._staged
-            self._show({index: log for index, log in self._view.entries.items() if index < cut} | added)
+            self._publish({index: log for index, log in self._view.entries.items() if index < cut} | added)
 
     def stage_commit_index(self, index: int) -> None:
         self._staged = index
@@ -99,7 +99,7 @@ class InmemStore(LogStore, StableStore):
     def delete_range(self, first: int, last: int) -> None:
         entries, oldest, newest = self._view
         if first > oldest or last + 1 not in entries or last - oldest > len(entries):
-            self._show({index: log for index, log in entries.items() if not first <= index <= last})
+            self._publish({index: log for index, log in entries.items() if not first <= index <= last})
             return
         # Delete a contiguous prefix in place. Compaction deletes in slices, and copying a long log for each
         # slice would take quadratic time.
@@ -118,7 +118,7 @@ class InmemStore(LogStore, StableStore):
     def get(self, key: bytes) -> bytes | None:
         return self._values.get(key)
 
-    def _show(self, entries: dict[int, Log]) -> None:
+    def _publish(self, entries: dict[int, Log]) -> None:
         self._view = _View(entries, min(entries, default=0), max(entries, default=0))
 
 

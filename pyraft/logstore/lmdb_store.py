@@ -33,15 +33,15 @@ from ..errors import (
 )
 from ..log import Log
 from ..runtime.fs import network_file_system
-from ._lmdb.database import Content, Database, with_tail
-from ._lmdb.directory import IDENTITY, Place, StoreDirectory
+from ._lmdb.database import Database, LogContent, with_tail
+from ._lmdb.directory import IDENTITY, FileMonitor, StoreDirectory
 from ._lmdb.environment import Environment, Transaction, checked_map_size
 from ._lmdb.errors import corrupt, open_errors, write_error
 from ._lmdb.journal import Journal, create
 from ._lmdb.records import (
-    LARGEST_INDEX,
+    MAX_INDEX,
     Append,
-    Batch,
+    EncodedBatch,
     encode_append,
     encode_batch,
     read_stable,
@@ -58,9 +58,9 @@ DEFAULT_MAP_SIZE = 64 * GIB if sys.maxsize > 2**32 else GIB
 used.
 """
 
-LARGEST_KEY_BYTES = 510
+MAX_KEY_BYTES = 510
 
-Change: TypeAlias = Callable[[Transaction], Content]
+Change: TypeAlias = Callable[[Transaction], LogContent]
 
 
 class LMDBStore(LogStore, StableStore):
@@ -103,7 +103,7 @@ class LMDBStore(LogStore, StableStore):
         self._staged = 0  # The commit index to store with the next entries. Writer thread only.
         self._directory = StoreDirectory(self._path.absolute(), server_id)
         try:
-            _warn_of_network(self._directory.path)
+            _warn_if_network_file_system(self._directory.path)
             with open_errors(self._directory, map_size):
                 self._open(map_size, max_map_size, sync)
         except BaseException:
@@ -169,7 +169,7 @@ class LMDBStore(LogStore, StableStore):
             and ``entries`` (the count from the first to the last index).
         """
         content = self._content
-        return self._environment.read(self._environment.figures) | {
+        return self._environment.read(self._environment.stats) | {
             "journal_bytes": self._journal.used,
             "entries": content.last - content.first + 1 if content.last else 0,
         }
@@ -183,7 +183,7 @@ class LMDBStore(LogStore, StableStore):
         environment = self._environment
         if environment.unreadable is not None or environment.is_inherited():
             return
-        finding = self._place.what_happened() or self._find_overwritten()
+        finding = self._file_monitor.find_problem() or self._find_overwritten()
         if finding is not None:
             environment.unwritable = finding
             raise StorageError(finding)
@@ -191,9 +191,9 @@ class LMDBStore(LogStore, StableStore):
     def _find_overwritten(self) -> str | None:
         """Return an error message if an older copy was written over the open files, which keeps their inodes."""
         if self._journal.is_overwritten():
-            return self._place.replaced(self._directory.journal_file)
+            return self._file_monitor.replaced_message(self._directory.journal_file)
         is_lost = self._environment.has_lost_commits()
-        return self._place.replaced(self._directory.data_file) if is_lost else None
+        return self._file_monitor.replaced_message(self._directory.data_file) if is_lost else None
 
     # Writes, from one thread at a time
 
@@ -210,10 +210,10 @@ class LMDBStore(LogStore, StableStore):
         if not batch.items or self._append_to_journal(batch):
             return
 
-        def change(txn: Transaction) -> Content:
+        def change(txn: Transaction) -> LogContent:
             content = self._content
             if batch.runs[0][0] <= content.last:
-                content = self._database.cut(txn, content, batch.runs)
+                content = self._database.delete(txn, content, batch.runs)
             return self._database.put(txn, content, batch, self._staged)
 
         self._write(change)
@@ -228,8 +228,8 @@ class LMDBStore(LogStore, StableStore):
         if not batch.items or self._append_to_journal(batch):
             return
 
-        def change(txn: Transaction) -> Content:
-            content = self._database.cut(txn, self._content, [(batch.runs[0][0], LARGEST_INDEX)])
+        def change(txn: Transaction) -> LogContent:
+            content = self._database.delete(txn, self._content, [(batch.runs[0][0], MAX_INDEX)])
             return self._database.put(txn, content, batch, self._staged)
 
         self._write(change)
@@ -242,9 +242,9 @@ class LMDBStore(LogStore, StableStore):
 
         The file does not shrink, but later entries reuse the space.
         """
-        first, last = max(first, 1), min(last, LARGEST_INDEX)
+        first, last = max(first, 1), min(last, MAX_INDEX)
         if first <= last:
-            self._write(lambda txn: self._database.cut(txn, self._content, [(first, last)]))
+            self._write(lambda txn: self._database.delete(txn, self._content, [(first, last)]))
 
     def set(self, key: bytes, value: bytes) -> None:
         """Store ``value`` under ``key``. The value is durable when the call returns.
@@ -257,7 +257,7 @@ class LMDBStore(LogStore, StableStore):
         record = stable_record(stable_key, value)
         self.check_files()  # Never grant a vote that a restart would not find.
 
-        def change(txn: Transaction) -> Content:
+        def change(txn: Transaction) -> LogContent:
             txn.put(stable_key, record, db=self._environment.stable)
             return self._content
 
@@ -274,17 +274,17 @@ class LMDBStore(LogStore, StableStore):
         with environment.writing:
             try:
                 if environment.unreadable is None and environment.unwritable is None:
-                    self._take_over_tail()
+                    self._flush_tail()
             finally:
                 environment.close()
                 self._journal.close()
                 self._directory.release()
 
-    def _take_over_tail(self) -> None:
+    def _flush_tail(self) -> None:
         """Move the tail into the database, so that a cleanly closed store has all of its data in one file."""
         if self._content.tail:
             with suppress(StorageError):  # On failure, the tail remains durable in the journal.
-                self._write_alone(lambda txn: self._database.put_tail(txn, self._content))
+                self._write_locked(lambda txn: self._database.put_tail(txn, self._content))
 
     # Opening
 
@@ -319,8 +319,10 @@ class LMDBStore(LogStore, StableStore):
             try:
                 self._content = with_tail(stored._replace(epoch=epoch), self._journal.records)
                 self._journal.records.clear()
-                self._place = Place(directory.path, (directory.data_file, directory.journal_file))
-                environment.is_ours()
+                self._file_monitor = FileMonitor(
+                    directory.path, (directory.data_file, directory.journal_file)
+                )
+                environment.record_baseline()
             except BaseException:
                 self._journal.close()
                 raise
@@ -342,7 +344,7 @@ class LMDBStore(LogStore, StableStore):
 
     # Journal writes
 
-    def _append_to_journal(self, batch: Batch) -> bool:
+    def _append_to_journal(self, batch: EncodedBatch) -> bool:
         """Write ``batch`` to the journal if it is small and extends the log. Return whether it was written."""
         environment = self._environment
         environment.check_usable()
@@ -356,16 +358,16 @@ class LMDBStore(LogStore, StableStore):
             pieces = encode_append(append)
             size = sum(map(len, pieces))
             tail = self._journal.used + size
-            if not self._journal.has_room(size) or not environment.has_room_for_tail(tail):
+            if not self._journal.can_fit(size) or not environment.can_fit_tail(tail):
                 return False
             try:
                 self._journal.append(pieces, size)
                 self._content = content.with_appended(append)
             except OSError as error:
-                environment.latch(error, self._directory.journal_file)
+                environment.disable_writes(error, self._directory.journal_file)
                 raise write_error(self._directory.journal_file, error, self._directory.data_file) from error
             except BaseException as error:  # Interrupted by a signal: the entries may or may not be stored.
-                environment.latch(error, self._directory.journal_file)
+                environment.disable_writes(error, self._directory.journal_file)
                 raise
         return True
 
@@ -380,25 +382,25 @@ class LMDBStore(LogStore, StableStore):
         """
         self._environment.check_usable()
         with self._environment.writing:
-            self._write_alone(change)
+            self._write_locked(change)
 
-    def _write_alone(self, change: Change) -> None:
+    def _write_locked(self, change: Change) -> None:
         self._environment.write(partial(self._change, change), self._publish)
 
-    def _change(self, change: Change, txn: Transaction) -> Content:
+    def _change(self, change: Change, txn: Transaction) -> LogContent:
         before, content = self._content, change(txn)
         if before.tail and not content.tail:  # The tail moved into the database.
             content = content._replace(epoch=before.epoch + 1)
-        self._database.remember(txn, before, content, self._journal.identity)
+        self._database.put_metadata(txn, before, content, self._journal.identity)
         return content
 
-    def _publish(self, content: Content) -> None:
+    def _publish(self, content: LogContent) -> None:
         if content.epoch != self._content.epoch:
-            self._journal.begin(content.epoch)
+            self._journal.start_epoch(content.epoch)
         self._content = content
 
 
-def _warn_of_network(directory: Path) -> None:
+def _warn_if_network_file_system(directory: Path) -> None:
     kind = network_file_system(directory)
     if kind is not None:
         _log.warning(
@@ -411,6 +413,6 @@ def _warn_of_network(directory: Path) -> None:
 
 
 def _stable_key(key: bytes) -> bytes:
-    if len(key) > LARGEST_KEY_BYTES:
-        raise ConfigError(f"the key must be at most {LARGEST_KEY_BYTES} bytes long, got {len(key)}")
+    if len(key) > MAX_KEY_BYTES:
+        raise ConfigError(f"the key must be at most {MAX_KEY_BYTES} bytes long, got {len(key)}")
     return b"u" + key

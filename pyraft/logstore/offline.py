@@ -18,9 +18,9 @@ import lmdb
 from ..errors import REJOIN, CorruptStoreError, LogNotFoundError, StorageError
 from ..log import Log
 from ..runtime.fs import disk_errors
-from ._lmdb.database import Content, read_entries, tail_blocks, with_tail
+from ._lmdb.database import LogContent, read_entries, tail_blocks, with_tail
 from ._lmdb.directory import StoppedDirectory
-from ._lmdb.journal import JournalDamage, read_records
+from ._lmdb.journal import JournalCorruptError, read_records
 from ._lmdb.records import Block, log_key, read_block, read_stable, unpack_indexes
 from ._lmdb.verify import CORRUPT
 from .base import LogStore, StableStore
@@ -59,11 +59,11 @@ class StoppedStore(LogStore, StableStore):
         self._logs = self._env.open_db(b"logs", create=False)
         self._stable = self._env.open_db(b"stable", create=False)
         self._txn = self._env.begin()
-        configurations = unpack_indexes(self._own(b"configurations"))
-        first, last = self._ends()
-        committed = int.from_bytes(self._own(b"committed"), "big")
-        stored = Content(first, last, configurations, committed, (), last + 1, 0)
-        journal = unpack_indexes(self._own(b"journal"))  # Empty if the store predates the journal.
+        configurations = unpack_indexes(self._read_internal(b"configurations"))
+        first, last = self._read_bounds()
+        committed = int.from_bytes(self._read_internal(b"committed"), "big")
+        stored = LogContent(first, last, configurations, committed, (), last + 1, 0)
+        journal = unpack_indexes(self._read_internal(b"journal"))  # Empty if the store predates the journal.
         self._content = with_tail(stored, self._read_journal(*journal) if journal else [])
         self.configurations = self._content.configurations
 
@@ -71,14 +71,14 @@ class StoppedStore(LogStore, StableStore):
         try:
             return read_records(self._directory.journal_file, identity, epoch)
         except FileNotFoundError as error:
-            raise JournalDamage("the file is missing, so acknowledged entries may be lost") from error
+            raise JournalCorruptError("the file is missing, so acknowledged entries may be lost") from error
 
-    def _own(self, name: bytes) -> bytes:
+    def _read_internal(self, name: bytes) -> bytes:
         """Return one of the store's internal values, or empty bytes if it is not set."""
         record = self._txn.get(b"p" + name, db=self._stable)
         return b"" if record is None else read_stable(b"p" + name, record)
 
-    def _ends(self) -> tuple[int, int]:
+    def _read_bounds(self) -> tuple[int, int]:
         with self._txn.cursor(self._logs) as cursor:
             if not cursor.first():
                 return 0, 0
@@ -91,7 +91,7 @@ class StoppedStore(LogStore, StableStore):
         file = self._directory.data_file
         try:
             yield
-        except JournalDamage as error:
+        except JournalCorruptError as error:
             raise CorruptStoreError(
                 f"{self._directory.journal_file} is corrupt: {error}. {REJOIN}."
             ) from error
@@ -166,20 +166,20 @@ class StoppedStore(LogStore, StableStore):
     # Writes, none of which reach the disk
 
     def store_logs(self, logs: Sequence[Log]) -> None:
-        self._refuse()
+        self._reject_write()
 
     def set(self, key: bytes, value: bytes) -> None:
-        self._refuse()
+        self._reject_write()
 
     def delete_range(self, first: int, last: int) -> None:
         """Treat the log as empty from now on, as the startup code may request. Any partial deletion is
         rejected.
         """
         if first > self._content.first or last < self._content.last:
-            self._refuse()
+            self._reject_write()
         self._content = self._content._replace(first=0, last=0, tail=(), configurations=())
 
-    def _refuse(self) -> NoReturn:
+    def _reject_write(self) -> NoReturn:
         raise StorageError(f"{self.directory} was opened read-only")
 
     def close(self) -> None:

@@ -16,11 +16,11 @@ from .threads import Inbox, Runtime, Task
 
 _Job = Callable[[], None]
 
-_AGAIN_SECONDS = 0.05
+_RETRY_INTERVAL = 0.05
 """The delay in seconds between two attempts to start a thread."""
 
 
-class Workers(Executor):
+class DaemonExecutor(Executor):
     """An executor that starts a daemon thread when all others are busy and lets idle threads exit."""
 
     def __init__(
@@ -52,7 +52,7 @@ class Workers(Executor):
         # nondeterministic.
         self._tasks: dict[Task, None] = {}
         self._running = 0
-        self._made = 0
+        self._spawned = 0
         self._closed = False
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
@@ -65,14 +65,14 @@ class Workers(Executor):
         self._start(partial(_run, future, partial(fn, *args, **kwargs)))
         return future
 
-    def begin(self, job: _Job) -> None:
+    def run_detached(self, job: _Job) -> None:
         """Schedule a job without creating a future. The job must not raise. This also works in a simulation."""
         self._start(job)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Let every thread exit after its current job, and drop the queued jobs."""
         self._closed = True
-        if not self._made:
+        if not self._spawned:
             return  # a thread that is being started concurrently exits after its job
         with self._lock:
             idle, self._idle = self._idle, []
@@ -83,7 +83,7 @@ class Workers(Executor):
             self.join(None)
 
     @property
-    def has_ended(self) -> bool:
+    def is_terminated(self) -> bool:
         """Whether all threads have exited."""
         return not self._tasks
 
@@ -105,8 +105,8 @@ class Workers(Executor):
                 return
             if inbox is None:
                 self._running += 1
-                self._made += 1
-                name = f"{self._name}-{self._made}"
+                self._spawned += 1
+                name = f"{self._name}-{self._spawned}"
         if inbox is not None:
             inbox.put(job)
             return
@@ -116,10 +116,10 @@ class Workers(Executor):
         try:
             worker.task = (self._spawn or self._runtime.spawn)(name, worker.run)
         except RuntimeError:
-            self._ended(worker)
+            self._on_worker_exit(worker)
             raise
         with self._lock:
-            if not worker.ended:
+            if not worker.exited:
                 self._tasks[worker.task] = None
 
     def _next_job(self, inbox: Inbox) -> _Job | None:
@@ -132,10 +132,10 @@ class Workers(Executor):
             self._idle.append(inbox)
         while True:
             job: _Job | None = inbox.take(self._runtime.now() + self._idle_seconds)
-            if job is not None or self._may_end(inbox):
+            if job is not None or self._may_exit(inbox):
                 return job
 
-    def _may_end(self, inbox: Inbox) -> bool:
+    def _may_exit(self, inbox: Inbox) -> bool:
         with self._lock:
             if inbox in self._idle:
                 self._idle.remove(inbox)
@@ -143,15 +143,15 @@ class Workers(Executor):
             # Another thread removed the inbox from the idle list, either to shut down or to send it a job.
             return self._closed
 
-    def _ended(self, worker: _Worker) -> None:
+    def _on_worker_exit(self, worker: _Worker) -> None:
         with self._lock:
-            worker.ended = True
+            worker.exited = True
             self._running -= 1
             if worker.task is not None:
                 self._tasks.pop(worker.task, None)
 
 
-class PatientWorkers(Workers):
+class RetryingExecutor(DaemonExecutor):
     """A ``DaemonExecutor`` that retries a job instead of raising when it cannot start a thread.
 
     The gRPC server needs this, because an exception from ``submit`` kills the only thread that accepts its
@@ -160,8 +160,8 @@ class PatientWorkers(Workers):
 
     def __init__(self, runtime: Runtime, name: str, limit: int) -> None:
         super().__init__(runtime, name, limit)
-        self._late: Inbox = runtime.inbox(f"{name}-late")
-        self._over = runtime.signal()
+        self._delayed: Inbox = runtime.inbox(f"{name}-late")
+        self._stopped = runtime.signal()
 
     def open(self) -> None:
         """Start the thread that retries delayed jobs. Call this before submitting any job.
@@ -169,11 +169,11 @@ class PatientWorkers(Workers):
         Raises:
             RuntimeError: If the thread cannot be started.
         """
-        super()._start(self._start_late)
+        super()._start(self._retry_delayed)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        self._over.set()
-        self._late.put(None)
+        self._stopped.set()
+        self._delayed.put(None)
         super().shutdown(wait, cancel_futures=cancel_futures)
 
     def _start(self, job: _Job) -> None:
@@ -182,14 +182,14 @@ class PatientWorkers(Workers):
         except RuntimeError:
             if self._closed:
                 raise
-            self._late.put(job)
+            self._delayed.put(job)
 
-    def _start_late(self) -> None:
-        while (job := self._late.take()) is not None:
-            while not self._is_started(job) and not self._over.wait(_AGAIN_SECONDS):
+    def _retry_delayed(self) -> None:
+        while (job := self._delayed.take()) is not None:
+            while not self._try_start(job) and not self._stopped.wait(_RETRY_INTERVAL):
                 pass
 
-    def _is_started(self, job: _Job) -> bool:
+    def _try_start(self, job: _Job) -> bool:
         try:
             super()._start(job)
         except RuntimeError:
@@ -200,20 +200,20 @@ class PatientWorkers(Workers):
 class _Worker:
     """One thread of a ``DaemonExecutor``."""
 
-    def __init__(self, workers: Workers, inbox: Inbox) -> None:
-        self._workers = workers
+    def __init__(self, executor: DaemonExecutor, inbox: Inbox) -> None:
+        self._executor = executor
         self._inbox = inbox
         self.task: Task | None = None
-        self.ended = False
+        self.exited = False
 
     def run(self) -> None:
         try:
             job: _Job | None = self._inbox.take()
             while job is not None:
                 job()
-                job = self._workers._next_job(self._inbox)
+                job = self._executor._next_job(self._inbox)
         finally:
-            self._workers._ended(self)
+            self._executor._on_worker_exit(self)
 
 
 def _run(future: Future[Any], function: Callable[[], Any]) -> None:

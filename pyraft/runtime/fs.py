@@ -15,25 +15,27 @@ from ..errors import StorageError, StoreFullError
 
 DISK_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 
-_ROOM = "Free up space on that disk and restart the server"
-_RIGHTS = "Give the user that runs this process read and write access to that path"
-_FILES = "Raise the limit on open files (ulimit -n), or check for a file descriptor leak"
-_FAILING = "Check the kernel log for disk errors; if the disk is failing, move this server to another disk"
-_REMEDIES = {
-    errno.ENOSPC: _ROOM,
-    errno.EDQUOT: _ROOM,
-    errno.EACCES: _RIGHTS,
-    errno.EPERM: _RIGHTS,
-    errno.EMFILE: _FILES,
-    errno.ENFILE: _FILES,
-    errno.EIO: _FAILING,
-    errno.EROFS: _FAILING,
+_DISK_FULL_ADVICE = "Free up space on that disk and restart the server"
+_PERMISSION_ADVICE = "Give the user that runs this process read and write access to that path"
+_OPEN_FILES_ADVICE = "Raise the limit on open files (ulimit -n), or check for a file descriptor leak"
+_IO_ERROR_ADVICE = (
+    "Check the kernel log for disk errors; if the disk is failing, move this server to another disk"
+)
+_ADVICE_BY_ERRNO = {
+    errno.ENOSPC: _DISK_FULL_ADVICE,
+    errno.EDQUOT: _DISK_FULL_ADVICE,
+    errno.EACCES: _PERMISSION_ADVICE,
+    errno.EPERM: _PERMISSION_ADVICE,
+    errno.EMFILE: _OPEN_FILES_ADVICE,
+    errno.ENFILE: _OPEN_FILES_ADVICE,
+    errno.EIO: _IO_ERROR_ADVICE,
+    errno.EROFS: _IO_ERROR_ADVICE,
 }
 
-_HAS_NO_FULL_FLUSH = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL})
+_FULLFSYNC_UNSUPPORTED = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL})
 """The errors with which network and non-native file systems on macOS reject F_FULLFSYNC."""
 
-_NETWORK = frozenset(
+_NETWORK_FILE_SYSTEMS = frozenset(
     (
         *(
             "9p",
@@ -86,12 +88,12 @@ def disk_errors(failed: str) -> Iterator[None]:
         yield
     except OSError as error:
         kind = StoreFullError if error.errno in DISK_FULL else StorageError
-        raise kind(f"{failed}: {error}{what_now(error.errno)}") from error
+        raise kind(f"{failed}: {error}{errno_advice(error.errno)}") from error
 
 
-def what_now(code: int | None) -> str:
+def errno_advice(code: int | None) -> str:
     """Return advice for the errno ``code`` as a sentence to append to a message, or "" if there is none."""
-    remedy = _REMEDIES.get(code or 0)
+    remedy = _ADVICE_BY_ERRNO.get(code or 0)
     return "" if remedy is None else f". {remedy}"
 
 
@@ -160,7 +162,7 @@ def sync_file(fd: int) -> None:
             fcntl.fcntl(fd, full)
             return
         except OSError as error:
-            if error.errno not in _HAS_NO_FULL_FLUSH:
+            if error.errno not in _FULLFSYNC_UNSUPPORTED:
                 raise
     os.fsync(fd)
 
@@ -174,11 +176,11 @@ def network_file_system(path: str | os.PathLike[str]) -> str | None:
         table = _MOUNTS.read_text(encoding="utf-8", errors="surrogateescape")
     except OSError:
         return None
-    kind = file_system_of(os.path.realpath(path), table)
-    return kind if kind in _NETWORK else None
+    kind = file_system_type(os.path.realpath(path), table)
+    return kind if kind in _NETWORK_FILE_SYSTEMS else None
 
 
-def file_system_of(path: str, table: str) -> str | None:
+def file_system_type(path: str, table: str) -> str | None:
     """Return the type of the file system that holds ``path``, or None if no mount matches.
 
     Args:

@@ -18,9 +18,9 @@ from ..errors import ConfigError, ForkedProcessError
 
 _forks = 0
 
-_PATCHES = frozenset({"gevent", "eventlet"})
+_PATCHING_LIBRARIES = frozenset({"gevent", "eventlet"})
 
-_INSTEAD = (
+_UNPATCHED_ADVICE = (
     "Run pyraft in a process without monkey patching: with gunicorn, use the gthread worker class (-k "
     "gthread); otherwise, use a separate process"
 )
@@ -38,15 +38,15 @@ if hasattr(os, "register_at_fork"):
 class ForkGuard:
     """A detector for use after ``fork``. A child process inherits an object's memory but not its threads."""
 
-    __slots__ = ("_made_at",)
+    __slots__ = ("_forks_at_creation",)
 
     def __init__(self) -> None:
-        self._made_at = _forks
+        self._forks_at_creation = _forks
 
     @property
     def is_child(self) -> bool:
         """Whether the current process was forked after this guard was created."""
-        return _forks != self._made_at
+        return _forks != self._forks_at_creation
 
     def check(self, what: str) -> None:
         """Raise ForkedProcessError in a forked child. ``what`` names the guarded object in the message."""
@@ -57,33 +57,33 @@ class ForkGuard:
             )
 
 
-def refuse_patched_threads() -> None:
+def check_threads_not_patched() -> None:
     """Raise ConfigError if gevent or eventlet has monkey-patched Python's threads."""
-    library = replaced_by(_thread.start_new_thread, threading.Lock, queue.SimpleQueue)
+    library = patching_library(_thread.start_new_thread, threading.Lock, queue.SimpleQueue)
     if library is not None:
         raise ConfigError(
             f"{library} has replaced Python's threads in this process, which would make pyraft hang. "
-            f"{_INSTEAD}"
+            f"{_UNPATCHED_ADVICE}"
         )
 
 
-def refuse_patched_sockets() -> None:
+def check_sockets_not_patched() -> None:
     """Raise ConfigError if gevent or eventlet has monkey-patched Python's sockets."""
-    library = replaced_by(socket.socket, select.select)
+    library = patching_library(socket.socket, select.select)
     if library is not None:
         raise ConfigError(
             f"{library} has replaced Python's sockets in this process, which TcpTransport does not support. "
-            f"{_INSTEAD}"
+            f"{_UNPATCHED_ADVICE}"
         )
 
 
-def replaced_by(*originals: object) -> str | None:
+def patching_library(*originals: object) -> str | None:
     """Return the name of the library that has monkey-patched any of ``originals``, or None."""
     packages = [str(getattr(original, "__module__", "")).partition(".")[0] for original in originals]
-    return next((package for package in packages if package in _PATCHES), None)
+    return next((package for package in packages if package in _PATCHING_LIBRARIES), None)
 
 
-def refuse_free_threads() -> None:
+def check_gil_enabled() -> None:
     """Raise ConfigError if the interpreter runs without the GIL.
 
     pyraft resolves races with single operations on slots, dicts and lists; for example, a thread claims a

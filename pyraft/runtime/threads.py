@@ -24,14 +24,14 @@ from typing import Any
 from ..errors import ConfigError
 from .limits import Limits
 from .process import ForkGuard
-from .wakeups import Lanes
+from .wakeups import WakeupChain
 
-SLEEPLESS_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+SUSPEND_AWARE_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """A clock that keeps running during suspend. On Linux, CLOCK_MONOTONIC stops; on macOS, it does not."""
 
-_LOOKS_APART = 0.05
+_POLL_INTERVAL = 0.05
 """The seconds between two checks of the wakeup chains. A chain counts as stalled after five such intervals."""
-_LONGEST_WAIT = 1e9
+_MAX_TIMEOUT = 1e9
 """The maximum timeout in seconds, about 30 years. At ten times this, locks and queues raise OverflowError."""
 
 
@@ -50,7 +50,7 @@ def checked_timeout(timeout: object) -> float | None:
         raise ConfigError(
             f"timeout must be a number of seconds, such as 5.0, or None for no limit, got {timeout!r}"
         )
-    return float(timeout) if timeout < _LONGEST_WAIT else _LONGEST_WAIT
+    return float(timeout) if timeout < _MAX_TIMEOUT else _MAX_TIMEOUT
 
 
 class Signal(ABC):
@@ -272,23 +272,23 @@ class NotifyChannel:
 class ThreadSignal(Signal):
     """A signal based on a raw lock, which is the cheapest primitive that a thread can wait on."""
 
-    __slots__ = ("_happened", "_lock")
+    __slots__ = ("_is_set", "_lock")
 
     def __init__(self) -> None:
-        self._happened = False
+        self._is_set = False
         self._lock = threading.Lock()
         self._lock.acquire()
 
     def set(self) -> None:
-        if not self._happened:
-            self._happened = True
+        if not self._is_set:
+            self._is_set = True
             try:
                 self._lock.release()
             except RuntimeError:
                 pass  # another thread set the signal concurrently and released the lock
 
     def wait(self, timeout: float | None = None) -> bool:
-        if self._happened:
+        if self._is_set:
             return True
         if timeout is None:
             return self._lock.acquire()
@@ -298,27 +298,27 @@ class ThreadSignal(Signal):
 class CallerSignal(Signal):
     """A signal that wakes its waiter through a ``WakeupChain``, to avoid a thundering herd."""
 
-    __slots__ = ("_asleep", "_happened", "_lanes", "_lock")
+    __slots__ = ("_chain", "_is_set", "_lock", "_waiting")
 
     LOOKS_EVERY = 5.0  # approximate seconds between checks, in case the chain has stalled
 
-    def __init__(self, lanes: Lanes) -> None:
-        self._lanes = lanes
-        self._happened = False
+    def __init__(self, lanes: WakeupChain) -> None:
+        self._chain = lanes
+        self._is_set = False
         self._lock = threading.Lock()
         self._lock.acquire()
 
     def set(self) -> None:
-        if not self._happened:
-            self._happened = True
-            self._lanes.wake(self)
+        if not self._is_set:
+            self._is_set = True
+            self._chain.wake(self)
 
     def wake(self) -> bool:
         """Wake the waiter if it is still waiting, and return whether it was. The ``WakeupChain`` calls this."""
         try:
             # Deleting the slot is an atomic claim. Either this thread or the waiter, which may be leaving,
             # wins it.
-            del self._asleep
+            del self._waiting
         except AttributeError:
             return False
         self._lock.release()
@@ -329,18 +329,18 @@ class CallerSignal(Signal):
         try:
             # Publish this before checking the signal, so that either the setter sees the waiter or the waiter
             # sees the signal.
-            self._asleep = True
-            if not self._happened:
+            self._waiting = True
+            if not self._is_set:
                 is_stalled = self._sleep(timeout)
         finally:  # also runs when a KeyboardInterrupt ends the wait
             try:
-                del self._asleep
+                del self._waiting
             except AttributeError:
-                self._lanes.go_on()
+                self._chain.wake_next()
             else:
                 if is_stalled:
-                    self._lanes.mend()
-        return self._happened
+                    self._chain.reset_lanes()
+        return self._is_set
 
     def _sleep(self, timeout: float | None) -> bool:
         """Wait for the wakeup. Return True if the signal is set but the chain has stalled, and False
@@ -351,11 +351,11 @@ class CallerSignal(Signal):
             left = deadline - time.monotonic()
             # Add jitter, so that threads that started waiting together do not all check at once.
             interval = self.LOOKS_EVERY * (0.8 + 0.4 * random.random())
-            moved = self._lanes.moved
+            moved = self._chain.moved
             if self._lock.acquire(timeout=min(max(left, 0.0), interval)) or left <= interval:
                 return False
-            if self._happened:
-                return self._lanes.moved == moved
+            if self._is_set:
+                return self._chain.moved == moved
 
 
 class ThreadInbox(Inbox):
@@ -441,12 +441,12 @@ class ThreadRuntime(Runtime):
 
     def __init__(self) -> None:
         self._fork_guard = ForkGuard()
-        self._lanes = Lanes()
+        self._chain = WakeupChain()
         # Wake the callers of commands one at a time, because a second thread would only contend for the GIL,
         # which slows both. They have their own chain because the leader may delay a batch for their next
         # commands, whereas other callers submit none.
-        self._command_lanes = Lanes(1)
-        self._look_at = 0.0
+        self._command_chain = WakeupChain(1)
+        self._next_poll_at = 0.0
         self._main_ident = threading.main_thread().ident
         self.measured = self.now  # type: ignore[method-assign]  # without a call in between
 
@@ -454,7 +454,7 @@ class ThreadRuntime(Runtime):
         return time.monotonic()
 
     def through_sleep(self) -> float:
-        return time.clock_gettime(SLEEPLESS_CLOCK)
+        return time.clock_gettime(SUSPEND_AWARE_CLOCK)
 
     def wall_time_ns(self) -> int:
         return time.time_ns()
@@ -480,24 +480,24 @@ class ThreadRuntime(Runtime):
         # the next thread.
         if threading.get_ident() == self._main_ident:
             return ThreadSignal()
-        return CallerSignal(self._command_lanes if is_command else self._lanes)
+        return CallerSignal(self._command_chain if is_command else self._chain)
 
     def after_callers(self, call: Callable[[], None]) -> bool:
-        return self._command_lanes.then(call)
+        return self._command_chain.call_when_empty(call)
 
     def hurry_callers(self) -> None:
-        self._command_lanes.hurry()
+        self._command_chain.hurry()
 
     def look_after_callers(self) -> None:
         now = time.monotonic()
-        if now >= self._look_at:
-            self._look_at = now + _LOOKS_APART
-            self._command_lanes.look(now)
-            self._lanes.look(now)
+        if now >= self._next_poll_at:
+            self._next_poll_at = now + _POLL_INTERVAL
+            self._command_chain.poll(now)
+            self._chain.poll(now)
 
     def release_callers(self) -> None:
-        self._command_lanes.open()
-        self._lanes.open()
+        self._command_chain.widen_permanently()
+        self._chain.widen_permanently()
 
     def lock(self) -> AbstractContextManager[Any]:
         return threading.Lock()

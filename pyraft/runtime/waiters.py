@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from contextvars import Context
 
 
-class _Waiter(Protocol):
+class _Settable(Protocol):
     def set(self) -> None:
         """Wake the waiter. This runs on the publisher's thread and must not block."""
 
@@ -32,7 +32,7 @@ class Waiters:
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self.signals: list[_Waiter] = []  # one for each current waiter
+        self.signals: list[_Settable] = []  # one for each current waiter
 
     def notify(self) -> None:
         """Wake all current waiters so that they recheck their conditions. Call this after changing the state."""
@@ -64,7 +64,7 @@ class Waiters:
                 return True
             left = None if deadline is None else deadline - self._runtime.now()
             if (left is not None and left <= 0) or not signal.wait(left):
-                self._forget(signal)
+                self._remove(signal)
                 return holds()
         return True
 
@@ -75,32 +75,32 @@ class Waiters:
         loop = asyncio.get_running_loop()
         deadline = None if timeout is None else loop.time() + timeout
         while not holds():
-            signal = _LoopNews(loop)
+            signal = _LoopSignal(loop)
             self.signals.append(signal)
             try:
                 if holds():  # it may have become true between the first check and the append
                     return True
                 async with asyncio.timeout_at(deadline):
-                    await signal.came
+                    await signal.future
             except TimeoutError:
                 return holds()
             finally:
-                self._forget(signal)
+                self._remove(signal)
         return True
 
-    def _forget(self, signal: _Waiter) -> None:
+    def _remove(self, signal: _Settable) -> None:
         try:
             self.signals.remove(signal)
         except ValueError:
             pass
 
 
-class _LoopNews:
+class _LoopSignal:
     """A one-shot signal that wakes a coroutine from another thread."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self.came: asyncio.Future[None] = loop.create_future()
+        self.future: asyncio.Future[None] = loop.create_future()
 
     def set(self) -> None:
         try:
@@ -109,11 +109,11 @@ class _LoopNews:
             pass  # the loop has been closed, so the waiter is gone
 
     def _wake(self) -> None:
-        if not self.came.done():  # the wait may have been canceled
-            self.came.set_result(None)
+        if not self.future.done():  # the wait may have been canceled
+            self.future.set_result(None)
 
 
-class Nap:
+class LoopWaiter:
     """A minimal asyncio future that resumes its task directly when it is woken.
 
     An ``asyncio.Future`` would schedule a separate loop callback for each task. An instance is used once, by
@@ -121,32 +121,32 @@ class Nap:
     """
 
     __slots__ = (
-        "_alarm",
         "_asyncio_future_blocking",
         "_callback",
         "_context",
         "_error",
-        "_is_over",
+        "_is_done",
         "_loop",
+        "_waker",
     )
     _context: Context
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, alarm: Alarm) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, waker: LoopWaker) -> None:
         self._loop = loop
-        self._alarm = alarm
+        self._waker = waker
         self._asyncio_future_blocking = True  # marks an asyncio future; the awaiting task resets it
-        self._callback: Callable[[Nap], object] | None = None
+        self._callback: Callable[[LoopWaiter], object] | None = None
         self._error: BaseException | None = None
-        self._is_over = False
+        self._is_done = False
 
-    def end(self) -> None:
+    def wake_soon(self) -> None:
         """Schedule the task to resume. Any thread may call this."""
-        self._alarm.ring(self)
+        self._waker.schedule(self)
 
     def wake(self) -> None:
         """Run the task until it next suspends, unless it has been canceled."""
-        if not self._is_over:
-            self._is_over = True
+        if not self._is_done:
+            self._is_done = True
             if self._callback is not None:
                 self._context.run(self._callback, self)
 
@@ -155,16 +155,16 @@ class Nap:
     def get_loop(self) -> asyncio.AbstractEventLoop:
         return self._loop
 
-    def add_done_callback(self, callback: Callable[[Nap], object], *, context: Context) -> None:
+    def add_done_callback(self, callback: Callable[[LoopWaiter], object], *, context: Context) -> None:
         self._callback, self._context = callback, context
 
     def cancel(self, msg: Any = None) -> bool:
         """Resume the task with a CancelledError. Return False if it has already been woken or canceled."""
-        if self._is_over:
+        if self._is_done:
             return False
         from asyncio import CancelledError  # imported lazily for applications that do not use asyncio
 
-        self._is_over = True
+        self._is_done = True
         self._error = CancelledError() if msg is None else CancelledError(msg)
         if self._callback is not None:
             self._loop.call_soon(self._callback, self, context=self._context)
@@ -175,7 +175,7 @@ class Nap:
             raise self._error
 
 
-class Alarm:
+class LoopWaker:
     """A waker that resumes all ready coroutines of an event loop with a single call into that loop.
 
     Each such call costs a system call and a GIL handoff, and one batch of commits completes many futures.
@@ -183,16 +183,16 @@ class Alarm:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = weakref.ref(loop)  # weak, because the loop is this object's key in a WeakKeyDictionary
-        self._done: deque[Nap] = deque()
-        self._is_coming = False  # whether a call to ``_wake_all`` is scheduled
+        self._ready: deque[LoopWaiter] = deque()
+        self._is_scheduled = False  # whether a call to ``_wake_all`` is scheduled
 
-    def ring(self, nap: Nap) -> None:
+    def schedule(self, waiter: LoopWaiter) -> None:
         """Queue a waiter to be woken on the loop's thread. Any thread may call this."""
         # Append before checking the flag, because ``_wake_all`` clears the flag before it reads the queue.
-        self._done.append(nap)
-        if self._is_coming:
+        self._ready.append(waiter)
+        if self._is_scheduled:
             return
-        self._is_coming = True
+        self._is_scheduled = True
         try:
             loop = self.loop()
             if loop is not None:
@@ -200,21 +200,21 @@ class Alarm:
         except RuntimeError:  # the loop has been closed, so its waiters are gone
             # Clear the flag first, so that waiters that are queued from now on also reach this branch and are
             # dropped.
-            self._is_coming = False
-            self._done.clear()  # the waiters refer to the loop and would keep it alive
+            self._is_scheduled = False
+            self._ready.clear()  # the waiters refer to the loop and would keep it alive
         # If a KeyboardInterrupt left the flag set, no waiter would ever be woken again.
         except BaseException:
-            self._is_coming = False
+            self._is_scheduled = False
             raise
 
     def _wake_all(self) -> None:
         """Resume the queued waiters. This runs on the loop's thread."""
-        self._is_coming = False  # clear first, so that a waiter that is queued later schedules a new call
-        left = len(self._done)
+        self._is_scheduled = False  # clear first, so that a waiter that is queued later schedules a new call
+        left = len(self._ready)
         try:
             while left:
                 left -= 1
-                self._done.popleft().wake()
+                self._ready.popleft().wake()
         finally:
             if left:  # a KeyboardInterrupt in a task stopped the loop, which may be run again
                 self._wake_rest()
@@ -222,18 +222,18 @@ class Alarm:
     def _wake_rest(self) -> None:
         loop = self.loop()
         if loop is not None:
-            self._is_coming = True
+            self._is_scheduled = True
             loop.call_soon(self._wake_all)
 
 
-_alarms: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, Alarm] = weakref.WeakKeyDictionary()
+_wakers: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, LoopWaker] = weakref.WeakKeyDictionary()
 # Most processes have a single loop, and this cache saves a dictionary lookup of about a microsecond.
-_latest: Alarm | None = None
+_last_waker: LoopWaker | None = None
 # asyncio.get_running_loop, imported on first use.
 _running_loop: Callable[[], asyncio.AbstractEventLoop] | None = None
 
 
-def nap() -> Nap:
+def new_loop_waiter() -> LoopWaiter:
     """Create a waiter for the current task.
 
     Raises:
@@ -245,17 +245,17 @@ def nap() -> Nap:
 
         _running_loop = asyncio.get_running_loop
     loop = _running_loop()
-    alarm = _latest
+    alarm = _last_waker
     if alarm is None or alarm.loop() is not loop:
-        alarm = alarm_of(loop)
-    return Nap(loop, alarm)
+        alarm = get_loop_waker(loop)
+    return LoopWaiter(loop, alarm)
 
 
-def alarm_of(loop: asyncio.AbstractEventLoop) -> Alarm:
+def get_loop_waker(loop: asyncio.AbstractEventLoop) -> LoopWaker:
     """Return the waker that all waiters in ``loop`` share."""
-    global _latest
-    alarm = _alarms.get(loop)
+    global _last_waker
+    alarm = _wakers.get(loop)
     if alarm is None:
-        alarm = _alarms[loop] = Alarm(loop)
-    _latest = alarm
+        alarm = _wakers[loop] = LoopWaker(loop)
+    _last_waker = alarm
     return alarm

@@ -27,18 +27,18 @@ Too few lanes leave the interpreter idle while a thread wakes up: with 256 calle
 throughput than no limit. More lanes make pyraft's own threads wait longer.
 """
 
-_STAYS_WIDE_FOR = 2_000  # wakeups
-_STUCK_AFTER = 0.25  # seconds
+_WIDE_WAKEUPS = 2_000  # wakeups
+_STALL_TIMEOUT = 0.25  # seconds
 
 
-class Sleeper(Protocol):
+class ChainWaiter(Protocol):
     """A thread that waits to be woken."""
 
     def wake(self) -> bool:
         """Wake the thread if it is still waiting, and return whether it was and so will call ``wake_next``."""
 
 
-class Lanes:
+class WakeupChain:
     """A FIFO queue of threads to wake, a few at a time. Any thread may call its methods, and none blocks.
 
     Attributes:
@@ -47,44 +47,44 @@ class Lanes:
 
     __slots__ = (
         "_free",
-        "_moved_at_look",
+        "_last_progress_at",
+        "_moved_at_poll",
         "_narrow_at",
-        "_sleepers",
-        "_still_since",
-        "_then",
+        "_on_empty",
         "_usual_width",
+        "_waiters",
         "_width",
         "moved",
     )
 
     def __init__(self, width: int = WIDTH) -> None:
         """Create a chain with ``width`` lanes. ``hurry`` temporarily raises that number to ``WIDTH``."""
-        self._sleepers: deque[Sleeper] = deque()
+        self._waiters: deque[ChainWaiter] = deque()
         self._usual_width = self._width = width
         self._free: deque[None] = deque([None] * width)
         self._narrow_at = 0.0  # the value of ``moved`` at which the usual width is restored
-        self._then: deque[Callable[[], None]] = deque(maxlen=1)
-        self._moved_at_look = 0
-        self._still_since = 0.0
+        self._on_empty: deque[Callable[[], None]] = deque(maxlen=1)
+        self._moved_at_poll = 0
+        self._last_progress_at = 0.0
         self.moved = 0
 
-    def wake(self, sleeper: Sleeper) -> None:
+    def wake(self, waiter: ChainWaiter) -> None:
         """Wake a waiter now if a lane is free, or else after the waiters that are ahead of it."""
         # Append before trying to take a lane, because a thread that frees a lane checks the queue afterward.
-        self._sleepers.append(sleeper)
+        self._waiters.append(waiter)
         if self._take_lane():
-            self.go_on()
+            self.wake_next()
 
-    def go_on(self) -> None:
+    def wake_next(self) -> None:
         """Pass the current lane to the next waiter, or free it. Every woken thread calls this once."""
         while True:
             try:
-                sleeper = self._sleepers.popleft()
+                sleeper = self._waiters.popleft()
             except IndexError:
                 if len(self._free) < self._width:  # ``reset_lanes`` may have created surplus lanes
                     self._free.append(None)
-                if not self._sleepers:
-                    self._tell()
+                if not self._waiters:
+                    self._handle_empty()
                     return
                 if not self._take_lane():
                     return
@@ -93,7 +93,7 @@ class Lanes:
             if sleeper.wake():
                 return
 
-    def then(self, call: Callable[[], None]) -> bool:
+    def call_when_empty(self, call: Callable[[], None]) -> bool:
         """Schedule ``call`` to run once the queue is empty, replacing any earlier callback.
 
         The callback runs on the woken thread that finds the queue empty, which is the last thread if there is
@@ -107,55 +107,55 @@ class Lanes:
             return False
         # Append before checking the lanes, because a thread that frees a lane checks for a callback
         # afterward.
-        self._then.append(call)
-        if self._is_somebody_on_the_way():
+        self._on_empty.append(call)
+        if self._is_busy():
             return True
         try:
-            self._then.pop()
+            self._on_empty.pop()
         except IndexError:
             return True  # the last thread has taken the callback in the meantime and runs it
         return False
 
     def hurry(self) -> None:
         """Temporarily wake more threads at a time, because the queue is draining slowly."""
-        self._widen(self.moved + _STAYS_WIDE_FOR)
+        self._widen(self.moved + _WIDE_WAKEUPS)
 
-    def open(self) -> None:
+    def widen_permanently(self) -> None:
         """Permanently wake ``WIDTH`` threads at a time, because the thread that calls ``poll`` is about to
         exit.
         """
         self._widen(float("inf"))
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Reset the lanes if the chain has made no progress for a while. One thread calls this frequently."""
-        if self.moved != self._moved_at_look or not self._is_somebody_on_the_way():
-            self._moved_at_look, self._still_since = self.moved, now
-        elif now - self._still_since >= _STUCK_AFTER:
-            self._still_since = now
-            self.mend()
+        if self.moved != self._moved_at_poll or not self._is_busy():
+            self._moved_at_poll, self._last_progress_at = self.moved, now
+        elif now - self._last_progress_at >= _STALL_TIMEOUT:
+            self._last_progress_at = now
+            self.reset_lanes()
 
-    def mend(self) -> None:
+    def reset_lanes(self) -> None:
         """Free all lanes, including those held by stalled or dead threads, and resume waking."""
         for _ in range(self._width - len(self._free)):
             self._free.append(None)
         for _ in range(self._width):
             if self._take_lane():
-                self.go_on()
+                self.wake_next()
 
     def _widen(self, narrow_at: float) -> None:
         self._narrow_at = narrow_at
         self._width = WIDTH
-        self.mend()
+        self.reset_lanes()
 
-    def _is_somebody_on_the_way(self) -> bool:
-        return bool(self._sleepers) or len(self._free) < self._width
+    def _is_busy(self) -> bool:
+        return bool(self._waiters) or len(self._free) < self._width
 
-    def _tell(self) -> None:
+    def _handle_empty(self) -> None:
         """Handle an empty queue: restore the usual width if that is due, and run the scheduled callback."""
         if self.moved >= self._narrow_at:
             self._width = self._usual_width
         try:
-            call = self._then.popleft()
+            call = self._on_empty.popleft()
         except IndexError:
             return
         call()

@@ -15,24 +15,24 @@ from ..errors import ConfigError, RaftError
 from ..raft import Raft
 from ..runtime import Signal
 from ..store.codec import pack, unpack
-from .gateway.proposals import VERSION, Outcome
+from .gateway.proposals import VERSION, ProposalOutcome
 
 if TYPE_CHECKING:
     from ..transport.tls import Tls
 
 _log = logging.getLogger(__name__)
 
-_AGAIN_SECONDS = 1.0
-_PATIENCE_SECONDS = 60.0
-_LOOKS = 10
-_STRANGE_LOOKS = 3
+_RETRY_SECONDS = 1.0
+_JOIN_TIMEOUT = 60.0
+_MAX_CLUSTER_CHECKS = 10
+_MISMATCHES_BEFORE_WARNING = 3
 """Consecutive mismatches required before warning. A member that was down learns of new members only some time
 after it finds a leader.
 """
 
 
 def join_cluster(
-    raft: Raft, where: str, is_over: Signal, tell: Callable[[str | None], None], tls: Tls | None = None
+    raft: Raft, address: str, stopping: Signal, report: Callable[[str | None], None], tls: Tls | None = None
 ) -> None:
     """Join the cluster of the member at ``where``, and block until this server is a member or is stopped.
 
@@ -43,50 +43,52 @@ def join_cluster(
         tell: A callback that receives the current problem as text, and None once the server has joined.
     """
     status = raft.status()
-    said = ""
-    port = _Port(where, tls)
+    last_error = ""
+    port = _JoinTarget(address, tls)
     if _is_member(raft):
-        _compare(raft, port, is_over, tell)
+        _check_same_cluster(raft, port, stopping, report)
         return
-    tell(f"joining the cluster through {where}; this server becomes a member once it has caught up")
+    report(f"joining the cluster through {address}; this server becomes a member once it has caught up")
     while not _is_member(raft):
         try:
-            _ask(raft, port, status.id, status.address)
+            _request_join(raft, port, status.id, status.address)
         except (RaftError, OSError, HTTPException, ValueError) as error:
-            if str(error) != said:
-                said = str(error)
-                tell(f"failed to join the cluster through {where}: {said}")
-                _log.warning("%s failed to join the cluster through %s: %s; retrying", status.id, where, said)
-        if is_over.wait(_AGAIN_SECONDS):
+            if str(error) != last_error:
+                last_error = str(error)
+                report(f"failed to join the cluster through {address}: {last_error}")
+                _log.warning(
+                    "%s failed to join the cluster through %s: %s; retrying", status.id, address, last_error
+                )
+        if stopping.wait(_RETRY_SECONDS):
             return
-    tell(None)
+    report(None)
 
 
-class _Port:
+class _JoinTarget:
     """The address given as ``join=``, which may be a member port or a client port.
 
     The transport reconnects indefinitely, so it must never connect to a client port: the remote server's log
     would fill with invalid HTTP requests. The address is therefore probed with HTTP first.
     """
 
-    def __init__(self, where: str, tls: Tls | None) -> None:
-        self.where = where
+    def __init__(self, address: str, tls: Tls | None) -> None:
+        self.address = address
         self._tls = tls
-        self._is_for_clients: bool | None = None
+        self._is_client_port: bool | None = None
 
-    def is_for_clients(self) -> bool:
+    def is_client_port(self) -> bool:
         """Return whether the address is a client port. The first successful probe is cached.
 
         Raises:
             OSError: If the address is unreachable.
         """
-        if self._is_for_clients is None:
-            self._is_for_clients = self._speaks_http()
-        return self._is_for_clients
+        if self._is_client_port is None:
+            self._is_client_port = self._speaks_http()
+        return self._is_client_port
 
     def connect(self, seconds: float) -> HTTPConnection:
         """Return an unopened HTTP connection to the address, using this server's certificate if it has one."""
-        host, port = split_address(self.where, "join")
+        host, port = split_address(self.address, "join")
         if self._tls is None:
             return HTTPConnection(host, port, timeout=seconds)
         from ..transport.tls import build_context  # Imported here because only servers with TLS need it.
@@ -114,45 +116,47 @@ class _Port:
             connection.close()
 
 
-def _compare(raft: Raft, port: _Port, is_over: Signal, tell: Callable[[str | None], None]) -> None:
+def _check_same_cluster(
+    raft: Raft, port: _JoinTarget, stopping: Signal, report: Callable[[str | None], None]
+) -> None:
     """Warn if the data directory belongs to a different cluster than the member at ``port``.
 
     Such a server keeps serving its old cluster, possibly alone, and nothing else would report the mismatch.
     """
-    where, strange = port.where, 0
-    for _ in range(_LOOKS):
-        if is_over.wait(_AGAIN_SECONDS):
+    where, mismatches = port.address, 0
+    for _ in range(_MAX_CLUSTER_CHECKS):
+        if stopping.wait(_RETRY_SECONDS):
             return
-        other = _who_is_at(raft, port)
+        other = _fetch_member_id(raft, port)
         if other is None or raft.leader_id is None:
             continue
         if raft.status().configuration.find(other) is not None:
             return
-        strange += 1
-        if strange == _STRANGE_LOOKS:
+        mismatches += 1
+        if mismatches == _MISMATCHES_BEFORE_WARNING:
             text = (
                 f"is not joining {where}: according to its data directory, it is already a member of a "
                 f"cluster that does not include {other!r}. If the directory belongs to another cluster and "
                 "is no longer needed, move it away and restart the server"
             )
-            tell(f"this server {text}")
+            report(f"this server {text}")
             _log.warning("%s %s", raft.status().id, text)
             return
 
 
-def _who_is_at(raft: Raft, port: _Port) -> str | None:
+def _fetch_member_id(raft: Raft, port: _JoinTarget) -> str | None:
     """Return the id of the member at ``port``, or None if it cannot be determined."""
     try:
-        if port.is_for_clients():
-            told = _who_serves(port)
+        if port.is_client_port():
+            description = _fetch_http_status(port)
         else:
-            told = unpack(raft.ask("", pack([VERSION, "who"]), address=port.where).result())
+            description = unpack(raft.ask("", pack([VERSION, "who"]), address=port.address).result())
     except (RaftError, OSError):
         return None
-    return str(told["id"]) if isinstance(told, dict) and "id" in told else None
+    return str(description["id"]) if isinstance(description, dict) and "id" in description else None
 
 
-def _who_serves(port: _Port) -> object:
+def _fetch_http_status(port: _JoinTarget) -> object:
     """Return the member's status from its client port, or None if the request fails."""
     connection = port.connect(5.0)
     try:
@@ -169,27 +173,27 @@ def _is_member(raft: Raft) -> bool:
     return status.configuration.find(status.id) is not None
 
 
-def _ask(raft: Raft, port: _Port, id: str, address: str) -> None:
-    if port.is_for_clients():
-        _put(port, id, address)
+def _request_join(raft: Raft, port: _JoinTarget, id: str, address: str) -> None:
+    if port.is_client_port():
+        _request_join_over_http(port, id, address)
         return
-    question = pack([VERSION, "join", id, address])
-    match unpack(raft.ask("", question, _PATIENCE_SECONDS, address=port.where).result()):
+    request = pack([VERSION, "join", id, address])
+    match unpack(raft.ask("", request, _JOIN_TIMEOUT, address=port.address).result()):
         case [int(kind), data, *_]:
-            Outcome(kind, data).result()
+            ProposalOutcome(kind, data).result()
         case _:  # The member is not a ``Server``, and its application has its own RPC handler.
             raise ConfigError("the member sent an unexpected response; check that it runs a pyraft Server")
 
 
-def _put(port: _Port, id: str, address: str) -> None:
+def _request_join_over_http(port: _JoinTarget, id: str, address: str) -> None:
     """Send the join request to a client port."""
-    connection = port.connect(_PATIENCE_SECONDS)
+    connection = port.connect(_JOIN_TIMEOUT)
     try:
         connection.request("POST", f"/v1/members/{quote(id, safe='')}/join", address.encode())
-        answer = connection.getresponse()
-        if answer.status in (401, 403):
+        response = connection.getresponse()
+        if response.status in (401, 403):
             raise OSError("its client port requires the admin right; join through its member port instead")
-        if answer.status != 204:
-            raise OSError(f"{answer.status}: {answer.read(2000).decode(errors='replace').strip()}")
+        if response.status != 204:
+            raise OSError(f"{response.status}: {response.read(2000).decode(errors='replace').strip()}")
     finally:
         connection.close()

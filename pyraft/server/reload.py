@@ -15,10 +15,10 @@ if TYPE_CHECKING:
     from .http.auth import AccessList
 
 _log = logging.getLogger(__name__)
-_LOOK_SECONDS = 1.0
+_POLL_SECONDS = 1.0
 
 
-class Renewal:
+class CredentialReloader:
     """A thread that polls the token and certificate files once per second.
 
     Attributes:
@@ -43,7 +43,7 @@ class Renewal:
         self._certificates = None if tls is None else Certificates(runtime, tls)
         self._context = None if tls is None else self._new_context(tls)
         self._tls = tls
-        self._is_over: Signal = runtime.signal()
+        self._stopping: Signal = runtime.signal()
         self._task: Task | None = None
 
     def start(self, name: str) -> None:
@@ -54,19 +54,19 @@ class Renewal:
 
     def stop(self) -> None:
         """Stop the thread. Calling this method again has no effect."""
-        self._is_over.set()
+        self._stopping.set()
         if self._task is not None:
-            self._task.join(_LOOK_SECONDS)
+            self._task.join(_POLL_SECONDS)
 
     def context(self) -> ssl.SSLContext | None:
         """Return the client port's TLS context, which gives each new connection the current certificates."""
         if self._tls is None:
             return None
         context = self._new_context(self._tls)
-        context.sni_callback = self._choose  # Called for every connection, even without SNI.
+        context.sni_callback = self._select_context  # Called for every connection, even without SNI.
         return context
 
-    def _choose(self, connection: ssl.SSLObject, name: str | None, context: ssl.SSLContext) -> None:
+    def _select_context(self, connection: ssl.SSLObject, name: str | None, context: ssl.SSLContext) -> None:
         assert self._context is not None
         connection.context = self._context
 
@@ -79,15 +79,15 @@ class Renewal:
         return context
 
     def _run(self) -> None:
-        while not self._is_over.wait(_LOOK_SECONDS):
+        while not self._stopping.wait(_POLL_SECONDS):
             try:
-                self._look_at_tokens()
+                self._reload_tokens()
                 if self._certificates is not None:
-                    self._look_at_certificates(self._certificates.current())
+                    self._reload_certificates(self._certificates.current())
             except Exception:  # Keep polling after any error, because the files may be fixed later.
                 _log.exception("failed to reload the tokens and certificates; keeping the current ones")
 
-    def _look_at_tokens(self) -> None:
+    def _reload_tokens(self) -> None:
         if self._rights is None:
             return
         try:
@@ -101,7 +101,7 @@ class Renewal:
             )
             _log.warning("%s", self.problems[0])
 
-    def _look_at_certificates(self, current: Tls) -> None:
+    def _reload_certificates(self, current: Tls) -> None:
         if current is not self._tls:
             self._context, self._tls = self._new_context(current), current
             self._on_change(current)

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakSet
 
 from .. import __version__
-from .._addresses import check_callable, is_everywhere, split_address
+from .._addresses import check_dialable, is_wildcard_host, split_address
 from ..client import Client
 from ..client.context import ClientRuntime
-from ..client.http.asgi import AppWire
+from ..client.http.asgi import AsgiTransport
 from ..config import Config
 from ..configuration import Configuration
 from ..errors import ConfigError, NotStartedError, TransportError, WouldDeadlockError
@@ -23,12 +23,12 @@ from ..raft import Raft
 from ..runtime import ForkGuard, Signal, Task, ThreadRuntime
 from ..store import Sessions, Store
 from .gateway.gateway import Gateway
-from .gateway.health import is_of_this_machine
+from .gateway.health import is_loopback
 from .http.app import App
 from .http.auth import AccessList, Authorizer, checked_hosts
-from .http.fork_safety import note_listening
+from .http.fork_safety import register_listener
 from .join import join_cluster
-from .reload import Renewal
+from .reload import CredentialReloader
 from .trust import MemberPortFilter, exposure, shares_ca
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 _STOP_SECONDS = 10.0
-_LEAVE_SECONDS = 1.0
+_CLIENT_CLOSE_SECONDS = 1.0
 """Seconds that each in-process client gets to close its session at shutdown."""
 _KEEP_ALIVE_SECONDS = 30
 _CANCEL_SECONDS = 2
@@ -97,13 +97,13 @@ class Server:
             TransportError: If a port cannot be bound.
         """
         _check_extra()
-        _check_kinds(tls, rights, insecure)
+        _check_security_types(tls, rights, insecure)
         own_names = checked_hosts(hosts)
         host, port = split_address(clients, "clients")
-        _check_closed(host, clients, tls, rights, insecure)
+        _check_access_control(host, clients, tls, rights, insecure)
         if join is not None:
             split_address(join, "join")
-            check_callable(join)
+            check_dialable(join)
             if join in (clients, address, advertise):
                 raise ConfigError(
                     f"join={join!r} is this server's own address: give the address of a member of the "
@@ -120,20 +120,26 @@ class Server:
         self._runtime = ThreadRuntime()
         self._fork_guard = ForkGuard()
         self._socket = _listen(host, port, clients)
-        note_listening(self._socket)
+        register_listener(self._socket)
         bound = self._socket.getsockname()[1]
         self.clients = f"{clients.rpartition(':')[0]}:{bound}"
         try:
-            self._renewal = Renewal(self._runtime, rights, tls, self._review_trust)
-            way: dict[str, Any] = {"address": address, "advertise": advertise, "tls": tls}
+            self._reloader = CredentialReloader(self._runtime, rights, tls, self._review_trust)
+            network_args: dict[str, Any] = {"address": address, "advertise": advertise, "tls": tls}
             self.raft = Raft.open(
-                path, id=id, fsm=self.fsm, bootstrap=bootstrap, config=config, joining=join is not None, **way
+                path,
+                id=id,
+                fsm=self.fsm,
+                bootstrap=bootstrap,
+                config=config,
+                joining=join is not None,
+                **network_args,
             )
         except BaseException:
             self._socket.close()
             raise
         # With TLS, the certificate determines the host names that clients can use.
-        names = [host, self._told_host(), socket.gethostname(), *own_names] if tls is None else None
+        names = [host, self._advertised_host(), socket.gethostname(), *own_names] if tls is None else None
         self._guard = Authorizer(names, rights)
         self._app: App | None = None
         self._lock = self._runtime.lock()  # Guards _clients.
@@ -141,9 +147,11 @@ class Server:
         self._http: uvicorn.Server | None = None
         self._task: Task | None = None
         self._joining: Task | None = None
-        self._not_joined: str | None = None
-        self._run = os.urandom(8).hex()  # Distinguishes members of different clusters that have the same id.
-        self._is_over: Signal = self._runtime.signal()
+        self._join_problem: str | None = None
+        self._run_id = os.urandom(
+            8
+        ).hex()  # Distinguishes members of different clusters that have the same id.
+        self._stopping: Signal = self._runtime.signal()
 
     def start(self) -> None:
         """Start the Raft server and serve clients in the background, without waiting for a leader."""
@@ -154,8 +162,8 @@ class Server:
             self.raft, self.fsm, about=self._about, runtime=self._runtime, directory=self._directory
         )
         self._app = App(self.raft, self.fsm, guard=self._guard, gateway=gateway)
-        self._http = _http_server(self._app, self._renewal)
-        self._renewal.start(f"pyraft-{id}-renewal")
+        self._http = _http_server(self._app, self._reloader)
+        self._reloader.start(f"pyraft-{id}-renewal")
         self._task = self._runtime.spawn(f"pyraft-{id}-http", self._serve)
         if self._join is not None:
             self._joining = self._runtime.spawn_for_program(f"pyraft-{id}-join", self._join_cluster)
@@ -169,12 +177,12 @@ class Server:
                 proceeds.
         """
         self._fork_guard.check("the server")
-        self._is_over.set()
-        self._renewal.stop()
+        self._stopping.set()
+        self._reloader.stop()
         with self._lock:
             clients = [*self._clients]
         for client in clients:
-            client.leave(_LEAVE_SECONDS)
+            client.leave(_CLIENT_CLOSE_SECONDS)
         if self._app is not None:
             self._app.close()
         if self._http is not None:
@@ -211,8 +219,8 @@ class Server:
         if app is None:
             raise NotStartedError("the server has not been started: call start(), or use it in a with block")
 
-        def new_wire() -> AppWire:
-            return AppWire(lambda: App(self.raft, self.fsm, gateway=app.gateway))
+        def new_wire() -> AsgiTransport:
+            return AsgiTransport(lambda: App(self.raft, self.fsm, gateway=app.gateway))
 
         client = Client.over(new_wire, ClientRuntime(), ttl=ttl, timeout=timeout)
         with self._lock:
@@ -223,7 +231,7 @@ class Server:
         try:
             self.start()
         except BaseException as error:
-            self._end(error)
+            self._exit(error)
             raise
         return self
 
@@ -233,9 +241,9 @@ class Server:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self._end(error)
+        self._exit(error)
 
-    def _end(self, error: BaseException | None) -> None:
+    def _exit(self, error: BaseException | None) -> None:
         """Stop the server at the end of a ``with`` block, without masking ``error`` with
         ``WouldDeadlockError``.
         """
@@ -261,22 +269,22 @@ class Server:
         if not self._fork_guard.is_child:
             await asyncio.to_thread(self.stop)
 
-    def _told_host(self) -> str:
+    def _advertised_host(self) -> str:
         """Return the host that other members advertise to clients for this server."""
         host = self.clients.rpartition(":")[0]
-        if is_everywhere(host.strip("[]")):  # For a wildcard address, use the host of the member address.
+        if is_wildcard_host(host.strip("[]")):  # For a wildcard address, use the host of the member address.
             host = self.raft.status().address.rpartition(":")[0]
         return host
 
     def _about(self) -> dict[str, Any]:
         return {
-            "clients": f"{self._told_host()}:{self.clients.rpartition(':')[2]}",
+            "clients": f"{self._advertised_host()}:{self.clients.rpartition(':')[2]}",
             "version": __version__,
             "pid": os.getpid(),
-            "run": self._run,
+            "run": self._run_id,
             "tokens": "" if self._rights is None else self._rights.mark,
-            "joins": self._not_joined is not None,
-            "problems": [*self._renewal.problems, *filter(None, [self._not_joined])],
+            "joins": self._join_problem is not None,
+            "problems": [*self._reloader.problems, *filter(None, [self._join_problem])],
             # Not among the problems, which would mark a working cluster as degraded.
             **({"warnings": [self._exposure]} if self._exposure else {}),
         }
@@ -309,10 +317,10 @@ class Server:
 
     def _join_cluster(self) -> None:
         assert self._join is not None
-        join_cluster(self.raft, self._join, self._is_over, self._note_joining, self._tls)
+        join_cluster(self.raft, self._join, self._stopping, self._set_join_problem, self._tls)
 
-    def _note_joining(self, text: str | None) -> None:
-        self._not_joined = text
+    def _set_join_problem(self, text: str | None) -> None:
+        self._join_problem = text
 
 
 def _check_extra() -> None:
@@ -326,15 +334,15 @@ def _check_extra() -> None:
         ) from error
 
 
-def _http_server(app: App, renewal: Renewal) -> uvicorn.Server:
+def _http_server(app: App, reloader: CredentialReloader) -> uvicorn.Server:
     import uvicorn
 
-    from .http.protocol import Connection
+    from .http.protocol import HttpProtocol
 
     config = uvicorn.Config(
         app,
         loop="asyncio",
-        http=Connection,
+        http=HttpProtocol,
         ws="none",
         lifespan="off",
         log_config=None,
@@ -345,11 +353,11 @@ def _http_server(app: App, renewal: Renewal) -> uvicorn.Server:
         timeout_graceful_shutdown=_CANCEL_SECONDS,
     )
     config.load()
-    config.ssl = renewal.context()  # Older versions of uvicorn accept only file names in the constructor.
+    config.ssl = reloader.context()  # Older versions of uvicorn accept only file names in the constructor.
     return uvicorn.Server(config)
 
 
-def _check_kinds(tls: object, rights: object, insecure: object) -> None:
+def _check_security_types(tls: object, rights: object, insecure: object) -> None:
     """Reject security arguments of the wrong type, which could otherwise leave the port unprotected."""
     from ..transport.tls import Tls
 
@@ -366,7 +374,7 @@ def _check_kinds(tls: object, rights: object, insecure: object) -> None:
         )
 
 
-def _check_closed(
+def _check_access_control(
     host: str, clients: str, tls: Tls | None, rights: AccessList | None, insecure: bool
 ) -> None:
     if rights is not None and tls is None and rights.needs_certificates:
@@ -374,7 +382,7 @@ def _check_closed(
             "the access list contains only certificates, which clients cannot present without TLS: pass "
             "tls= or add tokens"
         )
-    if is_of_this_machine(host) or tls is not None or rights is not None or insecure:
+    if is_loopback(host) or tls is not None or rights is not None or insecure:
         return
     raise ConfigError(
         f"clients={clients!r} would let anyone on the network read and change all data. Enable TLS (tls=), "
@@ -386,7 +394,7 @@ def _check_closed(
 def _listen(host: str, port: int, clients: str) -> socket.socket:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        if is_everywhere(host) and socket.has_dualstack_ipv6():
+        if is_wildcard_host(host) and socket.has_dualstack_ipv6():
             return socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True, backlog=1024)
         return socket.create_server((host, port), family=family, backlog=1024)
     except OSError as error:

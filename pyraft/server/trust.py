@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 
 from ..transport.tls import Tls, identities
-from .gateway.health import is_of_this_machine
+from .gateway.health import is_loopback
 from .http.auth import ADMIN, LEVELS, AccessList
 
 _log = logging.getLogger(__name__)
@@ -34,7 +34,7 @@ def shares_ca(tls: Tls) -> bool:
 def exposure(tls: Tls | None, rights: AccessList | None, address: str) -> str | None:
     """Return a warning if clients can bypass their rights through the member port at ``address``."""
     if tls is None:
-        if rights is None or is_of_this_machine(address.rpartition(":")[0]):
+        if rights is None or is_loopback(address.rpartition(":")[0]):
             return None
         return (
             f"tokens protect only the client port. The member port {address} has no authentication: anyone "
@@ -93,7 +93,7 @@ class MemberPortFilter:
         for id, address in self._members():
             host = address.rpartition(":")[0].strip("[]").lower()
             # Many client certificates name the loopback address, so it identifies no member.
-            hosts = () if is_of_this_machine(host) else (host, f"*.{host.partition('.')[2]}")
+            hosts = () if is_loopback(host) else (host, f"*.{host.partition('.')[2]}")
             if id in names or not lowercase.isdisjoint(hosts):
                 return True
         return any(one.subject in self._own_subject for one in identities(certificate)[:1])

@@ -71,7 +71,7 @@ def crc64_by_folding(data: bytes, crc: int = 0) -> int:
     return crc64_by_table(message.to_bytes(bits // 8, "little"), _ONES)
 
 
-def crc64_of_liblzma() -> Crc64 | None:
+def load_liblzma_crc64() -> Crc64 | None:
     """Return a wrapper for liblzma's ``lzma_crc64``, or None if it is unavailable or fails a self-test."""
     try:
         import _lzma
@@ -91,5 +91,5 @@ def crc64_of_liblzma() -> Crc64 | None:
     return crc64 if crc64(probe, 12345) == crc64_by_table(probe, 12345) else None
 
 
-crc64: Crc64 = crc64_of_liblzma() or crc64_by_folding
+crc64: Crc64 = load_liblzma_crc64() or crc64_by_folding
 """The fastest implementation available."""

@@ -34,8 +34,8 @@ MAGIC = b"pyraft backup "
 VERSION = 1
 
 PIECE_BYTES = 512 * 1024
-_LARGEST_LINE = 64 << 20  # Enough for a cluster of a million servers.
-_LARGEST_NUMBER = (1 << 64) - 1
+_MAX_LINE_BYTES = 64 << 20  # Enough for a cluster of a million servers.
+_MAX_UINT64 = (1 << 64) - 1
 _UNFINISHED = ".unfinished"
 _COMPRESSED = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
 """The magic bytes of gzip, bzip2, xz and zstd files."""
@@ -71,8 +71,8 @@ def read_backup(file: BinaryIO) -> tuple[SnapshotMeta, BinaryIO]:
         SnapshotFailedError: The file is corrupt, truncated or not a backup. Reading the stream can raise this
             too.
     """
-    name = _name_of(file)
-    first = _line(file, name, len(MAGIC) + 20)
+    name = _describe(file)
+    first = _read_line(file, name, len(MAGIC) + 20)
     if not first.startswith(MAGIC):
         hint = ". The file is compressed; decompress it first" if first.startswith(_COMPRESSED) else ""
         raise SnapshotFailedError(f"{name} is not a pyraft backup: it starts with {first[:40]!r}{hint}")
@@ -81,12 +81,12 @@ def read_backup(file: BinaryIO) -> tuple[SnapshotMeta, BinaryIO]:
             f"{name} starts with {first[:40]!r}, but this version of pyraft reads only backups of version "
             f"{VERSION}. It may have been written by a later version, or altered by a transfer in text mode"
         )
-    second = _line(file, name, _LARGEST_LINE)
+    second = _read_line(file, name, _MAX_LINE_BYTES)
     try:
         meta = _decode(second)
     except (ValueError, KeyError, TypeError, RecursionError) as error:
-        raise _damaged(name, f"its metadata line is invalid ({error!r})") from error
-    return meta, io.BufferedReader(_State(file, name, meta.size, crc64(first + second, 0)), PIECE_BYTES)
+        raise _corrupt(name, f"its metadata line is invalid ({error!r})") from error
+    return meta, io.BufferedReader(_StateReader(file, name, meta.size, crc64(first + second, 0)), PIECE_BYTES)
 
 
 def write_backup(
@@ -115,7 +115,7 @@ def backup_pieces(meta: SnapshotMeta, state: BinaryIO) -> Iterator[bytes]:
         SnapshotFailedError: The size of ``state`` differs from ``meta.size``. Raised instead of the last
             chunk.
     """
-    head = _head(meta)
+    head = _header(meta)
     yield head
     crc, left = crc64(head, 0), meta.size
     while piece := state.read(PIECE_BYTES):
@@ -126,12 +126,12 @@ def backup_pieces(meta: SnapshotMeta, state: BinaryIO) -> Iterator[bytes]:
         raise SnapshotFailedError(
             f"the state has {meta.size - left} bytes, but its metadata specifies {meta.size}"
         )
-    yield _end(crc)
+    yield _trailer(crc)
 
 
 def backup_bytes(meta: SnapshotMeta) -> int:
     """Return the size in bytes of the backup of the snapshot that ``meta`` describes."""
-    return len(_head(meta)) + meta.size + len(_end(0))
+    return len(_header(meta)) + meta.size + len(_trailer(0))
 
 
 def save_backup(
@@ -206,11 +206,11 @@ def opened(source: Source) -> Iterator[BinaryIO]:
 # Parts of the file
 
 
-class _State(io.RawIOBase):
+class _StateReader(io.RawIOBase):
     """A stream of the state in a backup, which verifies the trailing checksum at the end."""
 
     def __init__(self, file: BinaryIO, name: str, size: int, crc: int) -> None:
-        self._file, self._name, self._left, self._crc = file, name, size, crc
+        self._file, self._name, self._remaining, self._crc = file, name, size, crc
         self._is_checked = False
 
     def readable(self) -> bool:
@@ -220,33 +220,35 @@ class _State(io.RawIOBase):
         view = memoryview(buffer).cast("B")
         if not len(view):
             return 0
-        piece = _read(self._file, self._name, min(len(view), self._left)) if self._left else b""
-        if self._left and not piece:
-            raise _damaged(self._name, f"it is truncated, and {self._left} bytes of the state are missing")
+        piece = _read(self._file, self._name, min(len(view), self._remaining)) if self._remaining else b""
+        if self._remaining and not piece:
+            raise _corrupt(
+                self._name, f"it is truncated, and {self._remaining} bytes of the state are missing"
+            )
         self._crc = crc64(piece, self._crc)
-        self._left -= len(piece)
-        if not self._left and not self._is_checked:  # Verify before returning the last bytes.
+        self._remaining -= len(piece)
+        if not self._remaining and not self._is_checked:  # Verify before returning the last bytes.
             self._check_end()
         view[: len(piece)] = piece
         return len(piece)
 
     def _check_end(self) -> None:
-        wanted, found = _end(self._crc), b""
+        wanted, found = _trailer(self._crc), b""
         while len(found) <= len(wanted) and (
             more := _read(self._file, self._name, len(wanted) + 1 - len(found))
         ):
             found += more
         if found != wanted:
             what = "it is truncated" if wanted.startswith(found) else "its checksum does not match"
-            raise _damaged(self._name, what)
+            raise _corrupt(self._name, what)
         self._is_checked = True
 
 
-def _head(meta: SnapshotMeta) -> bytes:
+def _header(meta: SnapshotMeta) -> bytes:
     return MAGIC + b"%d\n" % VERSION + _encode(meta)
 
 
-def _end(crc: int) -> bytes:
+def _trailer(crc: int) -> bytes:
     return b"\ncrc64 %016x\n" % crc
 
 
@@ -268,7 +270,7 @@ def _encode(meta: SnapshotMeta) -> bytes:
 def _decode(line: bytes) -> SnapshotMeta:
     fields: Any = json.loads(line)
     numbers = [fields[name] for name in ("index", "term", "members_index", "bytes")]
-    if not all(type(number) is int and 0 <= number <= _LARGEST_NUMBER for number in numbers):
+    if not all(type(number) is int and 0 <= number <= _MAX_UINT64 for number in numbers):
         raise ValueError(f"expected unsigned 64-bit integers, got {numbers}")
     index, term, members_index, size = numbers
     servers = tuple(
@@ -281,9 +283,9 @@ def _decode(line: bytes) -> SnapshotMeta:
     return SnapshotMeta(f"{term}-{index}-backup", index, term, configuration, members_index, size)
 
 
-def _line(file: BinaryIO, name: str, most: int) -> bytes:
+def _read_line(file: BinaryIO, name: str, limit: int) -> bytes:
     try:
-        line = file.readline(most)
+        line = file.readline(limit)
     except (OSError, ValueError, AttributeError) as error:
         raise SnapshotFailedError(f"cannot read {name}: {error!r}") from error
     return _checked(line, name)
@@ -313,12 +315,12 @@ def _write(file: Any, data: bytes) -> None:
         view = view[written if isinstance(written, int) else len(view) :]
 
 
-def _name_of(file: object) -> str:
+def _describe(file: object) -> str:
     name = getattr(file, "name", None)
     return f"the file {name!r}" if isinstance(name, str) else "the backup"
 
 
-def _damaged(name: str, finding: str) -> RaftError:
+def _corrupt(name: str, finding: str) -> RaftError:
     return SnapshotFailedError(
         f"{name} is corrupt: {finding}. Nothing was restored from it. Use a different backup"
     )

@@ -34,16 +34,16 @@ from ._file.meta import (
     REMEDY,
     STATE,
     UNFINISHED,
-    Stored,
-    age_of,
+    MetaFile,
     drop,
     folders_in,
-    later_than,
+    next_timestamp,
     open_file,
     read_meta,
-    unfinished,
+    sort_key_from_id,
+    temporary_path,
 )
-from ._file.reader import Expected, check, open_checked
+from ._file.reader import ExpectedFile, check, open_checked
 from ._file.sink import FileSink
 from .base import SnapshotMeta, SnapshotSink, SnapshotStore
 
@@ -52,7 +52,7 @@ VERSION = 1
 RETAIN = 2
 """The default number of snapshots to keep. The second is a fallback if the newest is corrupt."""
 
-_REFUSED = frozenset({errno.EACCES, errno.EPERM, errno.EMFILE, errno.ENFILE})
+_ACCESS_ERRORS = frozenset({errno.EACCES, errno.EPERM, errno.EMFILE, errno.ENFILE})
 """Errors that mean denied access or too many open files, rather than corruption."""
 
 _log = logging.getLogger(__name__)
@@ -89,28 +89,30 @@ class FileSnapshotStore(SnapshotStore):
             StorageError: The directory cannot be read or written, or a snapshot belongs to another user.
         """
         check_retain(retain)
-        self._home = Path(path).absolute() / FOLDER
-        self.directory = str(self._home)
+        self._root = Path(path).absolute() / FOLDER
+        self.directory = str(self._root)
         self._retain = retain
         self._fork_guard = ForkGuard()
-        self._complaints: dict[str, str] = {}
-        self._dropping: object = None  # Replaced with a new object before each deletion of old snapshots.
-        self._checked: dict[str, tuple[Stored, tuple[int, ...]]] = {}
+        self._logged_errors: dict[str, str] = {}
+        self._deletion_marker: object = (
+            None  # Replaced with a new object before each deletion of old snapshots.
+        )
+        self._checked: dict[str, tuple[MetaFile, tuple[int, ...]]] = {}
         self._is_read_only = read_only
         if read_only:
             return
         with disk_errors(
-            f"cannot store snapshots in {self._home} (this process needs read and write access)"
+            f"cannot store snapshots in {self._root} (this process needs read and write access)"
         ):
             occupy_standard_streams()
-            make_directory(self._home)
+            make_directory(self._root)
             self._clear_unfinished()  # Do this first, because it frees disk space.
-            self._try_to_write()
-            self._try_to_read()
+            self._check_writable()
+            self._check_readable()
             # A killed process may have renamed a snapshot without making the rename durable. Sync it now,
             # because the server may compact its log once it finds that snapshot.
-            sync_directory(self._home)
-            sync_directory(self._home.parent)
+            sync_directory(self._root)
+            sync_directory(self._root.parent)
 
     def create(
         self,
@@ -123,14 +125,14 @@ class FileSnapshotStore(SnapshotStore):
     ) -> SnapshotSink:
         self._fork_guard.check("the snapshot store")
         if self._is_read_only:
-            raise StorageError(f"the snapshot store {self._home} was opened read-only")
+            raise StorageError(f"the snapshot store {self._root} was opened read-only")
         if version != VERSION:
             raise ConfigError(f"snapshot version must be {VERSION}, got {version!r}")
-        with disk_errors(f"cannot create a snapshot in {self._home}"):
-            make_directory(self._home)
+        with disk_errors(f"cannot create a snapshot in {self._root}"):
+            make_directory(self._root)
             id = self._make_folder(term, index)
         meta = SnapshotMeta(id, index, term, configuration, configuration_index, 0, version)
-        return FileSink(self, self._home / id, meta)
+        return FileSink(self, self._root / id, meta)
 
     def list(self) -> Sequence[SnapshotMeta]:
         """Return the newest complete snapshots, at most ``retain`` of them, newest first.
@@ -148,12 +150,12 @@ class FileSnapshotStore(SnapshotStore):
         Thread-safe.
         """
         try:
-            names = folders_in(self._home)
+            names = folders_in(self._root)
         except (FileNotFoundError, NotADirectoryError):
             return False
         except OSError:
             return True  # This error does not mean that the snapshot is gone.
-        return any(age_of(name)[1] >= index for name in names if ID.fullmatch(name))
+        return any(sort_key_from_id(name)[1] >= index for name in names if ID.fullmatch(name))
 
     def unreadable(self) -> Sequence[tuple[int, int]]:
         """Return the (term, index) of each unreadable snapshot that is newer than all those in ``list``.
@@ -163,20 +165,20 @@ class FileSnapshotStore(SnapshotStore):
         Raises:
             StorageError: The directory cannot be read.
         """
-        with disk_errors(f"cannot list the snapshots in {self._home}"):
+        with disk_errors(f"cannot list the snapshots in {self._root}"):
             # List the names first, so that a snapshot completed during this call is not reported as
             # unreadable.
-            names = folders_in(self._home)
-        newest = next((stored.age for stored in self._stored()), (0, 0, ""))
-        ages = [age_of(id) for id in filter(ID.fullmatch, names)]
+            names = folders_in(self._root)
+        newest = next((stored.sort_key for stored in self._stored()), (0, 0, ""))
+        ages = [sort_key_from_id(id) for id in filter(ID.fullmatch, names)]
         return [(term, index) for term, index, id in ages if (term, index, id) > newest]
 
     def findings(self) -> Iterator[StorageError]:
         """Verify every complete snapshot, and yield an error for each bad one. This may read all of their
         data.
         """
-        with disk_errors(f"cannot list the snapshots in {self._home}"):
-            names = folders_in(self._home)
+        with disk_errors(f"cannot list the snapshots in {self._root}"):
+            names = folders_in(self._root)
         for id in filter(ID.fullmatch, names):
             try:
                 self.open(id)[1].close()
@@ -196,7 +198,7 @@ class FileSnapshotStore(SnapshotStore):
             StorageError: The snapshot cannot be read.
             RaftError: The snapshot does not exist, or was deleted.
         """
-        folder = self._home / id
+        folder = self._root / id
         try:
             if not ID.fullmatch(id):
                 raise FileNotFoundError
@@ -204,10 +206,10 @@ class FileSnapshotStore(SnapshotStore):
             file = open_file(folder / STATE)
         except FileNotFoundError:
             raise RaftError(
-                f"there is no snapshot {id!r} in {self._home}; it may have been replaced by a newer one"
+                f"there is no snapshot {id!r} in {self._root}; it may have been replaced by a newer one"
             ) from None
         try:
-            expected = Expected(str(folder / STATE), stored.meta.size, stored.crc, REMEDY)
+            expected = ExpectedFile(str(folder / STATE), stored.meta.size, stored.crc, REMEDY)
             self._check_once(stored, file, expected)
             return stored.meta, open_checked(file, expected)
         except BaseException:
@@ -228,14 +230,14 @@ class FileSnapshotStore(SnapshotStore):
     def reap(self) -> None:
         """Delete all but the newest ``retain`` snapshots. A failure is logged rather than raised."""
         try:
-            with disk_errors(f"failed to delete old snapshots in {self._home}"):
+            with disk_errors(f"failed to delete old snapshots in {self._root}"):
                 too_many = self._stored()[self._retain :]
                 # Signal this before deleting anything, so that a concurrent listing that missed the new
                 # snapshots retries instead of missing the old ones too.
-                self._dropping = object()
+                self._deletion_marker = object()
                 for stored in too_many:
                     self._checked.pop(stored.meta.id, None)
-                    drop(self._home / stored.meta.id)
+                    drop(self._root / stored.meta.id)
         except StorageError as error:
             _log.error(
                 "%s. They still use disk space; remove the oldest snapshot directories manually", error
@@ -243,78 +245,78 @@ class FileSnapshotStore(SnapshotStore):
 
     # Internals
 
-    def _try_to_write(self) -> None:
-        probe = self._home / "permTest"
+    def _check_writable(self) -> None:
+        probe = self._root / "permTest"
         os.close(os.open(probe, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600))
         os.unlink(probe)
-        os.listdir(self._home)
+        os.listdir(self._root)
 
-    def _try_to_read(self) -> None:
+    def _check_readable(self) -> None:
         """Raise OSError if this process cannot open a snapshot's files, so that this is not mistaken for
         corruption.
         """
-        for id in filter(ID.fullmatch, folders_in(self._home)):
+        for id in filter(ID.fullmatch, folders_in(self._root)):
             for name in (META, STATE):
                 try:
-                    os.close(os.open(self._home / id / name, os.O_RDONLY | os.O_CLOEXEC))
+                    os.close(os.open(self._root / id / name, os.O_RDONLY | os.O_CLOEXEC))
                 except OSError as error:
-                    if error.errno in _REFUSED:
+                    if error.errno in _ACCESS_ERRORS:
                         raise
 
     def _clear_unfinished(self) -> None:
-        for name in folders_in(self._home):
+        for name in folders_in(self._root):
             if name.endswith(UNFINISHED) and ID.fullmatch(name.removesuffix(UNFINISHED)):
-                _log.warning("removing the unfinished snapshot %s", self._home / name)
-                shutil.rmtree(self._home / name)
+                _log.warning("removing the unfinished snapshot %s", self._root / name)
+                shutil.rmtree(self._root / name)
 
     def _make_folder(self, term: int, index: int) -> str:
         """Create the temporary directory for a new snapshot, and return its unique ID."""
         position = f"{term}-{index}-"
         begun = [
-            name.removesuffix(UNFINISHED) for name in folders_in(self._home) if name.startswith(position)
+            name.removesuffix(UNFINISHED) for name in folders_in(self._root) if name.startswith(position)
         ]
         taken = [id.removeprefix(position) for id in begun if ID.fullmatch(id)]
-        milliseconds = later_than(taken, time.time_ns() // 1_000_000)
+        milliseconds = next_timestamp(taken, time.time_ns() // 1_000_000)
         while True:
             id = f"{position}{milliseconds}"
-            folder = unfinished(self._home / id)
+            folder = temporary_path(self._root / id)
             with suppress(FileExistsError):
                 os.mkdir(folder, 0o700)
                 # Check after the mkdir: another sink with this ID has either its temporary directory, which
                 # makes the mkdir fail, or its final one.
-                if not (self._home / id).exists():
+                if not (self._root / id).exists():
                     return id
                 os.rmdir(folder)
             milliseconds += 1
 
-    def _stored(self) -> Sequence[Stored]:
+    def _stored(self) -> Sequence[MetaFile]:
         """Return every snapshot with readable metadata, newest first."""
         while True:
-            dropping = self._dropping
-            found = self._look()
-            if dropping is self._dropping:
-                return sorted(found, key=lambda stored: stored.age, reverse=True)
+            dropping = self._deletion_marker
+            found = self._scan()
+            if dropping is self._deletion_marker:
+                return sorted(found, key=lambda stored: stored.sort_key, reverse=True)
             # Snapshots were deleted during the scan, which may also have missed their replacements. Retry.
 
-    def _look(self) -> Sequence[Stored]:
+    def _scan(self) -> Sequence[MetaFile]:
         found = []
-        with disk_errors(f"cannot list the snapshots in {self._home}"):
-            names = folders_in(self._home)
+        with disk_errors(f"cannot list the snapshots in {self._root}"):
+            names = folders_in(self._root)
         for name in filter(ID.fullmatch, names):
             try:
-                found.append(read_meta(self._home / name))
+                found.append(read_meta(self._root / name))
             except FileNotFoundError:
                 pass  # Deleted concurrently.
             except StorageError as error:
-                self._complain(name, str(error))
+                self._log_once(name, str(error))
         return found
 
-    def _complain(self, name: str, text: str) -> None:
-        if self._complaints.get(name) != text:  # Log each problem once, because list() is called often.
-            self._complaints[name] = text
+    def _log_once(self, name: str, text: str) -> None:
+        if self._logged_errors.get(name) != text:  # Log each problem once, because list() is called often.
+            self._logged_errors[name] = text
             _log.error("skipping the snapshot %s: %s", name, text)
 
-    def _check_once(self, stored: Stored, file: FileIO, expected: Expected) -> None:
+    def _check_once(self, stored: MetaFile, file: FileIO, expected: ExpectedFile) -> None:
         status = os.fstat(file.fileno())
         touched = (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
         if self._checked.get(stored.meta.id) != (stored, touched):

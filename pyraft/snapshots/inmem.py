@@ -26,7 +26,7 @@ class InmemSnapshotStore(SnapshotStore):
 
     def __init__(self) -> None:
         # Holds more than one snapshot only briefly. Appending and removing are atomic, so no lock is needed.
-        self._whole: list[_Whole] = []
+        self._snapshots: list[_CompleteSnapshot] = []
         self._numbers = count(1)
 
     def create(
@@ -58,27 +58,27 @@ class InmemSnapshotStore(SnapshotStore):
             )
         return newest.meta, BytesIO(newest.state)  # BytesIO is copy-on-write.
 
-    def take(self, whole: _Whole) -> None:
+    def take(self, whole: _CompleteSnapshot) -> None:
         """Make a completed snapshot visible, unless the store already has a newer one."""
-        self._whole.append(whole)
+        self._snapshots.append(whole)
         newest = self._newest()
-        for other in tuple(self._whole):
+        for other in tuple(self._snapshots):
             # Never remove a newer one that was added concurrently.
-            if newest is not None and other.age < newest.age:
+            if newest is not None and other.sort_key < newest.sort_key:
                 with suppress(ValueError):  # Another thread removed it first.
-                    self._whole.remove(other)
+                    self._snapshots.remove(other)
 
-    def _newest(self) -> _Whole | None:
-        return max(tuple(self._whole), key=lambda whole: whole.age, default=None)
+    def _newest(self) -> _CompleteSnapshot | None:
+        return max(tuple(self._snapshots), key=lambda whole: whole.sort_key, default=None)
 
 
-class _Whole:
-    __slots__ = ("age", "meta", "state")
+class _CompleteSnapshot:
+    __slots__ = ("meta", "sort_key", "state")
 
     def __init__(self, meta: SnapshotMeta, state: bytes, number: int) -> None:
         self.meta = meta
         self.state = state
-        self.age = (meta.term, meta.index, number)
+        self.sort_key = (meta.term, meta.index, number)
 
 
 class _InmemSink(SnapshotSink):
@@ -107,7 +107,7 @@ class _InmemSink(SnapshotSink):
             return
         state = bytes(self._open_state())
         self._store.take(
-            _Whole(replace(self._meta, size=len(state), lineage=self.lineage), state, self._number)
+            _CompleteSnapshot(replace(self._meta, size=len(state), lineage=self.lineage), state, self._number)
         )
         self._state, self._closed = None, True
 

@@ -23,17 +23,17 @@ F = TypeVar("F", bound=Callable[..., Any])
 VERSION = 1
 MARK = "__pyraft_call__"
 
-_HEAD, _QUERY = b"\x93\x01", b"\x93\xcc\x01"
+_COMMAND_PREFIX, _QUERY_PREFIX = b"\x93\x01", b"\x93\xcc\x01"
 """The first bytes of a command and of a query. A query encodes the version in two bytes instead of one, which
 marks it as a query without changing the decoded value.
 """
 
 
-class UnknownCall(Exception):
+class UnknownCallError(Exception):
     """This version of the class has no such method, or the method takes different arguments."""
 
 
-class Call:
+class MethodSpec:
     """The kind, name and signature of a ``@command`` or ``@query`` method."""
 
     def __init__(self, kind: Literal["command", "query"], method: Callable[..., Any]) -> None:
@@ -56,18 +56,18 @@ class Call:
                 "list or dict"
             )
 
-    def arguments(self, given: tuple[Any, ...], named: dict[str, Any]) -> list[Any]:
+    def bind_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[Any]:
         """Return one value for each parameter, in order, with the defaults filled in."""
-        if not named and len(given) == len(self.parameters) == self.positional:
-            return list(given)
+        if not kwargs and len(args) == len(self.parameters) == self.positional:
+            return list(args)
         try:
-            bound = self.signature.bind(None, *given, **named)
+            bound = self.signature.bind(None, *args, **kwargs)
         except TypeError as error:
             raise ConfigError(f"{self.name}: {error}") from error
         bound.apply_defaults()
         return list(bound.arguments.values())[1:]
 
-    def takes(self, count: int) -> bool:
+    def accepts(self, count: int) -> bool:
         """Return whether the method accepts ``count`` arguments. Older callers may omit parameters that have
         defaults.
         """
@@ -80,9 +80,9 @@ class Call:
         Raises:
             UnknownCall: The method does not accept this number of arguments.
         """
-        if not self.takes(len(arguments)):
-            raise UnknownCall(f"{self.name} with {len(arguments)} arguments")
-        arguments = arguments + [_new(one.default) for one in self.parameters[len(arguments) :]]
+        if not self.accepts(len(arguments)):
+            raise UnknownCallError(f"{self.name} with {len(arguments)} arguments")
+        arguments = arguments + [_copy_default(one.default) for one in self.parameters[len(arguments) :]]
         named = {
             one.name: value
             for one, value in zip(
@@ -92,7 +92,7 @@ class Call:
         return getattr(owner, self.name)(*arguments[: self.positional], **named)
 
 
-def _new(default: Any) -> Any:
+def _copy_default(default: Any) -> Any:
     """Copy a mutable default, as if the caller had sent it.
 
     If commands shared and modified the default, a restart would reset it on one server only.
@@ -106,11 +106,11 @@ def command(method: F) -> F:
     Every server runs the same commands in the same order, so the method must be deterministic: it may depend
     only on the state and its arguments. If it raises an exception, the client receives a CommandFailedError.
     """
-    call = Call("command", method)
+    call = MethodSpec("command", method)
 
     @wraps(method)
     def run(self: Any, *args: Any, **kwargs: Any) -> Any:
-        with self._replicated.changing(call.name):
+        with self._replicated.guard_command(call.name):
             return method(self, *args, **kwargs)
 
     setattr(run, MARK, call)
@@ -121,7 +121,7 @@ def query(method: F) -> F:
     """Mark a method of a ``Replicated`` subclass as a query, which runs on one server and must not change the
     state.
     """
-    call = Call("query", method)
+    call = MethodSpec("query", method)
 
     @wraps(method)
     def run(self: Any, *args: Any, **kwargs: Any) -> Any:
@@ -144,7 +144,7 @@ def encode_call(method: Callable[Concatenate[Any, P], Any], *args: P.args, **kwa
         CommandTooLargeError: The arguments contain too many values.
     """
     call = getattr(method, MARK, None)
-    if not isinstance(call, Call):
+    if not isinstance(call, MethodSpec):
         raise ConfigError(
             f"expected a @command or @query method, got {str(method)[:200]}. Pass it as Class.method"
         )
@@ -152,14 +152,14 @@ def encode_call(method: Callable[Concatenate[Any, P], Any], *args: P.args, **kwa
         raise ConfigError(
             f"{call.name} is a bound method. Pass it as {type(method.__self__).__name__}.{call.name}"
         )
-    packed = pack([VERSION, call.name, call.arguments(args, kwargs)])
+    packed = pack([VERSION, call.name, call.bind_arguments(args, kwargs)])
     check_limits(packed, f"the call of {call.name}")
-    return packed if call.kind == "command" else _QUERY + packed.removeprefix(_HEAD)
+    return packed if call.kind == "command" else _QUERY_PREFIX + packed.removeprefix(_COMMAND_PREFIX)
 
 
 def is_query(data: bytes) -> bool:
     """Return whether the sender encoded ``data`` as a call of a query."""
-    return data.startswith(_QUERY)
+    return data.startswith(_QUERY_PREFIX)
 
 
 def decode_call(data: bytes) -> tuple[str, list[Any]]:

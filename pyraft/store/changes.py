@@ -12,37 +12,37 @@ from typing import NamedTuple
 OVERHEAD = 100
 """The approximate memory used per key, in bytes, in addition to the key and value themselves."""
 
-_MOST_LOOKED_AT = 10_000
+_MAX_CHANGES_PER_READ = 10_000
 
 
 Change = tuple[str, bytes | None]
 """A key and its new value, or None if it was deleted. The garbage collector stops tracking plain tuples."""
 
 
-class Recent:
+class ChangeHistory:
     """A ring buffer of recent changes, ordered by the log index of the command that made them.
 
     A restored state may be older than the state it replaced. A cursor from before the restore is then
     invalid, even though it is lower than the indexes of the commands that follow.
     """
 
-    def __init__(self, most_bytes: int, start: int = 0) -> None:
+    def __init__(self, max_bytes: int, start: int = 0) -> None:
         """Start an empty history at the state after the command at index ``start``."""
         self._start = start
         # The index of the first command after ``start``, or 0 if there has been none.
         self._first_command = 0
         self._floor = 0  # Changes up to this index have been evicted.
-        self._most_bytes = most_bytes
+        self._max_bytes = max_bytes
         self._bytes = 0
         self._first = 0  # The position of the oldest change. Evicted slots before it are removed in bulk.
         self._indexes: list[int] = []
         self._changes: list[Change | None] = []
 
-    def begin(self, index: int) -> None:
+    def record_command(self, index: int) -> None:
         """Record that the command at ``index`` is being applied, whether or not it changes a key."""
         self._first_command = self._first_command or index
 
-    def reaches(self, cursor: int) -> bool:
+    def covers(self, cursor: int) -> bool:
         """Return whether the history contains every change after ``cursor``."""
         if cursor == self._start:
             return not self._floor
@@ -54,10 +54,10 @@ class Recent:
         self._indexes.append(index)
         self._changes.append(change)
         self._bytes += _size(change)
-        while self._bytes > self._most_bytes:
+        while self._bytes > self._max_bytes:
             self._drop_oldest()
 
-    def after(self, cursor: int, last: int, most_bytes: int) -> tuple[int, list[tuple[int, Change]]]:
+    def after(self, cursor: int, last: int, max_bytes: int) -> tuple[int, list[tuple[int, Change]]]:
         """Return the index up to which the result is complete, and the changes after ``cursor``.
 
         The result contains at least one command and never part of a command. The history must cover
@@ -66,19 +66,19 @@ class Recent:
         Args:
             last: The index of the last applied command.
         """
-        start = place = bisect_right(self._indexes, cursor, self._first)
+        start = position = bisect_right(self._indexes, cursor, self._first)
         end, size = len(self._indexes), 0
-        while place < end:
-            if (size > most_bytes or place - start > _MOST_LOOKED_AT) and self._indexes[
-                place
-            ] != self._indexes[place - 1]:
-                last = self._indexes[place - 1]
+        while position < end:
+            if (size > max_bytes or position - start > _MAX_CHANGES_PER_READ) and self._indexes[
+                position
+            ] != self._indexes[position - 1]:
+                last = self._indexes[position - 1]
                 break
-            change = self._changes[place]
+            change = self._changes[position]
             assert change is not None
             size += _size(change)
-            place += 1
-        found = zip(self._indexes[start:place], self._changes[start:place], strict=True)
+            position += 1
+        found = zip(self._indexes[start:position], self._changes[start:position], strict=True)
         return last, [(index, change) for index, change in found if change is not None]
 
     def _drop_oldest(self) -> None:

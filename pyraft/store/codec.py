@@ -30,7 +30,7 @@ from ..errors import (
     StateFullError,
 )
 from .limits import check_limits
-from .nesting import Container, container_of, pack_nested, unpack_nested
+from .nesting import Container, describe_container, pack_nested, unpack_nested
 
 _FORMAT_DEPTH = 1024
 """The deepest nesting of an entry or a result. It must not change: existing logs were applied with this limit,
@@ -38,7 +38,7 @@ which is that of msgpack's C extension."""
 
 _IS_PURE_PYTHON = msgpack.Unpacker.__module__ == "msgpack.fallback"
 
-MOST_TEXT = 2000
+MAX_TEXT_LENGTH = 2000
 """The maximum number of characters stored from an exception's message."""
 
 
@@ -91,16 +91,16 @@ def unpack_request(body: bytes) -> Any:
 
 def _encode(packer: msgpack.Packer, value: Any) -> bytes | Container:
     if isinstance(value, list | tuple | dict) and not isinstance(value, msgpack.ExtType):
-        return container_of(value, packer)
+        return describe_container(value, packer)
     packed: bytes = packer.pack(value)
     return packed
 
 
-_VALUE = pack([0, None])[:2]
+_SUCCESS_PREFIX = pack([0, None])[:2]
 
 OUT_OF_ORDER = "OutOfOrder"
-TOO_MANY_OPEN = "TooManyUnanswered"
-ANSWER_GONE = "AnswerGone"
+TOO_MANY_UNACKNOWLEDGED = "TooManyUnanswered"
+RESULT_DISCARDED = "AnswerGone"
 
 
 def pack_answer(value: Any) -> bytes:
@@ -111,7 +111,7 @@ def pack_answer(value: Any) -> bytes:
     try:
         return pack([0, value])
     except ConfigError:
-        return pack([1, "ResultNotSendable", "", type(value).__name__[:MOST_TEXT]])
+        return pack([1, "ResultNotSendable", "", type(value).__name__[:MAX_TEXT_LENGTH]])
 
 
 def pack_refusal(error: BaseException) -> bytes:
@@ -119,17 +119,17 @@ def pack_refusal(error: BaseException) -> bytes:
     exception.
     """
     try:
-        packed = pack([1, *_fields_of(error)])
+        packed = pack([1, *_error_fields(error)])
         if isinstance(error, ConflictError):
             unpack(packed)  # Some keys, such as tuples, can be encoded but not decoded.
         return packed
     except Exception:
         # An application can raise the library's errors with arbitrary values in them. A result must still be
         # stored, or a retry would apply the command again.
-        return pack([1, *_fields_of_its_own(error)])
+        return pack([1, *_application_error_fields(error)])
 
 
-def _fields_of(error: BaseException) -> list[Any]:
+def _error_fields(error: BaseException) -> list[Any]:
     match error:
         case ConflictError():
             return ["ConflictError", "", error.found]
@@ -141,16 +141,16 @@ def _fields_of(error: BaseException) -> list[Any]:
             return [error.kind, "", error.value]
         case CommandFailedError():
             return [_storable(error.kind), _storable(error.text), None]
-    return _fields_of_its_own(error)
+    return _application_error_fields(error)
 
 
-def _fields_of_its_own(error: BaseException) -> list[Any]:
+def _application_error_fields(error: BaseException) -> list[Any]:
     kind = _storable(type(error).__name__)
     # Without text, the client would mistake this for the library's error of the same name and might retry.
-    return [kind, _text_of(error) or (kind if kind in _TEXTS else ""), None]
+    return [kind, _stored_message(error) or (kind if kind in _TEXTS else ""), None]
 
 
-def refusal(kind: str, value: Any = None) -> CommandFailedError:
+def command_error(kind: str, value: Any = None) -> CommandFailedError:
     """Create one of the library's own command errors. ``kind`` is a key of ``_TEXTS``."""
     return CommandFailedError(kind, _TEXTS[kind](value), value)
 
@@ -166,16 +166,16 @@ def read_answer(data: bytes) -> Any:
     try:
         answer = unpack(data)
     except ConfigError:
-        if not data.startswith(_VALUE):
+        if not data.startswith(_SUCCESS_PREFIX):
             raise
         # The value was encoded but cannot be decoded: a dict has tuple keys, which decode as unhashable
         # lists.
-        raise refusal("ResultNotSendable", "dict") from None
+        raise command_error("ResultNotSendable", "dict") from None
     match answer:
         case [0, value]:
             return value
         case [1, str(kind), str(text), value]:
-            raise _error_of(kind, text, value)
+            raise _decode_error(kind, text, value)
     raise ConfigError(f"the data ({len(data)} bytes) is not a command result")
 
 
@@ -186,10 +186,10 @@ def was_not_admitted(answer: bytes) -> bool:
     _, kind, text, value = unpack(answer)
     if kind == "SessionEndedError":
         return type(value) is int  # Otherwise it is an application exception with the same name.
-    return kind in (OUT_OF_ORDER, TOO_MANY_OPEN) and not text
+    return kind in (OUT_OF_ORDER, TOO_MANY_UNACKNOWLEDGED) and not text
 
 
-def _error_of(kind: str, text: str, value: Any) -> RaftError:
+def _decode_error(kind: str, text: str, value: Any) -> RaftError:
     match kind, value:
         case "ConflictError", dict():
             return ConflictError(value)
@@ -200,9 +200,9 @@ def _error_of(kind: str, text: str, value: Any) -> RaftError:
     make_text = _TEXTS.get(kind)
     if make_text is None or text:
         return CommandFailedError(kind, _for_display(text) if kind == "ConfigError" else text, value)
-    if kind in (OUT_OF_ORDER, TOO_MANY_OPEN):
+    if kind in (OUT_OF_ORDER, TOO_MANY_UNACKNOWLEDGED):
         return NotAppliedError(make_text(value))
-    if kind == ANSWER_GONE:
+    if kind == RESULT_DISCARDED:
         return OutcomeUnknownError(make_text(value))
     return CommandFailedError(kind, make_text(value), value)
 
@@ -234,17 +234,17 @@ _TEXTS: dict[str, Callable[[Any], str]] = {
         f"the command was not applied because the session expects sequence number {next} next. Send "
         "commands in order"
     ),
-    TOO_MANY_OPEN: lambda _: (
+    TOO_MANY_UNACKNOWLEDGED: lambda _: (
         "the command was not applied because the session has too many unacknowledged results. Acknowledge "
         "the results that have arrived, and retry"
     ),
-    ANSWER_GONE: lambda _: (
+    RESULT_DISCARDED: lambda _: (
         "the command was already applied, and its result was discarded after the client acknowledged it"
     ),
 }
 
 
-def _text_of(error: BaseException) -> str:
+def _stored_message(error: BaseException) -> str:
     try:
         return _storable(_stable_str(error))
     except Exception:
@@ -252,7 +252,7 @@ def _text_of(error: BaseException) -> str:
 
 
 def _storable(text: str) -> str:
-    return text[:MOST_TEXT].encode("utf-8", "replace").decode()
+    return text[:MAX_TEXT_LENGTH].encode("utf-8", "replace").decode()
 
 
 _is_applying = ContextVar("is_applying", default=False)

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from ..config import LARGEST_MESSAGE_BYTES
+from ..config import MAX_MESSAGE_BYTES
 from ..errors import CommandTooLargeError, ConfigError
 from .codec import pack, unpack
 from .limits import check_limits
@@ -50,7 +50,7 @@ def write(
     """
     if isinstance(deletes, str | bytes) or not isinstance(deletes, Iterable):
         raise ConfigError(
-            f"deletes must be a list of keys, got {_short(deletes)}. For a single key, use [key]"
+            f"deletes must be a list of keys, got {_short_repr(deletes)}. For a single key, use [key]"
         )
     return _encode("write", _as_dict("puts", puts), list(deletes), _as_dict("expect", expect), bound)
 
@@ -146,7 +146,7 @@ def decode(data: bytes) -> list[Any]:
     verb = command[1]
     check_fields = _CHECKS.get(verb) if type(verb) is str else None
     if check_fields is None:
-        raise ConfigError(f"unknown Store command {_short(verb)}: expected one of {', '.join(_CHECKS)}")
+        raise ConfigError(f"unknown Store command {_short_repr(verb)}: expected one of {', '.join(_CHECKS)}")
     check_fields(command)
     return command
 
@@ -159,14 +159,14 @@ def check_key(name: str, key: Any) -> None:
                 f"{name} must be a plain str, got {type(key).__name__}, a subclass of str. Pass the .value of an "
                 f"enum member, or convert it with str()"
             )
-        raise ConfigError(f"{name} must be a non-empty str, got {_short(key)}")
+        raise ConfigError(f"{name} must be a non-empty str, got {_short_repr(key)}")
     try:
         length = len(key) if key.isascii() else len(key.encode())
     except UnicodeEncodeError as error:
-        raise ConfigError(f"{name} {_short(key)} cannot be encoded as UTF-8: {error.reason}") from error
+        raise ConfigError(f"{name} {_short_repr(key)} cannot be encoded as UTF-8: {error.reason}") from error
     if length > MOST_KEY_BYTES:
         raise ConfigError(
-            f"{name} must be at most {MOST_KEY_BYTES} bytes of UTF-8, got {length} bytes: {_short(key)}"
+            f"{name} must be at most {MOST_KEY_BYTES} bytes of UTF-8, got {length} bytes: {_short_repr(key)}"
         )
 
 
@@ -182,7 +182,7 @@ def _check_write(command: list[Any]) -> None:
     if type(puts) is not dict or type(deletes) is not list or type(expect) is not dict:
         raise ConfigError("write takes a dict of values, a list of keys and a dict of revisions")
     if type(bound) is not bool:
-        raise ConfigError(f"bound must be True or False, got {_short(bound)}")
+        raise ConfigError(f"bound must be True or False, got {_short_repr(bound)}")
     if len(puts) + len(deletes) + len(expect) > MOST_KEYS:
         raise CommandTooLargeError(
             f"the command refers to more than {MOST_KEYS} keys. Split it into several commands"
@@ -190,17 +190,17 @@ def _check_write(command: list[Any]) -> None:
     size = 0
     for key, value in puts.items():
         check_key("key", key)
-        size += _length_of(key, value)
+        size += _checked_length(key, value)
     _check_size(size)
     for key in deletes:
         check_key("key", key)
         if key in puts:
-            raise ConfigError(f"cannot both put and delete the key {_short(key)} in one command")
+            raise ConfigError(f"cannot both put and delete the key {_short_repr(key)} in one command")
     if len(set(deletes)) != len(deletes):
         raise ConfigError("deletes contains the same key twice")
     for key, revision in expect.items():
         check_key("key", key)
-        _check_number(f"the revision of {_short(key)}", revision, 0)
+        _check_number(f"the revision of {_short_repr(key)}", revision, 0)
 
 
 def _check_add(command: list[Any]) -> None:
@@ -209,17 +209,17 @@ def _check_add(command: list[Any]) -> None:
     _check_number("amount", command[3], -LARGEST_NUMBER)
 
 
-def _check_stock(command: list[Any]) -> None:
+def _check_enqueue(command: list[Any]) -> None:
     _expect_fields(command, 4)
     check_key("shelf", command[2])
-    _check_size(_length_of("item", command[3]))
+    _check_size(_checked_length("item", command[3]))
 
 
-def _check_take(command: list[Any]) -> None:
+def _check_acquire(command: list[Any]) -> None:
     _expect_fields(command, 5)
     check_key("shelf", command[2])
     _check_number("slots", command[3], 0, MOST_SLOTS)
-    if _length_of("note", command[4]) > MOST_NOTE_BYTES:
+    if _checked_length("note", command[4]) > MOST_NOTE_BYTES:
         raise ConfigError(f"note must be at most {MOST_NOTE_BYTES} bytes, got {len(command[4])}")
 
 
@@ -232,8 +232,8 @@ def _check_ticket(command: list[Any]) -> None:
 _CHECKS: dict[str, Callable[[list[Any]], None]] = {
     "write": _check_write,
     "add": _check_add,
-    "stock": _check_stock,
-    "take": _check_take,
+    "stock": _check_enqueue,
+    "take": _check_acquire,
     "back": _check_ticket,
     "done": _check_ticket,
 }
@@ -244,7 +244,7 @@ def _expect_fields(command: list[Any], count: int) -> None:
         raise ConfigError(f"the command {command[1]} must have {count - 2} fields, got {len(command) - 2}")
 
 
-def _length_of(name: str, value: Any) -> int:
+def _checked_length(name: str, value: Any) -> int:
     if type(value) is not bytes:
         raise ConfigError(
             f"{name} must be bytes, got {type(value).__name__}. Encode it first, for example with "
@@ -255,27 +255,29 @@ def _length_of(name: str, value: Any) -> int:
 
 def _check_size(size: int) -> None:
     # Check before encoding, to avoid copying a huge value. The server's own limit may be lower.
-    if size > LARGEST_MESSAGE_BYTES:
+    if size > MAX_MESSAGE_BYTES:
         raise CommandTooLargeError(
-            f"the values total {size} bytes, but a command can carry at most {LARGEST_MESSAGE_BYTES}. Split "
+            f"the values total {size} bytes, but a command can carry at most {MAX_MESSAGE_BYTES}. Split "
             "them up, or keep the data elsewhere and store a reference"
         )
 
 
-def _check_number(name: str, value: Any, least: int, most: int = LARGEST_NUMBER) -> None:
-    if type(value) is not int or not least <= value <= most:
-        raise ConfigError(f"{name} must be an integer between {least} and {most}, got {_short(value)}")
+def _check_number(name: str, value: Any, minimum: int, maximum: int = LARGEST_NUMBER) -> None:
+    if type(value) is not int or not minimum <= value <= maximum:
+        raise ConfigError(
+            f"{name} must be an integer between {minimum} and {maximum}, got {_short_repr(value)}"
+        )
 
 
 def _as_dict(name: str, mapping: Any) -> dict[Any, Any]:
     if mapping is None:
         return {}
     if not isinstance(mapping, Mapping):
-        raise ConfigError(f"{name} must be a dict, got {_short(mapping)}")
+        raise ConfigError(f"{name} must be a dict, got {_short_repr(mapping)}")
     return dict(mapping)
 
 
-def _short(value: Any) -> str:
+def _short_repr(value: Any) -> str:
     if isinstance(value, str | bytes):
         return repr(value[:80]) + "…" * (len(value) > 80)
     if isinstance(value, int | float) and abs(value) < 1 << 64:

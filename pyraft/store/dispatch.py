@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ..fsm import FSM
 from . import commands
-from .codec import pack_refusal, refusal
+from .codec import command_error, pack_refusal
 from .limits import check_limits
 from .replicated import Replicated, check_call, run_query
 from .sessions import Sessions
@@ -43,7 +43,7 @@ def answer_query(fsm: FSM, question: bytes) -> bytes:
     inner = _inside(fsm)
     if isinstance(inner, Replicated):
         return run_query(inner, question)
-    return pack_refusal(refusal("UnknownQuery"))
+    return pack_refusal(command_error("UnknownQuery"))
 
 
 def _inside(fsm: FSM) -> FSM:

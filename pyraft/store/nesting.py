@@ -68,7 +68,7 @@ class Container(NamedTuple):
     """Turns the encoded pieces into the final encoding. Without it, they are concatenated."""
 
 
-def container_of(value: Any, packer: msgpack.Packer) -> Container:
+def describe_container(value: Any, packer: msgpack.Packer) -> Container:
     """Describe a dict as a msgpack map, and any other collection as an array."""
     if isinstance(value, dict):
         return Container(packer.pack_map_header(len(value)), chain.from_iterable(value.items()))
@@ -107,7 +107,7 @@ def pack_nested(value: Any, encode: Callable[[Any], bytes | Container], max_dept
                 pieces[start:] = [container.wrap(pieces[start:])]
 
 
-class _Open(NamedTuple):
+class _PartialContainer(NamedTuple):
     """A container that is being decoded. It is complete at ``length`` items, or at the offset ``end``."""
 
     items: list[Any]
@@ -132,7 +132,7 @@ def unpack_nested(
     Raises:
         ValueError, TypeError: The data is malformed, or nested more than ``max_depth`` levels deep.
     """
-    stack, at = [_Open([], list, length=1)], 0
+    stack, at = [_PartialContainer([], list, length=1)], 0
     while True:
         top = stack[-1]
         if len(top.items) == top.length or at == top.end:
@@ -149,10 +149,10 @@ def unpack_nested(
         if kind in (ARRAY, MAP):
             if len(stack) > max_depth:
                 raise ValueError(f"the value is nested more than {max_depth} levels deep")
-            stack.append(_Open([], list if kind == ARRAY else _dict_of, length=length))
+            stack.append(_PartialContainer([], list if kind == ARRAY else _build_dict, length=length))
             at = content
         elif kind == EXTENSION and containers and data[content - 1] in containers:
-            stack.append(_Open([], containers[data[content - 1]], end=content + length))
+            stack.append(_PartialContainer([], containers[data[content - 1]], end=content + length))
             at = content
         else:
             top.items.append(msgpack.unpackb(data[at : content + length], **options))
@@ -162,5 +162,5 @@ def unpack_nested(
     return top.items[0]
 
 
-def _dict_of(items: list[Any]) -> dict[Any, Any]:
+def _build_dict(items: list[Any]) -> dict[Any, Any]:
     return dict(zip(items[::2], items[1::2], strict=True))

@@ -11,19 +11,19 @@ from ..configuration import Configuration
 from ..errors import CommandTooLargeError, ConfigError, CorruptStoreError
 from ..fsm import FSM, ConfigurationStore
 from ..log import Log
-from .calls import MARK, Call, UnknownCall, decode_call, is_query
+from .calls import MARK, MethodSpec, UnknownCallError, decode_call, is_query
 from .codec import (
     DIRECT_CALL,
     UNSUPPORTED_ASSIGNMENT,
     applying,
+    command_error,
     pack,
     pack_answer,
     pack_refusal,
-    refusal,
     unpack,
 )
 from .limits import check_limits
-from .replicated_state import PLAIN, Attributes, is_method, unpack_state
+from .replicated_state import SUPPORTED_TYPES, Attributes, is_method, unpack_state
 
 _MAGIC = b"pyraft-replicated-1\n"
 _ATOMS = (type(None), bool, int, float, str, bytes)
@@ -33,7 +33,7 @@ class UpdateNeededError(Exception):
     """The log contains a command that this server's version of the class does not define."""
 
 
-class _Inside:
+class _Bookkeeping:
     """The bookkeeping of a ``Replicated`` object, kept apart from its replicated state.
 
     Attributes:
@@ -47,7 +47,7 @@ class _Inside:
         self.is_applying = False
 
     @contextmanager
-    def changing(self, name: str) -> Iterator[None]:
+    def guard_command(self, name: str) -> Iterator[None]:
         """Hold the lock while a command runs, and reject a direct call once a server uses the object.
 
         Direct calls are allowed on an object that belongs to no server, as in a unit test.
@@ -72,19 +72,19 @@ class Replicated(FSM):
     """
 
     __slots__ = ("_replicated",)
-    _replicated: _Inside
+    _replicated: _Bookkeeping
 
     def __new__(cls, *_: Any, **__: Any) -> Self:
         """Set up the bookkeeping here, so that subclasses need not call ``super().__init__()``."""
         made = super().__new__(cls)
-        object.__setattr__(made, "_replicated", _Inside())
+        object.__setattr__(made, "_replicated", _Bookkeeping())
         return made
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Reject a command or query that shadows an ``FSM`` method, and an override that omits the decorator."""
         super().__init_subclass__(**kwargs)
         for name, value in vars(cls).items():
-            is_marked = isinstance(getattr(value, MARK, None), Call)
+            is_marked = isinstance(getattr(value, MARK, None), MethodSpec)
             if is_marked and hasattr(Replicated, name):
                 raise ConfigError(
                     f"{cls.__name__}.{name} shadows a method that the state machine needs. Rename it"
@@ -96,7 +96,7 @@ class Replicated(FSM):
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Reject values that a snapshot cannot store, because they would be lost or altered by a restart."""
-        if type(value) not in PLAIN and not is_method(self, name):
+        if type(value) not in SUPPORTED_TYPES and not is_method(self, name):
             raise ConfigError(
                 UNSUPPORTED_ASSIGNMENT.format(f"{type(self).__name__}.{name}", type(value).__name__)
             )
@@ -109,21 +109,21 @@ class Replicated(FSM):
         try:
             name, arguments = decode_call(log.data)
         except ConfigError:
-            raise refusal("BadCommand") from None
+            raise command_error("BadCommand") from None
         # Trust the sender's marker rather than the local class, so that all servers agree and none of them
         # stops.
         if is_query(log.data):
-            raise refusal("IsQuery")
+            raise command_error("IsQuery")
         inside = self._replicated
         with inside.lock, applying():
-            self._take_part()
-            call = _find(self, name, "command")
+            self._attach()
+            call = _find_method(self, name, "command")
             inside.is_applying = True
             try:
                 if call is None:
-                    raise UnknownCall(name)
+                    raise UnknownCallError(name)
                 result = call.run(self, arguments)
-            except UnknownCall as unknown:
+            except UnknownCallError as unknown:
                 raise UpdateNeededError(
                     f"{type(self).__name__} has no command {str(unknown)[:200]!r} on this server, but the "
                     "log contains it. Upgrade the application on this server, or restore the method if a "
@@ -131,12 +131,12 @@ class Replicated(FSM):
                 ) from None
             finally:
                 inside.is_applying = False
-            return _detached(result)
+            return _copy_result(result)
 
     def snapshot(self) -> bytes:
         """Return all attributes, serialized."""
         with self._replicated.lock:
-            return _MAGIC + self._take_part().pack(self)
+            return _MAGIC + self._attach().pack(self)
 
     def restore(self, source: BinaryIO) -> None:
         """Replace all attributes with those in the snapshot."""
@@ -150,19 +150,19 @@ class Replicated(FSM):
         except (ValueError, TypeError) as error:
             raise CorruptStoreError(f"the snapshot is truncated or corrupt: {error}") from error
         with self._replicated.lock:
-            self._take_part().replace(self, state)
+            self._attach().replace(self, state)
 
     def store_configuration(self, index: int, configuration: Configuration) -> None:
         """Mark the object as used by a server, which rejects direct calls even before the first command."""
         # apply() reports the error to the sender of each command.
         with self._replicated.lock, suppress(ConfigError):
-            self._take_part()
+            self._attach()
 
     def is_fatal(self, error: Exception) -> bool:
         """Return whether ``error`` must stop this server, as an unknown command does."""
         return isinstance(error, UpdateNeededError) or super().is_fatal(error)
 
-    def _take_part(self) -> Attributes:
+    def _attach(self) -> Attributes:
         """Mark the object as used by a server, and return the tracker of its attributes."""
         inside = self._replicated
         if inside.state is None:
@@ -174,24 +174,24 @@ class Replicated(FSM):
 ConfigurationStore.register(Replicated)
 
 
-def run_query(owner: Replicated, question: bytes) -> bytes:
+def run_query(owner: Replicated, data: bytes) -> bytes:
     """Run an encoded ``@query`` call on ``owner`` and return the encoded result. Thread-safe."""
     try:
-        check_limits(question, "the query")
+        check_limits(data, "the query")
     except (ConfigError, CommandTooLargeError) as error:
         return pack_refusal(error)
     try:
-        name, arguments = decode_call(question)
+        name, arguments = decode_call(data)
     except ConfigError:
-        return pack_refusal(refusal("UnknownQuery"))
-    call = _find(owner, name, "query")
+        return pack_refusal(command_error("UnknownQuery"))
+    call = _find_method(owner, name, "query")
     if call is None:
-        return pack_refusal(refusal("UnknownQuery"))
+        return pack_refusal(command_error("UnknownQuery"))
     try:
         with owner._replicated.lock:  # Encode under the lock: the result may refer to the state.
             return pack_answer(call.run(owner, arguments))
-    except UnknownCall:
-        return pack_refusal(refusal("UnknownQuery"))
+    except UnknownCallError:
+        return pack_refusal(command_error("UnknownQuery"))
     except Exception as error:
         return pack_refusal(error)
 
@@ -201,21 +201,21 @@ def check_call(owner: Replicated, data: bytes) -> None:
     check_limits(data)
     name, arguments = decode_call(data)
     if is_query(data):
-        raise ConfigError(f"{name[:80]}: {refusal('IsQuery').text}")
-    call = _find(owner, name, "command")
-    if call is None or not call.takes(len(arguments)):
+        raise ConfigError(f"{name[:80]}: {command_error('IsQuery').text}")
+    call = _find_method(owner, name, "command")
+    if call is None or not call.accepts(len(arguments)):
         raise ConfigError(
             f"{type(owner).__name__} has no command {name[:80]!r} that takes {len(arguments)} arguments. "
             "Upgrade the servers before their clients"
         )
 
 
-def _find(owner: Replicated, name: str, kind: str) -> Call | None:
+def _find_method(owner: Replicated, name: str, kind: str) -> MethodSpec | None:
     call = getattr(getattr(type(owner), name, None), MARK, None)
-    return call if isinstance(call, Call) and call.kind == kind else None
+    return call if isinstance(call, MethodSpec) and call.kind == kind else None
 
 
-def _detached(result: Any) -> Any:
+def _copy_result(result: Any) -> Any:
     """Return a copy of ``result`` as a remote client would receive it, so that later commands cannot change
     it.
     """
@@ -224,7 +224,7 @@ def _detached(result: Any) -> Any:
     try:
         return unpack(pack(result))
     except ConfigError:
-        raise refusal("ResultNotSendable", type(result).__name__[:200]) from None
+        raise command_error("ResultNotSendable", type(result).__name__[:200]) from None
 
 
 def _read_all(source: BinaryIO) -> bytes:

@@ -27,16 +27,16 @@ import msgpack
 
 from ..errors import ConfigError
 from .codec import UNSTORABLE_ATTRIBUTE, UNSUPPORTED_TYPE
-from .nesting import Container, container_of, pack_nested, unpack_nested
+from .nesting import Container, describe_container, pack_nested, unpack_nested
 
-_CHANGEABLE = (list, dict, set)
+_MUTABLE_TYPES = (list, dict, set)
 
-_GONE = "(gone)"
+_DELETED_KEY = "(gone)"
 """A reserved key that lists the deleted attributes. An attribute that is merely absent is newer than the
 snapshot.
 """
 
-PLAIN = frozenset({NoneType, bool, int, float, str, bytes, list, dict, tuple, set, frozenset})
+SUPPORTED_TYPES = frozenset({NoneType, bool, int, float, str, bytes, list, dict, tuple, set, frozenset})
 
 _TUPLE, _SET, _FROZENSET, _INTEGER = 1, 2, 3, 4
 
@@ -51,7 +51,7 @@ _COLLECTIONS = _NESTING | {frozenset}
 _MAX_NESTED_DECODERS = 8
 """Each nested tuple or set starts another decoder, which takes 40 KiB of the C stack. Too many crash the process."""
 
-_PLACES = "(places)"
+_SHARED_KEY = "(places)"
 """A reserved key that holds a checksum of the rest of the state and the paths to each shared object.
 
 An older version carries this key along while the state changes. The checksum detects such stale paths.
@@ -71,10 +71,10 @@ class Attributes:
             ConfigError: An attribute holds a value that cannot be stored in a snapshot.
         """
         self._class = type(owner)
-        self._of_class = {name: packed for name, _, packed in _of_class(self._class)}
-        first = dict(_own(owner))
+        self._class_defaults = {name: packed for name, _, packed in _class_attributes(self._class)}
+        first = dict(_instance_attributes(owner))
         self._names = list(first)
-        self._first = pack_state(first)
+        self._initial = pack_state(first)
 
     def pack(self, owner: object) -> bytes:
         """Serialize the current state of ``owner``.
@@ -82,36 +82,36 @@ class Attributes:
         Raises:
             ConfigError: An attribute holds a value that cannot be stored in a snapshot.
         """
-        found = {**self._changed_of_class(), **dict(_own(owner))}
+        found = {**self._modified_class_attributes(), **dict(_instance_attributes(owner))}
         # Keep the order of __init__, even if an attribute was deleted and set again.
         state = {**{name: found[name] for name in self._names if name in found}, **found}
         gone = [name for name in self._names if name not in found]
-        return pack_state({**state, _GONE: gone} if gone else state)
+        return pack_state({**state, _DELETED_KEY: gone} if gone else state)
 
     def replace(self, owner: object, state: dict[str, Any]) -> None:
         """Replace the attributes of ``owner`` with ``state``. Attributes that it omits get their initial
         values.
         """
-        for name, _ in list(_own(owner)):
+        for name, _ in list(_instance_attributes(owner)):
             object.__delattr__(owner, name)
         at_first: dict[str, Any] = {}
-        for name in self._changed_of_class():
-            at_first |= unpack_state(self._of_class[name])
-        at_first |= unpack_state(self._first)
-        for name in state.pop(_GONE, ()):
+        for name in self._modified_class_attributes():
+            at_first |= unpack_state(self._class_defaults[name])
+        at_first |= unpack_state(self._initial)
+        for name in state.pop(_DELETED_KEY, ()):
             at_first.pop(name, None)
         for name, value in {**at_first, **state}.items():
             object.__setattr__(owner, name, value)
 
-    def _changed_of_class(self) -> dict[str, Any]:
+    def _modified_class_attributes(self) -> dict[str, Any]:
         """Return the class attributes that commands have modified.
 
         Unmodified ones are constants rather than state, and a new version of the application may change them.
         """
-        before = self._of_class
+        before = self._class_defaults
         return {
             name: value
-            for name, value, packed in _of_class(self._class)
+            for name, value, packed in _class_attributes(self._class)
             if packed != before.get(name, packed)
         }
 
@@ -123,17 +123,17 @@ def is_method(owner: object, name: str) -> bool:
     return callable(getattr(type(owner), name, None))
 
 
-def _own(owner: object) -> Iterator[tuple[str, Any]]:
+def _instance_attributes(owner: object) -> Iterator[tuple[str, Any]]:
     for kind in type(owner).__mro__:
         for name, slot in vars(kind).items():
             if isinstance(slot, MemberDescriptorType) and name != "_replicated" and hasattr(owner, name):
                 yield name, getattr(owner, name)
     for name, value in vars(owner).items():
-        if type(value) in PLAIN or not is_method(owner, name):
+        if type(value) in SUPPORTED_TYPES or not is_method(owner, name):
             yield name, value
 
 
-def _of_class(kind: type) -> Iterator[tuple[str, Any, bytes]]:
+def _class_attributes(kind: type) -> Iterator[tuple[str, Any, bytes]]:
     """Yield the name, value and encoding of each list, dict and set defined on the class.
 
     Those that cannot be serialized are assumed to be caches or function tables, and are skipped.
@@ -142,7 +142,7 @@ def _of_class(kind: type) -> Iterator[tuple[str, Any, bytes]]:
     for one in reversed(kind.__mro__):
         found |= vars(one)
     for name, value in found.items():
-        if type(value) in _CHANGEABLE and not name.startswith("__"):
+        if type(value) in _MUTABLE_TYPES and not name.startswith("__"):
             try:
                 yield name, value, pack_state({name: value})
             except ConfigError:
@@ -157,8 +157,12 @@ def pack_state(values: dict[str, Any]) -> bytes:
     """
     try:
         packed = _pack(values)
-        repeated = _repeated(values)
-        return _pack({**values, _PLACES: [_sum(packed), _places(values, repeated)]}) if repeated else packed
+        repeated = _shared_ids(values)
+        return (
+            _pack({**values, _SHARED_KEY: [_checksum(packed), _shared_paths(values, repeated)]})
+            if repeated
+            else packed
+        )
     except (TypeError, ValueError, OverflowError, RecursionError):
         for name, value in values.items():
             try:
@@ -175,10 +179,10 @@ def unpack_state(data: bytes) -> Any:
         ValueError: ``data`` is malformed.
     """
     values = _unpack(data)
-    if type(values) is dict and _PLACES in values:
-        checksum, places = values.pop(_PLACES)
-        if checksum == _sum(_pack(values)):
-            _join(values, places)
+    if type(values) is dict and _SHARED_KEY in values:
+        checksum, places = values.pop(_SHARED_KEY)
+        if checksum == _checksum(_pack(values)):
+            _restore_sharing(values, places)
     return values
 
 
@@ -187,12 +191,12 @@ def _pack(value: Any) -> bytes:
         packed = _pack_shallow(value)
         if not _has_extension(value):
             return packed
-    packer = msgpack.Packer(default=_mark, strict_types=True, unicode_errors="surrogatepass")
+    packer = msgpack.Packer(default=_to_extension, strict_types=True, unicode_errors="surrogatepass")
     return pack_nested(value, partial(_encode, packer))
 
 
 def _has_extension(value: Any) -> bool:
-    """Return whether ``value`` contains an ``ExtType``, which msgpack writes without calling ``_mark``."""
+    """Return whether ``value`` contains an ``ExtType``, which msgpack writes without calling ``_to_extension``."""
     level = [value]
     while level:
         kinds = set(map(type, level))
@@ -204,10 +208,10 @@ def _has_extension(value: Any) -> bool:
 
 
 def _encode(packer: msgpack.Packer, value: Any) -> bytes | Container:
-    """Encode one value for ``pack_nested``, in the format of ``_mark``."""
+    """Encode one value for ``pack_nested``, in the format of ``_to_extension``."""
     kind = type(value)
     if kind is list or kind is dict:
-        return container_of(value, packer)
+        return describe_container(value, packer)
     if kind is tuple:
         header = packer.pack_array_header(len(value))
         return Container(header, value, lambda pieces: _pack_extension(_TUPLE, pieces))
@@ -226,11 +230,13 @@ def _pack_extension(code: int, pieces: list[bytes]) -> bytes:
 
 
 def _pack_shallow(value: Any) -> bytes:
-    packed: bytes = msgpack.packb(value, default=_mark, strict_types=True, unicode_errors="surrogatepass")
+    packed: bytes = msgpack.packb(
+        value, default=_to_extension, strict_types=True, unicode_errors="surrogatepass"
+    )
     return packed
 
 
-def _mark(value: Any) -> msgpack.ExtType:
+def _to_extension(value: Any) -> msgpack.ExtType:
     kind = type(value)
     if kind is tuple:
         return msgpack.ExtType(_TUPLE, _pack_shallow(list(value)))
@@ -251,16 +257,16 @@ def _unpack(data: bytes) -> Any:
         _SET: set,
         _FROZENSET: frozenset,
     }
-    hook = partial(_from_mark, 0)
+    hook = partial(_from_extension, 0)
     return unpack_nested(data, containers=containers, ext_hook=hook, unicode_errors="surrogatepass")
 
 
 def _unpack_shallow(data: bytes, depth: int) -> Any:
-    hook = partial(_from_mark, depth + 1)
+    hook = partial(_from_extension, depth + 1)
     return msgpack.unpackb(data, strict_map_key=False, ext_hook=hook, unicode_errors="surrogatepass")
 
 
-def _from_mark(depth: int, code: int, data: bytes) -> Any:
+def _from_extension(depth: int, code: int, data: bytes) -> Any:
     if depth > _MAX_NESTED_DECODERS:
         raise RecursionError("too many nested tuples and sets")
     if code == _TUPLE:
@@ -271,7 +277,7 @@ def _from_mark(depth: int, code: int, data: bytes) -> Any:
         return msgpack.ExtType(data[len(_ESCAPE_PREFIX)], data[len(_ESCAPE_PREFIX) + 1 :])
     if code not in (_SET, _FROZENSET):
         return msgpack.ExtType(code, data)
-    hook = partial(_from_mark, depth + 1)
+    hook = partial(_from_extension, depth + 1)
     items = msgpack.Unpacker(
         strict_map_key=False, ext_hook=hook, unicode_errors="surrogatepass", max_buffer_size=len(data)
     )
@@ -282,7 +288,7 @@ def _from_mark(depth: int, code: int, data: bytes) -> Any:
 # Shared references
 
 
-def _repeated(values: dict[str, Any]) -> set[int]:
+def _shared_ids(values: dict[str, Any]) -> set[int]:
     """Return the ``id()`` of every list, dict and set that is referenced more than once. Sharing a tuple has
     no effect.
     """
@@ -305,7 +311,7 @@ def _repeated(values: dict[str, Any]) -> set[int]:
     return repeated
 
 
-def _places(values: dict[str, Any], repeated: set[int]) -> list[list[Path]]:
+def _shared_paths(values: dict[str, Any], repeated: set[int]) -> list[list[Path]]:
     """Return the paths to each shared object. Only the first path to an object is followed into its contents."""
     found: dict[int, list[Path]] = {}
     waiting: list[tuple[Any, Path]] = [(values, [])]
@@ -335,7 +341,7 @@ def _child(outer: Any, step: Any) -> Any:
     return outer[_key(outer, step)]
 
 
-def _join(values: dict[str, Any], places: list[list[Path]]) -> None:
+def _restore_sharing(values: dict[str, Any], places: list[list[Path]]) -> None:
     """Restore sharing: point the other paths of each group at the object that the first path leads to."""
     for first, *others in places:
         thing = reduce(_child, first, values)
@@ -343,14 +349,14 @@ def _join(values: dict[str, Any], places: list[list[Path]]) -> None:
             _put(values, path, thing)
 
 
-def _put(values: dict[str, Any], path: Path, thing: Any) -> None:
+def _put(values: dict[str, Any], path: Path, value: Any) -> None:
     outers: list[Any] = list(accumulate(path[:-1], _child, initial=values))
     for outer, step in zip(reversed(outers), reversed(path), strict=True):
         if type(outer) is not tuple:
-            outer[_key(outer, step)] = thing
+            outer[_key(outer, step)] = value
             return
-        thing = (*outer[:step], thing, *outer[step + 1 :])
+        value = (*outer[:step], value, *outer[step + 1 :])
 
 
-def _sum(packed: bytes) -> bytes:
+def _checksum(packed: bytes) -> bytes:
     return blake2b(packed, digest_size=8).digest()

@@ -14,22 +14,22 @@ from itertools import count, islice
 from typing import Any, NamedTuple
 
 from .changes import OVERHEAD
-from .session_table import Session, SessionTable
+from .session_table import SessionState, SessionTable
 
-MOST_TICKETS = 100_000
+MAX_TICKETS = 100_000
 """The maximum number of grants and waiting requests across all semaphores."""
 
 
 class Item(NamedTuple):
     """A permit or a queue item. Its position is unique within the semaphore, and the lowest is granted first."""
 
-    place: int
+    position: int
     content: bytes
     attempt: int
     """How many times the item has been granted, including the current or next grant."""
 
 
-class Asker(NamedTuple):
+class Requester(NamedTuple):
     """The owner of a ticket, either waiting or holding a grant."""
 
     session: int
@@ -69,103 +69,104 @@ class SemaphoreInfo(NamedTuple):
     """The number of available permits or queue items."""
     lent: int
     waiting: int
-    holders: list[Asker]
-    line: list[Asker]
+    holders: list[Requester]
+    line: list[Requester]
 
 
-class _Lent(NamedTuple):
-    asker: Asker
+class _GrantState(NamedTuple):
+    requester: Requester
     item: Item
     token: int
 
 
-class Captured(NamedTuple):
+class SemaphoreSnapshot(NamedTuple):
     """A point-in-time copy of a semaphore."""
 
     name: str
     slots: int
     unused: int
     free: list[Item]
-    line: list[tuple[int, Asker]]
-    lent: list[tuple[int, _Lent]]
+    waiters: list[tuple[int, Requester]]
+    granted: list[tuple[int, _GrantState]]
 
     def sessions(self) -> Iterator[int]:
         """Yield the session of every holder and every waiter."""
-        yield from (one.asker.session for _, one in self.lent)
-        yield from (asker.session for _, asker in self.line)
+        yield from (one.requester.session for _, one in self.granted)
+        yield from (asker.session for _, asker in self.waiters)
 
-    def with_grants_of(self, other: Captured) -> Captured:
+    def with_grants_of(self, other: SemaphoreSnapshot) -> SemaphoreSnapshot:
         """Return this queue with those of its free items granted that ``other`` has granted."""
-        grants = {(one.item.place, one.item.content): one for _, one in other.lent}
-        free, lent = [], [*self.lent]
+        grants = {(one.item.position, one.item.content): one for _, one in other.granted}
+        free, lent = [], [*self.granted]
         for item in self.free:
-            grant = grants.get((item.place, item.content))
+            grant = grants.get((item.position, item.content))
             if grant is None:
                 free.append(item)
             else:
                 lent.append((0, grant))
-        return self._replace(free=free, lent=lent)
+        return self._replace(free=free, granted=lent)
 
-    def held_by(self, session: int) -> Captured:
+    def held_by(self, session: int) -> SemaphoreSnapshot:
         """Return this state without waiters, and with every grant moved to ``session``."""
         # Negative tickets cannot collide with later ones, which are log indexes.
         lent = [
-            (-1 - one.item.place, one._replace(asker=Asker(session, one.asker.note))) for _, one in self.lent
+            (-1 - one.item.position, one._replace(requester=Requester(session, one.requester.note)))
+            for _, one in self.granted
         ]
-        return self._replace(line=[], lent=lent)
+        return self._replace(waiters=[], granted=lent)
 
 
-class Shelf:
+class Semaphore:
     """A lock or queue, with its available items, waiters and grants."""
 
     def __init__(self, slots: int) -> None:
         self.slots = slots
         self.unused = 0  # Permits from this position on have never been granted, and are not in the heap.
         self.free: list[Item] = []  # A heap.
-        self.line: OrderedDict[int, Asker] = OrderedDict()
-        self.lent: dict[int, _Lent] = {}
+        self.waiters: OrderedDict[int, Requester] = OrderedDict()
+        self.granted: dict[int, _GrantState] = {}
 
-    def lend(self, index: int) -> None:
+    def grant_available(self, index: int) -> None:
         """Grant available items to waiters in order, with ``index`` as the fencing token, until either runs
         out.
         """
-        while self.line and (self.free or self.unused < self.slots):
+        while self.waiters and (self.free or self.unused < self.slots):
             if self.free:
                 item = heappop(self.free)
             else:
                 item = Item(self.unused, b"", 1)
                 self.unused += 1
-            ticket, asker = self.line.popitem(last=False)
-            self.lent[ticket] = _Lent(asker, item, index)
+            ticket, asker = self.waiters.popitem(last=False)
+            self.granted[ticket] = _GrantState(asker, item, index)
 
-    def end(self, ticket: int, is_done: bool) -> int:
+    def end(self, ticket: int, is_acked: bool) -> int:
         """End a valid ticket, and return the number of bytes freed.
 
         A waiter leaves the wait queue. A granted item returns to its original position, unless it is a queue
         item that was acknowledged.
         """
-        lent = self.lent.pop(ticket, None)
+        lent = self.granted.pop(ticket, None)
         if lent is None:
-            del self.line[ticket]
-        elif is_done and not self.slots:
+            del self.waiters[ticket]
+        elif is_acked and not self.slots:
             return _size(lent.item)
         else:
             heappush(self.free, lent.item._replace(attempt=lent.item.attempt + 1))
         return 0
 
-    def look(self, name: str, most: int) -> SemaphoreInfo:
+    def summarize(self, name: str, limit: int) -> SemaphoreInfo:
         """Return a summary that lists a limited number of holders and waiters."""
-        free = self.slots - len(self.lent) if self.slots else len(self.free)
-        holders = [one.asker for one in islice(self.lent.values(), most)]
-        line = list(islice(self.line.values(), most))
-        return SemaphoreInfo(name, self.slots, free, len(self.lent), len(self.line), holders, line)
+        free = self.slots - len(self.granted) if self.slots else len(self.free)
+        holders = [one.requester for one in islice(self.granted.values(), limit)]
+        line = list(islice(self.waiters.values(), limit))
+        return SemaphoreInfo(name, self.slots, free, len(self.granted), len(self.waiters), holders, line)
 
     def is_idle(self) -> bool:
         """Return whether the semaphore has no holders, waiters or queue items, and can therefore be deleted."""
-        return not self.line and not self.lent and (self.slots > 0 or not self.free)
+        return not self.waiters and not self.granted and (self.slots > 0 or not self.free)
 
 
-class Shelves:
+class SemaphoreTable:
     """All semaphores, by name. Not thread-safe.
 
     Attributes:
@@ -176,40 +177,40 @@ class Shelves:
     def __init__(self) -> None:
         self.bytes = 0
         self.tickets = 0
-        self._shelves: dict[str, Shelf] = {}
-        self._of_session: dict[int, set[tuple[str, int]]] = {}
+        self._semaphores: dict[str, Semaphore] = {}
+        self._tickets_by_session: dict[int, set[tuple[str, int]]] = {}
 
     def slots(self, name: str) -> int | None:
         """Return the number of slots of a lock, 0 for a queue, or None if the name is not in use."""
-        shelf = self._shelves.get(name)
-        return shelf.slots if shelf else None
+        semaphore = self._semaphores.get(name)
+        return semaphore.slots if semaphore else None
 
-    def stock(self, name: str, content: bytes, index: int) -> None:
+    def enqueue(self, name: str, content: bytes, index: int) -> None:
         """Append an item to a queue, and grant it if a request is waiting."""
-        shelf = self._shelves.setdefault(name, Shelf(0))
+        semaphore = self._semaphores.setdefault(name, Semaphore(0))
         item = Item(index, content, 1)
-        heappush(shelf.free, item)
+        heappush(semaphore.free, item)
         self.bytes += _size(item)
-        shelf.lend(index)
+        semaphore.grant_available(index)
 
-    def take(self, name: str, slots: int, asker: Asker, index: int) -> None:
+    def acquire(self, name: str, slots: int, requester: Requester, index: int) -> None:
         """Add a request to the wait queue, and grant it if an item is available. ``index`` becomes its
         ticket.
         """
-        shelf = self._shelves.get(name)
-        if shelf is None:
-            shelf = self._shelves[name] = Shelf(slots)
-        shelf.line[index] = asker
-        self._of_session.setdefault(asker.session, set()).add((name, index))
+        semaphore = self._semaphores.get(name)
+        if semaphore is None:
+            semaphore = self._semaphores[name] = Semaphore(slots)
+        semaphore.waiters[index] = requester
+        self._tickets_by_session.setdefault(requester.session, set()).add((name, index))
         self.tickets += 1
-        shelf.lend(index)
+        semaphore.grant_available(index)
 
-    def end(self, name: str, ticket: int, session: int, index: int, is_done: bool) -> bool:
+    def end(self, name: str, ticket: int, session: int, index: int, is_acked: bool) -> bool:
         """Release or acknowledge a ticket. Return False if the session no longer has it."""
-        if (name, ticket) not in self._of_session.get(session, ()):
+        if (name, ticket) not in self._tickets_by_session.get(session, ()):
             return False
-        self._end_ticket(name, ticket, session, is_done)
-        self._settle(name, index)
+        self._end_ticket(name, ticket, session, is_acked)
+        self._grant_or_delete(name, index)
         return True
 
     def end_session(self, session: int, index: int) -> bool:
@@ -217,88 +218,104 @@ class Shelves:
 
         Items are granted again only after all tickets have ended, so that none goes back to the same session.
         """
-        tickets = sorted(self._of_session.get(session, ()))
+        tickets = sorted(self._tickets_by_session.get(session, ()))
         for name, ticket in tickets:
             self._end_ticket(name, ticket, session, False)
         for name in dict.fromkeys(name for name, _ in tickets):
-            self._settle(name, index)
+            self._grant_or_delete(name, index)
         return bool(tickets)
 
-    def loan(self, name: str, ticket: int) -> Grant | None:
+    def get_grant(self, name: str, ticket: int) -> Grant | None:
         """Return the grant for a ticket, or None if the ticket is waiting or unknown."""
-        shelf = self._shelves.get(name)
-        lent = shelf.lent.get(ticket) if shelf else None
-        return lent and Grant(name, ticket, lent.token, lent.item.content, lent.item.attempt)
+        semaphore = self._semaphores.get(name)
+        state = semaphore.granted.get(ticket) if semaphore else None
+        return state and Grant(name, ticket, state.token, state.item.content, state.item.attempt)
 
-    def loans_of(self, session: int) -> list[Grant]:
+    def session_grants(self, session: int) -> list[Grant]:
         """Return the grants of a session, sorted by name and ticket."""
-        found = (self.loan(name, ticket) for name, ticket in sorted(self._of_session.get(session, ())))
+        found = (
+            self.get_grant(name, ticket) for name, ticket in sorted(self._tickets_by_session.get(session, ()))
+        )
         return [loan for loan in found if loan]
 
     def holders(self, name: str) -> list[Holder]:
         """Return the holders of a semaphore, oldest grant first."""
-        shelf = self._shelves.get(name)
-        lent = sorted(shelf.lent.values(), key=lambda one: (one.token, one.item.place)) if shelf else ()
-        return [Holder(one.asker.note, one.token) for one in lent]
+        semaphore = self._semaphores.get(name)
+        granted = (
+            sorted(semaphore.granted.values(), key=lambda one: (one.token, one.item.position))
+            if semaphore
+            else ()
+        )
+        return [Holder(one.requester.note, one.token) for one in granted]
 
     def waiting(self, name: str) -> int:
         """Return the number of waiting requests."""
-        shelf = self._shelves.get(name)
-        return len(shelf.line) if shelf else 0
+        semaphore = self._semaphores.get(name)
+        return len(semaphore.waiters) if semaphore else 0
 
-    def all(self) -> list[tuple[str, Shelf]]:
+    def all(self) -> list[tuple[str, Semaphore]]:
         """Return a new list of all semaphores with their names."""
-        return list(self._shelves.items())
+        return list(self._semaphores.items())
 
-    def _end_ticket(self, name: str, ticket: int, session: int, is_done: bool) -> None:
-        self.bytes -= self._shelves[name].end(ticket, is_done)
-        tickets = self._of_session[session]
+    def _end_ticket(self, name: str, ticket: int, session: int, is_acked: bool) -> None:
+        self.bytes -= self._semaphores[name].end(ticket, is_acked)
+        tickets = self._tickets_by_session[session]
         tickets.remove((name, ticket))
         if not tickets:
-            del self._of_session[session]
+            del self._tickets_by_session[session]
         self.tickets -= 1
 
-    def _settle(self, name: str, index: int) -> None:
-        shelf = self._shelves[name]
-        shelf.lend(index)
-        if shelf.is_idle():
-            del self._shelves[name]
+    def _grant_or_delete(self, name: str, index: int) -> None:
+        semaphore = self._semaphores[name]
+        semaphore.grant_available(index)
+        if semaphore.is_idle():
+            del self._semaphores[name]
 
     # Snapshots
 
-    def captured(self) -> list[Captured]:
+    def capture(self) -> list[SemaphoreSnapshot]:
         """Return a point-in-time copy of all semaphores."""
         return [
-            Captured(
-                name, shelf.slots, shelf.unused, [*shelf.free], [*shelf.line.items()], [*shelf.lent.items()]
+            SemaphoreSnapshot(
+                name,
+                semaphore.slots,
+                semaphore.unused,
+                [*semaphore.free],
+                [*semaphore.waiters.items()],
+                [*semaphore.granted.items()],
             )
-            for name, shelf in self._shelves.items()
+            for name, semaphore in self._semaphores.items()
         ]
 
-    def restore_shelf(self, fields: Any) -> None:
+    def restore_semaphore(self, fields: Any) -> None:
         """Add a semaphore from its snapshot representation."""
-        name, slots, unused, free, line, lent = fields
-        shelf = self._shelves[name] = Shelf(slots)
-        shelf.unused = unused
-        shelf.free = [Item(*item) for item in free]
-        heapify(shelf.free)
-        shelf.line.update((ticket, Asker(session, note)) for ticket, session, note in line)
-        for ticket, session, note, token, *item in lent:
-            shelf.lent[ticket] = _Lent(Asker(session, note), Item(*item), token)
-        for ticket, asker in [*shelf.line.items(), *((one, of.asker) for one, of in shelf.lent.items())]:
-            self._of_session.setdefault(asker.session, set()).add((name, ticket))
+        name, slots, unused, free, waiters, granted = fields
+        semaphore = self._semaphores[name] = Semaphore(slots)
+        semaphore.unused = unused
+        semaphore.free = [Item(*item) for item in free]
+        heapify(semaphore.free)
+        semaphore.waiters.update((ticket, Requester(session, note)) for ticket, session, note in waiters)
+        for ticket, session, note, token, *item in granted:
+            semaphore.granted[ticket] = _GrantState(Requester(session, note), Item(*item), token)
+        for ticket, asker in [
+            *semaphore.waiters.items(),
+            *((one, of.requester) for one, of in semaphore.granted.items()),
+        ]:
+            self._tickets_by_session.setdefault(asker.session, set()).add((name, ticket))
             self.tickets += 1
         if not slots:
-            self.bytes += sum(map(_size, [*shelf.free, *(one.item for one in shelf.lent.values())]))
+            self.bytes += sum(
+                map(_size, [*semaphore.free, *(one.item for one in semaphore.granted.values())])
+            )
 
 
-def stored(shelf: Captured) -> list[Any]:
+def serialize_semaphore(semaphore: SemaphoreSnapshot) -> list[Any]:
     """Return the snapshot representation of a semaphore. Equal states give equal lists, whatever their
     history.
     """
-    line = [[ticket, *asker] for ticket, asker in shelf.line]
-    lent = [[ticket, *one.asker, one.token, *one.item] for ticket, one in sorted(shelf.lent)]
-    return [shelf.name, shelf.slots, shelf.unused, sorted(shelf.free), line, lent]
+    waiters = [[ticket, *asker] for ticket, asker in semaphore.waiters]
+    granted = [[ticket, *one.requester, one.token, *one.item] for ticket, one in sorted(semaphore.granted)]
+    return [semaphore.name, semaphore.slots, semaphore.unused, sorted(semaphore.free), waiters, granted]
 
 
 def _size(item: Item) -> int:
@@ -311,12 +328,12 @@ _IDS_PER_RESTORE = 1 << 20
 
 
 def delay_grants(
-    restored: list[Captured],
+    restored: list[SemaphoreSnapshot],
     table: SessionTable,
-    replaced: list[Captured],
+    replaced: list[SemaphoreSnapshot],
     replaced_ttls: Mapping[int, float],
     index: int,
-) -> list[Captured]:
+) -> list[SemaphoreSnapshot]:
     """Return the locks and queues after a restore: no waiters, and every grant held by a placeholder session.
 
     A holder relies on its grant for up to one session TTL without contacting the cluster. The leader therefore
@@ -335,37 +352,41 @@ def delay_grants(
     """
     delays: dict[str, float] = {}
     restored_ttls = {id: session.ttl for id, session in table.open.items()}
-    for shelves, ttls in (restored, restored_ttls), (replaced, replaced_ttls):
-        for shelf in shelves:
+    for semaphores, ttls in (restored, restored_ttls), (replaced, replaced_ttls):
+        for semaphore in semaphores:
             # Waiters count too: a release that was in flight may have served one on another member.
-            longest = max((ttls.get(id, 0.0) for id in shelf.sessions()), default=0.0) if shelf.lent else 0.0
-            delays[shelf.name] = max(delays.get(shelf.name, 0.0), longest)
+            longest = (
+                max((ttls.get(id, 0.0) for id in semaphore.sessions()), default=0.0)
+                if semaphore.granted
+                else 0.0
+            )
+            delays[semaphore.name] = max(delays.get(semaphore.name, 0.0), longest)
 
     # Each restore uses its own ids, so that a delayed expiry of an earlier placeholder cannot end a new one.
     first = _FIRST_PLACEHOLDER + index * _IDS_PER_RESTORE % _FIRST_PLACEHOLDER
     ids = (id for id in count(first) if id not in table.open)
     placeholders: dict[float, int] = {}
     result = []
-    for shelf in _merge(restored, replaced):
-        if shelf.lent:
-            delay = delays[shelf.name]
+    for semaphore in _merge(restored, replaced):
+        if semaphore.granted:
+            delay = delays[semaphore.name]
             if delay not in placeholders:
                 placeholders[delay] = next(ids)
-                table.add(placeholders[delay], Session(delay, 0))
-            result.append(shelf.held_by(placeholders[delay]))
-        elif shelf.free:  # A queue with items has no waiters.
-            result.append(shelf)
+                table.add(placeholders[delay], SessionState(delay, 0))
+            result.append(semaphore.held_by(placeholders[delay]))
+        elif semaphore.free:  # A queue with items has no waiters.
+            result.append(semaphore)
     return result
 
 
-def _merge(restored: list[Captured], replaced: list[Captured]) -> list[Captured]:
+def _merge(restored: list[SemaphoreSnapshot], replaced: list[SemaphoreSnapshot]) -> list[SemaphoreSnapshot]:
     """Add the grants of the replaced state to the backup. Queue items always come from the backup."""
-    merged = {shelf.name: shelf for shelf in restored}
-    for shelf in replaced:
-        in_backup = merged.get(shelf.name)
-        if in_backup is None or in_backup.slots or not (in_backup.free or in_backup.lent):
-            if shelf.slots:
-                merged[shelf.name] = shelf
-        elif not shelf.slots:
-            merged[shelf.name] = in_backup.with_grants_of(shelf)
+    merged = {semaphore.name: semaphore for semaphore in restored}
+    for semaphore in replaced:
+        in_backup = merged.get(semaphore.name)
+        if in_backup is None or in_backup.slots or not (in_backup.free or in_backup.granted):
+            if semaphore.slots:
+                merged[semaphore.name] = semaphore
+        elif not semaphore.slots:
+            merged[semaphore.name] = in_backup.with_grants_of(semaphore)
     return list(merged.values())

@@ -15,40 +15,40 @@ from ..errors import ConfigError, CorruptStoreError
 from ..fsm import FSMSnapshot
 from ..snapshots.base import SnapshotSink
 from .codec import pack, unpack
-from .session_table import Session, SessionTable
+from .session_table import SessionState, SessionTable
 
 MAGIC = b"pyraft-sessions-1\n"
 _LENGTH_BYTES = 8
 
 
-def as_stored(table: SessionTable, captured: FSMSnapshot | bytes) -> FSMSnapshot | bytes:
+def wrap_snapshot(table: SessionTable, captured: FSMSnapshot | bytes) -> FSMSnapshot | bytes:
     """Combine ``table`` with the inner state machine's snapshot into a result for ``FSM.snapshot``."""
-    if table.is_as_new() and isinstance(captured, bytes) and not captured.startswith(MAGIC):
+    if table.is_pristine() and isinstance(captured, bytes) and not captured.startswith(MAGIC):
         return captured
-    sessions = [(id, *session.stored()) for id, session in table.open.items()]
-    return SessionsSnapshot([table.most, len(sessions)], sessions, table.is_as_new(), captured)
+    sessions = [(id, *session.serialize()) for id, session in table.open.items()]
+    return SessionsSnapshot([table.max_sessions, len(sessions)], sessions, table.is_pristine(), captured)
 
 
 class SessionsSnapshot(FSMSnapshot):
     """A point-in-time copy of the sessions, together with the inner state machine's snapshot."""
 
     def __init__(
-        self, header: list[int], sessions: list[Any], may_be_left_out: bool, inner: FSMSnapshot | bytes
+        self, header: list[int], sessions: list[Any], can_omit_table: bool, inner: FSMSnapshot | bytes
     ) -> None:
         self._header = header
         self._sessions = sessions
-        self._may_be_left_out = may_be_left_out
+        self._can_omit_table = can_omit_table
         self._inner = inner
 
     def persist(self, sink: SnapshotSink) -> None:
         """Write the sessions, followed by the inner snapshot."""
-        if not self._may_be_left_out:
+        if not self._can_omit_table:
             for piece in self._pieces():
                 sink.write(piece)
         elif isinstance(self._inner, FSMSnapshot):
-            guarded = _Guarded(sink, b"".join(self._pieces()))
+            guarded = _DisambiguatingSink(sink, b"".join(self._pieces()))
             self._inner.persist(guarded)
-            guarded.settle()
+            guarded.write_buffered()
             return
         else:
             sink.write(b"".join(self._pieces()))
@@ -69,7 +69,7 @@ class SessionsSnapshot(FSMSnapshot):
             self._inner.release()
 
 
-class _Guarded(SnapshotSink):
+class _DisambiguatingSink(SnapshotSink):
     """A sink that prepends an empty session table if the data could be mistaken for one."""
 
     def __init__(self, sink: SnapshotSink, empty_table: bytes) -> None:
@@ -86,10 +86,10 @@ class _Guarded(SnapshotSink):
             return self._sink.write(data)
         self._first += data
         if len(self._first) >= len(MAGIC) or not MAGIC.startswith(self._first):
-            self.settle()
+            self.write_buffered()
         return len(data)
 
-    def settle(self) -> None:
+    def write_buffered(self) -> None:
         """Write the buffered bytes, preceded by the empty table if necessary."""
         first, self._first = self._first, None
         if first:
@@ -99,7 +99,7 @@ class _Guarded(SnapshotSink):
         self._sink.flush()
 
     def close(self) -> None:
-        self.settle()
+        self.write_buffered()
         self._sink.close()
 
     def cancel(self) -> None:
@@ -115,13 +115,13 @@ def read(source: BinaryIO) -> tuple[SessionTable, BinaryIO]:
     """
     first = _read_up_to(source, len(MAGIC))
     if first != MAGIC:
-        return SessionTable(), cast(BinaryIO, BufferedReader(_Again(first, source)))
+        return SessionTable(), cast(BinaryIO, BufferedReader(_PrefixedReader(first, source)))
     try:
         most, count = _read_value(source)
         table = SessionTable(most)
         for _ in range(count):
             id, ttl, next, answers = _read_value(source)
-            table.add(id, Session(ttl, next, answers))
+            table.add(id, SessionState(ttl, next, answers))
     except (ConfigError, ValueError, TypeError) as error:
         raise CorruptStoreError(
             f"the session table in the snapshot is truncated or corrupt: {error}"
@@ -146,7 +146,7 @@ def _read_up_to(source: BinaryIO, length: int) -> bytes:
     return b"".join(parts)
 
 
-class _Again(RawIOBase):
+class _PrefixedReader(RawIOBase):
     """A stream that replays bytes that were already read, and then continues with their source."""
 
     def __init__(self, first: bytes, source: BinaryIO) -> None:

@@ -5,7 +5,7 @@ number is applied, an earlier one gets its stored result, and a later one is rej
 the results that it has received, which lets the session discard them.
 
 Every decision must depend on the log alone. Servers split the log into batches differently, so no decision
-may depend on batch boundaries; see ``Session.admit``.
+may depend on batch boundaries; see ``SessionState.admit``.
 """
 
 from __future__ import annotations
@@ -14,37 +14,37 @@ from collections import deque
 from typing import Any
 
 from ..errors import SessionEndedError
-from .codec import ANSWER_GONE, OUT_OF_ORDER, TOO_MANY_OPEN, pack_refusal, refusal
+from .codec import OUT_OF_ORDER, RESULT_DISCARDED, TOO_MANY_UNACKNOWLEDGED, command_error, pack_refusal
 from .extensions import Do
 
-MOST_SESSIONS = 10_000
+DEFAULT_MAX_SESSIONS = 10_000
 """The default limit on open sessions. All servers must agree on the limit, so only a log entry can change it."""
 
-MOST_ANSWERS = 1024
-MOST_ANSWER_BYTES = 1 << 20
+MAX_RESULTS = 1024
+MAX_RESULT_BYTES = 1 << 20
 """The size limit for a single result, and for the total of a session's results apart from the newest ones."""
 
-_NEW = 64
+_RECENT_RESULTS = 64
 
-CLIENT, SILENCE, TTL = WHY_ENDED = ("client", "silence", "ttl")
+CLIENT, SILENCE, TTL = END_REASONS = ("client", "silence", "ttl")
 """Why a session ended: its client closed it, its keepalives stopped, or it belonged to a command whose TTL
 elapsed.
 """
 
 
-class Kept:
+class ResultSlot:
     """A slot for the result of a command, which is empty while the command is being applied."""
 
-    __slots__ = ("answer",)
+    __slots__ = ("result",)
 
-    def __init__(self, answer: bytes | None = None) -> None:
-        self.answer = answer
-
-
-_NOTHING: deque[Kept] = deque(maxlen=0)
+    def __init__(self, result: bytes | None = None) -> None:
+        self.result = result
 
 
-class Session:
+_NOTHING: deque[ResultSlot] = deque(maxlen=0)
+
+
+class SessionState:
     """The sequence number and stored results of one session.
 
     Attributes:
@@ -54,50 +54,50 @@ class Session:
 
     __slots__ = ("_new", "_old", "_old_bytes", "next", "ttl")
 
-    def __init__(self, ttl: float, next: int = 1, answers: list[bytes] | tuple[bytes, ...] = ()) -> None:
+    def __init__(self, ttl: float, next: int = 1, results: list[bytes] | tuple[bytes, ...] = ()) -> None:
         self.ttl = ttl
         self.next = next
         if not next:  # There can be very many such sessions, so they share one empty deque.
             self._old = self._new = _NOTHING
             self._old_bytes = 0
             return
-        kept = [Kept(answer) for answer in answers]
-        self._old = deque(kept[:-_NEW])
-        self._new = deque(kept[-_NEW:])
-        self._old_bytes = sum(len(answer) for answer in answers[:-_NEW])
+        kept = [ResultSlot(answer) for answer in results]
+        self._old = deque(kept[:-_RECENT_RESULTS])
+        self._new = deque(kept[-_RECENT_RESULTS:])
+        self._old_bytes = sum(len(answer) for answer in results[:-_RECENT_RESULTS])
 
-    def forget(self, answered_below: int) -> None:
+    def discard_acknowledged(self, answered_below: int) -> None:
         """Discard the results that the client has acknowledged."""
         first = self.next - len(self._old) - len(self._new)
         for _ in range(min(answered_below, self.next) - first):
             if self._old:
-                self._old_bytes -= len(self._old.popleft().answer or b"")
+                self._old_bytes -= len(self._old.popleft().result or b"")
             else:
                 self._new.popleft()
 
-    def admit(self) -> Kept | None:
+    def admit(self) -> ResultSlot | None:
         """Reserve a slot for the result of the next command. Return None if too many results are
         unacknowledged.
 
         The newest results do not count toward the size limit. Their commands may be in the current batch, so
         whether they exist yet differs between servers.
         """
-        if len(self._old) + len(self._new) >= MOST_ANSWERS or self._old_bytes >= MOST_ANSWER_BYTES:
+        if len(self._old) + len(self._new) >= MAX_RESULTS or self._old_bytes >= MAX_RESULT_BYTES:
             return None
-        if len(self._new) == _NEW:
+        if len(self._new) == _RECENT_RESULTS:
             oldest = self._new.popleft()
             self._old.append(oldest)
-            self._old_bytes += len(oldest.answer or b"")
+            self._old_bytes += len(oldest.result or b"")
         self.next += 1
-        kept = Kept()
+        kept = ResultSlot()
         self._new.append(kept)
         return kept
 
-    def needs_answers(self) -> bool:
+    def needs_pending_results(self) -> bool:
         """Return whether ``admit`` would need the size of a result that is still pending."""
-        return len(self._new) == _NEW and self._new[0].answer is None
+        return len(self._new) == _RECENT_RESULTS and self._new[0].result is None
 
-    def answer_of(self, number: int) -> Kept | None:
+    def get_slot(self, number: int) -> ResultSlot | None:
         """Return the result slot of command ``number``, or None if it was discarded."""
         back = self.next - number
         if back <= len(self._new):
@@ -105,9 +105,9 @@ class Session:
         back -= len(self._new)
         return self._old[-back] if back <= len(self._old) else None
 
-    def stored(self) -> list[Any]:
+    def serialize(self) -> list[Any]:
         """Return the snapshot representation, ``[ttl, next, results]``."""
-        return [self.ttl, self.next, [kept.answer for kept in (*self._old, *self._new)]]
+        return [self.ttl, self.next, [kept.result for kept in (*self._old, *self._new)]]
 
 
 class SessionTable:
@@ -122,27 +122,27 @@ class SessionTable:
         ended: The number of ended sessions for each cause in ``END_REASONS``, for metrics.
     """
 
-    def __init__(self, most: int = MOST_SESSIONS) -> None:
-        self.most = most
-        self.open: dict[int, Session] = {}
+    def __init__(self, max_sessions: int = DEFAULT_MAX_SESSIONS) -> None:
+        self.max_sessions = max_sessions
+        self.open: dict[int, SessionState] = {}
         self.changes = 0
         self.repeated = 0
-        self.ended = dict.fromkeys(WHY_ENDED, 0)
+        self.ended = dict.fromkeys(END_REASONS, 0)
         self._clients = 0
 
-    def succeed(self, before: SessionTable) -> None:
+    def inherit_counters(self, before: SessionTable) -> None:
         """Continue the counters of ``before``, the table that this one replaces."""
         self.changes += before.changes + 1
         self.repeated = before.repeated
         self.ended = before.ended
 
-    def add(self, id: int, session: Session) -> None:
+    def add(self, id: int, session: SessionState) -> None:
         """Add a session."""
         self.open[id] = session
         self.changes += 1
         self._clients += session.next > 0
 
-    def remove(self, id: int, why: str = "") -> bool:
+    def remove(self, id: int, reason: str = "") -> bool:
         """Remove a session, and return whether it existed.
 
         Args:
@@ -153,17 +153,17 @@ class SessionTable:
             return False
         self.changes += 1
         self._clients -= session.next > 0
-        if why:
-            self.ended[why if session.next else TTL] += 1
+        if reason:
+            self.ended[reason if session.next else TTL] += 1
         return True
 
     def is_full(self, for_client: bool) -> bool:
         """Return whether the limit on client sessions, or on sessions without a client, has been reached."""
         if for_client:
-            return self._clients >= self.most
-        return len(self.open) - self._clients >= 10 * self.most
+            return self._clients >= self.max_sessions
+        return len(self.open) - self._clients >= 10 * self.max_sessions
 
-    def admit(self, do: Do) -> Kept | bytes | None:
+    def admit(self, do: Do) -> ResultSlot | bytes | None:
         """Decide whether to apply a command.
 
         Returns:
@@ -177,17 +177,17 @@ class SessionTable:
             # backup.
             return pack_refusal(SessionEndedError(do.session))
         if do.number > session.next:
-            return pack_refusal(refusal(OUT_OF_ORDER, session.next))
+            return pack_refusal(command_error(OUT_OF_ORDER, session.next))
         if do.number < session.next:
-            kept = session.answer_of(do.number)
-            answer = kept.answer if kept else pack_refusal(refusal(ANSWER_GONE))
+            kept = session.get_slot(do.number)
+            answer = kept.result if kept else pack_refusal(command_error(RESULT_DISCARDED))
             self.repeated += answer is not None  # If the result is pending, the caller calls again.
             return answer
-        if session.needs_answers():
+        if session.needs_pending_results():
             return None
-        session.forget(do.answered_below)
-        return session.admit() or pack_refusal(refusal(TOO_MANY_OPEN))
+        session.discard_acknowledged(do.answered_below)
+        return session.admit() or pack_refusal(command_error(TOO_MANY_UNACKNOWLEDGED))
 
-    def is_as_new(self) -> bool:
+    def is_pristine(self) -> bool:
         """Return whether the table is in its initial state, so that a snapshot can omit it."""
-        return not self.open and self.most == MOST_SESSIONS
+        return not self.open and self.max_sessions == DEFAULT_MAX_SESSIONS

@@ -8,13 +8,13 @@ from typing import Any, BinaryIO, NamedTuple
 
 from ..configuration import Configuration
 from ..errors import ConfigError, StateFullError
-from ..fsm import FSM, BackupRewriter, BatchingFSM, ConfigurationStore, FSMSnapshot, refuse_coroutines
+from ..fsm import FSM, BackupRewriter, BatchingFSM, ConfigurationStore, FSMSnapshot, check_plain_methods
 from ..log import Log
-from .codec import applying, pack_answer, pack_refusal, refusal
+from .codec import applying, command_error, pack_answer, pack_refusal
 from .extensions import MARK, Do, End, Extension, Open, SetLimit, read_extension
 from .semaphores import delay_grants
-from .session_snapshot import as_stored, read
-from .session_table import CLIENT, MOST_ANSWER_BYTES, SILENCE, Kept, Session, SessionTable
+from .session_snapshot import read, wrap_snapshot
+from .session_table import CLIENT, MAX_RESULT_BYTES, SILENCE, ResultSlot, SessionState, SessionTable
 from .store import Store
 
 FORMAT = 1
@@ -30,10 +30,10 @@ class NewerFormatError(Exception):
 class _Admitted(NamedTuple):
     """A command that is ready for the inner state machine, and the destination of its result."""
 
-    place: int
+    position: int
     log: Log
-    is_answered_in_bytes: bool
-    kept: Kept | None
+    encodes_result: bool
+    slot: ResultSlot | None
 
 
 class Sessions(ConfigurationStore, BackupRewriter):
@@ -67,7 +67,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
         """
         _check_inner(fsm)
         self.fsm = fsm
-        self._takes_batches = isinstance(fsm, BatchingFSM)
+        self._is_batching = isinstance(fsm, BatchingFSM)
         self._table = SessionTable()
         self._epoch = 0
 
@@ -116,7 +116,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
 
     def apply(self, log: Log) -> Any:
         """Apply an entry. If it is a retry of an applied command, return the stored result instead."""
-        if not self._takes_batches and not log.extensions.startswith(MARK):
+        if not self._is_batching and not log.extensions.startswith(MARK):
             return self.fsm.apply(log)
         (answer,) = self._apply_all([log])
         if isinstance(answer, Exception):
@@ -128,14 +128,14 @@ class Sessions(ConfigurationStore, BackupRewriter):
         captured = self.fsm.snapshot()
         if not isinstance(captured, bytes | FSMSnapshot):
             return captured  # The server reports the invalid type.
-        return as_stored(self._table, captured)
+        return wrap_snapshot(self._table, captured)
 
     def restore(self, source: BinaryIO) -> None:
         """Replace the sessions and the inner state. A snapshot taken without sessions leaves none open."""
         self._epoch += 1
         table, rest = read(source)
         self.fsm.restore(rest)
-        table.succeed(self._table)
+        table.inherit_counters(self._table)
         self._table = table
 
     def restore_backup(self, source: BinaryIO, index: int) -> bool:
@@ -148,7 +148,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
         """
         store = self.fsm if isinstance(self.fsm, Store) else None
         replaced_ttls = self.open
-        replaced = [] if store is None else store._capture_shelves()
+        replaced = [] if store is None else store._capture_semaphores()
         self.restore(source)
         table = self._table
         clients = {id: session.ttl for id, session in table.open.items() if session.next}
@@ -157,13 +157,13 @@ class Sessions(ConfigurationStore, BackupRewriter):
             # commands and expires through the log. Clients identify their session by its exact TTL, so the
             # changed TTL makes leaders of every version reject their keepalives.
             table.remove(id)
-            table.add(id, Session(nextafter(ttl, inf), 0))
+            table.add(id, SessionState(nextafter(ttl, inf), 0))
         if store is None:
             return bool(clients)
-        restored = store._capture_shelves()
-        shelves = delay_grants(restored, table, replaced, replaced_ttls, index)
-        store._replace_shelves(shelves)
-        return bool(clients) or shelves != restored
+        restored = store._capture_semaphores()
+        semaphores = delay_grants(restored, table, replaced, replaced_ttls, index)
+        store._replace_semaphores(semaphores)
+        return bool(clients) or semaphores != restored
 
     def is_fatal(self, error: Exception) -> bool:
         """Return whether ``error`` must stop the server: the log format is too new, or the inner state
@@ -183,32 +183,32 @@ class Sessions(ConfigurationStore, BackupRewriter):
         """Return one result for each entry. A result is an exception only if it is fatal or the entry has no
         session metadata.
         """
-        answers: list[Any] = [None] * len(logs)
-        together: list[_Admitted] = []  # Passed to the inner state machine as one batch.
-        for place, log in enumerate(logs):
+        results: list[Any] = [None] * len(logs)
+        pending: list[_Admitted] = []  # Passed to the inner state machine as one batch.
+        for position, log in enumerate(logs):
             if not log.extensions.startswith(MARK):
-                together.append(_Admitted(place, log, False, None))
+                pending.append(_Admitted(position, log, False, None))
                 continue
             extension = _read(log)
             if isinstance(extension, Do) and not extension.ttl:
                 admitted = self._admit(extension)
                 if admitted is None:
-                    self._hand_on(together, answers)
+                    self._apply_pending(pending, results)
                     admitted = self._admit(extension)
                 if isinstance(admitted, bytes):
-                    answers[place] = admitted
+                    results[position] = admitted
                 else:
-                    together.append(_Admitted(place, log, True, admitted if extension.session else None))
+                    pending.append(_Admitted(position, log, True, admitted if extension.session else None))
                 continue
-            self._hand_on(together, answers)
-            answers[place] = self._apply_alone(log, extension)
-        self._hand_on(together, answers)
-        return answers
+            self._apply_pending(pending, results)
+            results[position] = self._apply_unbatched(log, extension)
+        self._apply_pending(pending, results)
+        return results
 
-    def _admit(self, do: Do) -> Kept | bytes | None:
-        return self._table.admit(do) if do.session else _NOT_KEPT
+    def _admit(self, do: Do) -> ResultSlot | bytes | None:
+        return self._table.admit(do) if do.session else _NO_SLOT
 
-    def _apply_alone(self, log: Log, extension: Extension | None) -> Any:
+    def _apply_unbatched(self, log: Log, extension: Extension | None) -> Any:
         """Apply an entry that cannot be batched: open, end, set a limit, or a command with its own TTL."""
         match extension:
             case Open(ttl):
@@ -219,7 +219,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
                 return self._set_limit(name, value)
             case Do():
                 return self._apply_with_ttl(log, extension)
-        return pack_refusal(refusal("BadCommand"))
+        return pack_refusal(command_error("BadCommand"))
 
     def _apply_with_ttl(self, log: Log, do: Do) -> Any:
         admitted = self._admit(do)
@@ -228,9 +228,9 @@ class Sessions(ConfigurationStore, BackupRewriter):
         answers = [None]
         command = _Admitted(0, log, True, admitted if do.session else None)
         if self._table.is_full(for_client=False):
-            return _keep(command, pack_refusal(StateFullError("sessions")))
-        self._table.add(log.index, Session(do.ttl, 0))
-        self._hand_on([command], answers)
+            return _store_result(command, pack_refusal(StateFullError("sessions")))
+        self._table.add(log.index, SessionState(do.ttl, 0))
+        self._apply_pending([command], answers)
         if _is_success(answers[0]):
             return answers[0]
         ended = self._end(log.index, 0, log)  # A failed command leaves nothing for its session to own.
@@ -239,19 +239,19 @@ class Sessions(ConfigurationStore, BackupRewriter):
     def _open(self, id: int, ttl: float) -> bytes:
         if self._table.is_full(for_client=True):
             return pack_refusal(StateFullError("sessions"))
-        self._table.add(id, Session(ttl))
+        self._table.add(id, SessionState(ttl))
         return pack_answer(id)
 
-    def _end(self, session: int, term: int, log: Log, why: str = "") -> Any:
+    def _end(self, session: int, term: int, log: Log, reason: str = "") -> Any:
         """End a session. An expiry is valid only in its leader's term, because a later leader may have had a
         keepalive.
         """
-        if (term and term != log.term) or not self._table.remove(session, why):
+        if (term and term != log.term) or not self._table.remove(session, reason):
             return pack_answer(False)
-        tell = getattr(self.fsm, "session_ended", None)
-        if tell is not None:
+        notify = getattr(self.fsm, "session_ended", None)
+        if notify is not None:
             try:
-                tell(session, log)
+                notify(session, log)
             except Exception as error:
                 return error if self.fsm.is_fatal(error) else pack_refusal(error)
         return pack_answer(True)
@@ -265,27 +265,27 @@ class Sessions(ConfigurationStore, BackupRewriter):
                 )
             return pack_answer(True)
         if name == "sessions":
-            self._table.most = value
+            self._table.max_sessions = value
             return pack_answer(True)
-        take_over = getattr(self.fsm, "set_limit", None)
-        return pack_answer(bool(take_over and take_over(name, value)))
+        set_limit = getattr(self.fsm, "set_limit", None)
+        return pack_answer(bool(set_limit and set_limit(name, value)))
 
     # Calling the inner state machine
 
-    def _hand_on(self, commands: list[_Admitted], answers: list[Any]) -> None:
+    def _apply_pending(self, commands: list[_Admitted], outcomes: list[Any]) -> None:
         """Apply ``commands`` to the inner state machine, record their results, and clear the list."""
         if not commands:
             return
         results = self._results([command.log for command in commands])
         for command, (result, error) in zip(commands, results, strict=True):
-            if error is not None and (not command.is_answered_in_bytes or self.fsm.is_fatal(error)):
-                answers[command.place] = error
-            elif command.is_answered_in_bytes:
-                answers[command.place] = _keep(
+            if error is not None and (not command.encodes_result or self.fsm.is_fatal(error)):
+                outcomes[command.position] = error
+            elif command.encodes_result:
+                outcomes[command.position] = _store_result(
                     command, pack_answer(result) if error is None else pack_refusal(error)
                 )
             else:
-                answers[command.place] = result
+                outcomes[command.position] = result
         commands.clear()
 
     def _results(self, logs: list[Log]) -> list[tuple[Any, Exception | None]]:
@@ -320,10 +320,10 @@ def _check_inner(fsm: Any) -> None:
         raise ConfigError(
             f"fsm must be an FSM instance that is not already wrapped in Sessions, got {str(fsm)[:200]!r}"
         )
-    refuse_coroutines(fsm)
+    check_plain_methods(fsm)
 
 
-_NOT_KEPT = Kept()
+_NO_SLOT = ResultSlot()
 """The placeholder slot for commands without a session."""
 
 _SUCCESS = pack_answer(None)[:2]
@@ -340,13 +340,13 @@ def _read(log: Log) -> Extension | None:
         return None
 
 
-def _keep(command: _Admitted, answer: bytes) -> bytes:
+def _store_result(command: _Admitted, result: bytes) -> bytes:
     """Store the result if the command has a session, and return what this attempt and every retry will
     receive.
     """
-    if command.kept is None:
-        return answer
-    if len(answer) > MOST_ANSWER_BYTES:
-        answer = pack_refusal(refusal("ResultTooLarge", len(answer)))
-    command.kept.answer = answer
-    return answer
+    if command.slot is None:
+        return result
+    if len(result) > MAX_RESULT_BYTES:
+        result = pack_refusal(command_error("ResultTooLarge", len(result)))
+    command.slot.result = result
+    return result

@@ -14,23 +14,32 @@ from ..errors import CommandTooLargeError, ConfigError, ConflictError, StateFull
 from ..fsm import BatchingFSM
 from ..log import Log
 from . import store_snapshot
-from .changes import OVERHEAD, Changes, Entry, Page, Recent, Sizes
-from .codec import pack_answer, pack_refusal, refusal
+from .changes import OVERHEAD, ChangeHistory, Changes, Entry, Page, Sizes
+from .codec import command_error, pack_answer, pack_refusal
 from .commands import LARGEST_NUMBER, decode
 from .extensions import session_of
-from .semaphores import MOST_TICKETS, Asker, Captured, Grant, Holder, SemaphoreInfo, Shelves, stored
-from .session_table import MOST_ANSWER_BYTES
-from .table import Read, Table
+from .semaphores import (
+    MAX_TICKETS,
+    Grant,
+    Holder,
+    Requester,
+    SemaphoreInfo,
+    SemaphoreSnapshot,
+    SemaphoreTable,
+    serialize_semaphore,
+)
+from .session_table import MAX_RESULT_BYTES
+from .table import KeyTable, PageLimits
 
 _log = logging.getLogger(__name__)
 
-MOST_BYTES = 1 << 30
+DEFAULT_MAX_BYTES = 1 << 30
 """The default size limit of the state. All servers must agree on the limit, so only a log entry can change
 it.
 """
-_ROOM_IN_ANSWER = 100
+_RESULT_OVERHEAD = 100
 """An upper bound on the bytes that an ``acquire`` result needs in addition to its item."""
-_FEW_KEYS = 1000
+_SAFE_CONFLICT_KEYS = 1000
 """This many keys always fit in a stored result, even at the maximum key length."""
 
 
@@ -57,13 +66,13 @@ class Store(BatchingFSM):
         self._lock = Lock()  # Keeps readers out while a command is applied.
         # Needs no lock: each access is a single atomic operation.
         self._watchers: dict[object, Callable[[], Any]] = {}
-        self._most_bytes = MOST_BYTES
+        self._max_bytes = DEFAULT_MAX_BYTES
         self._index = 0
         self._replaced_index = 0  # The index before the most recent restore.
         self._epoch = 0
-        self._table = Table({})
-        self._shelves = Shelves()
-        self._recent = Recent(recent_bytes)
+        self._table = KeyTable({})
+        self._semaphores = SemaphoreTable()
+        self._history = ChangeHistory(recent_bytes)
 
     # FSM interface
 
@@ -71,60 +80,60 @@ class Store(BatchingFSM):
         """Apply commands and return their results. The result of a rejected command is an exception instance."""
         answers = []
         if logs:
-            self._recent.begin(logs[0].index)
+            self._history.record_command(logs[0].index)
         for log in logs:
             with self._lock:  # Lock per command, so that readers do not wait for the whole batch.
-                answers.append(self._answer(log))
-        self._tell_watchers()
+                answers.append(self._apply_command(log))
+        self._notify_watchers()
         return answers
 
     def session_ended(self, session: int, log: Log) -> None:
         """Delete the ephemeral keys of a session, and pass its grants on to the next waiters."""
         with self._lock:
-            self._recent.begin(log.index)
+            self._history.record_command(log.index)
             self._index = log.index
-            for key in self._table.bound_to(session):
+            for key in self._table.ephemeral_keys(session):
                 self._delete(key, log.index)
-            self._shelves.end_session(session, log.index)
-        self._tell_watchers()
+            self._semaphores.end_session(session, log.index)
+        self._notify_watchers()
 
     def set_limit(self, name: str, value: int) -> bool:
         """Set ``store_bytes``, the size limit of the state. Return False if ``name`` is anything else."""
         if name != "store_bytes":
             return False
-        self._most_bytes = value
+        self._max_bytes = value
         return True
 
     def snapshot(self) -> store_snapshot.StoreSnapshot:
         """Return a point-in-time snapshot. Commands are blocked only while a shallow copy is made."""
         with self._lock:
-            header = store_snapshot.Header(self._index, self._most_bytes)
-            return store_snapshot.StoreSnapshot(header, dict(self._table.cells), self._shelves.captured())
+            header = store_snapshot.Header(self._index, self._max_bytes)
+            return store_snapshot.StoreSnapshot(header, dict(self._table.cells), self._semaphores.capture())
 
     def restore(self, source: BinaryIO) -> None:
         """Replace the entire state. Watchers receive a full snapshot next."""
-        header, cells, shelves = store_snapshot.read(source)
-        table = Table(cells)
+        header, cells, semaphores = store_snapshot.read(source)
+        table = KeyTable(cells)
         with self._lock:
             self._replaced_index = self._index
-            self._index, self._most_bytes = header
+            self._index, self._max_bytes = header
             self._epoch += 1
-            self._table, self._shelves = table, shelves
-            self._recent = Recent(self._recent_bytes, start=self._index)
-        self._tell_watchers()
+            self._table, self._semaphores = table, semaphores
+            self._history = ChangeHistory(self._recent_bytes, start=self._index)
+        self._notify_watchers()
 
-    def _capture_shelves(self) -> list[Captured]:
+    def _capture_semaphores(self) -> list[SemaphoreSnapshot]:
         """Return a copy of all locks and queues, for ``Sessions.restore_backup``."""
         with self._lock:
-            return self._shelves.captured()
+            return self._semaphores.capture()
 
-    def _replace_shelves(self, captured: list[Captured]) -> None:
+    def _replace_semaphores(self, captured: list[SemaphoreSnapshot]) -> None:
         """Replace all locks and queues, for ``Sessions.restore_backup``."""
-        shelves = Shelves()
+        shelves = SemaphoreTable()
         for shelf in captured:
-            shelves.restore_shelf(stored(shelf))
+            shelves.restore_semaphore(serialize_semaphore(shelf))
         with self._lock:
-            self._shelves = shelves
+            self._semaphores = shelves
 
     # Reads
 
@@ -152,12 +161,12 @@ class Store(BatchingFSM):
             most_bytes: The maximum size of the page. The first key is included even if it is larger.
         """
         with self._lock:
-            return self._table.page(prefix, after, self._index, Read(limit, most_bytes))
+            return self._table.page(prefix, after, self._index, PageLimits(limit, most_bytes))
 
     def reaches(self, after: int) -> bool:
         """Return whether ``changes`` can continue from the cursor ``after`` without sending a full snapshot."""
         with self._lock:
-            return self._has_nothing_since(after) or self._recent.reaches(after)
+            return self._is_up_to_date(after) or self._history.covers(after)
 
     def changes(self, after: int | None, prefix: str = "", most_bytes: int = 1 << 20) -> Changes | None:
         """Return the changes to keys under ``prefix`` since a cursor, or None if no command was applied
@@ -171,13 +180,13 @@ class Store(BatchingFSM):
                 never split, but shares its values with the store instead of copying them.
         """
         with self._lock:
-            if after is not None and self._has_nothing_since(after):
+            if after is not None and self._is_up_to_date(after):
                 return None
-            if after is None or not self._recent.reaches(after):
+            if after is None or not self._history.covers(after):
                 index, cells = self._index, list(self._table.all(prefix))
                 is_full = True
             else:
-                index, recent = self._recent.after(after, self._index, most_bytes)
+                index, recent = self._history.after(after, self._index, most_bytes)
                 is_full = False
         if is_full:
             return Changes(index, {key: Entry(key, cell[0], cell[1]) for key, cell in cells}, [], True)
@@ -198,17 +207,17 @@ class Store(BatchingFSM):
     def grants(self, session: int) -> list[Grant]:
         """Return the locks and queue items that a session holds, sorted by name and ticket."""
         with self._lock:
-            return self._shelves.loans_of(session)
+            return self._semaphores.session_grants(session)
 
     def holders(self, shelf: str) -> list[Holder]:
         """Return the holders of the lock or queue named ``shelf``, oldest grant first."""
         with self._lock:
-            return self._shelves.holders(shelf)
+            return self._semaphores.holders(shelf)
 
     def waiting(self, shelf: str) -> int:
         """Return the number of requests waiting for the lock or queue named ``shelf``."""
         with self._lock:
-            return self._shelves.waiting(shelf)
+            return self._semaphores.waiting(shelf)
 
     def busiest(self, limit: int = 50, most_people: int = 10) -> list[SemaphoreInfo]:
         """Return summaries of the locks and queues that have the most waiters.
@@ -218,33 +227,33 @@ class Store(BatchingFSM):
             most_people: The maximum number of holders, and of waiters, listed for each.
         """
         with self._lock:
-            shelves = self._shelves.all()
+            semaphores = self._semaphores.all()
         # Rank without the lock: there may be very many semaphores, and a race only affects which ones are
         # shown.
-        chosen = nlargest(limit, shelves, key=lambda one: (len(one[1].line), len(one[1].lent)))
+        chosen = nlargest(limit, semaphores, key=lambda one: (len(one[1].waiters), len(one[1].granted)))
         with self._lock:
-            found = [shelf.look(name, most_people) for name, shelf in chosen if not shelf.is_idle()]
+            found = [shelf.summarize(name, most_people) for name, shelf in chosen if not shelf.is_idle()]
         return sorted(found, key=lambda one: (-one.waiting, one.shelf))
 
     def sizes(self) -> Sizes:
         """Return the number of keys, the size of the state and the number of tickets."""
         with self._lock:
-            table, shelves = self._table, self._shelves
-            return Sizes(len(table.cells), table.bytes + shelves.bytes, shelves.tickets)
+            table, semaphores = self._table, self._semaphores
+            return Sizes(len(table.cells), table.bytes + semaphores.bytes, semaphores.tickets)
 
     def granted(self) -> int:
         """Return the number of locks and queue items currently held. The other tickets in ``sizes`` are
         waiting.
         """
         with self._lock:
-            return sum(len(shelf.lent) for _, shelf in self._shelves.all())
+            return sum(len(shelf.granted) for _, shelf in self._semaphores.all())
 
     loans = grants
     """Alias of ``grants``."""
     lent = granted
     """Alias of ``granted``."""
 
-    def _has_nothing_since(self, cursor: int) -> bool:
+    def _is_up_to_date(self, cursor: int) -> bool:
         """Return whether ``cursor`` is current or comes from a member that is ahead of this one.
 
         A cursor that is ahead only because an older state was restored here does not qualify.
@@ -253,12 +262,12 @@ class Store(BatchingFSM):
 
     # Commands
 
-    def _answer(self, log: Log) -> Any:
+    def _apply_command(self, log: Log) -> Any:
         self._index = log.index
         try:
             command = decode(log.data)
         except (ConfigError, CommandTooLargeError):
-            return refusal("BadCommand")
+            return command_error("BadCommand")
         return _VERBS[command[1]](self, log, *command[2:])
 
     def _write(
@@ -267,7 +276,7 @@ class Store(BatchingFSM):
         table = self._table
         session = session_of(log) if bound else 0
         if bound and not session:
-            return refusal("NeedsSession")
+            return command_error("NeedsSession")
         if expect:
             found = {
                 key: table.revision(key) for key, wanted in expect.items() if table.revision(key) != wanted
@@ -283,70 +292,70 @@ class Store(BatchingFSM):
 
     def _add(self, log: Log, key: str, amount: int) -> Any:
         cell = self._table.cells.get(key)
-        old, session = (_number(cell[0]), cell[2]) if cell else (0, 0)
+        old, session = (_parse_number(cell[0]), cell[2]) if cell else (0, 0)
         if old is None or abs(old + amount) > LARGEST_NUMBER:
-            return refusal("NotANumber")
+            return command_error("NotANumber")
         value = b"%d" % (old + amount)
         if self._is_full(self._table.growth({key: value}, [])):
             return StateFullError()
         self._put(key, value, log.index, session)
         return old + amount
 
-    def _stock(self, log: Log, shelf: str, item: bytes) -> Any:
-        if self._shelves.slots(shelf):
-            return refusal("WrongShelf", self._shelves.slots(shelf))
+    def _enqueue(self, log: Log, shelf: str, item: bytes) -> Any:
+        if self._semaphores.slots(shelf):
+            return command_error("WrongShelf", self._semaphores.slots(shelf))
         if self._is_full(len(item) + OVERHEAD):
             return StateFullError()
-        self._shelves.stock(shelf, item, log.index)
+        self._semaphores.enqueue(shelf, item, log.index)
         return log.index
 
-    def _take(self, log: Log, shelf: str, slots: int, note: bytes) -> Any:
+    def _acquire(self, log: Log, shelf: str, slots: int, note: bytes) -> Any:
         session = session_of(log)
         if not session:
-            return refusal("NeedsSession")
-        there = self._shelves.slots(shelf)
-        if there is not None and there != slots:
-            return refusal("WrongShelf", there)
-        if self._shelves.tickets >= MOST_TICKETS:
+            return command_error("NeedsSession")
+        existing_slots = self._semaphores.slots(shelf)
+        if existing_slots is not None and existing_slots != slots:
+            return command_error("WrongShelf", existing_slots)
+        if self._semaphores.tickets >= MAX_TICKETS:
             return StateFullError("tickets")
-        self._shelves.take(shelf, slots, Asker(session, note), log.index)
-        loan = self._shelves.loan(shelf, log.index)
-        if loan is None:
+        self._semaphores.acquire(shelf, slots, Requester(session, note), log.index)
+        grant = self._semaphores.get_grant(shelf, log.index)
+        if grant is None:
             return [log.index, 0, b"", 0]
-        answer = [log.index, loan.token, loan.item, loan.attempt]
+        result = [log.index, grant.token, grant.item, grant.attempt]
         # If the result is too large for a session to store, the client would get an error and never learn of
         # its grant. Respond as if the request were waiting; the client then finds the grant through
         # ``grants``.
-        return [log.index, 0, b"", loan.attempt] if _is_too_large(answer, loan.item) else answer
+        return [log.index, 0, b"", grant.attempt] if _is_too_large(result, grant.item) else result
 
-    def _end(self, log: Log, shelf: str, ticket: int, is_done: bool) -> bool:
-        return self._shelves.end(shelf, ticket, session_of(log), log.index, is_done)
+    def _end(self, log: Log, shelf: str, ticket: int, is_acked: bool) -> bool:
+        return self._semaphores.end(shelf, ticket, session_of(log), log.index, is_acked)
 
-    def _back(self, log: Log, shelf: str, ticket: int) -> bool:
+    def _release(self, log: Log, shelf: str, ticket: int) -> bool:
         return self._end(log, shelf, ticket, False)
 
-    def _done(self, log: Log, shelf: str, ticket: int) -> bool:
+    def _ack(self, log: Log, shelf: str, ticket: int) -> bool:
         return self._end(log, shelf, ticket, True)
 
     def _put(self, key: str, value: bytes, index: int, session: int) -> None:
         self._table.put(key, value, index, session)
-        self._recent.add(index, (key, value))
+        self._history.add(index, (key, value))
 
     def _delete(self, key: str, index: int) -> bool:
         if not self._table.delete(key):
             return False
-        self._recent.add(index, (key, None))
+        self._history.add(index, (key, None))
         return True
 
     def _is_full(self, growth: int) -> bool:
-        return growth > 0 and self._table.bytes + self._shelves.bytes + growth > self._most_bytes
+        return growth > 0 and self._table.bytes + self._semaphores.bytes + growth > self._max_bytes
 
     # Watchers
 
     def _unsubscribe(self, key: object) -> None:
         self._watchers.pop(key, None)
 
-    def _tell_watchers(self) -> None:
+    def _notify_watchers(self) -> None:
         for callback in list(self._watchers.values()):
             try:
                 callback()
@@ -357,28 +366,28 @@ class Store(BatchingFSM):
 _VERBS: dict[str, Callable[..., Any]] = {
     "write": Store._write,
     "add": Store._add,
-    "stock": Store._stock,
-    "take": Store._take,
-    "back": Store._back,
-    "done": Store._done,
+    "stock": Store._enqueue,
+    "take": Store._acquire,
+    "back": Store._release,
+    "done": Store._ack,
 }
 
 
 def _conflict(found: dict[str, int]) -> ConflictError:
     """Return a ConflictError for ``found``, with fewer keys if it would be too large for a session to store."""
     error = ConflictError(found)
-    if len(found) > _FEW_KEYS and len(pack_refusal(error)) > MOST_ANSWER_BYTES:
-        return ConflictError(dict(islice(found.items(), _FEW_KEYS)))
+    if len(found) > _SAFE_CONFLICT_KEYS and len(pack_refusal(error)) > MAX_RESULT_BYTES:
+        return ConflictError(dict(islice(found.items(), _SAFE_CONFLICT_KEYS)))
     return error
 
 
 def _is_too_large(answer: list[Any], item: bytes) -> bool:
     """Return whether ``answer``, which contains ``item``, is too large for a session to store."""
-    most = MOST_ANSWER_BYTES
-    return len(item) > most - _ROOM_IN_ANSWER and len(pack_answer(answer)) > most
+    limit = MAX_RESULT_BYTES
+    return len(item) > limit - _RESULT_OVERHEAD and len(pack_answer(answer)) > limit
 
 
-def _number(text: bytes) -> int | None:
+def _parse_number(text: bytes) -> int | None:
     """Parse a decimal integer. Return None if ``text`` is not one, or has too many digits for 64 bits."""
     if len(text) > 20 or not text.removeprefix(b"-").isdigit():
         return None

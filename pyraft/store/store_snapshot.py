@@ -14,29 +14,29 @@ import msgpack
 from ..errors import CorruptStoreError
 from ..fsm import FSMSnapshot
 from ..snapshots.base import SnapshotSink
-from .semaphores import Captured, Shelves, stored
+from .semaphores import SemaphoreSnapshot, SemaphoreTable, serialize_semaphore
 from .table import Cell
 
 MAGIC = b"pyraft-store-1\n"
 
 _CHUNK = 256 * 1024
-_LARGEST_VALUE = 1 << 30
+_MAX_VALUE_BYTES = 1 << 30
 
 
 class Header(NamedTuple):
     """The last applied index and the size limit of the store."""
 
     applied: int
-    most_bytes: int
+    max_bytes: int
 
 
 class StoreSnapshot(FSMSnapshot):
     """A point-in-time copy of a ``Store``."""
 
-    def __init__(self, header: Header, cells: dict[str, Cell], shelves: list[Captured]) -> None:
+    def __init__(self, header: Header, cells: dict[str, Cell], semaphores: list[SemaphoreSnapshot]) -> None:
         self._header = header
         self._cells = cells
-        self._shelves = shelves
+        self._semaphores = semaphores
 
     def persist(self, sink: SnapshotSink) -> None:
         """Write the state in sorted order, so that equal states produce equal bytes."""
@@ -52,18 +52,18 @@ class StoreSnapshot(FSMSnapshot):
         sink.write(b"".join(parts))
 
     def _values(self) -> Iterator[Any]:
-        yield [*self._header, len(self._cells), len(self._shelves)]
+        yield [*self._header, len(self._cells), len(self._semaphores)]
         for key in sorted(self._cells):
             yield [key, *self._cells[key]]
-        for shelf in sorted(self._shelves, key=lambda one: one.name):
-            yield stored(shelf)
+        for shelf in sorted(self._semaphores, key=lambda one: one.name):
+            yield serialize_semaphore(shelf)
 
     def release(self) -> None:
         """Free the copy."""
-        self._cells, self._shelves = {}, []
+        self._cells, self._semaphores = {}, []
 
 
-def read(source: BinaryIO) -> tuple[Header, dict[str, Cell], Shelves]:
+def read(source: BinaryIO) -> tuple[Header, dict[str, Cell], SemaphoreTable]:
     """Read a snapshot, and return its header, keys and semaphores.
 
     Raises:
@@ -76,18 +76,18 @@ def read(source: BinaryIO) -> tuple[Header, dict[str, Cell], Shelves]:
         raise CorruptStoreError(
             f"the snapshot is not in a Store format that this version supports: it starts with {magic!r}"
         )
-    values = msgpack.Unpacker(source, max_buffer_size=_LARGEST_VALUE)
+    values = msgpack.Unpacker(source, max_buffer_size=_MAX_VALUE_BYTES)
     try:
         *header, keys, names = next(values)
         cells: dict[str, Cell] = {}
         for _ in range(keys):
             key, value, revision, session = next(values)
             cells[key] = (value, revision, session)
-        shelves = Shelves()
+        semaphores = SemaphoreTable()
         for _ in range(names):
-            shelves.restore_shelf(next(values))
+            semaphores.restore_semaphore(next(values))
         if next(values, None) is not None:
             raise ValueError("unexpected data after the last value")
-        return Header(*header), cells, shelves
+        return Header(*header), cells, semaphores
     except (StopIteration, ValueError, TypeError) as error:
         raise CorruptStoreError(f"the Store snapshot is truncated or corrupt: {error!r}") from error

@@ -14,20 +14,20 @@ from .changes import OVERHEAD, Entry, Page
 Cell = tuple[bytes, int, int]
 """A value, its revision and its session (0 for none). The garbage collector stops tracking plain tuples."""
 
-_PIECE = 1024
+_CHUNK_KEYS = 1024
 """The maximum number of keys per chunk. With a single list, an insertion takes 64 µs at 100,000 keys and 941
 µs at a million.
 """
 
 
-class Read(NamedTuple):
+class PageLimits(NamedTuple):
     """The size limits of one page."""
 
-    most_keys: int
-    most_bytes: int
+    max_keys: int
+    max_bytes: int
 
 
-class Table:
+class KeyTable:
     """The keys with their values, revisions and sessions. Not thread-safe.
 
     Attributes:
@@ -71,7 +71,7 @@ class Table:
         self._unbind(key, old[2])
         return True
 
-    def bound_to(self, session: int) -> list[str]:
+    def ephemeral_keys(self, session: int) -> list[str]:
         """Return the ephemeral keys of a session, sorted."""
         return sorted(self._bound.get(session, ()))
 
@@ -86,16 +86,16 @@ class Table:
             grown -= _size(key, old[0]) if old else 0
         return grown
 
-    def page(self, prefix: str, after: str, index: int, most: Read) -> Page:
+    def page(self, prefix: str, after: str, index: int, limits: PageLimits) -> Page:
         """Return the first keys under ``prefix`` that are greater than ``after``. The first key is included
         at any size.
         """
         entries: list[Entry] = []
         size = 0
-        for key in self._order.since(prefix, after):
+        for key in self._order.scan(prefix, after):
             value, revision, _ = self.cells[key]
             size += _size(key, value)
-            if entries and (len(entries) >= most.most_keys or size > most.most_bytes):
+            if entries and (len(entries) >= limits.max_keys or size > limits.max_bytes):
                 return Page(entries, index, True)
             entries.append(Entry(key, value, revision))
         return Page(entries, index, False)
@@ -103,7 +103,7 @@ class Table:
     def all(self, prefix: str) -> Iterator[tuple[str, Cell]]:
         """Iterate over all keys under ``prefix`` and their cells, in sorted order."""
         cells = self.cells
-        return ((key, cells[key]) for key in self._order.since(prefix, ""))
+        return ((key, cells[key]) for key in self._order.scan(prefix, ""))
 
     def _bind(self, key: str, session: int) -> None:
         if session:
@@ -126,45 +126,45 @@ class SortedKeys:
 
     def __init__(self, keys: Iterable[str] = ()) -> None:
         ordered = sorted(keys)
-        half = _PIECE // 2
-        self._pieces = [ordered[start : start + half] for start in range(0, len(ordered), half)]
-        self._lasts = [piece[-1] for piece in self._pieces]
+        half = _CHUNK_KEYS // 2
+        self._chunks = [ordered[start : start + half] for start in range(0, len(ordered), half)]
+        self._last_keys = [piece[-1] for piece in self._chunks]
 
     def add(self, key: str) -> None:
         """Add a key, which must not be in the set."""
-        if not self._pieces:
-            self._pieces, self._lasts = [[key]], [key]
+        if not self._chunks:
+            self._chunks, self._last_keys = [[key]], [key]
             return
-        place = min(bisect_left(self._lasts, key), len(self._lasts) - 1)
-        piece = self._pieces[place]
+        position = min(bisect_left(self._last_keys, key), len(self._last_keys) - 1)
+        piece = self._chunks[position]
         insort(piece, key)
-        if len(piece) > _PIECE:
+        if len(piece) > _CHUNK_KEYS:
             half = len(piece) // 2
-            self._pieces[place : place + 1] = [piece[:half], piece[half:]]
-            self._lasts[place : place + 1] = [piece[half - 1], piece[-1]]
+            self._chunks[position : position + 1] = [piece[:half], piece[half:]]
+            self._last_keys[position : position + 1] = [piece[half - 1], piece[-1]]
         else:
-            self._lasts[place] = piece[-1]
+            self._last_keys[position] = piece[-1]
 
     def remove(self, key: str) -> None:
         """Remove a key, which must be in the set."""
-        place = bisect_left(self._lasts, key)
-        piece = self._pieces[place]
+        position = bisect_left(self._last_keys, key)
+        piece = self._chunks[position]
         del piece[bisect_left(piece, key)]
         if piece:
-            self._lasts[place] = piece[-1]
+            self._last_keys[position] = piece[-1]
         else:
-            del self._pieces[place], self._lasts[place]
+            del self._chunks[position], self._last_keys[position]
 
-    def since(self, prefix: str, after: str) -> Iterator[str]:
+    def scan(self, prefix: str, after: str) -> Iterator[str]:
         """Yield the keys that start with ``prefix`` and are greater than ``after``, in sorted order."""
         if after >= prefix:
-            place = bisect_right(self._lasts, after)
-            first = bisect_right(self._pieces[place], after) if place < len(self._pieces) else 0
+            position = bisect_right(self._last_keys, after)
+            first = bisect_right(self._chunks[position], after) if position < len(self._chunks) else 0
         else:
-            place = bisect_left(self._lasts, prefix)
-            first = bisect_left(self._pieces[place], prefix) if place < len(self._pieces) else 0
-        for number in range(place, len(self._pieces)):
-            piece = self._pieces[number]
+            position = bisect_left(self._last_keys, prefix)
+            first = bisect_left(self._chunks[position], prefix) if position < len(self._chunks) else 0
+        for number in range(position, len(self._chunks)):
+            piece = self._chunks[number]
             for key in piece[first:] if first else piece:
                 if not key.startswith(prefix):
                     return

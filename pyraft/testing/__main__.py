@@ -18,9 +18,9 @@ from ..errors import ConfigError
 from .checkers.coverage import SITUATIONS
 from .checkers.state import WINDOWS
 from .harness.trace import ReachedStep
-from .runner.batch import Campaign, Plan, Progress, summary, unreached
-from .runner.options import Options, add_options, read_options
-from .runner.replay import replay, story
+from .runner.batch import Plan, ProgressDisplay, SeedBatch, summary, unreached
+from .runner.options import ScenarioOptions, add_options, read_options
+from .runner.replay import replay, replay_as_diagram
 from .runner.shrink import shrink
 from .runner.worker import usable_cpus
 from .scenario import Scenario, load_fsm, load_scenario
@@ -118,8 +118,8 @@ def _run(given: argparse.Namespace) -> int:
         fail_fast=given.fail_fast,
         hang_after=given.hang_after,
     )
-    progress = Progress(options)
-    campaign = Campaign(plan, options, progress.report, lambda: progress.tick(campaign))
+    progress = ProgressDisplay(options)
+    campaign = SeedBatch(plan, options, progress.report, lambda: progress.tick(campaign))
     before: dict[int, Any] = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
 
     def stop(number: int, frame: FrameType | None) -> None:
@@ -150,13 +150,13 @@ def _run(given: argparse.Namespace) -> int:
 def _add_replay(commands: argparse._SubParsersAction[_Parser]) -> None:
     parser = commands.add_parser("replay", help="rerun one seed or scenario and print its events")
     parser.set_defaults(act=_replay)
-    _add_what(parser)
+    _add_scenario_arguments(parser)
     parser.add_argument("--messages", action="store_true", help="also print messages and disk writes")
     parser.add_argument("--until-step", type=_count, metavar="N", help="stop at step N")
 
 
 def _replay(given: argparse.Namespace) -> int:
-    result = replay(_given_scenario(given), print, messages=given.messages, until_step=given.until_step)
+    result = replay(_scenario_from_args(given), print, messages=given.messages, until_step=given.until_step)
     return 0 if result.failure is None or isinstance(result.failure, ReachedStep) else 1
 
 
@@ -166,7 +166,7 @@ def _replay(given: argparse.Namespace) -> int:
 def _add_shrink(commands: argparse._SubParsersAction[_Parser]) -> None:
     parser = commands.add_parser("shrink", help="minimize a failing scenario")
     parser.set_defaults(act=_shrink)
-    _add_what(parser)
+    _add_scenario_arguments(parser)
     parser.add_argument(
         "--limit",
         type=_seconds,
@@ -183,19 +183,19 @@ def _add_shrink(commands: argparse._SubParsersAction[_Parser]) -> None:
 
 
 def _shrink(given: argparse.Namespace) -> int:
-    scenario = _given_scenario(given)
+    scenario = _scenario_from_args(given)
     path: Path = given.out or Path(f"seed-{scenario.seed}-small.json")
     if not path.absolute().parent.is_dir():
         raise ConfigError(f"cannot write {path}: directory {path.absolute().parent} does not exist")
-    shrunk = shrink(scenario, seconds=given.limit, tell=lambda line: print(line, flush=True))
+    shrunk = shrink(scenario, seconds=given.limit, emit=lambda line: print(line, flush=True))
     shrunk.scenario.save(path)
-    for line in story(shrunk.scenario, most_rows=given.rows):
+    for line in replay_as_diagram(shrunk.scenario, max_rows=given.rows):
         print(line)
     print(f"saved the scenario to {path}. To replay it: python -m pyraft.testing replay {path} --messages")
     return 1
 
 
-def _add_what(parser: argparse.ArgumentParser) -> None:
+def _add_scenario_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "file", nargs="?", type=Path, help="a scenario file written by `run --keep` or `shrink`"
     )
@@ -203,15 +203,15 @@ def _add_what(parser: argparse.ArgumentParser) -> None:
     add_options(parser)
 
 
-def _given_scenario(given: argparse.Namespace) -> Scenario:
+def _scenario_from_args(given: argparse.Namespace) -> Scenario:
     options = read_options(given)
     if (given.file is None) == (given.seed is None):
         raise ConfigError("specify either --seed or a scenario file, but not both")
     if given.seed is not None:
         scenario = options.scenario(given.seed)
-    elif options != Options():
+    elif options != ScenarioOptions():
         raise ConfigError(
-            f"a scenario file cannot be combined with scenario options; remove{options.words()}"
+            f"a scenario file cannot be combined with scenario options; remove{options.to_args()}"
         )
     else:
         scenario = load_scenario(given.file)

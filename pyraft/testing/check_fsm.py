@@ -18,23 +18,23 @@ from typing import Any, BinaryIO, cast
 from ..errors import ConfigError
 from ..fsm import FSM, BatchingFSM, FSMSnapshot
 from ..log import Log
-from .conformance.common import NotReachable, _Broken, checking, short
+from .conformance.common import NotImportableError, _ContractViolation, checking, short
 from .conformance.fsm import (
     FsmFactory,
     _apply,
     _batch,
+    _classify_result,
     _feed,
-    _logs_of,
     _on_another_thread,
     _outcome,
     _parts,
     _persisted,
-    _sorted_out,
-    live_elsewhere,
-    other_clock_and_chance,
+    _to_logs,
+    replay_in_subprocess,
+    shifted_clock_and_random,
 )
 
-_CUTS = 12  # maximum number of points in the command sequence at which to take a snapshot
+_MAX_CUTS = 12  # maximum number of points in the command sequence at which to take a snapshot
 
 
 def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
@@ -61,7 +61,7 @@ def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
     _check_factory(factory)
     for contract in CONTRACTS:
         with checking("state machine", contract):
-            contract(_Bench(factory, checked))
+            contract(_FsmFixture(factory, checked))
 
 
 # Argument validation
@@ -116,7 +116,7 @@ def _check_factory(factory: Any) -> None:
 # Fixture
 
 
-class _Bench:
+class _FsmFixture:
     """The factory and commands under test, with helpers to run them and compare the outcomes."""
 
     def __init__(self, factory: FsmFactory, commands: list[bytes | Log]) -> None:
@@ -129,9 +129,9 @@ class _Bench:
 
     def logs(self) -> list[Log]:
         """Return the commands as new ``Log`` objects."""
-        return _logs_of(self.commands)
+        return _to_logs(self.commands)
 
-    def fed(self, count: int | None = None) -> FSM:
+    def make_with_commands(self, count: int | None = None) -> FSM:
         """Return a new state machine that has applied the first ``count`` commands (default: all)."""
         fsm = self.make()
         _feed(fsm, self.logs()[:count])
@@ -142,7 +142,7 @@ class _Bench:
         fsm = self.make()
         return _feed(fsm, self.logs()), _persisted(fsm.snapshot())
 
-    def cuts(self, limit: int = _CUTS) -> list[int]:
+    def cuts(self, limit: int = _MAX_CUTS) -> list[int]:
         """Return up to ``limit`` evenly spaced command counts, including zero and the total."""
         count = len(self.commands)
         return sorted({round(step * count / (limit - 1)) for step in range(limit)})
@@ -152,7 +152,7 @@ class _Bench:
         for number, (one, other) in enumerate(zip(found, wanted, strict=True), start):
             if one != other:
                 command = short(repr(self.commands[number]))
-                raise _Broken(
+                raise _ContractViolation(
                     f"{where}, command {number} ({command}) {short(one)}, but originally it {short(other)}"
                 )
 
@@ -185,7 +185,7 @@ def _restore(fsm: FSM, data: bytes) -> FSM:
     return fsm
 
 
-def _differ(found: bytes, wanted: bytes) -> str:
+def _describe_difference(found: bytes, wanted: bytes) -> str:
     """Describe the first difference between two snapshots, with the surrounding bytes."""
     offset = next(
         (i for i, (a, b) in enumerate(zip(found, wanted, strict=False)) if a != b),
@@ -201,7 +201,7 @@ def _differ(found: bytes, wanted: bytes) -> str:
 # Contracts
 
 
-def commands_are_not_fatal(fixture: _Bench) -> None:
+def commands_are_not_fatal(fixture: _FsmFixture) -> None:
     """Every command returns a result or raises an exception for which is_fatal() returns False.
 
     A command that stops one server stops them all, because each applies it, and does so again after a
@@ -211,20 +211,20 @@ def commands_are_not_fatal(fixture: _Bench) -> None:
     """
     outcomes = _feed(fixture.make(), fixture.logs())
     if all(outcome.startswith("raised ") for outcome in outcomes):
-        raise _Broken(f"every command was rejected; the first {short(outcomes[0])}")
+        raise _ContractViolation(f"every command was rejected; the first {short(outcomes[0])}")
 
 
-def snapshot_is_serializable(fixture: _Bench) -> None:
+def snapshot_is_serializable(fixture: _FsmFixture) -> None:
     """snapshot() returns bytes, or an FSMSnapshot whose persist() either writes bytes to its sink or raises.
 
     persist() runs on another thread, and the sink may be a file, a stream or memory, so use only its write()
     and close() methods. A snapshot that was canceled or never written cannot be restored.
     """
     for cut in (0, len(fixture.commands)):
-        _persisted(fixture.fed(cut).snapshot())
+        _persisted(fixture.make_with_commands(cut).snapshot())
 
 
-def apply_does_not_modify_entries(fixture: _Bench) -> None:
+def apply_does_not_modify_entries(fixture: _FsmFixture) -> None:
     """apply() does not modify the Log that it receives.
 
     The object is shared with other threads, which may be sending it to a follower or writing it to disk. Copy
@@ -234,12 +234,12 @@ def apply_does_not_modify_entries(fixture: _Bench) -> None:
     _feed(fixture.make(), given)
     for number, (log, before) in enumerate(zip(given, as_given, strict=True)):
         if log != before or log.encoded != before.encoded:
-            raise _Broken(
+            raise _ContractViolation(
                 f"after command {number}, its entry changed to {log!r} data={short(repr(log.data))}"
             )
 
 
-def apply_is_deterministic(fixture: _Bench) -> None:
+def apply_is_deterministic(fixture: _FsmFixture) -> None:
     """The same commands produce the same results and the same state on every server.
 
     A replicated state machine depends on this (Raft paper, §2), and Raft never repairs a server whose state
@@ -249,18 +249,18 @@ def apply_is_deterministic(fixture: _Bench) -> None:
     outcomes, snapshot = fixture.expected()
     for label in ("a second instance", "a third instance"):
         fsm = fixture.make()
-        with other_clock_and_chance(_modules_of(fsm)):
+        with shifted_clock_and_random(_defining_modules(fsm)):
             found = _feed(fsm, fixture.logs())
         fixture.compare(found, outcomes, 0, f"in {label} with a different clock and random seed")
         state = _persisted(fsm.snapshot())
         if state != snapshot:
-            raise _Broken(
+            raise _ContractViolation(
                 f"{label} with a different clock and random seed ended in a different state: "
-                f"{_differ(state, snapshot)}"
+                f"{_describe_difference(state, snapshot)}"
             )
 
 
-def _modules_of(fsm: FSM) -> list[ModuleType]:
+def _defining_modules(fsm: FSM) -> list[ModuleType]:
     """Return the user modules that define the state machine's class and its base classes."""
     names = dict.fromkeys(kind.__module__ for kind in type(fsm).__mro__)
     return [
@@ -270,7 +270,7 @@ def _modules_of(fsm: FSM) -> list[ModuleType]:
     ]
 
 
-def results_do_not_change(fixture: _Bench) -> None:
+def results_do_not_change(fixture: _FsmFixture) -> None:
     """A result returned by apply() does not change when later commands are applied.
 
     The caller reads the result on another thread while the state machine continues. Return a copy of any
@@ -285,7 +285,7 @@ def results_do_not_change(fixture: _Bench) -> None:
     fixture.compare([_outcome(*result) for result in results], texts, 0, "after all commands were applied")
 
 
-def batching_is_equivalent(fixture: _Bench) -> None:
+def batching_is_equivalent(fixture: _FsmFixture) -> None:
     """apply_batch() has the same effect as applying the commands one at a time, for any batch size.
 
     Batches differ between servers, because they depend on which entries each server sees committed together.
@@ -299,17 +299,17 @@ def batching_is_equivalent(fixture: _Bench) -> None:
         for start in range(0, len(logs), size):
             batch = logs[start : start + size]
             for log, result in zip(batch, _batch(fsm, batch), strict=True):
-                found.append(_outcome(*_sorted_out(fsm, log, result)))
+                found.append(_outcome(*_classify_result(fsm, log, result)))
         fixture.compare(found, outcomes, 0, f"in batches of {size}")
         state = _persisted(fsm.snapshot())
         if state != snapshot:
-            raise _Broken(
+            raise _ContractViolation(
                 f"batches of {size} ended in a different state than single commands: "
-                f"{_differ(state, snapshot)}"
+                f"{_describe_difference(state, snapshot)}"
             )
 
 
-def snapshot_has_no_side_effects(fixture: _Bench) -> None:
+def snapshot_has_no_side_effects(fixture: _FsmFixture) -> None:
     """Taking, persisting or releasing a snapshot changes neither the state nor later results.
 
     Servers take snapshots at different times, or not at all. release() is always called, even if the snapshot
@@ -329,13 +329,13 @@ def snapshot_has_no_side_effects(fixture: _Bench) -> None:
     for when in ("first", "second"):
         state = _persisted(fsm.snapshot())
         if state != snapshot:
-            raise _Broken(
+            raise _ContractViolation(
                 f"after many snapshots, the {when} snapshot of the final state is wrong: "
-                f"{_differ(state, snapshot)}"
+                f"{_describe_difference(state, snapshot)}"
             )
 
 
-def snapshot_is_point_in_time(fixture: _Bench) -> None:
+def snapshot_is_point_in_time(fixture: _FsmFixture) -> None:
     """An FSMSnapshot persists the state as of the snapshot() call, without the effects of later commands.
 
     persist() runs on its own thread while commands continue to be applied. The snapshot is labeled with the
@@ -343,19 +343,19 @@ def snapshot_is_point_in_time(fixture: _Bench) -> None:
     (hashicorp/raft, FSM.Snapshot). Copy the state, or share only data that is never modified in place.
     """
     for cut in fixture.cuts():
-        wanted = _persisted(fixture.fed(cut).snapshot())
-        fsm = fixture.fed(cut)
+        wanted = _persisted(fixture.make_with_commands(cut).snapshot())
+        fsm = fixture.make_with_commands(cut)
         captured = fsm.snapshot()
         _feed(fsm, fixture.logs()[cut:])
         found = _persisted(captured)
         if found != wanted:
-            raise _Broken(
+            raise _ContractViolation(
                 f"a snapshot taken after {cut} commands had changed when it was persisted after "
-                f"{len(fixture.commands)}: {_differ(found, wanted)}"
+                f"{len(fixture.commands)}: {_describe_difference(found, wanted)}"
             )
 
 
-def restore_matches_replay(fixture: _Bench) -> None:
+def restore_matches_replay(fixture: _FsmFixture) -> None:
     """A state machine restored from a snapshot is equivalent to one that applied the commands.
 
     A lagging follower receives a snapshot and the commands after it (Raft paper, §7), so it loses any state
@@ -363,13 +363,13 @@ def restore_matches_replay(fixture: _Bench) -> None:
     """
     outcomes, snapshot = fixture.expected()
     for cut in fixture.cuts():
-        taken = _persisted(fixture.fed(cut).snapshot())
+        taken = _persisted(fixture.make_with_commands(cut).snapshot())
         _expect_same(
             fixture, _restore(fixture.make(), taken), cut, (outcomes, snapshot), "a new instance", taken
         )
 
 
-def restore_discards_previous_state(fixture: _Bench) -> None:
+def restore_discards_previous_state(fixture: _FsmFixture) -> None:
     """restore() discards all previous state.
 
     A lagging follower is restored while it holds an older state (hashicorp/raft, FSM.Restore: "must discard
@@ -378,51 +378,53 @@ def restore_discards_previous_state(fixture: _Bench) -> None:
     outcomes, snapshot = fixture.expected()
     count = len(fixture.commands)
     for cut in fixture.cuts(5):
-        taken = _persisted(fixture.fed(cut).snapshot())
-        used = [("an instance that applied every command", fixture.fed())]
+        taken = _persisted(fixture.make_with_commands(cut).snapshot())
+        used = [("an instance that applied every command", fixture.make_with_commands())]
         other = fixture.make()
-        _feed(other, _logs_of(fixture.commands[::-1]))
+        _feed(other, _to_logs(fixture.commands[::-1]))
         used.append((f"an instance that applied the {count} commands in reverse", other))
         for label, fsm in used:
             _expect_same(fixture, _restore(fsm, taken), cut, (outcomes, snapshot), label, taken)
 
 
 def _expect_same(
-    fixture: _Bench, restored: FSM, cut: int, wanted: tuple[list[str], bytes], label: str, taken: bytes
+    fixture: _FsmFixture, restored: FSM, cut: int, wanted: tuple[list[str], bytes], label: str, taken: bytes
 ) -> None:
     """Check that ``restored`` has the state after ``cut`` commands and then produces the ``wanted`` outcomes."""
     where = f"{label}, restored from a snapshot after {cut} commands"
     state = _persisted(restored.snapshot())
     if state != taken:
-        raise _Broken(f"{where}, has a different state: {_differ(state, taken)}")
+        raise _ContractViolation(f"{where}, has a different state: {_describe_difference(state, taken)}")
     fixture.compare(_feed(restored, fixture.logs()[cut:]), wanted[0][cut:], cut, f"in {where}")
     state = _persisted(restored.snapshot())
     if state != wanted[1]:
-        raise _Broken(f"{where}, ended in a different state: {_differ(state, wanted[1])}")
+        raise _ContractViolation(
+            f"{where}, ended in a different state: {_describe_difference(state, wanted[1])}"
+        )
 
 
-def restore_handles_short_reads(fixture: _Bench) -> None:
+def restore_handles_short_reads(fixture: _FsmFixture) -> None:
     """restore() reads its entire source or raises. It never succeeds with partial data.
 
     The source is not seekable and can be read only once. Some readers return fewer bytes than requested, so
     call read() without a size, or in a loop until it returns b"".
     """
-    taken = _persisted(fixture.fed().snapshot())
+    taken = _persisted(fixture.make_with_commands().snapshot())
     for chunk_size in (1, 7):
-        fsm = fixture.fed(len(fixture.commands) // 2)
+        fsm = fixture.make_with_commands(len(fixture.commands) // 2)
         try:
             fsm.restore(cast(BinaryIO, _Pipe(taken, chunk_size)))
         except Exception:  # noqa: S112  (it has noticed)
             continue
         state = _persisted(fsm.snapshot())
         if state != taken:
-            raise _Broken(
+            raise _ContractViolation(
                 f"restore() loaded a partial state from a source that returns {chunk_size} bytes per read: "
-                f"{_differ(state, taken)}"
+                f"{_describe_difference(state, taken)}"
             )
 
 
-def deterministic_across_processes(fixture: _Bench) -> None:
+def deterministic_across_processes(fixture: _FsmFixture) -> None:
     """A process with a different hash seed, clock and time zone produces the same results and final state.
 
     Each server is a separate process. Sort the items of a set wherever their order matters, including in
@@ -432,15 +434,17 @@ def deterministic_across_processes(fixture: _Bench) -> None:
     for hash_seed in (1, 2):
         where = f"in a process with PYTHONHASHSEED={hash_seed} and a different clock and time zone"
         try:
-            found, state = live_elsewhere(fixture.factory, [*map(_parts, fixture.commands)], hash_seed)
-        except NotReachable:
+            found, state = replay_in_subprocess(fixture.factory, [*map(_parts, fixture.commands)], hash_seed)
+        except NotImportableError:
             return
         fixture.compare(found, outcomes, 0, where)
         if state != snapshot:
-            raise _Broken(f"{where}, the final state differs: {_differ(state, snapshot)}")
+            raise _ContractViolation(
+                f"{where}, the final state differs: {_describe_difference(state, snapshot)}"
+            )
 
 
-CONTRACTS: tuple[Callable[[_Bench], None], ...] = (
+CONTRACTS: tuple[Callable[[_FsmFixture], None], ...] = (
     commands_are_not_fatal,
     apply_does_not_modify_entries,
     snapshot_is_serializable,

@@ -16,14 +16,14 @@ from typing import Any
 from ..errors import ConfigError, LogNotFoundError
 from ..log import Log, LogType
 from ..logstore.base import LogStore, StableStore
-from .conformance.common import NotReachable, _Broken, call_elsewhere, checking
+from .conformance.common import NotImportableError, _ContractViolation, call_in_subprocess, checking
 from .conformance.log_store import (
     NO_LIMIT,
-    _Bench,
+    _ConcurrentReader,
     _expect,
     _expect_log,
     _expect_missing,
-    _Reader,
+    _LogStoreFixture,
     configuration_indexes_match_log,
     gaps_are_rejected_or_preserved,
     get_logs_respects_limits,
@@ -60,7 +60,7 @@ def check_log_store(
     for contract in CONTRACTS:
         home = Path(directory) / contract.__name__
         home.mkdir()
-        fixture = _Bench(open_store, home, durable)
+        fixture = _LogStoreFixture(open_store, home, durable)
         with checking("store", contract):
             try:
                 contract(fixture)
@@ -100,16 +100,16 @@ def _check_arguments(open_store: Any, directory: Any) -> None:
 # LogStore contracts
 
 
-def new_store_is_empty(fixture: _Bench) -> None:
+def new_store_is_empty(fixture: _LogStoreFixture) -> None:
     """A new store has no entries, and its first and last index are 0.
 
     A server that finds entries starts from them instead of being bootstrapped.
     """
-    fixture.holds([], "opening a new store")
+    fixture.expect_log([], "opening a new store")
     _expect_missing(fixture.store, [0, 1, 2**32])
 
 
-def all_fields_round_trip(fixture: _Bench) -> None:
+def all_fields_round_trip(fixture: _LogStoreFixture) -> None:
     """An entry is read back with the same index, term, type, data, extensions and appended_at.
 
     The leader replicates what it reads from its store, so a field lost there is lost on every server. The
@@ -123,10 +123,10 @@ def all_fields_round_trip(fixture: _Bench) -> None:
     ]
     fixture.store.store_logs(stored[:3])
     fixture.store.store_log(stored[3])
-    fixture.holds(stored, "storing four entries with all fields set")
+    fixture.expect_log(stored, "storing four entries with all fields set")
 
 
-def writes_survive_reopening(fixture: _Bench) -> None:
+def writes_survive_reopening(fixture: _LogStoreFixture) -> None:
     """A completed write is still present after the store is closed and reopened.
 
     An acknowledged entry counts toward a quorum (Raft paper, Figure 2: persistent state, "updated on stable
@@ -137,10 +137,10 @@ def writes_survive_reopening(fixture: _Bench) -> None:
         fixture.reopen()
     fixture.store.store_logs(logs(4, 9))
     fixture.store.delete_range(1, 2)
-    fixture.holds(logs(3, 9), "storing 1 to 9 and deleting 1 and 2")
+    fixture.expect_log(logs(3, 9), "storing 1 to 9 and deleting 1 and 2")
 
 
-def what_was_stored_survives_a_kill(fixture: _Bench) -> None:
+def what_was_stored_survives_a_kill(fixture: _LogStoreFixture) -> None:
     """A completed write survives the process being killed. Durability must not depend on close().
 
     A killed server never closes its store (Raft paper, Figure 2: persistent state). This contract is checked
@@ -151,12 +151,12 @@ def what_was_stored_survives_a_kill(fixture: _Bench) -> None:
     home = fixture.home / "killed"
     home.mkdir()
     try:
-        is_stable = call_elsewhere(_write_and_die, fixture.open_store, str(home))
-    except NotReachable:
+        is_stable = call_in_subprocess(_write_and_die, fixture.open_store, str(home))
+    except NotImportableError:
         return
     fixture.close()
     fixture.home, fixture.store = home, fixture.open_store(home)
-    fixture.holds([*logs(2, 19), *logs(20, 29, term=3)], "killing the process right after its writes")
+    fixture.expect_log([*logs(2, 19), *logs(20, 29, term=3)], "killing the process right after its writes")
     if is_stable:
         _expect(fixture.store.get(b"vote"), b"n1", "get() of a value set right before the process was killed")
 
@@ -177,7 +177,7 @@ def _write_and_die(load: Callable[[], Any], home: str) -> bool:
 _kept_open: list[Any] = []
 
 
-def lists_are_not_shared_with_caller(fixture: _Bench) -> None:
+def lists_are_not_shared_with_caller(fixture: _LogStoreFixture) -> None:
     """The caller may modify the list that it passed to a completed write, and any list that a read returned.
 
     pyraft reuses the list for the next batch. If a store keeps that list or returns an internal one, entries
@@ -191,10 +191,12 @@ def lists_are_not_shared_with_caller(fixture: _Bench) -> None:
         batch.clear()
     found = fixture.store.get_logs(1, 12, NO_LIMIT)
     found.clear()
-    fixture.holds([*logs(1, 7), *logs(8, 12, term=2)], "clearing the lists that were passed in and returned")
+    fixture.expect_log(
+        [*logs(1, 7), *logs(8, 12, term=2)], "clearing the lists that were passed in and returned"
+    )
 
 
-def indexes_sort_numerically(fixture: _Bench) -> None:
+def indexes_sort_numerically(fixture: _LogStoreFixture) -> None:
     """Entries are ordered numerically by index, for indexes of any size.
 
     Keys that sort as text or as little-endian bytes are out of order (for example, 256 before 2).
@@ -202,24 +204,24 @@ def indexes_sort_numerically(fixture: _Bench) -> None:
     """
     for first in (1, 250, 65530, 2**32 - 5):
         fixture.store.store_logs(logs(first, first + 12))
-        fixture.holds(logs(first, first + 12), f"storing {first} to {first + 12} in an empty log")
+        fixture.expect_log(logs(first, first + 12), f"storing {first} to {first + 12} in an empty log")
         fixture.store.delete_range(first, first + 12)
 
 
-def empty_log_accepts_any_index(fixture: _Bench) -> None:
+def empty_log_accepts_any_index(fixture: _LogStoreFixture) -> None:
     """An empty log accepts any first index, including after all its entries were deleted.
 
     After a snapshot is installed, the log continues from the snapshot's last index (Raft paper, §7).
     """
     fixture.store.store_logs(logs(1000, 1003))
-    fixture.holds(logs(1000, 1003), "storing 1000 to 1003 in a new store")
+    fixture.expect_log(logs(1000, 1003), "storing 1000 to 1003 in a new store")
     fixture.store.delete_range(1000, 1003)
-    fixture.holds([], "deleting all entries")
+    fixture.expect_log([], "deleting all entries")
     fixture.store.store_logs(logs(7, 8))
-    fixture.holds(logs(7, 8), "storing 7 and 8 after all entries were deleted")
+    fixture.expect_log(logs(7, 8), "storing 7 and 8 after all entries were deleted")
 
 
-def missing_entry_raises_log_not_found(fixture: _Bench) -> None:
+def missing_entry_raises_log_not_found(fixture: _LogStoreFixture) -> None:
     """Reading a missing entry raises LogNotFoundError with the entry's index.
 
     The replicator responds to this error by sending a snapshot, and treats any other error as a disk failure
@@ -234,13 +236,13 @@ def missing_entry_raises_log_not_found(fixture: _Bench) -> None:
             found = fixture.store.get_logs(first, last, NO_LIMIT)
         except LogNotFoundError:
             continue
-        raise _Broken(
+        raise _ContractViolation(
             f"get_logs({first}, {last}) on a log with entries 7 and 8 returned {found} instead of raising "
             "LogNotFoundError"
         )
 
 
-def store_logs_overwrites_same_index(fixture: _Bench) -> None:
+def store_logs_overwrites_same_index(fixture: _LogStoreFixture) -> None:
     """store_logs() overwrites entries with the same indexes and leaves all others unchanged.
 
     A follower replaces a conflicting entry with the leader's (Raft paper, Figure 2, AppendEntries step 3). If
@@ -248,15 +250,17 @@ def store_logs_overwrites_same_index(fixture: _Bench) -> None:
     """
     fixture.store.store_logs(logs(1, 6))
     fixture.store.store_logs(logs(3, 4, term=2))
-    fixture.holds([*logs(1, 2), *logs(3, 4, term=2), *logs(5, 6)], "overwriting 3 and 4 in a log of 1 to 6")
+    fixture.expect_log(
+        [*logs(1, 2), *logs(3, 4, term=2), *logs(5, 6)], "overwriting 3 and 4 in a log of 1 to 6"
+    )
     fixture.store.store_logs(logs(6, 8, term=3))
-    fixture.holds(
+    fixture.expect_log(
         [*logs(1, 2), *logs(3, 4, term=2), log(5), *logs(6, 8, term=3)],
         "storing 6 to 8 in a log that ends at 6",
     )
 
 
-def delete_range_is_inclusive(fixture: _Bench) -> None:
+def delete_range_is_inclusive(fixture: _LogStoreFixture) -> None:
     """delete_range() includes both ``first`` and ``last``, and ignores indexes that are not in the log.
 
     See hashicorp/raft, LogStore: "the range is inclusive". A leftover entry may conflict with the leader's
@@ -264,44 +268,44 @@ def delete_range_is_inclusive(fixture: _Bench) -> None:
     """
     fixture.store.store_logs(logs(1, 20))
     fixture.store.delete_range(1, 3)
-    fixture.holds(logs(4, 20), "deleting 1 to 3 from a log of 1 to 20")
+    fixture.expect_log(logs(4, 20), "deleting 1 to 3 from a log of 1 to 20")
     fixture.store.delete_range(18, 20)
-    fixture.holds(logs(4, 17), "deleting 18 to 20 from a log of 4 to 20")
+    fixture.expect_log(logs(4, 17), "deleting 18 to 20 from a log of 4 to 20")
     fixture.store.delete_range(17, 99)
     fixture.store.delete_range(0, 4)
-    fixture.holds(logs(5, 16), "deleting 17 to 99 and 0 to 4 from a log of 4 to 17")
+    fixture.expect_log(logs(5, 16), "deleting 17 to 99 and 0 to 4 from a log of 4 to 17")
     fixture.store.delete_range(50, 60)
     fixture.store.delete_range(9, 8)
-    fixture.holds(logs(5, 16), "deleting 50 to 60 and 9 to 8 from a log of 5 to 16")
+    fixture.expect_log(logs(5, 16), "deleting 50 to 60 and 9 to 8 from a log of 5 to 16")
     fixture.store.delete_range(1, 99)
     fixture.store.delete_range(1, 99)
-    fixture.holds([], "deleting all entries twice")
+    fixture.expect_log([], "deleting all entries twice")
 
 
-def replace_suffix_truncates_log(fixture: _Bench) -> None:
+def replace_suffix_truncates_log(fixture: _LogStoreFixture) -> None:
     """replace_suffix() deletes every existing entry at or after the index of the first new entry.
 
     All entries after a conflicting entry must be deleted too (Raft paper, Figure 2, AppendEntries step 3).
     """
     fixture.store.store_logs(logs(1, 300))
     fixture.store.replace_suffix(logs(2, 2, term=3))
-    fixture.holds([log(1), log(2, 3)], "replacing 2 to 300 with one entry")
+    fixture.expect_log([log(1), log(2, 3)], "replacing 2 to 300 with one entry")
     fixture.store.replace_suffix(logs(3, 6, term=3))
-    fixture.holds(
+    fixture.expect_log(
         [log(1), *logs(2, 6, term=3)], "calling replace_suffix() with 3 to 6 on a log that ends at 2"
     )
     fixture.store.replace_suffix(logs(1, 9, term=4))
-    fixture.holds(logs(1, 9, term=4), "replacing the entire log")
+    fixture.expect_log(logs(1, 9, term=4), "replacing the entire log")
 
 
-def concurrent_reads_are_consistent(fixture: _Bench) -> None:
+def concurrent_reads_are_consistent(fixture: _LogStoreFixture) -> None:
     """A read that is concurrent with a write returns intact entries in order, or raises LogNotFoundError.
 
     The replicators and the FSM thread read while the main thread appends entries and compacts the log.
     """
     fixture.store.store_logs(logs(1, 200))
     done = threading.Event()
-    reader = _Reader(fixture.store, done)
+    reader = _ConcurrentReader(fixture.store, done)
     reader.start()
     try:
         for step in range(20):
@@ -310,19 +314,19 @@ def concurrent_reads_are_consistent(fixture: _Bench) -> None:
     finally:
         done.set()
         reader.join()
-    if reader.finding is not None:
-        raise reader.finding
+    if reader.error is not None:
+        raise reader.error
     _expect_log(fixture.store, logs(201, 400), "appending and deleting with a concurrent reader")
 
 
-def close_is_idempotent(fixture: _Bench) -> None:
+def close_is_idempotent(fixture: _LogStoreFixture) -> None:
     """close() is idempotent, because a server that fails partway through startup may close the store again."""
     fixture.store.store_log(log(1))
     fixture.store.close()
     fixture.store.close()
 
 
-CONTRACTS: tuple[Callable[[_Bench], None], ...] = (
+CONTRACTS: tuple[Callable[[_LogStoreFixture], None], ...] = (
     new_store_is_empty,
     all_fields_round_trip,
     missing_entry_raises_log_not_found,

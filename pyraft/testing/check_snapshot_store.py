@@ -16,7 +16,7 @@ from ..configuration import Configuration, Server, Suffrage
 from ..errors import RaftError
 from ..snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
 from ..transport.inmem import InmemNetwork, InmemTransport
-from .conformance.common import _Broken, checking
+from .conformance.common import _ContractViolation, checking
 
 LARGEST = 2**64 - 1
 
@@ -48,10 +48,10 @@ def check_snapshot_store(
         home = Path(directory) / contract.__name__
         home.mkdir()
         with checking("store", contract):
-            contract(_Bench(open_store, home, durable))
+            contract(_SnapshotStoreFixture(open_store, home, durable))
 
 
-class _Bench:
+class _SnapshotStoreFixture:
     """The store under test for one contract, and the means to reopen it."""
 
     def __init__(self, open_store: Callable[[Path], SnapshotStore], home: Path, durable: bool) -> None:
@@ -66,14 +66,14 @@ class _Bench:
         if self.durable:
             self.store = self._open_store(self._home)
 
-    def begin(self, index: int, term: int = 1, members: Configuration = MEMBERS) -> SnapshotSink:
+    def create(self, index: int, term: int = 1, members: Configuration = MEMBERS) -> SnapshotSink:
         """Create a snapshot with configuration index 1 and return its sink."""
         sink: SnapshotSink = self.store.create(1, index, term, members, 1, self.transport)
         return sink
 
-    def take(self, index: int, term: int = 1) -> str:
+    def write_snapshot(self, index: int, term: int = 1) -> str:
         """Write a complete snapshot whose contents identify its index and term, and return its ID."""
-        sink = self.begin(index, term)
+        sink = self.create(index, term)
         sink.flush()
         sink.write(state(index, term))
         sink.flush()
@@ -91,7 +91,7 @@ class _Bench:
             data: bytes = reader.read()
         return data
 
-    def newest_is(self, id: str, wanted: bytes, after: str) -> None:
+    def expect_newest(self, id: str, wanted: bytes, after: str) -> None:
         """Check the ID, size and contents of the newest snapshot, both now and after reopening the store."""
         for when in (after, f"{after} and reopening the store"):
             listed = self.store.list()
@@ -106,7 +106,7 @@ def state(index: int, term: int = 1) -> bytes:
     return b"state of %d/%d" % (index, term)
 
 
-def new_store_is_empty(fixture: _Bench) -> None:
+def new_store_is_empty(fixture: _SnapshotStoreFixture) -> None:
     """A new store lists no snapshots.
 
     A server that finds a snapshot starts from it instead of being bootstrapped.
@@ -114,20 +114,20 @@ def new_store_is_empty(fixture: _Bench) -> None:
     _expect(list(fixture.store.list()), [], "list() of a new store")
 
 
-def snapshot_is_listed_after_close(fixture: _Bench) -> None:
+def snapshot_is_listed_after_close(fixture: _SnapshotStoreFixture) -> None:
     """A snapshot is listed after close() has returned, and not before.
 
     Listed snapshots are sent to followers and restored at startup, so a partial one would corrupt the state.
     """
-    sink = fixture.begin(7)
+    sink = fixture.create(7)
     for step in ("create()", "write()", "a second write()"):
         _expect(list(fixture.store.list()), [], f"list() after {step}")
         sink.write(b"piece")
     sink.close()
-    fixture.newest_is(sink.id, b"piece" * 3, "close()")
+    fixture.expect_newest(sink.id, b"piece" * 3, "close()")
 
 
-def newest_is_listed_first(fixture: _Bench) -> None:
+def newest_is_listed_first(fixture: _SnapshotStoreFixture) -> None:
     """list() is sorted numerically by term and then index, newest first, regardless of the order of closing.
 
     A server restores the first snapshot in the list. A snapshot installed by the leader must not be hidden by
@@ -135,7 +135,7 @@ def newest_is_listed_first(fixture: _Bench) -> None:
     """
     newest = (0, 0)
     for term, index in ((1, 5), (1, 130), (1, 20), (1, 1000), (2, 3), (36, 2), (5, 999), (36, 1)):
-        id = fixture.take(index, term)
+        id = fixture.write_snapshot(index, term)
         newest = max(newest, (term, index))
         for _ in range(2):
             found = fixture.positions()
@@ -144,22 +144,22 @@ def newest_is_listed_first(fixture: _Bench) -> None:
             fixture.reopen()
 
 
-def ties_are_listed_newest_first(fixture: _Bench) -> None:
+def ties_are_listed_newest_first(fixture: _SnapshotStoreFixture) -> None:
     """Among snapshots with the same index and term, the one created last is listed first.
 
     recover_cluster writes a snapshot with a new configuration, possibly at the position of an existing one.
     It fails if the old one is listed first, because the server would start with the lost members.
     """
     for number in range(12):
-        sink = fixture.begin(7)
+        sink = fixture.create(7)
         sink.write(b"number %d" % number)
         sink.close()
-        fixture.newest_is(
+        fixture.expect_newest(
             sink.id, b"number %d" % number, f"closing snapshot {number} with the same index and term"
         )
 
 
-def all_fields_round_trip(fixture: _Bench) -> None:
+def all_fields_round_trip(fixture: _SnapshotStoreFixture) -> None:
     """The index, term, configuration, configuration index, size and version are read back unchanged.
 
     After the log is compacted, the snapshot is the only record of the cluster's membership (Raft paper, §7).
@@ -181,13 +181,13 @@ def all_fields_round_trip(fixture: _Bench) -> None:
             fixture.reopen()
 
 
-def listed_snapshots_can_be_opened(fixture: _Bench) -> None:
+def listed_snapshots_can_be_opened(fixture: _SnapshotStoreFixture) -> None:
     """Every listed snapshot can be opened and contains the data that was written to it.
 
     If the newest snapshot is corrupt, the server starts from the next one.
     """
     for index in range(1, 8):
-        fixture.take(index)
+        fixture.write_snapshot(index)
         fixture.reopen()
         for meta in fixture.store.list():
             _expect(
@@ -195,25 +195,25 @@ def listed_snapshots_can_be_opened(fixture: _Bench) -> None:
             )
 
 
-def canceled_snapshot_is_not_listed(fixture: _Bench) -> None:
+def canceled_snapshot_is_not_listed(fixture: _SnapshotStoreFixture) -> None:
     """A canceled snapshot is never listed, and cancel() is idempotent.
 
     The server cancels a snapshot when the FSM fails or a transfer is interrupted.
     """
-    before = fixture.take(3)
-    sink = fixture.begin(9)
+    before = fixture.write_snapshot(3)
+    sink = fixture.create(9)
     sink.write(b"half a state")
     sink.cancel()
     sink.cancel()
-    fixture.newest_is(before, state(3), "canceling a newer snapshot")
+    fixture.expect_newest(before, state(3), "canceling a newer snapshot")
 
 
-def canceled_snapshot_cannot_be_closed(fixture: _Bench) -> None:
+def canceled_snapshot_cannot_be_closed(fixture: _SnapshotStoreFixture) -> None:
     """close() and write() raise after cancel(), and the snapshot is not listed.
 
     The server compacts the log once close() returns, and a canceled snapshot cannot replace those entries.
     """
-    sink = fixture.begin(9)
+    sink = fixture.create(9)
     sink.write(b"half a state")
     sink.cancel()
     _expect_error(sink.close, "close() after cancel()")
@@ -221,51 +221,51 @@ def canceled_snapshot_cannot_be_closed(fixture: _Bench) -> None:
     _expect(list(fixture.store.list()), [], "list() after cancel()")
 
 
-def close_is_idempotent(fixture: _Bench) -> None:
+def close_is_idempotent(fixture: _SnapshotStoreFixture) -> None:
     """close() is idempotent, and a later cancel() does nothing.
 
     Both the FSM and the server may close the sink, and the server cancels it if a later step fails.
     """
-    sink = fixture.begin(4)
+    sink = fixture.create(4)
     sink.write(state(4))
     sink.close()
     sink.close()
     sink.cancel()
-    fixture.newest_is(sink.id, state(4), "close(), close() and cancel()")
+    fixture.expect_newest(sink.id, state(4), "close(), close() and cancel()")
 
 
-def write_after_close_raises(fixture: _Bench) -> None:
+def write_after_close_raises(fixture: _SnapshotStoreFixture) -> None:
     """write() after close() raises and has no effect.
 
     The entries that the snapshot covers may already be compacted, so the snapshot must never change.
     """
-    sink = fixture.begin(4)
+    sink = fixture.create(4)
     sink.write(state(4))
     sink.close()
     _expect_error(lambda: sink.write(b"more"), "write() after close()")
-    fixture.newest_is(sink.id, state(4), "a write() following close()")
+    fixture.expect_newest(sink.id, state(4), "a write() following close()")
 
 
-def unfinished_snapshot_is_ignored(fixture: _Bench) -> None:
+def unfinished_snapshot_is_ignored(fixture: _SnapshotStoreFixture) -> None:
     """A snapshot that was neither closed nor canceled is never listed, and does not hide other snapshots.
 
     A process may be killed while it writes a snapshot. The previous one must be available after the restart.
     """
-    before = fixture.take(3)
-    sink = fixture.begin(9)
+    before = fixture.write_snapshot(3)
+    sink = fixture.create(9)
     sink.write(bytes(2_000_000))
     _expect(fixture.positions(), [(1, 3)], "list() while a second snapshot is being written")
-    fixture.newest_is(before, state(3), "a writer stopped without close()")
-    after = fixture.take(10)
-    fixture.newest_is(after, state(10), "one writer stopped and another finished")
+    fixture.expect_newest(before, state(3), "a writer stopped without close()")
+    after = fixture.write_snapshot(10)
+    fixture.expect_newest(after, state(10), "one writer stopped and another finished")
 
 
-def snapshot_ids_are_unique(fixture: _Bench) -> None:
+def snapshot_ids_are_unique(fixture: _SnapshotStoreFixture) -> None:
     """Snapshots with the same index and term that are created concurrently have different IDs.
 
     A leader may send the same snapshot twice at once, and the two transfers must not write to the same place.
     """
-    sinks = [fixture.begin(5) for _ in range(5)]
+    sinks = [fixture.create(5) for _ in range(5)]
     _expect(len({sink.id for sink in sinks}), 5, "the number of distinct IDs among five snapshots")
     for number, sink in enumerate(sinks):
         sink.write(b"number %d" % number)
@@ -278,33 +278,33 @@ def snapshot_ids_are_unique(fixture: _Bench) -> None:
             )
 
 
-def large_snapshots_round_trip(fixture: _Bench) -> None:
+def large_snapshots_round_trip(fixture: _SnapshotStoreFixture) -> None:
     """A snapshot of any size, written and read in chunks of any size, is read back byte for byte.
 
     write() must accept all the data and return its length.
     """
-    sink = fixture.begin(1)
+    sink = fixture.create(1)
     sink.close()
-    fixture.newest_is(sink.id, b"", "writing an empty snapshot")
+    fixture.expect_newest(sink.id, b"", "writing an empty snapshot")
     block = bytes(range(256)) * 1021
     for index, sizes in ((2, (1, 0, 65_535, 1_048_577, 524_288)), (3, (9_000_001, 524_287))):
         expected = bytearray()
-        sink = fixture.begin(index)
+        sink = fixture.create(index)
         for number, size in enumerate(sizes):
             piece = (block[number:] * (size // len(block) + 2))[:size]
             _expect(sink.write(piece), size, f"the return value of write() for {size} bytes")
             expected += piece
         sink.close()
-        fixture.newest_is(sink.id, bytes(expected), f"writing chunks of {sizes} bytes")
+        fixture.expect_newest(sink.id, bytes(expected), f"writing chunks of {sizes} bytes")
         _expect(_read_in_pieces(fixture.store, sink.id), bytes(expected), "the contents when read in chunks")
 
 
-def readers_are_independent(fixture: _Bench) -> None:
+def readers_are_independent(fixture: _SnapshotStoreFixture) -> None:
     """Concurrent readers of a snapshot each receive all of its data.
 
     A leader may send the same snapshot to several followers at once.
     """
-    id = fixture.take(6)
+    id = fixture.write_snapshot(6)
     _, first = fixture.store.open(id)
     head = first.read(4)
     _, second = fixture.store.open(id)
@@ -315,38 +315,38 @@ def readers_are_independent(fixture: _Bench) -> None:
     _expect(fixture.read(id), state(6), "the data from a third reader")
 
 
-def reader_survives_deletion(fixture: _Bench) -> None:
+def reader_survives_deletion(fixture: _SnapshotStoreFixture) -> None:
     """An open reader can finish even if its snapshot is deleted in favor of newer ones.
 
     Sending a snapshot can take longer than creating the next ones.
     """
-    sink = fixture.begin(1)
+    sink = fixture.create(1)
     sink.write(bytes(range(256)) * 8192)
     sink.close()
     _, reader = fixture.store.open(sink.id)
     head = reader.read(10)
     for index in range(2, 12):
-        fixture.take(index)
+        fixture.write_snapshot(index)
     _expect(head + reader.read(), bytes(range(256)) * 8192, "the data from a reader of a deleted snapshot")
     reader.close()
 
 
-def missing_snapshot_raises(fixture: _Bench) -> None:
+def missing_snapshot_raises(fixture: _SnapshotStoreFixture) -> None:
     """open() raises a RaftError for an unknown ID.
 
     The snapshot may have been deleted since it was listed, in which case the server lists the snapshots
     again.
     """
-    fixture.take(2)
+    fixture.write_snapshot(2)
     for id in ("1-1-1", "", "no such snapshot", "../elsewhere"):
         try:
             fixture.store.open(id)
         except RaftError:
             continue
-        raise _Broken(f"open({id!r}) returned instead of raising a RaftError")
+        raise _ContractViolation(f"open({id!r}) returned instead of raising a RaftError")
 
 
-def unknown_versions_are_rejected(fixture: _Bench) -> None:
+def unknown_versions_are_rejected(fixture: _SnapshotStoreFixture) -> None:
     """create() supports version 1 and raises for any other version.
 
     The version determines how the configuration is encoded, so an unknown version would make it unreadable.
@@ -357,7 +357,7 @@ def unknown_versions_are_rejected(fixture: _Bench) -> None:
     _expect(list(fixture.store.list()), [], "list() after create() was rejected")
 
 
-CONTRACTS: tuple[Callable[[_Bench], None], ...] = (
+CONTRACTS: tuple[Callable[[_SnapshotStoreFixture], None], ...] = (
     new_store_is_empty,
     snapshot_is_listed_after_close,
     newest_is_listed_first,
@@ -383,7 +383,7 @@ CONTRACTS: tuple[Callable[[_Bench], None], ...] = (
 
 def _expect(found: object, wanted: object, what: str) -> None:
     if found != wanted:
-        raise _Broken(f"{what}: expected {_short(wanted)}, got {_short(found)}")
+        raise _ContractViolation(f"{what}: expected {_short(wanted)}, got {_short(found)}")
 
 
 def _expect_error(call: Callable[[], object], what: str) -> None:
@@ -391,7 +391,7 @@ def _expect_error(call: Callable[[], object], what: str) -> None:
         call()
     except Exception:
         return
-    raise _Broken(f"{what} did not raise an exception")
+    raise _ContractViolation(f"{what} did not raise an exception")
 
 
 def _short(value: object) -> str:

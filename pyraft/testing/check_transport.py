@@ -38,7 +38,7 @@ from ..messages import (
 from ..transport.base import Transport
 from .conformance.transport import (
     SNAPSHOT_CONTRACTS,
-    _Later,
+    _BackgroundCall,
     close_fails_pending_calls,
     close_fails_pipelines,
     close_stops_all_threads,
@@ -51,13 +51,13 @@ from .conformance.transport_pair import (
     _EVENT_TIMEOUT,
     _SHORT_TIMEOUT,
     MakePair,
+    _call_with_timeout,
     _entries,
     _eventually,
     _expect_transport_error,
     _Handler,
     _Pair,
-    _soon,
-    _Stream,
+    _RecordedPipeline,
 )
 
 
@@ -110,7 +110,7 @@ def _check_arguments(make_pair: Any) -> None:
         raise ConfigError(f"make_pair={make_pair!r} returned the same transport twice; it must create two")
     for transport in pair:
         with suppress(Exception, AssertionError):  # separate contracts check close()
-            _soon(transport.close)
+            _call_with_timeout(transport.close)
 
 
 def _entries_of_every_kind() -> list[Log]:
@@ -165,7 +165,7 @@ def messages_arrive_intact(pair: _Pair) -> None:
     responses = [response for _, response in exchanges]
     handler = pair.serve(lambda request: responses.pop(0))
     for request, response in exchanges:
-        got = _soon(lambda request=request: pair.a.call(pair.peer, request, _EVENT_TIMEOUT))  # type: ignore[misc]
+        got = _call_with_timeout(lambda request=request: pair.a.call(pair.peer, request, _EVENT_TIMEOUT))  # type: ignore[misc]
         assert got == response, f"the response {response} arrived as {got}"
         received = handler.next(f"{request}").request
         assert _same(received, request), f"the request {request} arrived as {received}"
@@ -189,14 +189,16 @@ def both_ends_serve_and_call(pair: _Pair) -> None:
     pair.a.serve(_Handler(lambda request: RequestVoteResponse(pair.header, 7, False)))
     assert pair.vote() == pair.granted()
     a = Server("a", pair.a.local_address)
-    response = _soon(lambda: pair.b.call(a, RequestVoteRequest(pair.reply_header, 7, 3, 2), _EVENT_TIMEOUT))
+    response = _call_with_timeout(
+        lambda: pair.b.call(a, RequestVoteRequest(pair.reply_header, 7, 3, 2), _EVENT_TIMEOUT)
+    )
     assert response == RequestVoteResponse(pair.header, 7, False)
 
 
 def size_bytes_includes_entries(pair: _Pair) -> None:
     """IncomingRpc.size_bytes is at least the total size of the commands, because it is used to bound queues."""
     handler = pair.serve(pair.appended)
-    _soon(lambda: pair.a.call(pair.peer, pair.append(1, _entries(100, 1000)), _EVENT_TIMEOUT))
+    _call_with_timeout(lambda: pair.a.call(pair.peer, pair.append(1, _entries(100, 1000)), _EVENT_TIMEOUT))
     size = handler.next("the request").size_bytes
     assert size >= 100_000, f"100 commands of 1000 bytes have size_bytes={size}"
 
@@ -204,7 +206,7 @@ def size_bytes_includes_entries(pair: _Pair) -> None:
 def handler_can_respond_asynchronously(pair: _Pair) -> None:
     """The handler may respond from another thread after receive() has returned."""
     handler = pair.serve(None)
-    call = _Later(lambda: pair.vote())
+    call = _BackgroundCall(lambda: pair.vote())
     rpc = handler.next("the request")
     assert not rpc.abandoned, "IncomingRpc.abandoned is True while the caller is still waiting"
     threading.Thread(target=rpc.respond, args=(pair.granted(),), daemon=True).start()
@@ -225,16 +227,19 @@ def pending_requests_do_not_block_others(pair: _Pair) -> None:
         return None
 
     pair.serve(respond)
-    stream = _Stream(pair)
+    stream = _RecordedPipeline(pair)
     for number in range(1, 9):
         stream.send(pair.append(number, _entries(1)))
-    waiting = [_Later(lambda: pair.a.call(pair.peer, pair.append(100, _entries(1)), 600.0)) for _ in range(4)]
+    waiting = [
+        _BackgroundCall(lambda: pair.a.call(pair.peer, pair.append(100, _entries(1)), 600.0))
+        for _ in range(4)
+    ]
     _eventually(
         lambda: len(calls) == 4, "pending requests prevented other requests from reaching the handler"
     )
     assert pair.vote() == pair.granted()
     heartbeat = AppendEntriesRequest(pair.header, 7)
-    replied = _soon(lambda: pair.a.call(pair.peer, heartbeat, _EVENT_TIMEOUT))
+    replied = _call_with_timeout(lambda: pair.a.call(pair.peer, heartbeat, _EVENT_TIMEOUT))
     assert replied == AppendEntriesResponse(pair.reply_header, 7)
     pair.b.close()
     for call in waiting:
@@ -244,7 +249,7 @@ def pending_requests_do_not_block_others(pair: _Pair) -> None:
 def concurrent_calls_get_their_own_responses(pair: _Pair) -> None:
     """Concurrent calls from many threads each receive their own response."""
     pair.serve(lambda request: pair.granted(getattr(request, "term", 0)))
-    waiting = [(term, _Later(lambda term=term: pair.vote(term=term))) for term in range(1, 17)]  # type: ignore[misc]
+    waiting = [(term, _BackgroundCall(lambda term=term: pair.vote(term=term))) for term in range(1, 17)]  # type: ignore[misc]
     for term, call in waiting:
         response = call.result()
         assert response == pair.granted(term), f"the call for term {term} received {response}"
@@ -295,10 +300,10 @@ def unreachable_peer_error_includes_address(pair: _Pair) -> None:
 def large_messages_are_delivered(pair: _Pair) -> None:
     """Both calls and pipelines can carry a 3 MiB entry and a request with 4096 entries."""
     handler = pair.serve(pair.appended)
-    stream = _Stream(pair)
+    stream = _RecordedPipeline(pair)
     for entries in (_entries(1, 3 * 1024 * 1024), _entries(4096)):
         request = pair.append(1, entries)
-        _soon(lambda request=request: pair.a.call(pair.peer, request, _EVENT_TIMEOUT))  # type: ignore[misc]
+        _call_with_timeout(lambda request=request: pair.a.call(pair.peer, request, _EVENT_TIMEOUT))  # type: ignore[misc]
         stream.send(request)
         assert isinstance(stream.next("the response"), AppendEntriesResponse)
         for _ in range(2):
@@ -309,7 +314,7 @@ def large_messages_are_delivered(pair: _Pair) -> None:
 def pipeline_preserves_order(pair: _Pair) -> None:
     """Pipelined requests arrive in order, and each gets exactly one response, in the same order."""
     handler = pair.serve(pair.appended)
-    stream = _Stream(pair)
+    stream = _RecordedPipeline(pair)
     numbers = list(range(1, 201))
     for number in numbers:
         stream.send(pair.append(number, _entries(2)))
@@ -341,7 +346,7 @@ def pipeline_preserves_all_fields(pair: _Pair) -> None:
     ]
     left = list(responses)
     handler = pair.serve(lambda request: left.pop(0))
-    stream = _Stream(pair)
+    stream = _RecordedPipeline(pair)
     for request, response in zip(requests, responses, strict=True):
         stream.send(request)
         got = stream.next(f"the response to {request}")
@@ -353,7 +358,7 @@ def pipeline_preserves_all_fields(pair: _Pair) -> None:
 def pipeline_send_does_not_block(pair: _Pair) -> None:
     """send() returns without waiting for a response, and later responses are delivered in order."""
     handler = pair.serve(None)
-    stream = _Stream(pair)
+    stream = _RecordedPipeline(pair)
     for number in range(1, 9):
         stream.send(pair.append(number))
     stream.expect_nothing("before the handler responded")
@@ -372,7 +377,7 @@ def error_response_fails_pipeline(pair: _Pair) -> None:
             RaftError("boom 42") if getattr(request, "prev_log_entry", 0) == 3 else pair.appended(request)
         )
     )
-    stream = _Stream(pair)
+    stream = _RecordedPipeline(pair)
     with suppress(TransportError):  # the pipeline may fail before the last request is sent
         for number in range(1, 6):
             stream.send(pair.append(number))

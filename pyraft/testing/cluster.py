@@ -30,12 +30,12 @@ from ..config import Config
 from ..errors import ConfigError, NotAppliedError, TransportError
 from ..log import Log
 from ..runtime.limits import Limits
-from .checkers.futures import Outcome
+from .checkers.futures import CommandOutcome
 from .checkers.linearizability import check_histories
-from .harness.cluster import _SLICE, BaseCluster, FsmFactory
+from .harness.cluster import _POLL_INTERVAL, BaseCluster, FsmFactory
 from .harness.trace import Recorder
-from .harness.workload import CommandClient, KvClient, Patience, submit_all
-from .liveness.final import EndChecks
+from .harness.workload import CallTimeouts, CommandClient, KvClient, submit_all
+from .liveness.final import FinalChecks
 from .sim.arguments import (
     check_callable,
     check_cluster,
@@ -51,7 +51,7 @@ from .sim.server import SimServer as SimServer
 from .sim.threads import one_cpu
 from .sim_kv import KvFsm
 
-_CALM = 3.0  # virtual seconds for which clients continue after the faults are healed
+_SETTLE_SECONDS = 3.0  # virtual seconds for which clients continue after the faults are healed
 
 
 class SimCluster(BaseCluster):
@@ -114,7 +114,7 @@ class SimCluster(BaseCluster):
         self._faults = list(faults or [])
         super().__init__(servers, seed, fsm, config, policy, preempt_lines, recorder, limits)
         for number in range(len(self._faults)):
-            let_loose(self, number, self._faults, lambda: not self._faults_go_on)
+            start_fault(self, number, self._faults, lambda: not self._faults_active)
 
     def client(
         self,
@@ -186,20 +186,20 @@ class SimCluster(BaseCluster):
                 if outcome.error is not None:
                     raise outcome.error
                 return outcome.value
-            self.run(_SLICE)
+            self.run(_POLL_INTERVAL)
         raise TimeoutError(f"no leader accepted the command within {timeout:g} s\n{self.describe()}")
 
-    def submit(self, server: SimServer | str, command: bytes | Log, timeout: float) -> Outcome:
+    def submit(self, server: SimServer | str, command: bytes | Log, timeout: float) -> CommandOutcome:
         """Submit ``command`` once on an application thread of ``server``, and wait for the outcome."""
         check_command(command)
         check_seconds("timeout", timeout)
-        return submit_all(self, self._server(server), [command], Patience(timeout))[0]
+        return submit_all(self, self._server(server), [command], CallTimeouts(timeout))[0]
 
     # -- final checks and cleanup ----------------------------------------------------------------
 
     def stop_faults(self) -> None:
         """Stop injecting faults, heal the network, disks and clocks, and restart the servers that are down."""
-        self._faults_go_on = False
+        self._faults_active = False
         for number, fault in enumerate(self._faults):
             fault.relent(self, self.scheduler.random(f"mend:{number}"))
         self.heal()
@@ -230,23 +230,23 @@ class SimCluster(BaseCluster):
         """
         check_seconds("liveness", liveness)
         self._check_open()
-        end = EndChecks(self)
+        end = FinalChecks(self)
         try:
             with one_cpu(), guarded():
-                self._judge_end(end, liveness)
+                self._run_final_checks(end, liveness)
         except BaseException as failure:
             self._explain(failure)
             raise
 
-    def _judge_end(self, end: EndChecks, liveness: float) -> None:
+    def _run_final_checks(self, end: FinalChecks, liveness: float) -> None:
         self.stop_faults()
         end.check_liveness(liveness)
         if self.clients:
-            self.run(_CALM)
+            self.run(_SETTLE_SECONDS)
         self.stop_clients()
         self.run_until(lambda: all(task.ended for task in self.askers), liveness)
         end.check_equal_states(liveness)
-        end.check_rest()
+        end.check_quiescence()
         end.check_reads()
         limits = self.limits
         # Small limits legitimately increase latency, so measure it with the defaults.
@@ -255,14 +255,14 @@ class SimCluster(BaseCluster):
         self.use_limits(limits)
         self.checker.futures.check_all()
         self.check_history()
-        end.check_half_done()
+        end.check_crash_recovery()
         end.check_equal_states(liveness)
-        end.check_rest()
-        end.check_survival()
+        end.check_quiescence()
+        end.check_minority_loss()
         end.check_equal_states(liveness)  # includes the servers that the previous check took down
-        end.check_waking()
+        end.check_resumed_leader()
         end.check_equal_states(liveness)
-        end.check_offices()
+        end.check_leadership()
         end.check_shutdown()
 
     def check_history(self) -> None:
@@ -277,10 +277,10 @@ class SimCluster(BaseCluster):
 
     def close(self) -> None:
         """Stop all simulated threads. The cluster is unusable afterward. Calling this again has no effect."""
-        self._end_threads()
+        self._stop_threads()
         gc.collect()
 
-    def _end_threads(self) -> None:
+    def _stop_threads(self) -> None:
         self._is_closed = True
         self._error_log.remove()
         with one_cpu():
@@ -348,7 +348,7 @@ class Fault(ABC):
         return f"{type(self).__name__}(every={self.every:.3g}, lasting={self.lasting:.3g})"
 
 
-def check_go_together(kinds: Sequence[type[Fault]]) -> None:
+def check_compatible(kinds: Sequence[type[Fault]]) -> None:
     """Raise ConfigError if a fault that must run alone is combined with others."""
     for kind in kinds:
         if kind.goes_alone and len(kinds) > 1:
@@ -372,10 +372,12 @@ def _check_faults(faults: Any) -> None:
             raise ConfigError(
                 f"each fault must be an instance of a Fault class (see pyraft.testing.faults), got {fault!r}"
             )
-    check_go_together([type(fault) for fault in faults or () if fault.only != ()])
+    check_compatible([type(fault) for fault in faults or () if fault.only != ()])
 
 
-def let_loose(cluster: SimCluster, number: int, faults: Sequence[Fault], is_over: Callable[[], bool]) -> None:
+def start_fault(
+    cluster: SimCluster, number: int, faults: Sequence[Fault], is_stopped: Callable[[], bool]
+) -> None:
     """Start a task that repeatedly injects and heals ``faults[number]``.
 
     Skipping an injection does not change the timing or the random draws of the others.
@@ -392,19 +394,19 @@ def let_loose(cluster: SimCluster, number: int, faults: Sequence[Fault], is_over
             due += fault.peace(rng)
             late = due < cluster.now  # the previous injection overran its duration
             cluster.scheduler.sleep(due - cluster.now)
-            if is_over():
+            if is_stopped():
                 return
             happens = not late and (fault.only is None or strike in fault.only)
             lasting = fault.trouble(rng)
             if happens:
-                cluster.scheduler.note("fault", fault.name, strike)
+                cluster.scheduler.record("fault", fault.name, strike)
                 cluster.strikes.append((number, strike))
                 fault.strike(cluster, rng)
             due += lasting
             cluster.scheduler.sleep(due - cluster.now)
             if not happens:
                 continue
-            if not is_over():
+            if not is_stopped():
                 fault.relent(cluster, rng)
 
     cluster.scheduler.spawn(f"fault-{fault.name}", run)

@@ -33,18 +33,18 @@ from .cluster import SimCluster
 from .faults.base import Fault
 from .faults.episodes import Episodes
 from .faults.profiles import (
-    APART,
     EXPERIMENTS,
     KINDS,
-    draw_apart,
-    draw_blind_spot,
+    STANDALONE,
+    draw_corner_case,
+    draw_extra_faults,
     draw_faults,
-    draw_late,
-    draw_lease_traps,
+    draw_lease_faults,
+    draw_standalone_faults,
 )
 from .harness.trace import Recorder
 from .sim.arguments import check_fsm_factory, check_probability
-from .sim.policies import POLICIES, CalmPolicy, Policy, draw_policy
+from .sim.policies import POLICIES, NoPreemptionPolicy, Policy, draw_policy
 from .sim.tasks import SimulationError
 from .sim.violation import Violation
 from .sim_kv import KvFsm
@@ -52,14 +52,14 @@ from .sim_kv import KvFsm
 _T = TypeVar("_T", bound="FaultSpec | ClientSpec | Scenario")
 
 _VERSION = 1
-_MOST_SERVERS = 25
-_EPISODES = 0.25  # the probability that a seed runs episodes instead of other faults
-_LONGEST_COMMAND = 1000  # bytes; longer than any KvFsm command
+_MAX_SERVERS = 25
+_EPISODE_PROBABILITY = 0.25  # the probability that a seed runs episodes instead of other faults
+_MAX_COMMAND_BYTES = 1000  # bytes; longer than any KvFsm command
 
 OF_SHORT_COMMANDS = ("max_command_bytes", "max_proposal_bytes", "max_uncommitted_bytes")
 """The size limits whose drawn values assume the short commands of a ``KvFsm``."""
 
-KIND_OF = {kind.name: kind for kind in (*KINDS, *EXPERIMENTS, *APART)}
+KIND_OF = {kind.name: kind for kind in (*KINDS, *EXPERIMENTS, *STANDALONE)}
 """The fault classes, keyed by the names used in scenarios."""
 
 
@@ -155,7 +155,7 @@ class Scenario:
     def __post_init__(self) -> None:
         if not _is_count(self.seed):
             raise ConfigError(f"seed must be an integer, got {self.seed!r}")
-        _check_count("servers", self.servers, 1, _MOST_SERVERS)
+        _check_count("servers", self.servers, 1, _MAX_SERVERS)
         _check_number("seconds", self.seconds, "virtual seconds")
         check_probability("preempt_lines", self.preempt_lines)
         if not isinstance(self.fsm, str):
@@ -206,7 +206,7 @@ class Scenario:
             raise ConfigError(
                 f"invalid parameters for policy {self.policy!r}: {self.policy_parameters!r}"
             ) from error
-        return CalmPolicy(policy, self.calm) if self.calm else policy
+        return NoPreemptionPolicy(policy, self.calm) if self.calm else policy
 
     def to_json(self) -> str:
         """Serialize the scenario as JSON that ``from_json`` can read."""
@@ -234,7 +234,7 @@ class Scenario:
             values["calm"] = tuple((first, end) for first, end in values.get("calm", []))
         except (TypeError, ValueError) as error:
             raise ConfigError("calm must be a list of pairs of numbers") from error
-        return _built(cls, "scenario", values)
+        return _from_fields(cls, "scenario", values)
 
     def save(self, path: str | Path) -> None:
         """Write the scenario to a file that ``load_scenario`` can read."""
@@ -283,9 +283,9 @@ def _draw_backlog(rng: Random) -> dict[str, Any]:
     if rng.random() < 0.75:
         return {}
     return {
-        "max_command_bytes": _LONGEST_COMMAND,
-        "max_proposal_bytes": rng.choice([_LONGEST_COMMAND, 1 << 20]),
-        "max_uncommitted_bytes": rng.choice([_LONGEST_COMMAND, 2 * _LONGEST_COMMAND]),
+        "max_command_bytes": _MAX_COMMAND_BYTES,
+        "max_proposal_bytes": rng.choice([_MAX_COMMAND_BYTES, 1 << 20]),
+        "max_uncommitted_bytes": rng.choice([_MAX_COMMAND_BYTES, 2 * _MAX_COMMAND_BYTES]),
         "max_uncommitted_entries": rng.choice([30, 65536]),
     }
 
@@ -307,7 +307,7 @@ def _draw_limits(rng: Random) -> dict[str, int]:
 
 
 def draw_scenario(
-    seed: int, servers: int | None = None, seconds: float = 30.0, episodes: float = _EPISODES
+    seed: int, servers: int | None = None, seconds: float = 30.0, episodes: float = _EPISODE_PROBABILITY
 ) -> Scenario:
     """Derive a scenario from a seed: the cluster size, settings, faults, clients and scheduling policy.
 
@@ -349,14 +349,14 @@ def draw_scenario(
     clients = [replace(client, haste=haste.choice(often[client.burst > 1])) for client in clients]
     policy = draw_policy(Random(f"scenario/{seed}/policy"))
     faults = draw_faults(Random(f"scenario/{seed}/faults"))
-    faults += draw_apart(Random(f"scenario/{seed}/apart"), faults)
-    lease_traps = draw_lease_traps(Random(f"scenario/{seed}/leases"), faults)
+    faults += draw_standalone_faults(Random(f"scenario/{seed}/apart"), faults)
+    lease_traps = draw_lease_faults(Random(f"scenario/{seed}/leases"), faults)
     if lease_traps:
         config["lease_reads"] = True
         faults += lease_traps
     else:
-        faults += draw_blind_spot(Random(f"scenario/{seed}/blind spot"), faults)
-    faults += draw_late(Random(f"scenario/{seed}/late"), faults)
+        faults += draw_corner_case(Random(f"scenario/{seed}/blind spot"), faults)
+    faults += draw_extra_faults(Random(f"scenario/{seed}/late"), faults)
     scenario = Scenario(
         seed=seed,
         servers=drawn if servers is None else servers,
@@ -526,10 +526,10 @@ def _run(scenario: Scenario, fsm: Callable[[], FSM], recorder: Recorder | None) 
         failure=failure,
         events=list(scheduler.events),
         strikes=list(cluster.strikes),
-        begun=[client.begun for client in cluster.clients],
+        begun=[client.last_started for client in cluster.clients],
         history=list(cluster.history),
     )
-    cluster._end_threads()
+    cluster._stop_threads()
     return result
 
 
@@ -544,14 +544,14 @@ class _AllBut(Container[int]):
 def _specs(what: str, kind: type[Any], listed: Any) -> tuple[Any, ...]:
     if not isinstance(listed, list) or not all(isinstance(one, dict) for one in listed):
         raise ConfigError(f"{what} must be a list of JSON objects")
-    return tuple(_built(kind, what, {**one, "only": _as_tuple(one.get("only"))}) for one in listed)
+    return tuple(_from_fields(kind, what, {**one, "only": _as_tuple(one.get("only"))}) for one in listed)
 
 
 def _as_tuple(only: Any) -> Any:
     return tuple(only) if isinstance(only, list) else only
 
 
-def _built(kind: type[_T], what: str, values: dict[str, Any]) -> _T:
+def _from_fields(kind: type[_T], what: str, values: dict[str, Any]) -> _T:
     known = {f.name for f in fields(kind)}
     for name in values:
         if name not in known:
@@ -566,9 +566,9 @@ def _is_count(value: object) -> bool:
     return isinstance(value, int) and not isinstance(value, bool)
 
 
-def _check_count(what: str, value: Any, least: int, most: int | None) -> None:
-    if not _is_count(value) or value < least or (most is not None and value > most):
-        limits = f"between {least} and {most}" if most is not None else f"of at least {least}"
+def _check_count(what: str, value: Any, minimum: int, maximum: int | None) -> None:
+    if not _is_count(value) or value < minimum or (maximum is not None and value > maximum):
+        limits = f"between {minimum} and {maximum}" if maximum is not None else f"of at least {minimum}"
         raise ConfigError(f"{what} must be an integer {limits}, got {value!r}")
 
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 __all__ = ["GrpcTransport", "InmemNetwork", "InmemTransport", "TcpTransport", "Tls", "Transport"]
 
-_HOMES = {
+_LAZY_MODULES = {
     "GrpcTransport": "grpc_transport",
     "InmemNetwork": "inmem",
     "InmemTransport": "inmem",
@@ -26,7 +26,7 @@ if not TYPE_CHECKING:  # Hidden from type checkers, which would otherwise accept
 
     def __getattr__(name: str) -> object:
         # Import lazily, so that applications that do not use gRPC or msgpack do not pay for the import.
-        home = _HOMES.get(name)
+        home = _LAZY_MODULES.get(name)
         if home is None:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from importlib import import_module

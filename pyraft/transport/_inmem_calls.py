@@ -33,7 +33,7 @@ class _Network(Protocol):
 
     runtime: Runtime
 
-    def _convey(
+    def _transmit(
         self,
         src: str,
         dst: str,
@@ -53,7 +53,7 @@ class _Endpoint(Protocol):
     def _network(self) -> _Network: ...
     @property
     def local_address(self) -> str: ...
-    def _exit(self, operation: InmemCall | InmemPipeline | InmemSnapshot) -> None: ...
+    def _untrack(self, operation: InmemCall | InmemPipeline | InmemSnapshot) -> None: ...
     def _receive(
         self,
         request: Request,
@@ -65,10 +65,10 @@ class _Endpoint(Protocol):
 class InmemCall:
     """A unary RPC whose caller is waiting for the response."""
 
-    __slots__ = ("answered", "outcome")
+    __slots__ = ("done", "outcome")
 
     def __init__(self, runtime: Runtime) -> None:
-        self.answered = runtime.signal()
+        self.done = runtime.signal()
         self.outcome: Response | RaftError | None = None
 
     @property
@@ -78,19 +78,19 @@ class InmemCall:
     def finish(self, outcome: Response | RaftError) -> None:
         if self.outcome is None:
             self.outcome = outcome
-            self.answered.set()
+            self.done.set()
 
     def fail(self, reason: str) -> None:
         self.finish(TransportError(reason))
 
 
-class Slot:
+class _ResponseSlot:
     """A placeholder for the response to a pipelined request."""
 
-    __slots__ = ("answer",)
+    __slots__ = ("response",)
 
     def __init__(self) -> None:
-        self.answer: Response | RaftError | None = None
+        self.response: Response | RaftError | None = None
 
 
 class InmemPipeline(AppendPipeline):
@@ -108,20 +108,20 @@ class InmemPipeline(AppendPipeline):
         self._on_reply = on_reply
         self._on_error = on_error
         self._lock = source._network.runtime.lock()
-        self._slots: deque[Slot] = deque()
+        self._slots: deque[_ResponseSlot] = deque()
         self.failure = ""
         self._ended = False  # Once True, no further callbacks are scheduled.
-        self._calling = False
+        self._running_callbacks = False
         self._request_due = 0.0
         self._reply_due = 0.0
 
     def send(self, request: AppendEntriesRequest) -> None:
-        slot = Slot()
+        slot = _ResponseSlot()
         with self._lock:
-            refused = self._ended or bool(self.failure)
-            if not refused:
+            rejected = self._ended or bool(self.failure)
+            if not rejected:
                 self._slots.append(slot)
-        if refused:
+        if rejected:
             raise TransportError(self._describe(self.failure or "the pipeline is closed"))
 
         network, source, target = self._source._network, self._source, self._target
@@ -131,16 +131,16 @@ class InmemPipeline(AppendPipeline):
                 target._receive(request, respond, lambda: self._ended)
 
         def respond(response: Response | RaftError) -> None:
-            self._reply_due = network._convey(
+            self._reply_due = network._transmit(
                 target.local_address,
                 source.local_address,
                 response,
-                partial(self._answered, slot, response),
+                partial(self._on_response, slot, response),
                 partial(self.fail, "a response was lost"),
                 self._reply_due,
             )
 
-        self._request_due = network._convey(
+        self._request_due = network._transmit(
             source.local_address,
             target.local_address,
             request,
@@ -158,55 +158,55 @@ class InmemPipeline(AppendPipeline):
         """Fail the stream. Responses that have already arrived are delivered before the error."""
         with self._lock:
             self.failure = self.failure or reason
-        self._call_back()
+        self._run_callbacks()
 
-    def _answered(self, slot: Slot, answer: Response | RaftError) -> None:
-        slot.answer = answer
-        self._call_back()
+    def _on_response(self, slot: _ResponseSlot, response: Response | RaftError) -> None:
+        slot.response = response
+        self._run_callbacks()
 
-    def _call_back(self) -> None:
+    def _run_callbacks(self) -> None:
         """Run all pending ``on_reply`` and ``on_error`` callbacks in order, on one thread at a time."""
         with self._lock:
-            if self._calling:
+            if self._running_callbacks:
                 return  # The thread that is running callbacks checks again before it returns.
-            self._calling = True
+            self._running_callbacks = True
         while True:
             with self._lock:
-                due = self._next()
+                due = self._next_callback()
                 if due is None:
-                    self._calling = False
+                    self._running_callbacks = False
                     return
             try:
                 due()
             except BaseException:
-                self._calling = False
+                self._running_callbacks = False
                 raise
 
-    def _next(self) -> Callable[[], None] | None:
+    def _next_callback(self) -> Callable[[], None] | None:
         if self._ended:
             return None
-        answer = self._slots[0].answer if self._slots else None
-        if isinstance(answer, AppendEntriesResponse):
+        response = self._slots[0].response if self._slots else None
+        if isinstance(response, AppendEntriesResponse):
             self._slots.popleft()
-            return partial(self._on_reply, answer)
-        if answer is not None:
-            self.failure = str(answer)  # The first error terminates the stream.
+            return partial(self._on_reply, response)
+        if response is not None:
+            self.failure = str(response)  # The first error terminates the stream.
         if not self.failure:
             return None
         error = TransportError(self._describe(self.failure))
-        if isinstance(answer, RaftError):
-            error.__cause__ = answer
+        if isinstance(response, RaftError):
+            error.__cause__ = response
         self._ended = True
-        return partial(self._broke, error)
+        return partial(self._report_failure, error)
 
-    def _broke(self, error: RaftError) -> None:
+    def _report_failure(self, error: RaftError) -> None:
         self._end()
         self._on_error(error)
 
     def _end(self) -> None:
         self._ended = True
-        self._source._exit(self)
-        self._target._exit(self)
+        self._source._untrack(self)
+        self._target._untrack(self)
 
     def _describe(self, reason: str) -> str:
         return f"pipeline to {self._peer.id} at {self._peer.address}: {reason}"
@@ -226,18 +226,18 @@ class InmemSnapshot:
         self._target = target
         self._request = request
         self._sender = sender
-        self._receiver = SnapshotReceiver(source._network.runtime, request.size, sender.make_room)
+        self._receiver = SnapshotReceiver(source._network.runtime, request.size, sender.grant_credit)
         self.failure = ""
         self._due = 0.0
 
     def run(self) -> InstallSnapshotResponse:
-        self._convey(self._request, self._begin)
+        self._transmit(self._request, self._start_receiver)
         for _ in range(CHUNKS_AHEAD):
-            self._sender.make_room()
+            self._sender.grant_credit()
         return self._sender.run(
-            lambda data: self._convey(SnapshotChunk(data), partial(self._receiver.put, data)),
+            lambda data: self._transmit(SnapshotChunk(data), partial(self._receiver.put, data)),
             # The end-of-stream marker is also a message and can be lost.
-            lambda: self._convey(SnapshotChunk(b""), self._receiver.close),
+            lambda: self._transmit(SnapshotChunk(b""), self._receiver.close),
         )
 
     def fail(self, reason: str) -> None:
@@ -248,17 +248,17 @@ class InmemSnapshot:
 
     def end(self) -> None:
         self._receiver.fail("the sender canceled the transfer")
-        self._source._exit(self)
-        self._target._exit(self)
+        self._source._untrack(self)
+        self._target._untrack(self)
 
-    def _convey(self, message: InstallSnapshotRequest | SnapshotChunk, arrive: Callable[[], None]) -> None:
+    def _transmit(self, message: InstallSnapshotRequest | SnapshotChunk, arrive: Callable[[], None]) -> None:
         source, target = self._source, self._target
         lose = partial(self.fail, "a message was lost")
-        self._due = source._network._convey(
+        self._due = source._network._transmit(
             source.local_address, target.local_address, message, arrive, lose, self._due
         )
 
-    def _begin(self) -> None:
+    def _start_receiver(self) -> None:
         if not self.failure:
             self._source._network.runtime.spawn(
                 f"pyraft-inmem-{self._target.local_address}-snapshot", self._receive
@@ -269,24 +269,24 @@ class InmemSnapshot:
         target = self._target
         try:
             assert target._handler is not None  # Checked by _serving().
-            answer = target._handler.receive_snapshot(self._request, self._receiver)
+            response = target._handler.receive_snapshot(self._request, self._receiver)
         except RaftError as error:
-            answer = error
+            response = error
         except Exception as error:
             _log.exception("failed to handle a snapshot at %s", target.local_address)
-            answer = TransportError(f"failed to handle a snapshot at {target.local_address}: {error!r}")
-        self._source._network._convey(
+            response = TransportError(f"failed to handle a snapshot at {target.local_address}: {error!r}")
+        self._source._network._transmit(
             target.local_address,
             self._source.local_address,
-            answer,
-            partial(self._answered, answer),
+            response,
+            partial(self._on_response, response),
             partial(self.fail, "the response was lost"),
         )
 
-    def _answered(self, answer: InstallSnapshotResponse | RaftError) -> None:
-        if isinstance(answer, RaftError):
-            refusal = TransportError(f"{self._sender.what}: {answer}")
-            refusal.__cause__ = answer
-            self._sender.finish(refusal)
+    def _on_response(self, response: InstallSnapshotResponse | RaftError) -> None:
+        if isinstance(response, RaftError):
+            error = TransportError(f"{self._sender.what}: {response}")
+            error.__cause__ = response
+            self._sender.finish(error)
         else:
-            self._sender.finish(answer)
+            self._sender.finish(response)

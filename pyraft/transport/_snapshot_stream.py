@@ -18,7 +18,7 @@ CHUNK_BYTES = 128 * 1024
 """The chunk size. Each chunk must be sent within the sender's timeout: at 10 s, a link needs 13 KB/s."""
 CHUNKS_AHEAD = 4
 """The maximum number of chunks that have been sent but not yet consumed by the receiver."""
-PATIENCE_SECONDS = 30.0
+RECEIVE_TIMEOUT_SECONDS = 30.0
 """How long the receiver waits for the next chunk before it considers the sender dead."""
 DEAD_SECONDS = 25.0
 """How long a connection may go without a TCP acknowledgment before it is considered dead.
@@ -28,9 +28,9 @@ still arrive on another connection. Without this limit, Linux would retransmit f
 would wait for its full timeout, which is long enough to allow for a slow disk.
 """
 
-_LOOK_SECONDS = 0.1
+_POLL_SECONDS = 0.1
 """How often a waiting sender checks for cancellation."""
-_ANSWER_TIMEOUTS = 10
+_RESPONSE_TIMEOUT_FACTOR = 10
 """The response timeout as a multiple of the chunk timeout. A Go server restores the snapshot first."""
 
 
@@ -63,9 +63,9 @@ class SnapshotSender:
         self._inbox: Inbox = runtime.inbox(what)
         self._outcome: InstallSnapshotResponse | RaftError | None = None
 
-    def make_room(self) -> None:
+    def grant_credit(self) -> None:
         """Allow one more chunk to be sent. Thread-safe."""
-        self._inbox.put(_ROOM)
+        self._inbox.put(_CREDIT)
 
     def finish(self, outcome: InstallSnapshotResponse | RaftError) -> None:
         """Set the response that ``run`` returns or the error that it raises. Thread-safe; the first call
@@ -77,7 +77,7 @@ class SnapshotSender:
         """Fail the transfer with a ``TransportError``. Thread-safe."""
         self.finish(TransportError(f"{self.what}: {reason}"))
 
-    def run(self, carry: Callable[[bytes], None], close: Callable[[], None]) -> InstallSnapshotResponse:
+    def run(self, send_chunk: Callable[[bytes], None], close: Callable[[], None]) -> InstallSnapshotResponse:
         """Pass each chunk to ``send_chunk``, then call ``close``, and return the peer's response.
 
         Raises:
@@ -87,13 +87,13 @@ class SnapshotSender:
         left = self._request.size
         while left > 0:
             chunk = self._read(min(left, self._chunk_bytes))
-            if not self._has_room():
+            if not self._wait_for_credit():
                 break  # The peer responded without reading the rest.
-            carry(chunk)
+            send_chunk(chunk)
             left -= len(chunk)
         else:
             close()
-        return self._answer()
+        return self._wait_for_response()
 
     def _read(self, max_bytes: int) -> bytes:
         try:
@@ -106,13 +106,13 @@ class SnapshotSender:
             )
         return bytes(chunk)  # Copy, because the source may reuse its buffer.
 
-    def _has_room(self) -> bool:
+    def _wait_for_credit(self) -> bool:
         if not self._wait(self._timeout):
             raise TransportError(f"{self.what}: the peer accepted no data for {self._timeout:g} s")
         return self._outcome is None
 
-    def _answer(self) -> InstallSnapshotResponse:
-        timeout = self._timeout * _ANSWER_TIMEOUTS
+    def _wait_for_response(self) -> InstallSnapshotResponse:
+        timeout = self._timeout * _RESPONSE_TIMEOUT_FACTOR
         while self._outcome is None:
             if not self._wait(timeout):
                 raise TransportError(f"{self.what}: no response within {timeout:g} s after the last byte")
@@ -126,14 +126,14 @@ class SnapshotSender:
         while True:
             if self._is_over():
                 raise TransportError(f"{self.what}: the transfer was canceled")
-            look = min(self._runtime.now() + _LOOK_SECONDS, deadline)
-            news = self._inbox.take(look)
-            if news is None:
-                if look >= deadline:
+            next_poll = min(self._runtime.now() + _POLL_SECONDS, deadline)
+            event = self._inbox.take(next_poll)
+            if event is None:
+                if next_poll >= deadline:
                     return False
                 continue
-            if news is not _ROOM and self._outcome is None:
-                self._outcome = news
+            if event is not _CREDIT and self._outcome is None:
+                self._outcome = event
             return True
 
 
@@ -144,8 +144,8 @@ class SnapshotReceiver:
         self,
         runtime: Runtime,
         size: int,
-        taken: Callable[[], None],
-        patience: float = PATIENCE_SECONDS,
+        on_consumed: Callable[[], None],
+        timeout: float = RECEIVE_TIMEOUT_SECONDS,
     ) -> None:
         """Prepare to receive ``size`` bytes.
 
@@ -155,8 +155,8 @@ class SnapshotReceiver:
         """
         self._runtime = runtime
         self._size = size
-        self._taken = taken
-        self._patience = patience
+        self._on_consumed = on_consumed
+        self._timeout = timeout
         self._inbox: Inbox = runtime.inbox("snapshot")
         self._rest = memoryview(b"")
         self._received = 0
@@ -173,46 +173,46 @@ class SnapshotReceiver:
 
     def fail(self, reason: str) -> None:
         """Mark the stream as failed. Thread-safe."""
-        self._inbox.put(_Broken(reason))
+        self._inbox.put(_StreamFailed(reason))
 
     def read(self, max_bytes: int) -> bytes:
         """See ``SnapshotSource.read``."""
         if max_bytes < 1:
             raise ValueError(f"max_bytes must be at least 1, got {max_bytes}")
         while not self._rest and not self._complete:
-            self._take()
+            self._next_chunk()
         data, self._rest = bytes(self._rest[:max_bytes]), self._rest[max_bytes:]
         return data
 
-    def _take(self) -> None:
+    def _next_chunk(self) -> None:
         if self._failure:
             raise TransportError(self._failure)
-        news = self._inbox.take(self._runtime.now() + self._patience)
-        if news is None:
-            raise self._break(f"no data received for {self._patience:g} s")
-        if isinstance(news, _Broken):
-            raise self._break(news.reason)
-        if news is _END:
+        event = self._inbox.take(self._runtime.now() + self._timeout)
+        if event is None:
+            raise self._record_failure(f"no data received for {self._timeout:g} s")
+        if isinstance(event, _StreamFailed):
+            raise self._record_failure(event.reason)
+        if event is _END:
             if self._received < self._size:
-                raise self._break("short read")
+                raise self._record_failure("short read")
             self._complete = True
             return
-        self._taken()
-        self._received += len(news)
+        self._on_consumed()
+        self._received += len(event)
         if self._received > self._size:
-            raise self._break("received more data than the declared size")
-        self._rest = memoryview(news)
+            raise self._record_failure("received more data than the declared size")
+        self._rest = memoryview(event)
 
-    def _break(self, reason: str) -> TransportError:
+    def _record_failure(self, reason: str) -> TransportError:
         self._failure = f"snapshot stream failed after {self._received} of {self._size} bytes: {reason}"
         return TransportError(self._failure)
 
 
-_ROOM = object()
+_CREDIT = object()
 _END = object()
 
 
-class _Broken:
+class _StreamFailed:
     __slots__ = ("reason",)
 
     def __init__(self, reason: str) -> None:

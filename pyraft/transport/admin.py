@@ -35,7 +35,7 @@ SERVICE = "RaftAdmin"
 _MAX_CALLS = 16
 _MAX_OPERATIONS = 1000
 _MAX_ERROR_CHARACTERS = 4000
-_LONGEST_TIMEOUT = 1e9
+_MAX_TIMEOUT = 1e9
 _SHUTDOWN_SECONDS = 2.0
 """How long a shutdown waits for the client to collect the result, because shutting down closes the
 connection.
@@ -44,7 +44,7 @@ _NEVER_UNIX_NANO = -6_795_364_578_871_345_152
 """The ``UnixNano()`` of Go's zero time, which means that there has been no contact."""
 
 
-class Administered(Protocol):
+class AdminTarget(Protocol):
     """The part of ``pyraft.Raft`` that the admin service uses."""
 
     @property
@@ -86,14 +86,14 @@ class AdminService:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._lock = runtime.lock()
-        self._raft: Administered | None = None
+        self._raft: AdminTarget | None = None
         self._calls = 0
         self._operations: dict[str, _Operation] = {}
         self._shutdown: _Operation | None = None
-        self._shutdown_heard: Signal = runtime.signal()
+        self._shutdown_acknowledged: Signal = runtime.signal()
         self._health = LeaderHealth(runtime)
 
-    def attach(self, raft: Administered) -> None:
+    def attach(self, raft: AdminTarget) -> None:
         """Direct all further admin RPCs to ``raft``."""
         self._raft = raft
         self._health.attach(raft)
@@ -101,7 +101,7 @@ class AdminService:
     def close(self) -> None:
         """Detach from the server. Waiting RPCs are woken when the gRPC server stops."""
         self._raft = None
-        self._shutdown_heard.set()
+        self._shutdown_acknowledged.set()
 
     def services(self) -> dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]]:
         """Return the RPC handlers by service name and method name."""
@@ -109,86 +109,87 @@ class AdminService:
 
     def _handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
         calls: dict[str, tuple[Any, Callable[[Any, grpc.ServicerContext], Any]]] = {
-            name: (request, partial(self._begin, name, begin)) for name, (request, begin) in _BEGUN.items()
+            name: (request, partial(self._start_operation, name, start))
+            for name, (request, start) in _OPERATIONS.items()
         }
-        calls |= {name: (pb.Empty, partial(self._look, look)) for name, look in _LOOKED_UP.items()}
-        calls["LastContact"] = (pb.Empty, partial(self._look, self._last_contact))
+        calls |= {name: (pb.Empty, partial(self._query, query)) for name, query in _QUERIES.items()}
+        calls["LastContact"] = (pb.Empty, partial(self._query, self._last_contact))
         calls["Shutdown"] = (pb.Empty, self._shut_down)
         calls["Await"] = (pb.Future, self._await)
         calls["Forget"] = (pb.Future, self._forget)
         return {
             name: grpc.unary_unary_rpc_method_handler(
-                partial(self._serve, answer),
+                partial(self._serve, handler),
                 request_deserializer=request.FromString,
                 response_serializer=_serialize,
             )
-            for name, (request, answer) in calls.items()
+            for name, (request, handler) in calls.items()
         }
 
     def _serve(
-        self, answer: Callable[[Any, grpc.ServicerContext], Any], request: Any, context: grpc.ServicerContext
+        self, handler: Callable[[Any, grpc.ServicerContext], Any], request: Any, context: grpc.ServicerContext
     ) -> Any:
         with self._lock:
-            has_room = self._calls < _MAX_CALLS
-            self._calls += has_room
-        if not has_room:
+            admitted = self._calls < _MAX_CALLS
+            self._calls += admitted
+        if not admitted:
             context.abort(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 f"too many concurrent admin RPCs (limit: {_MAX_CALLS}); retry later",
             )
         try:
-            return answer(request, context)
+            return handler(request, context)
         except RaftError as error:
-            context.abort(grpc.StatusCode.UNKNOWN, _text_of(error))
+            context.abort(grpc.StatusCode.UNKNOWN, _error_text(error))
         finally:
             with self._lock:
                 self._calls -= 1
 
-    def _server(self, context: grpc.ServicerContext) -> Administered:
+    def _server(self, context: grpc.ServicerContext) -> AdminTarget:
         raft = self._raft
         if raft is None:
             context.abort(grpc.StatusCode.UNAVAILABLE, "no server is running at this address")
         return raft
 
-    def _look(self, look: Callable[[Any], Any], request: Any, context: grpc.ServicerContext) -> Any:
-        return look(self._server(context))
+    def _query(self, query: Callable[[Any], Any], request: Any, context: grpc.ServicerContext) -> Any:
+        return query(self._server(context))
 
-    def _last_contact(self, raft: Administered) -> pb.LastContactResponse:
+    def _last_contact(self, raft: AdminTarget) -> pb.LastContactResponse:
         seconds = raft.last_contact
         if seconds is None:
             return pb.LastContactResponse(unix_nano=_NEVER_UNIX_NANO)
         return pb.LastContactResponse(unix_nano=self._runtime.wall_time_ns() - int(seconds * 1e9))
 
-    def _begin(
+    def _start_operation(
         self,
         name: str,
-        begin: Callable[[Any, Any, float | None], Future[Any]],
+        start: Callable[[Any, Any, float | None], Future[Any]],
         request: Any,
         context: grpc.ServicerContext,
     ) -> pb.Future:
         raft = self._server(context)
-        self._make_room(context)
-        _log.info("received admin request %s by=%s %s", name, context.peer(), _in_one_line(request))
+        self._evict_if_full(context)
+        _log.info("received admin request %s by=%s %s", name, context.peer(), _format_request(request))
         operation = _Operation(self._runtime)
-        future = begin(raft, request, _timeout_of(context))
-        token = self._keep(operation)
+        future = start(raft, request, _remaining_timeout(context))
+        token = self._register(operation)
         future.add_done_callback(operation.finish)
         return pb.Future(operation_token=token)
 
-    def _make_room(self, context: grpc.ServicerContext) -> None:
+    def _evict_if_full(self, context: grpc.ServicerContext) -> None:
         with self._lock:
             if len(self._operations) < _MAX_OPERATIONS:
                 return
-            over = next((t for t, operation in self._operations.items() if operation.outcome), None)
-            if over is not None:
-                del self._operations[over]
+            finished = next((t for t, operation in self._operations.items() if operation.outcome), None)
+            if finished is not None:
+                del self._operations[finished]
                 return
         context.abort(
             grpc.StatusCode.RESOURCE_EXHAUSTED,
             f"too many pending operations (limit: {_MAX_OPERATIONS}); call Forget on some of them",
         )
 
-    def _keep(self, operation: _Operation) -> str:
+    def _register(self, operation: _Operation) -> str:
         token = os.urandom(20).hex()
         with self._lock:
             self._operations[token] = operation
@@ -206,9 +207,9 @@ class AdminService:
         with self._lock:
             operation = self._operations.pop(request.operation_token, None)
         # Let the shutdown proceed only after the response to this RPC has been sent.
-        is_end = operation is not None and operation is self._shutdown
-        if is_end and not context.add_callback(self._shutdown_heard.set):
-            self._shutdown_heard.set()
+        is_shutdown = operation is not None and operation is self._shutdown
+        if is_shutdown and not context.add_callback(self._shutdown_acknowledged.set):
+            self._shutdown_acknowledged.set()
         return pb.Empty()
 
     def _shut_down(self, request: pb.Empty, context: grpc.ServicerContext) -> pb.Future:
@@ -223,7 +224,7 @@ class AdminService:
         with self._lock:
             first = self._shutdown is None
             self._shutdown = operation
-        token = self._keep(operation)
+        token = self._register(operation)
         if first:
             # Do not use a runtime thread here: the shutdown waits for those, so it would wait for itself.
             threading.Thread(
@@ -231,8 +232,8 @@ class AdminService:
             ).start()
         return pb.Future(operation_token=token)
 
-    def _shut_down_soon(self, raft: Administered) -> None:
-        self._shutdown_heard.wait(_SHUTDOWN_SECONDS)
+    def _shut_down_soon(self, raft: AdminTarget) -> None:
+        self._shutdown_acknowledged.wait(_SHUTDOWN_SECONDS)
         raft.shutdown()
 
 
@@ -249,7 +250,7 @@ class _Operation:
         """Record the outcome and wake the waiters. The future and its possibly large result are not retained."""
         error = future.exception()
         if error is not None:
-            self.outcome = pb.AwaitResponse(error=_text_of(error))
+            self.outcome = pb.AwaitResponse(error=_error_text(error))
         else:
             self.outcome = pb.AwaitResponse(index=future.index if isinstance(future, IndexFuture) else 0)
         with self._lock:
@@ -272,20 +273,20 @@ class _Operation:
         return self.outcome
 
 
-def _timeout_of(context: grpc.ServicerContext) -> float | None:
+def _remaining_timeout(context: grpc.ServicerContext) -> float | None:
     """Return the seconds until the RPC's deadline, or None if it has none, which gRPC reports as a huge
     value.
     """
     left = context.time_remaining()
-    return None if left > _LONGEST_TIMEOUT else max(left, 0.0)
+    return None if left > _MAX_TIMEOUT else max(left, 0.0)
 
 
-def _text_of(error: BaseException) -> str:
+def _error_text(error: BaseException) -> str:
     text = str(error) or type(error).__name__
     return text[:_MAX_ERROR_CHARACTERS].encode(errors="replace").decode()
 
 
-def _in_one_line(request: Any) -> str:
+def _format_request(request: Any) -> str:
     fields = [(field.name, value) for field, value in request.ListFields() if not isinstance(value, bytes)]
     return " ".join(f"{name}={value!r:.200}" for name, value in fields)
 
@@ -295,12 +296,12 @@ def _serialize(message: Any) -> bytes:
     return data
 
 
-def _apply_log(raft: Administered, request: pb.ApplyLogRequest, timeout: float | None) -> Future[Any]:
+def _apply_log(raft: AdminTarget, request: pb.ApplyLogRequest, timeout: float | None) -> Future[Any]:
     log = Log(0, 0, LogType.COMMAND, request.data, request.extensions)
     return raft.apply_log(log, timeout)
 
 
-_BEGUN: dict[str, tuple[Any, Callable[[Administered, Any, float | None], Future[Any]]]] = {
+_OPERATIONS: dict[str, tuple[Any, Callable[[AdminTarget, Any, float | None], Future[Any]]]] = {
     "AddVoter": (pb.AddRequest, lambda raft, r, t: raft.add_voter(r.id, r.address, r.previous_index, t)),
     "AddNonvoter": (
         pb.AddRequest,
@@ -321,7 +322,7 @@ _BEGUN: dict[str, tuple[Any, Callable[[Administered, Any, float | None], Future[
 """The long-running RPCs: the request type of each, and the function that starts the operation."""
 
 
-def _configuration(raft: Administered) -> pb.ConfigurationResponse:
+def _configuration(raft: AdminTarget) -> pb.ConfigurationResponse:
     servers = raft.get_configuration().result().servers
     return pb.ConfigurationResponse(
         servers=[
@@ -331,7 +332,7 @@ def _configuration(raft: Administered) -> pb.ConfigurationResponse:
     )
 
 
-_LOOKED_UP: dict[str, Callable[[Administered], Any]] = {
+_QUERIES: dict[str, Callable[[AdminTarget], Any]] = {
     "AppliedIndex": lambda raft: pb.IndexResponse(index=raft.applied_index),
     "LastIndex": lambda raft: pb.IndexResponse(index=raft.last_index),
     "GetConfiguration": _configuration,

@@ -36,8 +36,8 @@ from ..messages import (
     RequestVoteRequest,
     Response,
 )
-from ..runtime.executor import PatientWorkers
-from ._grpc.client import GrpcPipeline, Peer, Upload
+from ..runtime.executor import RetryingExecutor
+from ._grpc.client import GrpcPipeline, GrpcUpload, PeerChannels
 from ._grpc.codec import (
     INSTALL_SNAPSHOT,
     METHODS,
@@ -52,17 +52,17 @@ from ._grpc.server import (
     CallerFilter,
     InboundSnapshot,
     InboundStream,
-    Pending,
     PendingCall,
+    PendingRequest,
+    accepts_early_response,
+    bind_error,
     check_caller,
     drain,
-    takes_early_answer,
-    why_not_bound,
 )
 from ._snapshot_stream import SnapshotSender
 from .admin import AdminService
 from .base import AppendPipeline, IncomingRpc, RpcHandler
-from .network import Admission, NetworkTransport, check_advertised, grpc_bind, grpc_target
+from .network import NetworkTransport, StreamLimiter, check_advertised, grpc_bind, grpc_target
 from .tls import Certificates, Tls
 
 _log = logging.getLogger(__name__)
@@ -72,10 +72,10 @@ _MAX_INBOUND_STREAMS = 64
 _MAX_INBOUND_SNAPSHOTS = 4
 """Each snapshot occupies two workers and buffers a few chunks."""
 _MAX_WORKERS = 256
-_THREADS_OF_STREAM = 3
+_THREADS_PER_STREAM = 3
 """The pipeline's reader, gRPC's sender, and the channel's polling thread, which the first stream starts."""
-_SILENT_CALLS = 3
-_SILENT_SECONDS = 1.5
+_RECONNECT_AFTER_TIMEOUTS = 3
+_RECONNECT_AFTER_SECONDS = 1.5
 """The transport reconnects after ``_RECONNECT_AFTER_TIMEOUTS`` consecutive timeouts spanning at least this
 long.
 """
@@ -89,7 +89,7 @@ _TOO_MANY_CALLS = "Concurrent RPC limit exceeded"
 _PING_SECONDS = 10.0
 
 
-class GrpcTransport(NetworkTransport["Peer"]):
+class GrpcTransport(NetworkTransport[PeerChannels]):
     """A transport that sends and serves Raft RPCs over gRPC."""
 
     def __init__(
@@ -127,10 +127,10 @@ class GrpcTransport(NetworkTransport["Peer"]):
         self.listens_there = advertised == bind
         name = f"pyraft-grpc-{bind}"
         super().__init__(name, _MAX_WORKERS)
-        self._workers: PatientWorkers = PatientWorkers(self._runtime, name, _MAX_WORKERS)
+        self._workers: RetryingExecutor = RetryingExecutor(self._runtime, name, _MAX_WORKERS)
         self._certificates = None if tls is None else Certificates(self._runtime, tls)
-        self._streams: Admission[InboundStream] = Admission(self._runtime, _MAX_INBOUND_STREAMS)
-        self._snapshots: Admission[InboundSnapshot] = Admission(self._runtime, _MAX_INBOUND_SNAPSHOTS)
+        self._streams: StreamLimiter[InboundStream] = StreamLimiter(self._runtime, _MAX_INBOUND_STREAMS)
+        self._snapshots: StreamLimiter[InboundSnapshot] = StreamLimiter(self._runtime, _MAX_INBOUND_SNAPSHOTS)
         # Lets a Server reject callers that passed the TLS handshake. Does not apply to the admin service.
         self.caller_filter: CallerFilter | None = None
         self._admin = AdminService(self._runtime) if admin else None
@@ -153,7 +153,7 @@ class GrpcTransport(NetworkTransport["Peer"]):
             credentials = server_credentials(self._certificates)
             return self._server.add_secure_port(grpc_bind(bind, host, port), credentials)
         except (RuntimeError, OSError) as error:
-            reason = why_not_bound(host, port)
+            reason = bind_error(host, port)
             if reason is None and self._certificates is not None:
                 raise ConfigError(
                     f"cannot listen on {bind} with these tls settings: certificate and private_key do not "
@@ -172,40 +172,40 @@ class GrpcTransport(NetworkTransport["Peer"]):
         try:
             self._workers.open()
         except RuntimeError as error:
-            raise TransportError(self._why_closed(f"cannot serve at {self._address}: {error}")) from error
+            raise TransportError(self._close_reason(f"cannot serve at {self._address}: {error}")) from error
         super().serve(handler)
         self._server.start()
         if self._closed:  # A concurrent close() may have run before there was a server to stop.
             self._server.stop(None)
-            raise TransportError(self._why_closed())
+            raise TransportError(self._close_reason())
 
     def call(self, peer: Server, request: Request, timeout: float) -> Response:
         method = METHODS[type(request)]
-        is_question = isinstance(request, AskRequest)
-        bulk = is_question or (isinstance(request, AppendEntriesRequest) and bool(request.entries))
+        is_app_rpc = isinstance(request, AskRequest)
+        bulk = is_app_rpc or (isinstance(request, AppendEntriesRequest) and bool(request.entries))
         connections = self._connect(peer)
         what = f"{method.name} to {peer.id} at {peer.address}"
-        until = self._runtime.now() + timeout
+        deadline = self._runtime.now() + timeout
         try:
             data = connections.unary(method, bulk)(method.encode_request(request), timeout=timeout)
         except grpc.RpcError as error:
             code = error.code()
             if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-                if not is_question:  # An application handler may legitimately be slow.
-                    self._missed(connections)
+                if not is_app_rpc:  # An application handler may legitimately be slow.
+                    self._record_timeout(connections)
                 raise TransportError(f"{what}: no response within {timeout:g} s") from error
             if code is not grpc.StatusCode.UNAVAILABLE:
-                connections.misses = 0
-            if code is grpc.StatusCode.UNIMPLEMENTED and method.is_ours:
-                left = until - self._runtime.now()
-                if not self._is_server(connections, request, left):
+                connections.timeouts = 0
+            if code is grpc.StatusCode.UNIMPLEMENTED and method.is_extension:
+                left = deadline - self._runtime.now()
+                if not self._is_raft_server(connections, request, left):
                     raise TransportError(
                         f"{what}: no Raft server at this address; another process may be using the port"
                     ) from error
-            raise self._explain(what, error) from error
+            raise self._convert_error(what, error) from error
         except ValueError as error:  # gRPC raises ValueError on a closed channel.
-            raise TransportError(f"{what}: {self._why_closed()}") from error
-        connections.misses = 0
+            raise TransportError(f"{what}: {self._close_reason()}") from error
+        connections.timeouts = 0
         try:
             return method.decode_response(data)
         except TransportError as error:
@@ -227,7 +227,9 @@ class GrpcTransport(NetworkTransport["Peer"]):
         try:
             return GrpcPipeline(self, connections, peer, on_reply, on_error)
         except ValueError as error:
-            raise TransportError(f"pipeline to {peer.id} at {peer.address}: {self._why_closed()}") from error
+            raise TransportError(
+                f"pipeline to {peer.id} at {peer.address}: {self._close_reason()}"
+            ) from error
 
     def install_snapshot(
         self,
@@ -253,9 +255,9 @@ class GrpcTransport(NetworkTransport["Peer"]):
 
         sender = SnapshotSender(self._runtime, what, request, source, timeout, is_over_or_to_be_pinged)
         try:
-            upload = Upload(self, connections, first, sender)
+            upload = GrpcUpload(self, connections, first, sender)
         except ValueError as error:
-            raise TransportError(f"{what}: {self._why_closed()}") from error
+            raise TransportError(f"{what}: {self._close_reason()}") from error
         return upload.run()
 
     def _stop(self, served: bool) -> None:
@@ -267,12 +269,12 @@ class GrpcTransport(NetworkTransport["Peer"]):
 
     # ── Client side ──
 
-    def _new_connections(self, address: str) -> Peer:
-        peer = Peer(address, self._new_channel)
+    def _new_connections(self, address: str) -> PeerChannels:
+        peer = PeerChannels(address, self._new_channel)
         peer.tls = None if self._certificates is None else self._certificates.tls
         return peer
 
-    def _connect(self, peer: Server) -> Peer:
+    def _connect(self, peer: Server) -> PeerChannels:
         connections = super()._connect(peer)
         if self._certificates is not None and connections.tls is not self._certificates.tls:
             with self._lock:
@@ -301,7 +303,7 @@ class GrpcTransport(NetworkTransport["Peer"]):
         Raises:
             TransportError: A thread could not be started.
         """
-        inboxes = [self._runtime.inbox("check") for _ in range(_THREADS_OF_STREAM)]
+        inboxes = [self._runtime.inbox("check") for _ in range(_THREADS_PER_STREAM)]
         try:
             for inbox in inboxes:
                 self._runtime.spawn(f"pyraft-grpc-{self._address}-check", inbox.take)
@@ -311,7 +313,7 @@ class GrpcTransport(NetworkTransport["Peer"]):
             for inbox in inboxes:
                 inbox.put(None)
 
-    def _missed(self, connections: Peer) -> None:
+    def _record_timeout(self, connections: PeerChannels) -> None:
         """Record an RPC timeout, and reconnect if the peer has been silent for too long.
 
         A host that disappears without closing its connections causes timeouts until the operating system
@@ -321,14 +323,20 @@ class GrpcTransport(NetworkTransport["Peer"]):
         detects stalls itself.
         """
         now = self._runtime.now()
-        if connections.misses == 0:
+        if connections.timeouts == 0:
             connections.silent_since = now
-        connections.misses += 1
-        if connections.misses < _SILENT_CALLS or now - connections.silent_since < _SILENT_SECONDS:
+        connections.timeouts += 1
+        if (
+            connections.timeouts < _RECONNECT_AFTER_TIMEOUTS
+            or now - connections.silent_since < _RECONNECT_AFTER_SECONDS
+        ):
             return
         with self._lock:
-            misses, connections.misses = connections.misses, 0
-            if self._peers.get(connections.address) is not connections or misses < _SILENT_CALLS:
+            timeouts, connections.timeouts = connections.timeouts, 0
+            if (
+                self._peers.get(connections.address) is not connections
+                or timeouts < _RECONNECT_AFTER_TIMEOUTS
+            ):
                 return  # Another thread has already reconnected.
             is_uploading = connections.is_uploading
             if not is_uploading:
@@ -336,7 +344,7 @@ class GrpcTransport(NetworkTransport["Peer"]):
         _log.warning(
             "reconnecting after repeated timeouts peer_address=%s timeouts=%d silent_s=%.1f",
             connections.address,
-            misses,
+            timeouts,
             now - connections.silent_since,
         )
         if is_uploading:
@@ -344,7 +352,7 @@ class GrpcTransport(NetworkTransport["Peer"]):
         else:
             connections.close()
 
-    def _is_server(self, connections: Peer, request: Request, timeout: float) -> bool:
+    def _is_raft_server(self, connections: PeerChannels, request: Request, timeout: float) -> bool:
         """Return whether a Raft server is listening at an address that returned UNIMPLEMENTED.
 
         An unrelated gRPC service may have taken over the port of a dead peer. The probe is a vote request for
@@ -361,7 +369,7 @@ class GrpcTransport(NetworkTransport["Peer"]):
             return False
         return True
 
-    def _explain(self, what: str, error: grpc.RpcError) -> RaftError:
+    def _convert_error(self, what: str, error: grpc.RpcError) -> RaftError:
         code, details = error.code(), error.details() or "no reason given"
         if code is grpc.StatusCode.UNIMPLEMENTED:
             return UnsupportedProtocolError(f"{what}: the peer does not support this RPC ({details})")
@@ -369,7 +377,7 @@ class GrpcTransport(NetworkTransport["Peer"]):
             kind = NotDeliveredError if details.startswith(_NEVER_CONNECTED) else TransportError
             return kind(f"{what}: the peer is unreachable ({details})")
         if code is grpc.StatusCode.CANCELLED:
-            return TransportError(f"{what}: {self._why_closed(details)}")
+            return TransportError(f"{what}: {self._close_reason(details)}")
         if code is grpc.StatusCode.UNKNOWN:  # The code that Go uses for an error returned by a handler.
             return TransportError(f"{what}: the peer returned an error: {details}")
         if details.startswith(_TOO_MANY_CALLS):
@@ -382,20 +390,20 @@ class GrpcTransport(NetworkTransport["Peer"]):
         by_service: dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]] = {}
         for method in METHODS.values():
             by_service.setdefault(method.service, {})[method.name] = grpc.unary_unary_rpc_method_handler(
-                partial(self._answer_unary, method),
+                partial(self._serve_unary, method),
                 request_deserializer=partial(self._receive_unary, method),
             )
         by_service[PIPELINE.service][PIPELINE.name] = grpc.stream_stream_rpc_method_handler(
-            self._answer_stream, request_deserializer=self._receive_streamed
+            self._serve_stream, request_deserializer=self._receive_streamed
         )
         by_service[PIPELINE.service][INSTALL_SNAPSHOT] = grpc.stream_unary_rpc_method_handler(
-            self._answer_snapshot
+            self._serve_snapshot
         )
         if self._admin is not None:
             by_service |= self._admin.services()
         return [grpc.method_handlers_generic_handler(service, calls) for service, calls in by_service.items()]
 
-    def _hand_over(self, method: Method, pending: Pending, data: bytes) -> Pending:
+    def _dispatch(self, method: Method, pending: PendingRequest, data: bytes) -> PendingRequest:
         """Decode a request and pass it to the handler. A worker sends the response later."""
         try:
             request = method.decode_request(data)
@@ -410,32 +418,34 @@ class GrpcTransport(NetworkTransport["Peer"]):
         if self.caller_filter is not None:
             return data  # gRPC reveals the caller only to the worker, so the worker dispatches the request.
         pending = PendingCall(self._runtime)
-        self._hand_over(method, pending, data)
+        self._dispatch(method, pending, data)
         return pending
 
-    def _receive_streamed(self, data: bytes) -> Pending:
-        pending = Pending(len(data))
-        self._hand_over(PIPELINE, pending, data)
+    def _receive_streamed(self, data: bytes) -> PendingRequest:
+        pending = PendingRequest(len(data))
+        self._dispatch(PIPELINE, pending, data)
         return pending
 
-    def _answer_unary(
+    def _serve_unary(
         self, method: Method, pending: PendingCall | bytes, context: grpc.ServicerContext
     ) -> bytes:
         if isinstance(pending, bytes):
             check_caller(self.caller_filter, context)
             data, pending = pending, PendingCall(self._runtime)
-            self._hand_over(method, pending, data)
+            self._dispatch(method, pending, data)
         pending.context = context
-        if context.add_callback(pending.answered.set):
-            pending.answered.wait()
-        answer = pending.answer
-        if answer is None:
+        if context.add_callback(pending.responded.set):
+            pending.responded.wait()
+        response = pending.response
+        if response is None:
             return b""  # The caller has disconnected, so this value is discarded.
-        if isinstance(answer, RaftError):
-            context.abort(grpc.StatusCode.UNKNOWN, str(answer))
-        return method.encode_response(answer)
+        if isinstance(response, RaftError):
+            context.abort(grpc.StatusCode.UNKNOWN, str(response))
+        return method.encode_response(response)
 
-    def _answer_stream(self, requests: Iterator[Pending], context: grpc.ServicerContext) -> Iterator[bytes]:
+    def _serve_stream(
+        self, requests: Iterator[PendingRequest], context: grpc.ServicerContext
+    ) -> Iterator[bytes]:
         check_caller(self.caller_filter, context)
         stream = InboundStream(self._runtime)
         if not self._streams.admit(stream):
@@ -448,34 +458,34 @@ class GrpcTransport(NetworkTransport["Peer"]):
                 return
             self._workers.submit(self._read_stream, stream, requests, context)
             while True:
-                answer = stream.answers.get()
-                if isinstance(answer, AppendEntriesResponse):
-                    yield PIPELINE.encode_response(answer)
+                response = stream.responses.get()
+                if isinstance(response, AppendEntriesResponse):
+                    yield PIPELINE.encode_response(response)
                     continue
-                if answer is not None:
-                    context.abort(grpc.StatusCode.UNKNOWN, str(answer))
+                if response is not None:
+                    context.abort(grpc.StatusCode.UNKNOWN, str(response))
                 return
         finally:
             stream.end()
             self._streams.drop(stream)
 
     def _read_stream(
-        self, stream: InboundStream, requests: Iterator[Pending], context: grpc.ServicerContext
+        self, stream: InboundStream, requests: Iterator[PendingRequest], context: grpc.ServicerContext
     ) -> None:
         """Keep reading requests while earlier ones await their responses, so that the handler can batch them."""
         try:
             for pending in requests:
                 pending.context = context
                 if pending.sender:
-                    self._streams.name(stream, pending.sender)
-                if not stream.take(pending):
+                    self._streams.identify(stream, pending.sender)
+                if not stream.enqueue(pending):
                     return
         except grpc.RpcError:
             pass  # The RPC was canceled or the connection was lost.
         finally:
             stream.end_of_requests()
 
-    def _answer_snapshot(self, messages: Iterator[bytes], context: grpc.ServicerContext) -> bytes:
+    def _serve_snapshot(self, messages: Iterator[bytes], context: grpc.ServicerContext) -> bytes:
         check_caller(self.caller_filter, context)
         stream = InboundSnapshot(self._runtime, context)
         if not self._snapshots.admit(stream):
@@ -484,13 +494,13 @@ class GrpcTransport(NetworkTransport["Peer"]):
                 f"too many inbound snapshots (limit: {_MAX_INBOUND_SNAPSHOTS})",
             )
         try:
-            answer = self._receive_snapshot(stream, messages, context)
+            response = self._receive_snapshot(stream, messages, context)
         finally:
             stream.stop_reading()
             self._snapshots.drop(stream)
-        if isinstance(answer, RaftError):
-            context.abort(grpc.StatusCode.UNKNOWN, str(answer))
-        return encode_install_snapshot_response(answer)
+        if isinstance(response, RaftError):
+            context.abort(grpc.StatusCode.UNKNOWN, str(response))
+        return encode_install_snapshot_response(response)
 
     def _receive_snapshot(
         self, stream: InboundSnapshot, messages: Iterator[bytes], context: grpc.ServicerContext
@@ -501,12 +511,12 @@ class GrpcTransport(NetworkTransport["Peer"]):
             return TransportError(f"invalid {INSTALL_SNAPSHOT} request: {error}")
         except grpc.RpcError:
             return TransportError("the sender disconnected")
-        self._snapshots.name(stream, request.header.id)
-        receiver = stream.begin(request.size, data)
-        if self._closed or not context.add_callback(stream.gone):
+        self._snapshots.identify(stream, request.header.id)
+        receiver = stream.start(request.size, data)
+        if self._closed or not context.add_callback(stream.abort):
             return TransportError(f"the server at {self._address} is shutting down")
         self._workers.submit(stream.read, receiver, messages)
-        answer = self._deliver_snapshot(INSTALL_SNAPSHOT, request, receiver)
-        if not isinstance(answer, RaftError) and not takes_early_answer(context):
+        response = self._deliver_snapshot(INSTALL_SNAPSHOT, request, receiver)
+        if not isinstance(response, RaftError) and not accepts_early_response(context):
             drain(receiver)
-        return answer
+        return response

@@ -53,10 +53,10 @@ class InmemNetwork:
         self._random = self.runtime.random("inmem-network")
         self._lock = self.runtime.lock()
         self._transports: dict[str, InmemTransport] = {}
-        self._group_of: dict[str, int] = {}
+        self._groups: dict[str, int] = {}
         self._rules: list[Callable[[str, str, Message], bool]] = []
         self._delay: Callable[[str, str], float] | None = None
-        self._courier: _Courier | None = None
+        self._delivery_thread: _DeliveryThread | None = None
 
     def partition(self, *groups: Iterable[str] | str) -> None:
         """Partition the network so that only servers in the same group can communicate.
@@ -68,11 +68,11 @@ class InmemNetwork:
                 additional group, so ``partition("n1")`` isolates n1.
         """
         listed = [[group] if isinstance(group, str) else group for group in groups]
-        self._group_of = {address: number for number, group in enumerate(listed, 1) for address in group}
+        self._groups = {address: number for number, group in enumerate(listed, 1) for address in group}
 
     def heal(self) -> None:
         """Remove the partition and all drop rules. Delays remain in effect."""
-        self._group_of = {}
+        self._groups = {}
         self._rules = []
 
     def drop(
@@ -114,7 +114,7 @@ class InmemNetwork:
 
     # ── Used by the transports ──
 
-    def _join(self, transport: InmemTransport) -> None:
+    def _register(self, transport: InmemTransport) -> None:
         address = transport.local_address
         with self._lock:
             taken = address in self._transports
@@ -126,21 +126,21 @@ class InmemNetwork:
                 "give each server its own address"
             )
 
-    def _leave(self, transport: InmemTransport) -> None:
+    def _unregister(self, transport: InmemTransport) -> None:
         with self._lock:
             if self._transports.get(transport.local_address) is transport:
                 del self._transports[transport.local_address]
-            courier = None
+            delivery_thread = None
             if not self._transports:
-                courier, self._courier = self._courier, None
-        if courier is not None:
-            courier.stop()
+                delivery_thread, self._delivery_thread = self._delivery_thread, None
+        if delivery_thread is not None:
+            delivery_thread.stop()
 
     def _serving(self, address: str) -> InmemTransport | None:
         transport = self._transports.get(address)
         return transport if transport is not None and transport._handler is not None else None
 
-    def _convey(
+    def _transmit(
         self,
         src: str,
         dst: str,
@@ -165,21 +165,21 @@ class InmemNetwork:
         now = self.runtime.now()
         due = max(not_before, now + (0.0 if delay is None else max(delay(src, dst), 0.0)))
         with self._lock:
-            if self._courier is None and self._transports:
-                self._courier = _Courier(self.runtime)
-            courier = self._courier
-        if courier is None:  # A late response, sent after all transports were closed.
+            if self._delivery_thread is None and self._transports:
+                self._delivery_thread = _DeliveryThread(self.runtime)
+            delivery_thread = self._delivery_thread
+        if delivery_thread is None:  # A late response, sent after all transports were closed.
             if lose is not None:
                 lose()
             return due
-        courier.carry(due, partial(self._arrive, src, dst, arrive, lose))
+        delivery_thread.schedule(due, partial(self._arrive, src, dst, arrive, lose))
         return due
 
     def _arrive(
         self, src: str, dst: str, arrive: Callable[[], None], lose: Callable[[], None] | None
     ) -> None:
         # Check on arrival, so that a partition also drops messages that are already in flight.
-        groups = self._group_of
+        groups = self._groups
         if not groups or groups.get(src, 0) == groups.get(dst, 0):
             arrive()
         elif lose is not None:
@@ -189,16 +189,16 @@ class InmemNetwork:
 _STOP = object()
 
 
-class _Courier:
+class _DeliveryThread:
     """The thread that holds delayed messages and delivers them when they are due."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._inbox: Inbox = runtime.inbox("inmem-network")
-        self._sent = 0
+        self._sequence = 0
         self._task: Task = runtime.spawn("pyraft-inmem-network", self._run)
 
-    def carry(self, due: float, deliver: Callable[[], None]) -> None:
+    def schedule(self, due: float, deliver: Callable[[], None]) -> None:
         self._inbox.put((due, deliver))
 
     def stop(self) -> None:
@@ -213,8 +213,8 @@ class _Courier:
                 break
             if event is not None:
                 due, deliver = event
-                self._sent += 1  # Breaks ties between equal due times in FIFO order.
-                heapq.heappush(waiting, (due, self._sent, deliver))
+                self._sequence += 1  # Breaks ties between equal due times in FIFO order.
+                heapq.heappush(waiting, (due, self._sequence, deliver))
             now = self._runtime.now()
             while waiting and waiting[0][0] <= now:
                 deliver = heapq.heappop(waiting)[2]
@@ -246,8 +246,8 @@ class InmemTransport(Transport):
         self._closed = False
         self._lock = network.runtime.lock()
         # Outbound and inbound operations in flight, which must fail when this transport closes.
-        self._open: set[InmemCall | InmemPipeline | InmemSnapshot] = set()
-        network._join(self)
+        self._in_flight: set[InmemCall | InmemPipeline | InmemSnapshot] = set()
+        network._register(self)
 
     @property
     def local_address(self) -> str:
@@ -258,7 +258,7 @@ class InmemTransport(Transport):
 
     def call(self, peer: Server, request: Request, timeout: float) -> Response:
         call = InmemCall(self._network.runtime)
-        self._enter(call)
+        self._track(call)
         target: InmemTransport | None = None
 
         def arrive() -> None:
@@ -268,22 +268,22 @@ class InmemTransport(Transport):
             target = self._network._serving(peer.address)
             if target is None:
                 call.finish(NotDeliveredError("no server is listening at this address"))
-            elif target._try_enter(call):
+            elif target._try_track(call):
                 target._receive(request, respond, lambda: call.outcome is not None)
 
         def respond(response: Response | RaftError) -> None:
-            self._network._convey(
+            self._network._transmit(
                 peer.address, self._address, response, partial(call.finish, response), lose=None
             )
 
         try:
-            self._network._convey(self._address, peer.address, request, arrive, lose=None)
-            if not call.answered.wait(timeout):
+            self._network._transmit(self._address, peer.address, request, arrive, lose=None)
+            if not call.done.wait(timeout):
                 call.fail(f"no response within {timeout:g} s")
         finally:
-            self._exit(call)
+            self._untrack(call)
             if target is not None:
-                target._exit(call)
+                target._untrack(call)
         outcome = call.outcome
         if isinstance(outcome, RaftError):
             kind = NotDeliveredError if isinstance(outcome, NotDeliveredError) else TransportError
@@ -303,9 +303,9 @@ class InmemTransport(Transport):
                 f"pipeline to {peer.id} at {peer.address}: no server is listening at this address"
             )
         stream = InmemPipeline(self, target, peer, on_reply, on_error)
-        self._enter(stream)
-        if not target._try_enter(stream):
-            self._exit(stream)
+        self._track(stream)
+        if not target._try_track(stream):
+            self._untrack(stream)
             raise TransportError(f"pipeline to {peer.id} at {peer.address}: the peer's transport is closed")
         return stream
 
@@ -323,9 +323,9 @@ class InmemTransport(Transport):
             raise TransportError(f"{what}: no server is listening at this address")
         sender = SnapshotSender(self._network.runtime, what, request, source, timeout, is_over)
         stream = InmemSnapshot(self, target, request, sender)
-        self._enter(stream)
+        self._track(stream)
         try:
-            target._try_enter(stream)
+            target._try_track(stream)
             return stream.run()
         finally:
             stream.end()
@@ -333,26 +333,26 @@ class InmemTransport(Transport):
     def close(self) -> None:
         with self._lock:
             self._closed = True
-            broken, self._open = self._open, set()
-        self._network._leave(self)
+            broken, self._in_flight = self._in_flight, set()
+        self._network._unregister(self)
         for operation in broken:
             operation.fail(f"the transport at {self._address} was closed")
 
-    def _enter(self, operation: InmemCall | InmemPipeline | InmemSnapshot) -> None:
-        if not self._try_enter(operation):
+    def _track(self, operation: InmemCall | InmemPipeline | InmemSnapshot) -> None:
+        if not self._try_track(operation):
             raise TransportError(operation.failure or f"the transport at {self._address} is closed")
 
-    def _try_enter(self, operation: InmemCall | InmemPipeline | InmemSnapshot) -> bool:
+    def _try_track(self, operation: InmemCall | InmemPipeline | InmemSnapshot) -> bool:
         with self._lock:
             if not self._closed:
-                self._open.add(operation)
+                self._in_flight.add(operation)
                 return True
         operation.fail(f"the transport at {self._address} is closed")
         return False
 
-    def _exit(self, operation: InmemCall | InmemPipeline | InmemSnapshot) -> None:
+    def _untrack(self, operation: InmemCall | InmemPipeline | InmemSnapshot) -> None:
         with self._lock:
-            self._open.discard(operation)
+            self._in_flight.discard(operation)
 
     def _receive(
         self,
@@ -363,13 +363,13 @@ class InmemTransport(Transport):
         handler = self._handler
         assert handler is not None  # Checked by _serving().
         try:
-            handler.receive(IncomingRpc(request, respond, _size_of(request), is_abandoned))
+            handler.receive(IncomingRpc(request, respond, _estimate_size(request), is_abandoned))
         except Exception as error:  # A bug in the handler must not kill the caller's thread.
             _log.exception("failed to handle a request at %s", self._address)
             respond(TransportError(f"failed to handle a request at {self._address}: {error!r}"))
 
 
-def _size_of(request: Request) -> int:
+def _estimate_size(request: Request) -> int:
     if isinstance(request, AskRequest):
         return len(request.data) + _PER_ENTRY_BYTES
     if not isinstance(request, AppendEntriesRequest):

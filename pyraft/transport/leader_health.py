@@ -17,15 +17,15 @@ from . import raft_admin_pb2 as pb
 
 HEALTH_SERVICE = "grpc.health.v1.Health"
 
-_LEADER = "quis.RaftLeader"
+_LEADER_SERVICE = "quis.RaftLeader"
 _MAX_WATCHERS = 16
-_LOOK_SECONDS = 0.1
+_POLL_SECONDS = 0.1
 """The polling interval of a watcher. A client that waits for a leader is waiting for an election anyway."""
 
 _Status = pb.HealthResponse.Status
 
 
-class Leading(Protocol):
+class HasRaftState(Protocol):
     """The part of ``pyraft.Raft`` that the health service uses."""
 
     @property
@@ -38,10 +38,10 @@ class LeaderHealth:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._lock = runtime.lock()
-        self._raft: Leading | None = None
+        self._raft: HasRaftState | None = None
         self._watchers = 0
 
-    def attach(self, raft: Leading) -> None:
+    def attach(self, raft: HasRaftState) -> None:
         """Report the state of ``raft`` from now on."""
         self._raft = raft
 
@@ -59,7 +59,7 @@ class LeaderHealth:
     def _status(self, service: str) -> _Status:
         if service == "":
             return pb.HealthResponse.SERVING
-        if service != _LEADER:
+        if service != _LEADER_SERVICE:
             return pb.HealthResponse.SERVICE_UNKNOWN
         raft = self._raft
         leads = raft is not None and raft.state.name == "LEADER"
@@ -69,31 +69,31 @@ class LeaderHealth:
         status = self._status(request.service)
         if status == pb.HealthResponse.SERVICE_UNKNOWN:
             context.abort(
-                grpc.StatusCode.NOT_FOUND, f"unknown service; the only supported service is {_LEADER}"
+                grpc.StatusCode.NOT_FOUND, f"unknown service; the only supported service is {_LEADER_SERVICE}"
             )
         return pb.HealthResponse(status=status)
 
     def _watch(self, request: pb.HealthRequest, context: grpc.ServicerContext) -> Iterator[pb.HealthResponse]:
         with self._lock:
-            has_room = self._watchers < _MAX_WATCHERS
-            self._watchers += has_room
-        if not has_room:
+            admitted = self._watchers < _MAX_WATCHERS
+            self._watchers += admitted
+        if not admitted:
             context.abort(
                 grpc.StatusCode.RESOURCE_EXHAUSTED, f"too many health watchers (limit: {_MAX_WATCHERS})"
             )
         try:
-            yield from self._changes(request.service, context)
+            yield from self._status_changes(request.service, context)
         finally:
             with self._lock:
                 self._watchers -= 1
 
-    def _changes(self, service: str, context: grpc.ServicerContext) -> Iterator[pb.HealthResponse]:
-        gone = self._runtime.signal()
-        is_there = context.add_callback(gone.set)
-        told = None
-        while is_there:
+    def _status_changes(self, service: str, context: grpc.ServicerContext) -> Iterator[pb.HealthResponse]:
+        disconnected = self._runtime.signal()
+        connected = context.add_callback(disconnected.set)
+        last_sent = None
+        while connected:
             status = self._status(service)
-            if status != told:
-                told = status
+            if status != last_sent:
+                last_sent = status
                 yield pb.HealthResponse(status=status)
-            is_there = not gone.wait(_LOOK_SECONDS)
+            connected = not disconnected.wait(_POLL_SECONDS)

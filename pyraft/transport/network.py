@@ -13,12 +13,12 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Generic, Protocol, TypeVar
 
-from .._addresses import check_callable, is_everywhere, split_address
+from .._addresses import check_dialable, is_wildcard_host, split_address
 from ..configuration import Server
 from ..errors import ConfigError, RaftError, TransportError
 from ..messages import AppendEntriesRequest, InstallSnapshotRequest, InstallSnapshotResponse
-from ..runtime.executor import Workers
-from ..runtime.process import refuse_patched_threads
+from ..runtime.executor import DaemonExecutor
+from ..runtime.process import check_threads_not_patched
 from ..runtime.threads import Runtime, ThreadRuntime
 from .base import IncomingRpc, RpcHandler, SnapshotSource, Transport
 
@@ -26,7 +26,7 @@ _log = logging.getLogger(__name__)
 
 CLOSE_SECONDS = 5.0
 """How long ``close`` waits for threads to exit."""
-UNUSED_SECONDS = 600.0
+IDLE_SECONDS = 600.0
 """The idle time after which a peer's connections are closed, because the peer may have been removed."""
 
 
@@ -59,15 +59,15 @@ class NetworkTransport(Transport, Generic[C]):
         """Initialize the transport with ``name`` as its thread name prefix. The subclass must set
         ``_address``.
         """
-        refuse_patched_threads()
+        check_threads_not_patched()
         self._runtime: Runtime = ThreadRuntime()
         self._lock = self._runtime.lock()
-        self._workers = Workers(self._runtime, name, max_workers)
+        self._workers = DaemonExecutor(self._runtime, name, max_workers)
         self._address = ""
         self._closed = False
         self._handler: RpcHandler | None = None
         self._peers: dict[str, C] = {}
-        self._latest: tuple[AppendEntriesRequest | None, bytes] = (None, b"")
+        self._last_encoded: tuple[AppendEntriesRequest | None, bytes] = (None, b"")
 
     @abstractmethod
     def _new_connections(self, address: str) -> C:
@@ -86,12 +86,12 @@ class NetworkTransport(Transport, Generic[C]):
         return self._address
 
     def check_address(self, address: str) -> None:
-        check_callable(address)
+        check_dialable(address)
 
     def serve(self, handler: RpcHandler) -> None:
         with self._lock:
             if self._closed:
-                raise TransportError(self._why_closed())
+                raise TransportError(self._close_reason())
             self._handler = handler
 
     def forget(self, peer: Server) -> None:
@@ -122,36 +122,36 @@ class NetworkTransport(Transport, Generic[C]):
             return connections
         with self._lock:
             if self._closed:
-                raise TransportError(f"cannot connect to {peer.id} at {peer.address}: {self._why_closed()}")
+                raise TransportError(f"cannot connect to {peer.id} at {peer.address}: {self._close_reason()}")
             connections = self._peers.get(peer.address)
             if connections is None:
                 connections = self._peers[peer.address] = self._new_connections(peer.address)
             connections.used_at = now
-            unused = self._take_unused(now)
+            unused = self._pop_idle(now)
         for idle in unused:
             idle.close()
         return connections
 
-    def _take_unused(self, now: float) -> list[C]:
+    def _pop_idle(self, now: float) -> list[C]:
         """Remove and return the idle connections, which would otherwise pile up as members are replaced."""
         unused = [
             address
             for address, connections in self._peers.items()
-            if connections.used_at < now - UNUSED_SECONDS and not connections.is_in_use
+            if connections.used_at < now - IDLE_SECONDS and not connections.is_in_use
         ]
         return [self._peers.pop(address) for address in unused]
 
-    def bytes_of(
+    def encode_cached(
         self, request: AppendEntriesRequest, encode: Callable[[AppendEntriesRequest], bytes]
     ) -> bytes:
         """Return ``encode(request)``, cached so that a request sent to all followers is encoded only once."""
-        latest, data = self._latest
+        latest, data = self._last_encoded
         if latest is not request:
             data = encode(request)
-            self._latest = request, data
+            self._last_encoded = request, data
         return data
 
-    def _why_closed(self, otherwise: str = "") -> str:
+    def _close_reason(self, otherwise: str = "") -> str:
         """Return the reason for a closed connection: the transport's shutdown, or else ``otherwise``."""
         if self._closed:
             return f"the transport at {self._address} is closed"
@@ -160,27 +160,27 @@ class NetworkTransport(Transport, Generic[C]):
     def _deliver(self, name: str, rpc: IncomingRpc) -> None:
         """Pass ``rpc`` to the handler. If the handler raises, respond with the error."""
         try:
-            self._present_handler().receive(rpc)
+            self._current_handler().receive(rpc)
         except Exception as error:
-            rpc.respond(_answer_of(error, name))
+            rpc.respond(_to_raft_error(error, name))
 
     def _deliver_snapshot(
         self, name: str, request: InstallSnapshotRequest, source: SnapshotSource
     ) -> InstallSnapshotResponse | RaftError:
         """Pass a snapshot to the handler and return its response or error."""
         try:
-            return self._present_handler().receive_snapshot(request, source)
+            return self._current_handler().receive_snapshot(request, source)
         except Exception as error:
-            return _answer_of(error, name)
+            return _to_raft_error(error, name)
 
-    def _present_handler(self) -> RpcHandler:
+    def _current_handler(self) -> RpcHandler:
         handler = self._handler
         if handler is None or self._closed:
             raise TransportError(f"the server at {self._address} is shutting down")
         return handler
 
 
-def _answer_of(error: Exception, name: str) -> RaftError:
+def _to_raft_error(error: Exception, name: str) -> RaftError:
     if isinstance(error, RaftError):
         return error
     _log.error("failed to handle %s", name, exc_info=error)
@@ -197,14 +197,14 @@ def check_advertised(bind: str, advertise: str | None) -> str:
     """
     host, _ = split_address(bind, "bind")
     if advertise is None:
-        if is_everywhere(host):
+        if is_wildcard_host(host):
             raise ConfigError(
                 f"bind={bind!r} is a wildcard address that peers cannot connect to: also pass advertise= "
                 "with the address at which the other servers reach this one"
             )
         return bind
     host, _ = split_address(advertise, "advertise")
-    if is_everywhere(host):
+    if is_wildcard_host(host):
         raise ConfigError(
             f"advertise={advertise!r} is a wildcard address that peers cannot connect to: use this "
             "machine's host name or IP address"
@@ -212,7 +212,7 @@ def check_advertised(bind: str, advertise: str | None) -> str:
     return advertise
 
 
-_GRPC_FILES = ("unix", "unix-abstract", "vsock", "external")
+_GRPC_SCHEMES = ("unix", "unix-abstract", "vsock", "external")
 """Host names that gRPC interprets as a URI scheme in a listen address."""
 
 
@@ -236,13 +236,13 @@ def grpc_bind(bind: str, host: str, port: int) -> str:
     """
     if not host:
         return f"[::]:{port}"  # Also accepts IPv4.
-    if host not in _GRPC_FILES:
+    if host not in _GRPC_SCHEMES:
         return bind
     family, *_, found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     return f"[{found[0]}]:{port}" if family is socket.AF_INET6 else f"{found[0]}:{port}"
 
 
-class InboundStream(Protocol):
+class LimitedStream(Protocol):
     """A stream opened by a peer."""
 
     def end(self) -> None:
@@ -252,10 +252,10 @@ class InboundStream(Protocol):
         """Close the stream and report ``error`` to the peer."""
 
 
-S = TypeVar("S", bound=InboundStream)
+S = TypeVar("S", bound=LimitedStream)
 
 
-class Admission(Generic[S]):
+class StreamLimiter(Generic[S]):
     """A registry of inbound streams that limits their total number and allows one per sender."""
 
     def __init__(self, runtime: Runtime, limit: int) -> None:
@@ -274,19 +274,19 @@ class Admission(Generic[S]):
 
         At the limit, a stream that has not yet identified its sender is closed to make space.
         """
-        nameless = None
+        unidentified = None
         with self._lock:
             if len(self._senders) >= self._limit:
-                nameless = next((s for s, sender in self._senders.items() if sender is None), None)
-                if nameless is None:
+                unidentified = next((s for s, sender in self._senders.items() if sender is None), None)
+                if unidentified is None:
                     return False
-                del self._senders[nameless]
+                del self._senders[unidentified]
             self._senders[stream] = None
-        if nameless is not None:
-            nameless.end()
+        if unidentified is not None:
+            unidentified.end()
         return True
 
-    def name(self, stream: S, sender: str) -> None:
+    def identify(self, stream: S, sender: str) -> None:
         """Record the sender of ``stream``, and fail any older stream from the same sender.
 
         The sender has either abandoned the older stream or cannot detect that it is dead.
@@ -295,12 +295,12 @@ class Admission(Generic[S]):
             return  # Already identified, or already closed.
         with self._lock:
             older = [s for s, known in self._senders.items() if known == sender and s is not stream]
-            for one in older:
-                del self._senders[one]
+            for replaced in older:
+                del self._senders[replaced]
             if stream in self._senders:
                 self._senders[stream] = sender
-        for one in older:
-            one.fail(TransportError(f"replaced by a newer stream from {sender}"))
+        for replaced in older:
+            replaced.fail(TransportError(f"replaced by a newer stream from {sender}"))
 
     def drop(self, stream: S) -> None:
         """Unregister a stream that has been closed."""

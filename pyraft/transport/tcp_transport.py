@@ -30,26 +30,26 @@ from ..messages import (
     RequestVoteRequest,
     Response,
 )
-from ..runtime.process import refuse_patched_sockets
+from ..runtime.process import check_sockets_not_patched
 from ..runtime.threads import Signal, Task
 from ._snapshot_stream import SnapshotSender
-from ._tcp.client import FOR_EVER, HungUpError, NotConnectedError, Pool, TcpPipeline, Upload
-from ._tcp.codec import Call, call_of, encode_request
-from ._tcp.connection import Connection, TlsConnection, listen
+from ._tcp.client import FOREVER, ConnectionPool, NotConnectedError, PeerClosedError, TcpPipeline, TcpUpload
+from ._tcp.codec import RpcType, encode_request, rpc_type
+from ._tcp.connection import TcpConnection, TlsConnection, listen
 from ._tcp.requests import encode_install_snapshot
-from ._tcp.server import MAX_INBOUND_SNAPSHOTS, Body, Inbound
+from ._tcp.server import MAX_INBOUND_SNAPSHOTS, InboundConnection, SnapshotBody
 from .base import AppendPipeline, RpcHandler
-from .network import CLOSE_SECONDS, Admission, NetworkTransport, check_advertised
+from .network import CLOSE_SECONDS, NetworkTransport, StreamLimiter, check_advertised
 from .tls import Certificates, Tls, contexts
 
 _log = logging.getLogger(__name__)
 
 _MAX_INBOUND = 512
 _MAX_WORKERS = 2048
-_ACCEPT_AGAIN_SECONDS = 0.05
+_ACCEPT_RETRY_SECONDS = 0.05
 
 
-class TcpTransport(NetworkTransport["Pool"]):
+class TcpTransport(NetworkTransport[ConnectionPool]):
     """A transport that sends and serves Raft RPCs over TCP, using the protocol of hashicorp/raft."""
 
     def __init__(
@@ -77,14 +77,14 @@ class TcpTransport(NetworkTransport["Pool"]):
             ConfigError: ``bind`` or ``advertise`` is not an address that peers can use, or ``max_pool``,
                 ``timeout`` or ``tls`` is invalid.
         """
-        refuse_patched_sockets()
+        check_sockets_not_patched()
         advertised = check_advertised(bind, advertise)
         self.listens_there = advertised == bind
         if type(max_pool) is not int or max_pool < 0:
             raise ConfigError(f"max_pool must be a non-negative integer, got {max_pool!r}")
-        if type(timeout) not in (int, float) or not 0 < timeout < FOR_EVER:
+        if type(timeout) not in (int, float) or not 0 < timeout < FOREVER:
             raise ConfigError(
-                f"timeout must be a number of seconds greater than 0 and less than {FOR_EVER:.0f}, got "
+                f"timeout must be a number of seconds greater than 0 and less than {FOREVER:.0f}, got "
                 f"{timeout!r}"
             )
         super().__init__(f"pyraft-tcp-{bind}", _MAX_WORKERS)
@@ -92,10 +92,10 @@ class TcpTransport(NetworkTransport["Pool"]):
         self._contexts = None if tls is None else (tls, contexts(tls))
         self._max_pool = max_pool
         self._timeout = float(timeout)
-        self._inbound: Admission[Inbound] = Admission(self._runtime, _MAX_INBOUND)
-        self._snapshots: Admission[Body] = Admission(self._runtime, MAX_INBOUND_SNAPSHOTS)
+        self._inbound: StreamLimiter[InboundConnection] = StreamLimiter(self._runtime, _MAX_INBOUND)
+        self._snapshots: StreamLimiter[SnapshotBody] = StreamLimiter(self._runtime, MAX_INBOUND_SNAPSHOTS)
         self._accepting: Task | None = None
-        self._over: Signal = self._runtime.signal()
+        self._stopped: Signal = self._runtime.signal()
         self._listener = listen(*split_address(bind, "bind"))
         host, _, port = advertised.rpartition(":")
         self._address = f"{host}:{self._listener.getsockname()[1]}" if int(port) == 0 else advertised
@@ -104,56 +104,66 @@ class TcpTransport(NetworkTransport["Pool"]):
         super().serve(handler)
         with self._lock:
             if self._closed:
-                raise TransportError(self._why_closed())
+                raise TransportError(self._close_reason())
             self._accepting = self._runtime.spawn(f"pyraft-tcp-{self._address}-accept", self._accept)
 
     def call(self, peer: Server, request: Request, timeout: float) -> Response:
-        call = call_of(request)
+        call = rpc_type(request)
         what = f"{call.name} to {peer.id} at {peer.address}"
         data = encode_request(request)
         deadline = self._runtime.now() + timeout
         pool = self._connect(peer)
-        if call.is_ours and pool.is_stranger_to(call):
+        if call.is_extension and pool.is_unsupported(call):
             raise UnsupportedProtocolError(
                 f"{what}: the peer does not support this RPC, according to earlier attempts"
             )
         try:
             try:
                 response = self._exchange(pool, call, data, deadline)
-            except HungUpError:
-                if not call.may_be_unknown:
+            except PeerClosedError:
+                if not call.may_be_unsupported:
                     raise
                 # A Go server closes the connection when it receives an unknown RPC. But the peer may also
                 # have just stopped or closed an idle connection, in which case a retry on a new connection
                 # succeeds or fails with a different error.
                 if isinstance(request, AskRequest) and request.data:
-                    raise self._lost(pool, call, request, deadline) from None
-                response = self._exchange(pool, call, data, deadline, anew=True)
+                    raise self._lost_request_error(pool, call, request, deadline) from None
+                response = self._exchange(pool, call, data, deadline, fresh=True)
         except NotConnectedError as error:
-            late = isinstance(error.why, TimeoutError)
-            reason = f"no response within {timeout:g} s" if late else f"the peer is unreachable ({error.why})"
-            raise NotDeliveredError(f"{what}: {self._why_closed(reason)}") from error.why
+            timed_out = isinstance(error.cause, TimeoutError)
+            reason = (
+                f"no response within {timeout:g} s"
+                if timed_out
+                else f"the peer is unreachable ({error.cause})"
+            )
+            raise NotDeliveredError(f"{what}: {self._close_reason(reason)}") from error.cause
         except TimeoutError as error:
             raise TransportError(f"{what}: no response within {timeout:g} s") from error
-        except HungUpError as error:
-            if call.may_be_unknown and not self._closed and self._answers(pool, call, request, deadline):
-                pool.hung_up_on(call)
+        except PeerClosedError as error:
+            if (
+                call.may_be_unsupported
+                and not self._closed
+                and self._is_raft_server(pool, call, request, deadline)
+            ):
+                pool.record_close(call)
                 raise UnsupportedProtocolError(f"{what}: the peer does not support this RPC") from error
-            raise TransportError(f"{what}: {self._why_closed(str(error))}") from error
+            raise TransportError(f"{what}: {self._close_reason(str(error))}") from error
         except OSError as error:
             raise TransportError(
-                f"{what}: {self._why_closed(f'the peer is unreachable ({error})')}"
+                f"{what}: {self._close_reason(f'the peer is unreachable ({error})')}"
             ) from error
         except TransportError as error:
-            raise TransportError(f"{what}: {self._why_closed(f'invalid response: {error}')}") from error
-        if call.is_ours:
-            pool.knows(call)
+            raise TransportError(f"{what}: {self._close_reason(f'invalid response: {error}')}") from error
+        if call.is_extension:
+            pool.record_support(call)
         if isinstance(response, str):
             raise TransportError(f"{what}: the peer returned an error: {response}")
-        answer: Response = response
-        return answer
+        result: Response = response
+        return result
 
-    def _lost(self, pool: Pool, call: Call, question: AskRequest, deadline: float) -> TransportError:
+    def _lost_request_error(
+        self, pool: ConnectionPool, call: RpcType, request: AskRequest, deadline: float
+    ) -> TransportError:
         """Return the error for an ``AskRequest`` whose connection was closed before the response arrived.
 
         The request must not be delivered twice, so an empty request is sent instead to find out whether the
@@ -164,30 +174,32 @@ class TcpTransport(NetworkTransport["Pool"]):
         """
         with suppress(NotConnectedError, OSError, TransportError):
             self._exchange(
-                pool, call, encode_request(AskRequest(question.header, question.to)), deadline, anew=True
+                pool, call, encode_request(AskRequest(request.header, request.to)), deadline, fresh=True
             )
         return TransportError("the connection was lost; the request may or may not have been delivered")
 
-    def _answers(self, pool: Pool, call: Call, request: Request, deadline: float) -> bool:
+    def _is_raft_server(self, pool: ConnectionPool, call: RpcType, request: Request, deadline: float) -> bool:
         """Return whether a Raft server is listening at an address that closed the connection on ``call``.
 
         A proxy in front of a dead server closes the connection on every RPC, which must not be mistaken for
         an unsupported RPC. The probe is a vote request for term 0, which has no effect on the receiver.
         """
-        if not call.is_ours:  # For a pre-vote, the candidate makes this check itself.
+        if not call.is_extension:  # For a pre-vote, the candidate makes this check itself.
             return True
         vote = RequestVoteRequest(request.header, 0, 0, 0)
         try:
-            client = pool.take(deadline, anew=True)
+            client = pool.acquire(deadline, fresh=True)
             try:
-                client.exchange(call_of(vote), encode_request(vote), deadline)
+                client.exchange(rpc_type(vote), encode_request(vote), deadline)
             finally:
-                pool.give_back(client, False)
-        except (HungUpError, OSError, TransportError):
+                pool.release(client, False)
+        except (PeerClosedError, OSError, TransportError):
             return False
         return True
 
-    def _exchange(self, pool: Pool, call: Call, data: bytes, deadline: float, anew: bool = False) -> Any:
+    def _exchange(
+        self, pool: ConnectionPool, call: RpcType, data: bytes, deadline: float, fresh: bool = False
+    ) -> Any:
         """Send ``data`` and return the decoded response, or the message of the peer's error.
 
         Raises:
@@ -198,16 +210,16 @@ class TcpTransport(NetworkTransport["Pool"]):
             TransportError: The response is invalid.
         """
         try:
-            client = pool.take(deadline, anew)
+            client = pool.acquire(deadline, fresh)
         except OSError as error:
             raise NotConnectedError(error) from error
-        is_whole = False
+        reusable = False
         try:
-            answer = client.exchange(call, data, deadline)
-            is_whole = not client.reader.has_more
-            return answer
+            response = client.exchange(call, data, deadline)
+            reusable = not client.reader.has_more
+            return response
         finally:
-            pool.give_back(client, is_whole)
+            pool.release(client, reusable)
 
     def pipeline(
         self,
@@ -233,21 +245,21 @@ class TcpTransport(NetworkTransport["Pool"]):
         is_over: Callable[[], bool],
     ) -> InstallSnapshotResponse:
         what = f"snapshot to {peer.id} at {peer.address}"
-        first = encode_install_snapshot(request, takes_early_answer=True)
-        upload: Upload | None = None
+        first = encode_install_snapshot(request, early_response=True)
+        upload: TcpUpload | None = None
 
         def is_over_or_dead() -> bool:
             assert upload is not None
-            upload.look()
+            upload.check_connection()
             return is_over()
 
         sender = SnapshotSender(self._runtime, what, request, source, timeout, is_over_or_dead)
-        upload = Upload(self, self._connect(peer), first, sender, timeout)
+        upload = TcpUpload(self, self._connect(peer), first, sender, timeout)
         self._submit(upload.write)
         return upload.run()
 
     def _stop(self, served: bool) -> None:
-        self._over.set()
+        self._stopped.set()
         self._stop_accepting()
         for inbound in self._inbound:
             inbound.end()
@@ -265,7 +277,7 @@ class TcpTransport(NetworkTransport["Pool"]):
 
     def _connection(
         self, sock: socket.socket | None = None, peer_host: str = "", timeout: float = 0.0
-    ) -> Connection:
+    ) -> TcpConnection:
         """Wrap the accepted socket ``sock``, or create an unconnected outbound connection to ``peer_host``.
 
         Args:
@@ -277,14 +289,14 @@ class TcpTransport(NetworkTransport["Pool"]):
         """
         timeout = max(timeout, self._timeout)
         if self._certificates is None:
-            return Connection(self._runtime, self._workers.submit, timeout, sock)
-        context = self._present_contexts()[1 if sock is None else 0]
+            return TcpConnection(self._runtime, self._workers.submit, timeout, sock)
+        context = self._current_contexts()[1 if sock is None else 0]
         try:
             return TlsConnection(self._runtime, self._workers.submit, timeout, context, peer_host, sock)
         except ValueError as error:
             raise OSError(f"invalid TLS host name {peer_host!r}: {error}") from error
 
-    def _present_contexts(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+    def _current_contexts(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
         """Return the inbound and outbound SSL contexts, rebuilding them if the certificates have changed."""
         assert self._certificates is not None and self._contexts is not None
         tls, made = self._contexts
@@ -297,14 +309,14 @@ class TcpTransport(NetworkTransport["Pool"]):
     def problems(self) -> Sequence[str]:
         return () if self._certificates is None else self._certificates.problems()
 
-    def _new_connections(self, address: str) -> Pool:
-        return Pool(self, address)
+    def _new_connections(self, address: str) -> ConnectionPool:
+        return ConnectionPool(self, address)
 
     def _submit(self, job: Callable[[], None]) -> None:
         try:
             self._workers.submit(job)
         except RuntimeError as error:
-            raise TransportError(self._why_closed(str(error))) from error
+            raise TransportError(self._close_reason(str(error))) from error
 
     # ── Server side ──
 
@@ -316,10 +328,10 @@ class TcpTransport(NetworkTransport["Pool"]):
                 # Out of file descriptors, or the peer disconnected while in the backlog.
                 if not self._closed:
                     _log.warning("failed to accept a connection address=%s error=%s", self._address, error)
-                    self._over.wait(_ACCEPT_AGAIN_SECONDS)
+                    self._stopped.wait(_ACCEPT_RETRY_SECONDS)
                 continue
             try:
-                inbound = Inbound(self, sock, _name_of(address))
+                inbound = InboundConnection(self, sock, _format_address(address))
             except OSError:  # The peer has already disconnected.
                 sock.close()
                 continue
@@ -340,6 +352,6 @@ class TcpTransport(NetworkTransport["Pool"]):
                 inbound.end()
 
 
-def _name_of(address: Any) -> str:
+def _format_address(address: Any) -> str:
     """Format a socket address for the log, showing an IPv4-mapped IPv6 address as plain IPv4."""
     return f"{address[0].removeprefix('::ffff:')}:{address[1]}"

@@ -27,12 +27,12 @@ _ENCRYPTED = re.compile(rb"-----BEGIN ENCRYPTED PRIVATE KEY-----|Proc-Type: *4, 
 
 Stamp = tuple[int, int, int, int] | None
 
-_LOOK_EVERY = 60.0  # Seconds between file checks while no new connections are made.
-_LOOK_AGAIN = 1.0  # Minimum seconds between file checks triggered by new connections.
-_JUDGE_EVERY = 60 * 60.0
+_RELOAD_INTERVAL = 60.0  # Seconds between file checks while no new connections are made.
+_MIN_RELOAD_INTERVAL = 1.0  # Minimum seconds between file checks triggered by new connections.
+_EXPIRY_CHECK_INTERVAL = 60 * 60.0
 _HOUR = 60 * 60
 _DAY = 24 * _HOUR
-_SOON_DAYS = 21
+_EXPIRY_WARNING_DAYS = 21
 _SHORT_LIVED_DAYS = 3
 """Certificates with at most this lifetime cause a warning only in the last quarter of it."""
 
@@ -101,7 +101,7 @@ class Tls:
 
     def stamp(self) -> tuple[Stamp, ...]:
         """Return a value that changes whenever one of the files changes or a symlink to it is retargeted."""
-        return tuple(stamp_of(file) for file in (*(self.files or ()), self.client_ca_file) if file)
+        return tuple(file_stamp(file) for file in (*(self.files or ()), self.client_ca_file) if file)
 
     def __post_init__(self) -> None:
         names = ["ca"]
@@ -149,7 +149,7 @@ def as_utf8(text: bytes) -> bytes:
     return text if encoding == "utf-8" else text.decode(encoding, "replace").encode()
 
 
-def stamp_of(file: Path) -> Stamp:
+def file_stamp(file: Path) -> Stamp:
     """Return a value that changes with the file's content, owner, permissions or symlink target.
 
     Return None if the file does not exist or cannot be accessed.
@@ -161,7 +161,7 @@ def stamp_of(file: Path) -> Stamp:
     return status.st_mtime_ns, status.st_ctime_ns, status.st_size, status.st_ino
 
 
-def certificates_in(pem: bytes) -> list[str]:
+def certificate_blocks(pem: bytes) -> list[str]:
     """Return the certificate blocks in ``pem``, without the possibly non-ASCII comments between them."""
     return [block[0].decode("ascii", "replace") for block in _CERTIFICATE.finditer(pem)]
 
@@ -199,12 +199,14 @@ def build_context(tls: Tls, purpose: Literal["connect", "member port", "client p
         _trust(context, "ca", tls.ca)
         return context
     try:
-        with tempfile.TemporaryDirectory(prefix="pyraft-tls-") as home:  # load_cert_chain accepts only files.
-            pem = Path(home) / "pem"
+        with tempfile.TemporaryDirectory(
+            prefix="pyraft-tls-"
+        ) as directory:  # load_cert_chain accepts only files.
+            pem = Path(directory) / "pem"
             pem.touch(mode=0o600)
             pem.write_bytes(tls.private_key + b"\n" + tls.certificate)
             context.load_cert_chain(pem, password="")  # With a password given, OpenSSL never prompts.
-        context.load_verify_locations(cadata="\n".join(certificates_in(tls.ca)))
+        context.load_verify_locations(cadata="\n".join(certificate_blocks(tls.ca)))
     except (ssl.SSLError, ValueError) as error:
         raise ConfigError(
             "invalid tls settings: certificate and private_key do not match, or certificate, private_key "
@@ -215,23 +217,23 @@ def build_context(tls: Tls, purpose: Literal["connect", "member port", "client p
 
 def _trust(context: ssl.SSLContext, name: str, pem: bytes) -> None:
     try:
-        context.load_verify_locations(cadata="\n".join(certificates_in(pem)))
+        context.load_verify_locations(cadata="\n".join(certificate_blocks(pem)))
     except (ssl.SSLError, ValueError, TypeError) as error:  # TypeError: the text is not ASCII.
         raise ConfigError(f"tls: {name} contains no usable certificate ({error})") from error
 
 
-class Period(NamedTuple):
+class Validity(NamedTuple):
     """The validity period of a certificate, in seconds since the Unix epoch."""
 
-    begins: int
-    ends: int
-    last_day: str
+    not_before: int
+    not_after: int
+    expiry_date: str
 
     @property
-    def soon(self) -> int:
+    def warning_seconds(self) -> int:
         """The number of seconds before expiry at which warnings start."""
-        lifetime = self.ends - self.begins
-        return lifetime // 4 if lifetime <= _SHORT_LIVED_DAYS * _DAY else _SOON_DAYS * _DAY
+        lifetime = self.not_after - self.not_before
+        return lifetime // 4 if lifetime <= _SHORT_LIVED_DAYS * _DAY else _EXPIRY_WARNING_DAYS * _DAY
 
 
 class Identity(NamedTuple):
@@ -258,32 +260,35 @@ class Certificates:
         self._runtime = runtime
         self._lock = runtime.lock()
         self._stamp = tls.stamp()
-        self._looked_at = runtime.now()
-        self._unusable = ""  # Why the latest files could not be loaded.
+        self._files_checked_at = runtime.now()
+        self._reload_error = ""  # Why the latest files could not be loaded.
         self._problems: tuple[str, ...] = ()
-        self._judged_at = -inf
+        self._expiry_checked_at = -inf
 
     def current(self) -> Tls:
         """Return the current settings, reloading them first if the files have changed. May block on file I/O."""
-        if self.tls.files is not None and self._runtime.now() - self._looked_at >= _LOOK_AGAIN:
-            self._look()
+        if (
+            self.tls.files is not None
+            and self._runtime.now() - self._files_checked_at >= _MIN_RELOAD_INTERVAL
+        ):
+            self._reload_if_changed()
         return self.tls
 
     def problems(self) -> Sequence[str]:
         """Return warnings about failed reloads and expiring certificates. Never blocks."""
         now = self._runtime.now()
-        if self.tls.files is not None and now - self._looked_at >= _LOOK_EVERY:
-            self._looked_at = now  # Set before the thread runs, so that only one thread is started.
+        if self.tls.files is not None and now - self._files_checked_at >= _RELOAD_INTERVAL:
+            self._files_checked_at = now  # Set before the thread runs, so that only one thread is started.
             with suppress(RuntimeError):  # No thread is available; the next check retries.
-                self._runtime.spawn("pyraft-certificates", self._look)
-        if now - self._judged_at >= _JUDGE_EVERY:
-            self._judged_at = now
-            self._problems = tuple(self._judge())
+                self._runtime.spawn("pyraft-certificates", self._reload_if_changed)
+        if now - self._expiry_checked_at >= _EXPIRY_CHECK_INTERVAL:
+            self._expiry_checked_at = now
+            self._problems = tuple(self._find_problems())
         return self._problems
 
-    def _look(self) -> None:
+    def _reload_if_changed(self) -> None:
         with self._lock:
-            self._looked_at = self._runtime.now()
+            self._files_checked_at = self._runtime.now()
             files, stamp = self.tls.files, self.tls.stamp()
             if files is None or stamp == self._stamp:
                 return
@@ -293,14 +298,16 @@ class Certificates:
                 build_context(new, "client port")  # This context uses every file.
             except (ConfigError, OSError) as error:  # An update of several files may be only partly done.
                 self._stamp = ()  # Force a retry: the error may be transient, such as too many open files.
-                self._unusable = f"failed to load the new certificates; the old ones remain in use: {error}"
+                self._reload_error = (
+                    f"failed to load the new certificates; the old ones remain in use: {error}"
+                )
             else:
-                self.tls, self._unusable = new, ""
-            self._judged_at = -inf
+                self.tls, self._reload_error = new, ""
+            self._expiry_checked_at = -inf
 
-    def _judge(self) -> Iterator[str]:
-        if self._unusable:
-            yield self._unusable
+    def _find_problems(self) -> Iterator[str]:
+        if self._reload_error:
+            yield self._reload_error
         today = self._runtime.wall_time_ns() // 1_000_000_000
         names = ("the certificate", "the CA certificate")
         files = self.tls.files
@@ -314,13 +321,15 @@ class Certificates:
             periods = list(_periods(pem))
             if not periods:
                 continue
-            period = pick(periods, key=lambda period: period.ends)
-            left = period.ends - today
-            if left > period.soon:
+            period = pick(periods, key=lambda period: period.not_after)
+            left = period.not_after - today
+            if left > period.warning_seconds:
                 continue
             where = f" in {path}" if path else ""
             soon = f"in {left // _DAY} days" if left >= 2 * _DAY else f"in {left // _HOUR} hours"
-            when = f"expires on {period.last_day}, {soon}" if left > 0 else f"expired on {period.last_day}"
+            when = (
+                f"expires on {period.expiry_date}, {soon}" if left > 0 else f"expired on {period.expiry_date}"
+            )
             advice = (
                 "Replace the file; it is reloaded without a restart"
                 if path
@@ -330,13 +339,13 @@ class Certificates:
             yield f"{name}{where} {when}; after expiry, {effect}. {advice}"
 
 
-def _periods(pem: bytes) -> Iterator[Period]:
-    for block in certificates_in(pem):
+def _periods(pem: bytes) -> Iterator[Validity]:
+    for block in certificate_blocks(pem):
         with suppress(ValueError, IndexError):  # A malformed certificate is reported when it is used.
-            yield period_of(ssl.PEM_cert_to_DER_cert(block))
+            yield parse_validity(ssl.PEM_cert_to_DER_cert(block))
 
 
-def period_of(der: bytes) -> Period:
+def parse_validity(der: bytes) -> Validity:
     """Return the validity period of the DER-encoded certificate ``der`` (RFC 5280, 4.1).
 
     Raises:
@@ -346,13 +355,13 @@ def period_of(der: bytes) -> Period:
     _, at, _ = _element(validity, 0)
     begins, _, at = _time(validity, at)
     ends, day, _ = _time(validity, at)
-    return Period(begins, ends, day)
+    return Validity(begins, ends, day)
 
 
 def identities(pem: bytes) -> list[Identity]:
     """Return the identity of each well-formed certificate in ``pem``, in order."""
     found = []
-    for block in certificates_in(pem):
+    for block in certificate_blocks(pem):
         with suppress(ValueError, IndexError):
             _, _, issuer, _, subject, public_key = _fields(b64decode(block.split("-----")[2]))
             found.append(Identity(issuer, subject, public_key))

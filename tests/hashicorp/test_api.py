@@ -20,15 +20,24 @@ from pyraft import (
     TransportError,
     has_existing_state,
 )
-from pyraft.core.rpc_handlers import answer_request, on_append_entries, on_request_pre_vote, on_request_vote
+from pyraft.core.rpc_handlers import handle_request, on_append_entries, on_request_pre_vote, on_request_vote
 from pyraft.logstore import InmemStore, LogCache
 from pyraft.messages import AppendEntriesRequest, InstallSnapshotRequest, RpcHeader
 from pyraft.snapshots import InmemSnapshotStore
 from pyraft.transport._grpc import codec as grpc_codec
 from pyraft.transport._grpc import entries as grpc_entries
-from tests.support.clusters import ALONE, PATIENCE, Cluster, Gated, Recorder, alone, config, eventually
+from tests.support.clusters import (
+    SINGLE_SERVER_TIMEOUT,
+    WAIT_TIMEOUT,
+    Cluster,
+    GatedRecorder,
+    Recorder,
+    config,
+    eventually,
+    start_single_server,
+)
 from tests.support.logs import entries
-from tests.support.nodes import append_request, pre_vote_request, server, stage, vote_request
+from tests.support.nodes import append_request, pre_vote_request, scripted_cluster, server, vote_request
 
 STABLE_TIMEOUT = 2.0
 """An election timeout, in seconds, that is long enough for a busy machine."""
@@ -63,12 +72,12 @@ API_CALLS = {
 
 
 def test_row_2_calls_fail_after_shutdown_and_shutdown_is_idempotent():
-    raft = alone()
-    raft.shutdown().result(PATIENCE)
+    raft = start_single_server()
+    raft.shutdown().result(WAIT_TIMEOUT)
 
     for name, call in API_CALLS.items():
-        assert isinstance(call(raft).exception(PATIENCE), RaftShutdownError), name
-    raft.shutdown().result(PATIENCE)
+        assert isinstance(call(raft).exception(WAIT_TIMEOUT), RaftShutdownError), name
+    raft.shutdown().result(WAIT_TIMEOUT)
 
 
 def test_row_3_bootstrapping_one_of_three_running_servers_forms_a_cluster():
@@ -79,12 +88,12 @@ def test_row_3_bootstrapping_one_of_three_running_servers_forms_a_cluster():
         first = Configuration.of_voters(cluster.addresses)
         one = cluster.members["n1"].raft
 
-        one.bootstrap_cluster(first).result(PATIENCE)
+        one.bootstrap_cluster(first).result(WAIT_TIMEOUT)
 
         cluster.leader()
         cluster.write(3)
         cluster.check_nothing_lost()
-        assert isinstance(one.bootstrap_cluster(first).exception(PATIENCE), CantBootstrapError)
+        assert isinstance(one.bootstrap_cluster(first).exception(WAIT_TIMEOUT), CantBootstrapError)
 
 
 def test_row_4_nonvoter_cannot_bootstrap():
@@ -92,14 +101,14 @@ def test_row_4_nonvoter_cannot_bootstrap():
         new = cluster.join("n2")
         first = Configuration((Server("n3", "n3:1"), Server("n2", new.address, Suffrage.NONVOTER)))
 
-        assert isinstance(new.raft.bootstrap_cluster(first).exception(PATIENCE), NotVoterError)
+        assert isinstance(new.raft.bootstrap_cluster(first).exception(WAIT_TIMEOUT), NotVoterError)
 
 
 def test_row_7_server_has_existing_state_after_joining():
     store, snapshots = InmemStore(), InmemSnapshotStore()
     assert not has_existing_state(store, store, snapshots)
 
-    with Cluster(["n1"], settings=config(ALONE)) as cluster:
+    with Cluster(["n1"], settings=config(SINGLE_SERVER_TIMEOUT)) as cluster:
         cluster.start().leader()
         joined = cluster.join("n2")
         assert not has_existing_state(joined.store, joined.store, joined.snapshots)
@@ -110,13 +119,13 @@ def test_row_7_server_has_existing_state_after_joining():
 
 
 def test_row_8_single_server_becomes_leader_and_applies():
-    with Cluster(["n1"], settings=config(ALONE)) as cluster:
+    with Cluster(["n1"], settings=config(SINGLE_SERVER_TIMEOUT)) as cluster:
         raft = cluster.start().members["n1"].raft
         cluster.leader()
 
         future = raft.apply(b"test")
 
-        assert future.result(PATIENCE) == future.response == 1
+        assert future.result(WAIT_TIMEOUT) == future.response == 1
         assert future.index > 0
         assert cluster.members["n1"].fsm.applied == [b"test"]
 
@@ -126,20 +135,20 @@ def test_row_12_apply_on_follower_fails_with_not_leader(trio):
     future = follower.raft.apply(b"x")
 
     for _ in range(2):
-        assert isinstance(future.exception(PATIENCE), NotLeaderError)
+        assert isinstance(future.exception(WAIT_TIMEOUT), NotLeaderError)
 
 
 def test_row_14_apply_times_out_when_the_queue_is_full():
-    fsm = Gated()
-    raft = alone(fsm, max_proposals=1, max_uncommitted_entries=1)
+    fsm = GatedRecorder()
+    raft = start_single_server(fsm, max_proposals=1, max_uncommitted_entries=1)
     try:
         raft.apply(b"stuck in the FSM")
-        assert fsm.inside.wait(PATIENCE)
+        assert fsm.inside.wait(WAIT_TIMEOUT)
         futures = [raft.apply(b"x", timeout=0.001) for _ in range(3)]
-        assert isinstance(futures[-1].exception(PATIENCE), EnqueueTimeoutError)
+        assert isinstance(futures[-1].exception(WAIT_TIMEOUT), EnqueueTimeoutError)
     finally:
         fsm.gate.set()
-        raft.shutdown().result(PATIENCE)
+        raft.shutdown().result(WAIT_TIMEOUT)
 
 
 class ConfigurationRecorder(Recorder, ConfigurationStore):
@@ -156,7 +165,7 @@ def test_row_16_configuration_store_receives_every_configuration():
         cluster.start().leader()
         for id in ("n2", "n3"):
             new = cluster.join(id)
-            cluster.change(lambda raft, id=id, new=new: raft.add_voter(id, new.address, timeout=PATIENCE))
+            cluster.change(lambda raft, id=id, new=new: raft.add_voter(id, new.address, timeout=WAIT_TIMEOUT))
 
         for member in cluster.members.values():
             eventually(
@@ -172,7 +181,7 @@ def test_row_17_a_removed_follower_stays_a_follower(trio):
     leader = trio.leader()
     removed = trio.followers(leader)[0]
 
-    leader.raft.remove_server(removed.id).result(PATIENCE)
+    leader.raft.remove_server(removed.id).result(WAIT_TIMEOUT)
 
     for member in trio.members.values():
         eventually(lambda m=member: removed.id not in members_of(m.raft), f"{member.id} knows")
@@ -183,10 +192,10 @@ def test_row_19_removed_leader_without_shutdown_becomes_follower():
     with Cluster(settings=config(STABLE_TIMEOUT, shutdown_on_remove=False)) as cluster:
         leader = cluster.start().leader()
 
-        leader.raft.remove_server(leader.id).result(PATIENCE)
+        leader.raft.remove_server(leader.id).result(WAIT_TIMEOUT)
 
         eventually(lambda: leader.raft.state is RaftState.FOLLOWER, "the server is a follower")
-        assert isinstance(leader.raft.apply(b"x").exception(PATIENCE), NotLeaderError)
+        assert isinstance(leader.raft.apply(b"x").exception(WAIT_TIMEOUT), NotLeaderError)
         assert leader.id not in members_of(leader.raft)
 
 
@@ -196,7 +205,7 @@ def test_row_20_half_of_a_split_cluster_cannot_shrink_to_gain_quorum():
         near, *far = cluster.followers(leader)
         cluster.cut_off_together(leader.id, near.id)
 
-        error = leader.raft.remove_server(near.id).exception(PATIENCE)
+        error = leader.raft.remove_server(near.id).exception(WAIT_TIMEOUT)
 
         assert isinstance(error, LeadershipLostError | NotLeaderError)
         cluster.network.heal()
@@ -212,7 +221,7 @@ def test_row_21_adding_an_existing_voter_appends_an_identical_configuration(trio
     known = trio.followers(leader)[0]
 
     future = leader.raft.add_voter(known.id, known.address)
-    future.result(PATIENCE)
+    future.result(WAIT_TIMEOUT)
 
     after = leader.raft.get_configuration()
     assert (after.configuration, after.index) == (before.configuration, future.index)
@@ -220,16 +229,18 @@ def test_row_21_adding_an_existing_voter_appends_an_identical_configuration(trio
 
 
 def test_row_32_snapshot_without_new_entries_returns_the_latest_snapshot():
-    with Cluster(["n1"], settings=config(ALONE), make_snapshots=InmemSnapshotStore) as cluster:
+    with Cluster(
+        ["n1"], settings=config(SINGLE_SERVER_TIMEOUT), make_snapshots=InmemSnapshotStore
+    ) as cluster:
         raft = cluster.start().leader().raft
         eventually(lambda: raft.applied_index == raft.last_index, "the no-op is applied")
-        first = raft.snapshot().result(PATIENCE)  # the bootstrap entry is enough for a snapshot
-        assert raft.snapshot().result(PATIENCE) == first
+        first = raft.snapshot().result(WAIT_TIMEOUT)  # the bootstrap entry is enough for a snapshot
+        assert raft.snapshot().result(WAIT_TIMEOUT) == first
         cluster.write(1)
 
         future = raft.snapshot()
 
-        assert future.result(PATIENCE).index == raft.applied_index
+        assert future.result(WAIT_TIMEOUT).index == raft.applied_index
         for _ in range(2):  # the snapshot can be opened more than once
             with future.open() as source:
                 assert source.read() == b"\n".join(cluster.acknowledged)
@@ -242,7 +253,7 @@ def test_row_37_leader_steps_down_after_losing_its_only_follower():
         changes = leader.raft.leadership_changes()
         cluster.cut_off(other.id)
 
-        assert changes.get(PATIENCE) is False
+        assert changes.get(WAIT_TIMEOUT) is False
         eventually(
             lambda: (leader.raft.leader_id, leader.raft.leader_address) == (None, None),
             "the leader is unknown",
@@ -255,28 +266,28 @@ def test_row_38_barrier_waits_for_all_earlier_commands(trio):
     for n in range(100):
         leader.raft.apply(b"%d" % n)
 
-    index = leader.raft.barrier().result(PATIENCE)
+    index = leader.raft.barrier().result(WAIT_TIMEOUT)
 
     assert len(leader.fsm.applied) == 100
     for member in trio.followers(leader):
-        member.raft.wait_applied(index, PATIENCE)
+        member.raft.wait_applied(index, WAIT_TIMEOUT)
         assert member.fsm.applied == leader.fsm.applied
 
 
 def test_row_40_verify_leader_succeeds_on_a_single_server():
-    raft = alone()
-    assert raft.verify_leader().result(PATIENCE) is None
-    raft.shutdown().result(PATIENCE)
+    raft = start_single_server()
+    assert raft.verify_leader().result(WAIT_TIMEOUT) is None
+    raft.shutdown().result(WAIT_TIMEOUT)
 
 
 def test_row_41_verify_leader_fails_if_a_peer_has_a_later_term():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
         later = s.raft.term + 5
         s.s2.mute = True
         s.s3.term = later
 
-        error = s.raft.verify_leader().exception(PATIENCE)
+        error = s.raft.verify_leader().exception(WAIT_TIMEOUT)
 
         assert isinstance(error, NotLeaderError)
         eventually(lambda: s.raft.term >= later, "s1 adopts the later term")
@@ -284,11 +295,11 @@ def test_row_41_verify_leader_fails_if_a_peer_has_a_later_term():
 
 
 def test_row_42_verify_leader_succeeds_with_one_of_two_followers():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
         s.s3.mute = True
 
-        assert s.raft.verify_leader().exception(PATIENCE) is None
+        assert s.raft.verify_leader().exception(WAIT_TIMEOUT) is None
 
 
 @pytest.mark.parametrize(
@@ -332,7 +343,9 @@ def test_row_45_cluster_with_mixed_pre_vote_settings_elects_a_leader(without):
 
 
 def test_row_46_partitioned_server_does_not_increment_its_term():
-    with stage(votes=False, heartbeat_timeout=0.05, election_timeout=0.05, leader_lease_timeout=0.05) as s:
+    with scripted_cluster(
+        votes=False, heartbeat_timeout=0.05, election_timeout=0.05, leader_lease_timeout=0.05
+    ) as s:
         s.s2.sends(append_request(2, leader="s2"))
         from pyraft.messages import RequestPreVoteRequest
 
@@ -365,7 +378,7 @@ def test_row_48_unsupported_protocol_version_is_rejected(version, is_refused):
     ]
 
     for request in requests:
-        response = answer_request(node, request)
+        response = handle_request(node, request)
         assert ("protocol version" in str(response)) is is_refused
 
 
@@ -428,16 +441,16 @@ def test_row_72_a_removed_server_gets_no_vote_and_its_term_is_not_adopted():
 
     response = on_request_vote(node, vote_request(50, last=(2, 1), candidate="s9"))
 
-    assert (response.granted, node.state.ballot.term) == (False, 2)
+    assert (response.granted, node.state.hard_state.term) == (False, 2)
 
 
 def test_row_73_cluster_stabilizes_after_adding_nonvoter_with_higher_term(trio):
-    from pyraft.core.rules.election import Ballot
-    from pyraft.core.state.node_state import BALLOT_KEY, encode_ballot
+    from pyraft.core.rules.election import HardState
+    from pyraft.core.state.node_state import HARD_STATE_KEY, encode_hard_state
 
-    new = trio._enrol("n4", joins=True)
+    new = trio._add_member("n4", joins=True)
     new.store = InmemStore()
-    new.store.set(BALLOT_KEY, encode_ballot(Ballot(trio.leader().raft.term + 20)))
+    new.store.set(HARD_STATE_KEY, encode_hard_state(HardState(trio.leader().raft.term + 20)))
     trio._start(new, is_eager=False)
     later = new.raft.term
 
@@ -447,7 +460,7 @@ def test_row_73_cluster_stabilizes_after_adding_nonvoter_with_higher_term(trio):
     trio.write(3)
     trio.check_nothing_lost()
     assert new.raft.state is RaftState.FOLLOWER
-    trio.change(lambda raft: raft.add_voter("n4", new.address, timeout=PATIENCE))
+    trio.change(lambda raft: raft.add_voter("n4", new.address, timeout=WAIT_TIMEOUT))
     trio.write(1)
 
 
@@ -481,7 +494,7 @@ def test_row_75_only_voters_campaign_after_the_heartbeat_timeout(suffrage, stand
 
     node = server("1", term=1, configuration=suffrage_of_s1(suffrage))
 
-    assert Follower(node)._may_stand() is stands
+    assert Follower(node)._may_campaign() is stands
 
 
 def test_rows_77_and_78_follower_with_live_leader_pre_votes_only_for_the_leader():

@@ -37,7 +37,7 @@ from pyraft.messages import (
 from pyraft.snapshots import InmemSnapshotStore
 from pyraft.transport._grpc import codec as grpc_codec
 from pyraft.transport._grpc import codec as wire_snapshots
-from tests.support.clusters import PATIENCE, Cluster, config, eventually
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, config, eventually
 from tests.support.nodes import server
 
 STABLE_TIMEOUT = 2.0
@@ -83,7 +83,7 @@ def test_row_24_restart_from_a_snapshot_leaves_the_log_unchanged(kind):
     with Cluster(["n1"], **made) as cluster:
         cluster.start().write(20)
         member = cluster.members["n1"]
-        position = member.raft.snapshot().result(PATIENCE)
+        position = member.raft.snapshot().result(WAIT_TIMEOUT)
         eventually(
             lambda: member.store.first_index() == member.store.last_index() - 4, "the log is compacted"
         )
@@ -94,7 +94,7 @@ def test_row_24_restart_from_a_snapshot_leaves_the_log_unchanged(kind):
 
         assert (member.store.first_index(), member.store.last_index()) == before
         assert raft.applied_index == raft.commit_index == position.index
-        raft.shutdown().result(PATIENCE)
+        raft.shutdown().result(WAIT_TIMEOUT)
 
 
 class StoreWithoutCommitIndex(InmemStore):
@@ -121,11 +121,11 @@ def test_row_27_a_store_without_a_commit_index_starts_and_waits_for_a_leader():
 def test_row_36_removed_follower_can_rejoin(trio):
     leader = trio.leader()
     back = trio.followers(leader)[0]
-    leader.raft.remove_server(back.id).result(PATIENCE)
+    leader.raft.remove_server(back.id).result(WAIT_TIMEOUT)
     others = [id for id in trio.members if id != back.id]
     trio.write(3, among=others)
 
-    trio.change(lambda raft: raft.add_voter(back.id, back.address, timeout=PATIENCE))
+    trio.change(lambda raft: raft.add_voter(back.id, back.address, timeout=WAIT_TIMEOUT))
 
     trio.write(3)
     trio.check_nothing_lost()
@@ -140,11 +140,11 @@ def transfer_target(servers, matches):
     node.spawn = lambda name, run: spawned.append(name)
     node.snapshots = None
     leader = Leader(node)
-    leader._begin()
+    leader._start()
     for id, index in matches.items():
-        leader._on_matched(PeerMatched(leader._peers.session_of(id), index))
+        leader._on_matched(PeerMatched(leader._peers.replication(id), index))
     future = RaftFuture(node.runtime)
-    leader._transfers.begin(TransferRequested(future, None, None))
+    leader._transfers.start(TransferRequested(future, None, None))
     node.notifier.stop()
     node.notifier.run()
     if future.done():
@@ -183,7 +183,7 @@ def test_rows_56_57_and_90_transfer_reaches_its_target_during_writes(size):
             while not over.is_set():
                 number += 1
                 try:
-                    cluster.leader().raft.apply(b"w%d" % number).result(PATIENCE)
+                    cluster.leader().raft.apply(b"w%d" % number).result(WAIT_TIMEOUT)
                 except (NotAppliedError, OutcomeUnknownError):
                     pass
                 except Exception as error:
@@ -196,11 +196,11 @@ def test_rows_56_57_and_90_transfer_reaches_its_target_during_writes(size):
             for _ in range(2):
                 old = cluster.leader()
                 target = cluster.followers(old)[-1]
-                old.raft.leadership_transfer(target.id, target.address).result(PATIENCE)
+                old.raft.leadership_transfer(target.id, target.address).result(WAIT_TIMEOUT)
                 eventually(lambda t=target: t.raft.state is RaftState.LEADER, f"{target.id} leads")
         finally:
             over.set()
-            writer.join(PATIENCE)
+            writer.join(WAIT_TIMEOUT)
         assert unexpected == []
         cluster.check_nothing_lost()
 
@@ -210,7 +210,7 @@ def test_row_59_transfer_to_wrong_address_is_rejected(trio):
     target = trio.followers(leader)[0]
 
     with pytest.raises(ConfigError, match=rf"{target.id} is at '{target.address}', not 'elsewhere:1'"):
-        leader.raft.leadership_transfer(target.id, "elsewhere:1").result(PATIENCE)
+        leader.raft.leadership_transfer(target.id, "elsewhere:1").result(WAIT_TIMEOUT)
 
     trio.write(1)
 
@@ -227,13 +227,13 @@ def test_row_62_leader_rejects_requests_during_transfer(trio):
         lambda: leader.raft.barrier(),
         lambda: leader.raft.leadership_transfer(),
     ):
-        assert isinstance(call().exception(PATIENCE), LeadershipTransferInProgressError)
-    assert leader.raft.verify_leader().exception(PATIENCE) is None
+        assert isinstance(call().exception(WAIT_TIMEOUT), LeadershipTransferInProgressError)
+    assert leader.raft.verify_leader().exception(WAIT_TIMEOUT) is None
     change = leader.raft.add_nonvoter("n9", "n9:1")  # is queued during the transfer
     trio.network.heal()
 
-    transfer.result(PATIENCE)
-    assert isinstance(change.exception(PATIENCE), NotAppliedError)
+    transfer.result(WAIT_TIMEOUT)
+    assert isinstance(change.exception(WAIT_TIMEOUT), NotAppliedError)
 
 
 def test_rows_79_84_and_85_a_cluster_grows_loses_servers_and_shrinks_again():
@@ -242,7 +242,7 @@ def test_rows_79_84_and_85_a_cluster_grows_loses_servers_and_shrinks_again():
         cluster.start().write(10)
         for id in ("n2", "n3", "n4", "n5"):
             new = cluster.join(id)
-            cluster.change(lambda raft, id=id, new=new: raft.add_voter(id, new.address, timeout=PATIENCE))
+            cluster.change(lambda raft, id=id, new=new: raft.add_voter(id, new.address, timeout=WAIT_TIMEOUT))
             cluster.write(10)
         cluster.check_nothing_lost()
 
@@ -273,12 +273,12 @@ def test_row_87_server_removed_while_partitioned_does_not_disrupt_the_cluster(tr
     away = trio.followers(leader)[0]
     trio.cut_off(away.id)
     others = [id for id in trio.members if id != away.id]
-    leader.raft.remove_server(away.id).result(PATIENCE)
+    leader.raft.remove_server(away.id).result(WAIT_TIMEOUT)
     trio.write(3, among=others)
     term = leader.raft.term
 
     trio.network.heal()
-    away.raft.campaign().exception(PATIENCE)
+    away.raft.campaign().exception(WAIT_TIMEOUT)
 
     trio.write(3, among=others)
     trio.check_nothing_lost(*others)

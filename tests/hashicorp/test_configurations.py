@@ -31,12 +31,12 @@ def leading(*names):
     node.spawn = lambda name, run: None
     node.snapshots = None
     leader = Leader(node)
-    leader._begin()
+    leader._start()
     return node, leader
 
 
 def matched(leader, id, index):
-    leader._on_matched(PeerMatched(leader._peers.session_of(id), index))
+    leader._on_matched(PeerMatched(leader._peers.replication(id), index))
 
 
 def change(node, leader, *names):

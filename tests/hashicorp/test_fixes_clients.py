@@ -22,7 +22,7 @@ from pyraft import (
     TransferFailedError,
 )
 from pyraft.core.leader.leader import Leader
-from pyraft.core.leader.read_index import ReadRounds
+from pyraft.core.leader.read_index import ReadIndexRounds
 from pyraft.core.state.events import PeerMatched, TransferRequested
 from pyraft.core.state.leadership import Leadership
 from pyraft.futures import RaftFuture
@@ -35,13 +35,13 @@ from pyraft.messages import (
     TimeoutNowRequest,
 )
 from tests.support.nodes import (
-    PATIENCE,
+    WAIT_TIMEOUT,
     GatedFSM,
     StallingStore,
     append_request,
     eventually,
+    scripted_cluster,
     server,
-    stage,
     vote_request,
 )
 
@@ -72,73 +72,73 @@ API_CALLS = {
 @pytest.mark.parametrize("last", ["apply", "leadership_transfer"])
 def test_fix_F3_every_future_is_resolved_when_a_leader_shuts_down(last):
     """hashicorp/raft never resolves the futures left in its buffers (several thousand out of 42,000)."""
-    with stage() as s:
-        s.make_it_lead()
-        s.raft.apply(b"first").result(PATIENCE)
+    with scripted_cluster() as s:
+        s.become_leader()
+        s.raft.apply(b"first").result(WAIT_TIMEOUT)
         s.s2.mute = s.s3.mute = True
         names = [name for name in API_CALLS if name != last] + [last]
 
         futures = [API_CALLS[name](s.raft) for name in names for _ in range(3)]
-        s.raft.shutdown().result(PATIENCE)
+        s.raft.shutdown().result(WAIT_TIMEOUT)
 
         assert all(future.done() for future in futures)
 
 
 def test_fix_F3_shutdown_resolves_requests_still_queued_for_the_main_thread():
     store = StallingStore()
-    with stage(store=store, max_uncommitted_entries=1) as s:
-        s.make_it_lead()
-        s.raft.apply(b"first").result(PATIENCE)
+    with scripted_cluster(store=store, max_uncommitted_entries=1) as s:
+        s.become_leader()
+        s.raft.apply(b"first").result(WAIT_TIMEOUT)
         s.s2.holds_appends = s.s3.holds_appends = True  # fills the in-flight limit, so commands queue up
         store.open.clear()
         s.raft.apply(b"keeps the main thread in its write")
-        assert store.stalled.wait(PATIENCE)
+        assert store.stalled.wait(WAIT_TIMEOUT)
 
         futures = [call(s.raft) for call in API_CALLS.values() for _ in range(20)]
         shutdown = s.raft.shutdown()
         futures += [call(s.raft) for call in API_CALLS.values()]  # queued after the shutdown
         store.open.set()
 
-        shutdown.result(PATIENCE)
+        shutdown.result(WAIT_TIMEOUT)
         assert [future for future in futures if not future.done()] == []
 
 
 def test_fix_F3_shutdown_resolves_transfer_that_waits_for_the_next_leader():
-    with stage() as s:
-        s.make_it_lead()
-        s.raft.apply(b"first").result(PATIENCE)
+    with scripted_cluster() as s:
+        s.become_leader()
+        s.raft.apply(b"first").result(WAIT_TIMEOUT)
         future = s.raft.leadership_transfer("s2")
         eventually(lambda: s.s2.received(TimeoutNowRequest), "s2 receives TimeoutNow")
         s.s2.sends(vote_request(s.raft.term + 1, last=(99, 99), transfer=True))
         eventually(lambda: s.raft.state is RaftState.FOLLOWER, "s1 has stepped down")
         assert not future.done()
 
-        s.raft.shutdown().result(PATIENCE)
+        s.raft.shutdown().result(WAIT_TIMEOUT)
 
         assert future.done()
 
 
 def test_fix_F3_shutdown_fails_unapplied_commands_with_unknown_outcome():
     fsm = GatedFSM()
-    with stage(fsm=fsm) as s:
-        s.make_it_lead()
+    with scripted_cluster(fsm=fsm) as s:
+        s.become_leader()
         futures = [s.raft.apply(b"%d" % n) for n in range(50)]
-        assert fsm.inside.wait(PATIENCE)
+        assert fsm.inside.wait(WAIT_TIMEOUT)
         eventually(lambda: s.raft.commit_index >= 52, "all are committed")
 
         shutdown = s.raft.shutdown()
         fsm.gate.set()
 
-        shutdown.result(PATIENCE)
+        shutdown.result(WAIT_TIMEOUT)
         errors = [future.exception(0) for future in futures]
         failed = [error for error in errors if error is not None]
         assert all(isinstance(error, RaftShutdownError) and error.outcome_unknown for error in failed)
 
 
 def test_fix_F4_result_timeout_does_not_cancel_the_command():
-    with stage() as s:
-        s.make_it_lead()
-        s.raft.apply(b"a").result(PATIENCE)
+    with scripted_cluster() as s:
+        s.become_leader()
+        s.raft.apply(b"a").result(WAIT_TIMEOUT)
         s.s2.holds_appends = s.s3.holds_appends = True
         future = s.raft.apply(b"b")
 
@@ -147,25 +147,25 @@ def test_fix_F4_result_timeout_does_not_cancel_the_command():
         assert not future.done()
 
         s.s2.let_go()
-        assert future.result(PATIENCE) == b"B"
+        assert future.result(WAIT_TIMEOUT) == b"B"
 
 
 def test_fix_F4_apply_timeout_covers_only_enqueueing_and_means_not_applied():
     store = StallingStore()
-    with stage(store=store, max_proposals=1) as s:
-        s.make_it_lead()
-        s.raft.apply(b"a").result(PATIENCE)
+    with scripted_cluster(store=store, max_proposals=1) as s:
+        s.become_leader()
+        s.raft.apply(b"a").result(WAIT_TIMEOUT)
         store.open.clear()
         s.raft.apply(b"in the write")
-        assert store.stalled.wait(PATIENCE)
+        assert store.stalled.wait(WAIT_TIMEOUT)
         s.raft.apply(b"fills the queue")
 
-        error = s.raft.apply(b"no room", timeout=0.01).exception(PATIENCE)
+        error = s.raft.apply(b"no room", timeout=0.01).exception(WAIT_TIMEOUT)
         store.open.set()
 
         assert isinstance(error, EnqueueTimeoutError)
         assert isinstance(error, NotAppliedError)
-        s.raft.barrier().result(PATIENCE)
+        s.raft.barrier().result(WAIT_TIMEOUT)
         assert b"no room" not in [log.data for log in s.fsm.applied]
 
 
@@ -181,7 +181,7 @@ class Rounds:
         self.beats = 0
         self.answers = []
         self.leadership = Leadership(1, 0, self.node.config)
-        self.rounds = ReadRounds(self.node, self.leadership, lambda: self.contacts, self.beat)
+        self.rounds = ReadIndexRounds(self.node, self.leadership, lambda: self.contacts, self.beat)
 
     def beat(self):
         self.beats += 1
@@ -192,7 +192,7 @@ class Rounds:
 
     def hear(self, *contacts):
         self.contacts = list(contacts)
-        self.rounds.look()
+        self.rounds.poll()
 
 
 INF = float("inf")
@@ -218,11 +218,11 @@ def test_fix_G3_each_verification_needs_heartbeats_sent_after_it():
 
     r.hear(INF, 15.0, 0.0)
     assert len(r.answers) == 1
-    assert r.leadership.asked_at == 20.0
+    assert r.leadership.read_requested_at == 20.0
 
     r.hear(INF, 15.0, 20.5)
     assert len(r.answers) == 2
-    assert r.leadership.asked_at == INF
+    assert r.leadership.read_requested_at == INF
 
 
 def test_fix_G3_only_voters_count_toward_verification():
@@ -233,54 +233,54 @@ def test_fix_G3_only_voters_count_toward_verification():
     node.spawn = lambda name, run: None
     node.snapshots = None
     leader = Leader(node)
-    leader._begin()
+    leader._start()
     answers = []
     leader._reads.verify(answers.append)
     node.runtime.at += 1
 
     for id in ("n4", "n5"):
-        leader._peers.session_of(id).heard(node.runtime.at)
-    leader._reads.look()
+        leader._peers.replication(id).record_response(node.runtime.at)
+    leader._reads.poll()
     assert answers == []
 
-    leader._peers.session_of("s2").heard(node.runtime.at)
-    leader._reads.look()
+    leader._peers.replication("s2").record_response(node.runtime.at)
+    leader._reads.poll()
     assert len(answers) == 1
 
 
 def test_fix_G4_read_index_waits_for_the_leaders_first_commit():
     """Until then, the commit index may lag behind writes that an earlier leader acknowledged."""
-    with stage() as s:
+    with scripted_cluster() as s:
         s.s2.holds_appends = s.s3.holds_appends = True
-        s.make_it_lead()
+        s.become_leader()
         eventually(lambda: s.s2.held and s.s3.held, "the no-op is in flight")
 
         future = s.raft.read_index()
-        s.raft.verify_leader().result(PATIENCE)  # a quorum responds, which is not sufficient
+        s.raft.verify_leader().result(WAIT_TIMEOUT)  # a quorum responds, which is not sufficient
         assert not future.done()
         s.s2.let_go()
 
-        assert future.result(PATIENCE) >= s.store.last_index()
+        assert future.result(WAIT_TIMEOUT) >= s.store.last_index()
 
 
 def test_fix_G4_read_index_resolves_once_applied_locally():
     fsm = GatedFSM()
-    with stage(fsm=fsm) as s:
-        s.make_it_lead()
+    with scripted_cluster(fsm=fsm) as s:
+        s.become_leader()
         written = s.raft.apply(b"a")
-        assert fsm.inside.wait(PATIENCE)
+        assert fsm.inside.wait(WAIT_TIMEOUT)
 
         future = s.raft.read_index()
-        s.raft.verify_leader().result(PATIENCE)
+        s.raft.verify_leader().result(WAIT_TIMEOUT)
         assert not future.done()
         fsm.gate.set()
 
-        assert future.result(PATIENCE) >= written.index
+        assert future.result(WAIT_TIMEOUT) >= written.index
         assert s.raft.applied_index >= written.index
 
 
 def test_fix_G4_lagging_follower_applies_up_to_the_read_index_first():
-    with stage() as s:
+    with scripted_cluster() as s:
         commands = [Log(index, 2, LogType.COMMAND, b"%d" % index) for index in range(2, 6)]
         s.s2.sends(append_request(2, prev=(1, 1), logs=commands, commit=3))
         eventually(lambda: s.raft.applied_index == 3, "a part is applied")
@@ -297,7 +297,7 @@ def test_fix_G4_lagging_follower_applies_up_to_the_read_index_first():
 
         s.s2.sends(append_request(2, prev=(5, 2), commit=5))
 
-        assert future.result(PATIENCE) == 5
+        assert future.result(WAIT_TIMEOUT) == 5
         assert s.raft.applied_index == 5
 
 
@@ -306,26 +306,26 @@ def test_fix_G4_lagging_follower_applies_up_to_the_read_index_first():
 
 def test_fix_I6_transfer_to_nonvoter_is_rejected_without_disruption():
     """In hashicorp/raft, the non-voter increments the term, the leader steps down, and the call succeeds."""
-    with stage() as s:
-        s.make_it_lead()
-        s.raft.add_nonvoter("n4", "n4:1").result(PATIENCE)
+    with scripted_cluster() as s:
+        s.become_leader()
+        s.raft.add_nonvoter("n4", "n4:1").result(WAIT_TIMEOUT)
         term = s.raft.term
 
         with pytest.raises(NotVoterError, match="not a voter"):
-            s.raft.leadership_transfer("n4").result(PATIENCE)
+            s.raft.leadership_transfer("n4").result(WAIT_TIMEOUT)
 
         assert (s.raft.state, s.raft.term) == (RaftState.LEADER, term)
-        assert s.raft.apply(b"a").result(PATIENCE) == b"A"
+        assert s.raft.apply(b"a").result(WAIT_TIMEOUT) == b"A"
 
 
 @pytest.mark.parametrize(("winner", "succeeds"), [("s2", True), ("s3", False)])
 def test_fix_I6_transfer_succeeds_only_if_its_target_becomes_leader(winner, succeeds):
     node = server("1", term=2)
     future = RaftFuture(node.runtime)
-    node.watch_transfer(future, "s2", term=2, deadline=node.runtime.at + 60)
+    node.track_transfer(future, "s2", term=2, deadline=node.runtime.at + 60)
 
-    node.heard_leader(append_request(2, leader="s1"))  # not a new leader
-    node.heard_leader(append_request(4, leader=winner))
+    node.record_leader_contact(append_request(2, leader="s1"))  # not a new leader
+    node.record_leader_contact(append_request(4, leader=winner))
     node.notifier.stop()
     node.notifier.run()
 
@@ -342,11 +342,11 @@ def test_fix_I6_transfer_fails_if_its_target_never_becomes_leader():
     node.spawn = lambda name, run: spawned.append(name)
     node.snapshots = None
     leader = Leader(node)
-    leader._begin()
-    leader._on_matched(PeerMatched(leader._peers.session_of("s2"), 2))
+    leader._start()
+    leader._on_matched(PeerMatched(leader._peers.replication("s2"), 2))
     future = RaftFuture(node.runtime)
 
-    leader._transfers.begin(TransferRequested(future, "s2", None))
+    leader._transfers.start(TransferRequested(future, "s2", None))
     assert "transfer-s2" in spawned  # the target receives TimeoutNow but does nothing
     node.runtime.at += 60
     leader._transfers.expire()
@@ -359,14 +359,14 @@ def test_fix_I6_transfer_fails_if_its_target_never_becomes_leader():
 
 
 def test_fix_I6_command_during_transfer_fails_as_not_applied():
-    with stage() as s:
-        s.make_it_lead()
-        s.raft.apply(b"a").result(PATIENCE)
+    with scripted_cluster() as s:
+        s.become_leader()
+        s.raft.apply(b"a").result(WAIT_TIMEOUT)
         s.s2.holds_appends = True
-        s.raft.apply(b"b").result(PATIENCE)  # s2 lacks this entry, so the transfer waits
+        s.raft.apply(b"b").result(WAIT_TIMEOUT)  # s2 lacks this entry, so the transfer waits
         s.raft.leadership_transfer("s2")
 
-        error = s.raft.apply(b"c").exception(PATIENCE)
+        error = s.raft.apply(b"c").exception(WAIT_TIMEOUT)
 
         assert isinstance(error, LeadershipTransferInProgressError)
         assert isinstance(error, NotAppliedError)
@@ -379,9 +379,9 @@ def test_fix_I6_command_during_transfer_fails_as_not_applied():
 def test_fix_J9_shutdown_does_not_wait_for_unresponsive_peers():
     """hashicorp/raft waits for its replication goroutines, which can block in calls without a deadline."""
     long_timeouts = dict(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=600.0)
-    with stage(**long_timeouts) as s:
-        s.make_it_lead()
-        s.raft.apply(b"a").result(PATIENCE)
+    with scripted_cluster(**long_timeouts) as s:
+        s.become_leader()
+        s.raft.apply(b"a").result(WAIT_TIMEOUT)
 
         # Count heartbeats, because a commit index update may arrive after the last one.
         def heartbeats(peer):
@@ -394,29 +394,29 @@ def test_fix_J9_shutdown_does_not_wait_for_unresponsive_peers():
             lambda: all(heartbeats(peer) > before[peer] for peer in before), "a heartbeat is in flight"
         )
 
-        s.raft.shutdown().result(PATIENCE)
+        s.raft.shutdown().result(WAIT_TIMEOUT)
 
 
 def test_fix_J9_second_shutdown_also_waits_for_completion():
     fsm = GatedFSM()
-    with stage(fsm=fsm) as s:
-        s.make_it_lead()
+    with scripted_cluster(fsm=fsm) as s:
+        s.become_leader()
         s.raft.apply(b"a")
-        assert fsm.inside.wait(PATIENCE)
+        assert fsm.inside.wait(WAIT_TIMEOUT)
 
         first, second = s.raft.shutdown(), s.raft.shutdown()
         assert not first.done()
         assert not second.done()
         fsm.gate.set()
 
-        first.result(PATIENCE)
-        second.result(PATIENCE)
+        first.result(WAIT_TIMEOUT)
+        second.result(WAIT_TIMEOUT)
 
 
 def test_fix_J12_oversized_command_is_rejected_before_it_is_appended():
-    with stage(max_command_bytes=100) as s:
-        s.make_it_lead()
-        s.raft.apply(b"x" * 100).result(PATIENCE)
+    with scripted_cluster(max_command_bytes=100) as s:
+        s.become_leader()
+        s.raft.apply(b"x" * 100).result(WAIT_TIMEOUT)
         before = s.raft.last_index
 
         with pytest.raises(CommandTooLargeError, match=r"exceeds max_command_bytes \(100\)"):
@@ -427,20 +427,20 @@ def test_fix_J12_oversized_command_is_rejected_before_it_is_appended():
 
 def test_top_finding_10_configuration_reports_its_log_index():
     """hashicorp/raft always reports 0, which is useless as ``prev_index``."""
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
         assert s.raft.get_configuration().index == 1
 
         future = s.raft.add_nonvoter("n8", "n8:1", prev_index=1)
-        future.result(PATIENCE)
+        future.result(WAIT_TIMEOUT)
 
         assert s.raft.get_configuration().index == future.index
         assert s.raft.stats()["latest_configuration_index"] == str(future.index)
 
 
 def test_keep_F1_apply_on_follower_fails_as_not_applied():
-    with stage() as s:
-        error = s.raft.apply(b"a").exception(PATIENCE)
+    with scripted_cluster() as s:
+        error = s.raft.apply(b"a").exception(WAIT_TIMEOUT)
 
         assert isinstance(error, NotLeaderError)
         assert isinstance(error, NotAppliedError)

@@ -8,17 +8,17 @@ from types import SimpleNamespace
 import pytest
 
 from pyraft import Configuration, CorruptStoreError, Server, StorageError, Suffrage, TransportError
-from pyraft.core.install_snapshot import answer_snapshot
-from pyraft.core.roles.base import RoleName, accept_timeout_now
-from pyraft.core.rpc_handlers import answer_heartbeat, answer_request, on_append_entries, on_request_vote
-from pyraft.core.rules.election import Ballot, LogPosition
+from pyraft.core.install_snapshot import on_install_snapshot
+from pyraft.core.roles.base import RoleName, handle_timeout_now
+from pyraft.core.rpc_handlers import handle_heartbeat_fast, handle_request, on_append_entries, on_request_vote
+from pyraft.core.rules.election import HardState, LogPosition
 from pyraft.core.state.node_state import RaftState
 from pyraft.errors import UnsupportedProtocolError
 from pyraft.log import LogType
 from pyraft.messages import InstallSnapshotRequest, InstallSnapshotResponse, RpcHeader, TimeoutNowRequest
 from pyraft.snapshots.base import SnapshotMeta
 from pyraft.transport.base import IncomingRpc
-from tests.support.compiled_core import replaces_a_part
+from tests.support.compiled_core import patches_core
 from tests.support.logs import entries, stored, terms
 from tests.support.nodes import (
     S1_TO_S3,
@@ -27,8 +27,8 @@ from tests.support.nodes import (
     append_request,
     eventually,
     restarted,
+    scripted_cluster,
     server,
-    stage,
     vote_request,
 )
 from tests.support.threads import in_thread
@@ -66,18 +66,18 @@ def a_leader_here(node):
 def test_fix_A5_heartbeat_that_could_change_state_is_left_to_the_main_thread(situation):
     node = following()
     heartbeat = situation(node)
-    before = (node.state.ballot, node.state.role, node.state.leader, node.state.last_contact)
+    before = (node.state.hard_state, node.state.role, node.state.leader, node.state.last_contact)
     node.runtime.at += 1
 
-    assert answer_heartbeat(node, heartbeat) is None
+    assert handle_heartbeat_fast(node, heartbeat) is None
 
-    assert (node.state.ballot, node.state.role, node.state.leader, node.state.last_contact) == before
+    assert (node.state.hard_state, node.state.role, node.state.leader, node.state.last_contact) == before
 
 
 def test_fix_A5_leader_appends_only_in_the_term_of_its_election():
     store = StallingStore()
-    with stage(store=store) as s:
-        s.make_it_lead()
+    with scripted_cluster(store=store) as s:
+        s.become_leader()
         s.raft.apply(b"x").result(30)
         term = s.raft.term
         store.open.clear()
@@ -102,8 +102,8 @@ def test_fix_A6_heartbeat_fast_path_checks_the_protocol_version(version):
     header = RpcHeader("s2", "s2", version)
     heartbeat = type(heartbeat)(header, 3)
 
-    assert answer_heartbeat(node, heartbeat) is None
-    assert isinstance(answer_request(node, heartbeat), UnsupportedProtocolError)
+    assert handle_heartbeat_fast(node, heartbeat) is None
+    assert isinstance(handle_request(node, heartbeat), UnsupportedProtocolError)
 
 
 # B: votes
@@ -118,7 +118,7 @@ def test_fix_B11_new_term_is_never_stored_with_an_old_vote():
     for _ in range(2):  # the second iteration relies on the persisted state alone
         assert not on_request_vote(node, vote_request(6, last=(1, 1))).granted
         node = restarted(node, store)
-        assert node.state.ballot == Ballot(6, None)
+        assert node.state.hard_state == HardState(6, None)
 
 
 def test_fix_B11_term_and_vote_are_persisted_in_one_write():
@@ -130,7 +130,7 @@ def test_fix_B11_term_and_vote_are_persisted_in_one_write():
     assert on_request_vote(node, vote_request(6, last=(2, 1))).granted
 
     assert store.writes == ["ballot"]
-    assert restarted(node, store).state.ballot == Ballot(6, "s2")
+    assert restarted(node, store).state.hard_state == HardState(6, "s2")
 
 
 def test_fix_B11_failed_write_persists_neither_term_nor_vote():
@@ -142,7 +142,7 @@ def test_fix_B11_failed_write_persists_neither_term_nor_vote():
         on_request_vote(node, vote_request(6, last=(0, 0)))
 
     store.error = None
-    assert node.state.ballot == restarted(node, store).state.ballot == Ballot(5, "s3")
+    assert node.state.hard_state == restarted(node, store).state.hard_state == HardState(5, "s3")
 
 
 def test_fix_B12_vote_is_recorded_by_server_id_not_address():
@@ -155,7 +155,7 @@ def test_fix_B12_vote_is_recorded_by_server_id_not_address():
 
     assert on_request_vote(node, moved).granted
     assert not on_request_vote(node, in_its_place).granted
-    assert node.state.ballot.voted_for == "s2"
+    assert node.state.hard_state.voted_for == "s2"
 
 
 # E: log entries
@@ -227,7 +227,7 @@ def receiver(drawn, committed=0, store=None, **how):
     return node
 
 
-@replaces_a_part
+@patches_core
 @pytest.mark.parametrize("index", [1, 4, 10])
 @pytest.mark.parametrize("moment", ["before the first byte", "once it is stored"])
 def test_fix_H9_snapshot_of_already_committed_entries_is_ignored(index, moment):
@@ -236,7 +236,7 @@ def test_fix_H9_snapshot_of_already_committed_entries_is_ignored(index, moment):
     before = (node.state.log.last, node.state.log.snapshot, node.state.configurations)
     request = snapshot_request(index, 1)
 
-    outcome = answer_snapshot(node, request, meta_of(request) if moment.startswith("once") else None)
+    outcome = on_install_snapshot(node, request, meta_of(request) if moment.startswith("once") else None)
 
     assert isinstance(outcome, InstallSnapshotResponse)
     assert outcome.success
@@ -245,13 +245,13 @@ def test_fix_H9_snapshot_of_already_committed_entries_is_ignored(index, moment):
     assert (node.state.log.last, node.state.log.snapshot, node.state.configurations) == before
 
 
-@replaces_a_part
+@patches_core
 def test_fix_H10_installing_a_snapshot_advances_the_commit_index():
     node = receiver("111", committed=2)
     request = snapshot_request(10, 4)
-    assert answer_snapshot(node, request, None) is None  # the transfer may proceed
+    assert on_install_snapshot(node, request, None) is None  # the transfer may proceed
 
-    assert answer_snapshot(node, request, meta_of(request)).success
+    assert on_install_snapshot(node, request, meta_of(request)).success
 
     assert node.state.commit_index == 10
     assert node.restored == [10]
@@ -269,7 +269,7 @@ class Monotonic(FailingStore):
         super().store_logs(logs)
 
 
-@replaces_a_part
+@patches_core
 @pytest.mark.parametrize("kind", [FailingStore, Monotonic])
 @pytest.mark.parametrize("drawn", ["1112222222", "11122222222222", "111"])
 def test_fix_H11_conflicting_log_is_discarded_and_replication_resumes(drawn, kind):
@@ -279,7 +279,7 @@ def test_fix_H11_conflicting_log_is_discarded_and_replication_resumes(drawn, kin
     node = receiver("", committed=2, store=store)
     request = snapshot_request(8, 4)
 
-    answer_snapshot(node, request, meta_of(request))
+    on_install_snapshot(node, request, meta_of(request))
 
     assert node.state.log.last == LogPosition(4, 8)
     assert store.last_index() == 0
@@ -288,18 +288,18 @@ def test_fix_H11_conflicting_log_is_discarded_and_replication_resumes(drawn, kin
     assert node.state.log.last == LogPosition(5, 10)
 
 
-@replaces_a_part
+@patches_core
 def test_fix_H11_matching_log_keeps_its_entries_after_the_snapshot():
     node = receiver("1112222", committed=2)
     request = snapshot_request(5, 2)
 
-    answer_snapshot(node, request, meta_of(request))
+    on_install_snapshot(node, request, meta_of(request))
 
     assert node.state.log.last == LogPosition(2, 7)
     assert node.state.commit_index == 5
 
 
-@replaces_a_part
+@patches_core
 def test_fix_H11_configuration_in_the_discarded_log_no_longer_applies():
     from pyraft.configuration import encode_configuration
     from pyraft.log import Log
@@ -309,11 +309,11 @@ def test_fix_H11_configuration_in_the_discarded_log_no_longer_applies():
         [Log(4, 2, LogType.CONFIGURATION, encode_configuration(Configuration.of_voters({"s9": "s9"})))]
     )
     node = receiver("", store=store)
-    node.state.take_configurations([store.get_log(4)])
+    node.state.activate_configurations([store.get_log(4)])
     assert node.state.configuration.find("s9")
     request = snapshot_request(4, 4)
 
-    answer_snapshot(node, request, meta_of(request))
+    on_install_snapshot(node, request, meta_of(request))
 
     assert node.state.configuration == MEMBERS
 
@@ -323,7 +323,7 @@ def test_fix_H11_configuration_in_the_discarded_log_no_longer_applies():
 
 def send_timeout_now(node, sender="s2", term=3):
     answers = []
-    transition = accept_timeout_now(
+    transition = handle_timeout_now(
         node, IncomingRpc(TimeoutNowRequest(RpcHeader(sender, sender), term), answers.append)
     )
     return transition, answers[0]
@@ -371,7 +371,7 @@ def test_fix_I5_timeout_now_is_rejected_unless_current_leader_sends_it_to_a_vote
 
     assert transition is None
     assert isinstance(response, TransportError)
-    assert node.state.ballot.term == 3
+    assert node.state.hard_state.term == 3
 
 
 @pytest.mark.parametrize("term", [3, 0], ids=["pyraft", "Go, which sends no term"])

@@ -12,17 +12,17 @@ from pyraft.configuration import Server
 from pyraft.core.leader.leader import Leader
 from pyraft.core.replication.replicator import Replicator
 from pyraft.core.roles.base import RoleName
-from pyraft.core.rules.timing import back_off
+from pyraft.core.rules.timing import backoff_delay
 from pyraft.core.state.events import PeerMatched
-from pyraft.core.state.leadership import Leadership, Session
+from pyraft.core.state.leadership import Leadership, PeerReplication
 from pyraft.core.state.node_log import NodeLog
 from pyraft.futures import IndexFuture
 from pyraft.log import Log, LogType
 from pyraft.messages import AppendEntriesResponse, RpcHeader
 from pyraft.runtime.threads import ThreadRuntime
-from tests.support.compiled_core import replaces_a_part
+from tests.support.compiled_core import patches_core
 from tests.support.logs import entries, indexes, stored
-from tests.support.nodes import PATIENCE, eventually, server, voters
+from tests.support.nodes import WAIT_TIMEOUT, eventually, server, voters
 
 LEADER, FOLLOWER = RpcHeader("n1", "n1"), RpcHeader("n2", "n2")
 NEVER = 3600.0
@@ -90,7 +90,7 @@ class ReplicatorThread:
         self.runtime = ThreadRuntime()
         self.leadership = Leadership(1, 0, config)
         next_index = log.last.index + 1
-        self.session = Session(Server("n2", "n2"), self.leadership, self.runtime.now(), next_index)
+        self.session = PeerReplication(Server("n2", "n2"), self.leadership, self.runtime.now(), next_index)
         self.facts = []
         self.replicator = Replicator(
             runtime=self.runtime,
@@ -108,10 +108,10 @@ class ReplicatorThread:
         return self
 
     def stop(self):
-        self.session.end()
+        self.session.invalidate()
         self.replicator.stop()
         if self.thread.ident is not None:
-            self.thread.join(PATIENCE)
+            self.thread.join(WAIT_TIMEOUT)
 
 
 @pytest.fixture
@@ -141,7 +141,7 @@ def test_fix_D9_one_notification_replicates_a_burst_of_any_length(running):
     burst = entries("1" * 5000, first=2)
     log.stage(burst)
     log.write_staged()
-    run.replicator.poke()
+    run.replicator.notify()
 
     eventually(lambda: peer.holds == 5001, "the peer has all entries")
     assert max(len(request.entries) for request in peer.received) == 64
@@ -153,7 +153,7 @@ def test_fix_D10_replicator_recovers_from_rejection_in_mid_pipeline(running, win
     peer = Peer(answers=False)
     running(peer, log_of(500), max_append_entries=20, max_inflight_appends=window)
     eventually(
-        lambda: peer.streams and len(peer.streams[0].unanswered) >= min(window, 2), "pipelining has started"
+        lambda: peer.streams and len(peer.streams[0].outstanding) >= min(window, 2), "pipelining has started"
     )
 
     peer.answers = True  # requests pipelined after the rejected one never get a response
@@ -166,7 +166,7 @@ def test_fix_D10_replicator_recovers_from_rejection_in_mid_pipeline(running, win
 def test_fix_D10_closing_wakes_a_sender_whose_window_is_full(running):
     peer = Peer(answers=False)
     run = running(peer, log_of(500), max_append_entries=20, max_inflight_appends=1)
-    eventually(lambda: peer.streams and peer.streams[0].unanswered, "the window is full")
+    eventually(lambda: peer.streams and peer.streams[0].outstanding, "the window is full")
 
     run.stop()
 
@@ -181,8 +181,8 @@ def test_row_140_in_flight_requests_never_exceed_the_window(running, window):
     for answered in range(5):
         eventually(lambda n=answered: len(peer.received) >= min(n + window, 5), "the next one is sent")
         [stream] = peer.streams
-        assert len(stream.unanswered) <= window
-        stream.on_reply(peer.accept(stream.unanswered.pop(0)))
+        assert len(stream.outstanding) <= window
+        stream.on_reply(peer.accept(stream.outstanding.pop(0)))
 
     eventually(lambda: peer.holds == 500, "the peer has all entries")
 
@@ -190,7 +190,7 @@ def test_row_140_in_flight_requests_never_exceed_the_window(running, window):
 def test_fix_C18_broken_pipeline_does_not_count_as_contact(running):
     peer = Peer(answers=False)
     run = running(peer, log_of(3))
-    eventually(lambda: peer.streams and peer.streams[0].unanswered, "entries are in flight")
+    eventually(lambda: peer.streams and peer.streams[0].outstanding, "entries are in flight")
     contact, facts, calls = run.session.contact, len(run.facts), peer.calls
 
     peer.reachable = False
@@ -203,7 +203,7 @@ def test_fix_C18_broken_pipeline_does_not_count_as_contact(running):
 
 def test_fix_D5_backoff_never_exceeds_the_heartbeat_timeout():
     for failures in range(200):
-        assert back_off(failures, 0.5) <= 0.5
+        assert backoff_delay(failures, 0.5) <= 0.5
 
 
 def in_long_backoff(running):
@@ -217,8 +217,8 @@ def in_long_backoff(running):
         election_timeout=NEVER,
         leader_lease_timeout=NEVER,
     )
-    run.replicator._failures.in_a_row = 100
-    assert run.replicator._failures.pause() > PATIENCE
+    run.replicator._failures.consecutive_failures = 100
+    assert run.replicator._failures.delay() > WAIT_TIMEOUT
     return peer, run.start()
 
 
@@ -276,7 +276,7 @@ def test_fix_E10_leader_commit_index_is_capped_at_the_requests_last_entry(runnin
 # Stale replication state
 
 
-@replaces_a_part
+@patches_core
 @pytest.mark.parametrize("ends", ["session", "leadership"])
 def test_fix_D16_entries_read_as_replication_stops_are_not_sent(running, ends):
     """hashicorp/raft reads the previous entry and the batch separately, and can mix two different logs."""
@@ -288,7 +288,7 @@ def test_fix_D16_entries_read_as_replication_stops_are_not_sent(running, ends):
 
     def read_late(first, last, max_bytes):
         if ends == "session":
-            run.session.end()
+            run.session.invalidate()
         else:
             run.leadership.alive = False
         return original(first, last, max_bytes)
@@ -310,11 +310,11 @@ def test_fix_D16_request_takes_term_and_commit_index_from_the_leadership(running
 
 def test_fix_D16_stopped_replication_sends_no_requests(running):
     run = running(Peer(), log_of(3), started=False)
-    run.session.end()
+    run.session.invalidate()
 
     run.start()
 
-    run.thread.join(PATIENCE)
+    run.thread.join(WAIT_TIMEOUT)
     assert not run.thread.is_alive()
     assert run.peer.calls == 0
 
@@ -325,12 +325,12 @@ def leading(drawn="1", term=2):
     node.spawn = lambda name, run: None
     node.snapshots = None
     leader = Leader(node)
-    leader._begin()
+    leader._start()
     return node, leader
 
 
 def matched(leader, id, index):
-    leader._on_matched(PeerMatched(leader._peers.session_of(id), index))
+    leader._on_matched(PeerMatched(leader._peers.replication(id), index))
 
 
 def test_fix_D13_responses_from_before_removal_do_not_count_after_rejoin():
@@ -338,16 +338,16 @@ def test_fix_D13_responses_from_before_removal_do_not_count_after_rejoin():
     node, leader = leading()
     matched(leader, "s3", 2)
     assert node.state.commit_index == 2
-    former = leader._peers.session_of("s2")
+    former = leader._peers.replication("s2")
     leader.append_configuration(voters("s1", "s3"), IndexFuture(node.runtime))
     matched(leader, "s3", 3)
-    assert leader._peers.session_of("s2") is None
+    assert leader._peers.replication("s2") is None
     leader.append_configuration(voters("s1", "s2", "s3"), IndexFuture(node.runtime))
 
     leader._on_matched(PeerMatched(former, 4))
 
-    assert leader._peers.session_of("s2") is not former
-    assert leader._peers.session_of("s2").match_index == 0
+    assert leader._peers.replication("s2") is not former
+    assert leader._peers.replication("s2").match_index == 0
     assert node.state.commit_index == 3
     matched(leader, "s2", 4)
     assert node.state.commit_index == 4
@@ -355,29 +355,29 @@ def test_fix_D13_responses_from_before_removal_do_not_count_after_rejoin():
 
 def test_fix_D13_responses_to_an_earlier_leadership_do_not_count():
     node, leader = leading()
-    former = leader._peers.session_of("s2")
-    leader._end()
+    former = leader._peers.replication("s2")
+    leader._stop()
     again = Leader(node)
-    again._begin()
+    again._start()
 
     again._on_matched(PeerMatched(former, 3))
 
-    assert again._peers.session_of("s2").match_index == 0
+    assert again._peers.replication("s2").match_index == 0
     assert node.state.commit_index == 0
 
 
 def test_top_finding_10_leader_with_stalled_disk_stops_sending():
     """A hashicorp/raft leader keeps sending heartbeats, which prevents the election of a healthy server."""
     leadership = Leadership(1, 0, Config(local_id="n1"))
-    session = Session(Server("n2", "n2"), leadership, 100.0, 1)
-    assert session.may_send(100.0, patience=1.0)
+    session = PeerReplication(Server("n2", "n2"), leadership, 100.0, 1)
+    assert session.may_send(100.0, timeout=1.0)
 
-    leadership.write_began_at = 100.0
+    leadership.write_started_at = 100.0
 
-    assert session.may_send(100.9, patience=1.0)
-    assert not session.may_send(101.0, patience=1.0)
-    leadership.write_began_at = None
-    assert session.may_send(500.0, patience=1.0)
+    assert session.may_send(100.9, timeout=1.0)
+    assert not session.may_send(101.0, timeout=1.0)
+    leadership.write_started_at = None
+    assert session.may_send(500.0, timeout=1.0)
 
 
 def test_top_finding_10_leader_steps_down_after_a_stalled_write():
@@ -390,12 +390,12 @@ def test_top_finding_10_leader_steps_down_after_a_stalled_write():
 
     node.state.log._store.store_logs = stall
 
-    transition = leader._appending.append([leader._appending.own_entry(LogType.NOOP, b"")], [None])
+    transition = leader._appender.append([leader._appender.next_entry(LogType.NOOP, b"")], [None])
 
     assert transition.role is RoleName.FOLLOWER
 
 
-@replaces_a_part
+@patches_core
 def test_keep_D2_missing_log_entry_triggers_a_snapshot(running):
     run = running(Peer(), log_of(10), started=False)
     run.replicator._progress.next = 4

@@ -10,9 +10,9 @@ import pytest
 
 from pyraft import Config, Configuration, Raft, RaftState, Server
 from pyraft.configuration import encode_configuration
-from pyraft.core.rules.election import Ballot, LogPosition
+from pyraft.core.rules.election import HardState, LogPosition
 from pyraft.core.snapshot.schedule import SnapshotSchedule
-from pyraft.core.state.node_state import BALLOT_KEY, encode_ballot
+from pyraft.core.state.node_state import HARD_STATE_KEY, encode_hard_state
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore
 from pyraft.messages import (
@@ -34,13 +34,13 @@ from pyraft.transport import raft_transport_pb2 as pb
 from pyraft.transport._grpc import codec as grpc_codec
 from pyraft.transport._grpc import codec as wire_snapshots
 from tests.support.nodes import (
-    PATIENCE,
     S1_TO_S3,
+    WAIT_TIMEOUT,
     RecordingFSM,
     append_request,
     eventually,
+    scripted_cluster,
     server,
-    stage,
     vote_request,
     voters,
 )
@@ -69,7 +69,7 @@ class BlockingRestoreFSM(RecordingFSM):
 
     def restore(self, source):
         self.inside.set()
-        assert self.gate.wait(PATIENCE)
+        assert self.gate.wait(WAIT_TIMEOUT)
         self.state = source.read()
 
 
@@ -79,16 +79,16 @@ def install(peer, term, index=10, snapshot_term=1, data=b"the state"):
         RpcHeader(peer.id, peer.id), term, index, snapshot_term, S1_TO_S3, 1, len(data)
     )
     return peer.transport.install_snapshot(
-        Server("s1", "s1"), request, io.BytesIO(data), PATIENCE, lambda: False
+        Server("s1", "s1"), request, io.BytesIO(data), WAIT_TIMEOUT, lambda: False
     )
 
 
 def test_fix_H13_follower_keeps_responding_while_its_fsm_restores():
     """hashicorp/raft blocks its main thread, so the leader times out and resends the snapshot."""
     fsm = BlockingRestoreFSM()
-    with stage(fsm=fsm, snapshots=InmemSnapshotStore()) as s:
+    with scripted_cluster(fsm=fsm, snapshots=InmemSnapshotStore()) as s:
         assert install(s.s2, term=3).success
-        assert fsm.inside.wait(PATIENCE)
+        assert fsm.inside.wait(WAIT_TIMEOUT)
 
         beat = s.s2.sends(append_request(3, prev=(10, 1)))
         stored = s.s2.sends(append_request(3, prev=(10, 1), logs=[Log(11, 3, LogType.NOOP)], commit=11))
@@ -102,8 +102,8 @@ def test_fix_H13_follower_keeps_responding_while_its_fsm_restores():
 
 
 def test_fix_H8_a_candidate_follows_a_leader_of_its_term_that_sends_a_snapshot():
-    with stage(votes=False, pre_vote=False, snapshots=InmemSnapshotStore()) as s:
-        s.raft.campaign().result(PATIENCE)
+    with scripted_cluster(votes=False, pre_vote=False, snapshots=InmemSnapshotStore()) as s:
+        s.raft.campaign().result(WAIT_TIMEOUT)
         eventually(lambda: s.s2.received(RequestVoteRequest), "s1 requests votes")
         assert s.raft.state is RaftState.CANDIDATE
         term = s.raft.term
@@ -116,13 +116,13 @@ def test_fix_H8_a_candidate_follows_a_leader_of_its_term_that_sends_a_snapshot()
 
 
 def test_fix_H8_snapshot_response_has_a_header():
-    with stage(snapshots=InmemSnapshotStore()) as s:
+    with scripted_cluster(snapshots=InmemSnapshotStore()) as s:
         assert install(s.s2, term=3).header == RpcHeader("s1", "s1")
 
 
 @pytest.mark.parametrize("index", [2, 4])
 def test_fix_H9_late_snapshot_does_not_roll_back_the_fsm(index):
-    with stage(snapshots=InmemSnapshotStore()) as s:
+    with scripted_cluster(snapshots=InmemSnapshotStore()) as s:
         commands = [Log(i, 2, LogType.COMMAND, b"%d" % i) for i in range(2, 6)]
         s.s2.sends(append_request(2, prev=(1, 1), logs=commands, commit=5))
         eventually(lambda: s.raft.applied_index == 5, "all is applied")
@@ -156,7 +156,7 @@ def long_log(configuration_at, committed, first=1):
     logs[configuration_at - first] = Log(
         configuration_at, 1, LogType.CONFIGURATION, encode_configuration(voters("s1", "s7"))
     )
-    store.set(BALLOT_KEY, encode_ballot(Ballot(1)))
+    store.set(HARD_STATE_KEY, encode_hard_state(HardState(1)))
     store.stage_commit_index(committed)
     store.store_logs(logs)
     return store

@@ -3,19 +3,19 @@
 from pyraft import LeadershipLostError, RaftState, StorageError
 from pyraft.core.rules.commitment import leader_commit_index
 from tests.support.logs import entries, indexes, node_log
-from tests.support.nodes import PATIENCE, StallingStore, eventually, stage
+from tests.support.nodes import WAIT_TIMEOUT, StallingStore, eventually, scripted_cluster
 
 
 def test_entry_is_replicated_but_not_committed_before_leader_has_written_it():
     store = StallingStore()
-    with stage(store=store) as s:
-        s.make_it_lead()
-        s.raft.apply(b"first").result(PATIENCE)
+    with scripted_cluster(store=store) as s:
+        s.become_leader()
+        s.raft.apply(b"first").result(WAIT_TIMEOUT)
         before = s.raft.commit_index
         store.open.clear()
 
         future = s.raft.apply(b"second")
-        assert store.stalled.wait(PATIENCE)
+        assert store.stalled.wait(WAIT_TIMEOUT)
         eventually(lambda: s.s2.matched == s.s3.matched == before + 1, "both followers hold it")
 
         # The entry is durable on a majority, but the leader commits nothing until its own write completes.
@@ -24,7 +24,7 @@ def test_entry_is_replicated_but_not_committed_before_leader_has_written_it():
         assert not future.done()
 
         store.open.set()
-        assert future.result(PATIENCE) == b"SECOND"
+        assert future.result(WAIT_TIMEOUT) == b"SECOND"
 
 
 def test_leader_counts_itself_only_up_to_its_durable_index():
@@ -45,20 +45,20 @@ def test_staged_entry_is_readable_before_it_is_stored():
 
 def test_leader_write_failure_after_replication_stops_server_with_unknown_outcome():
     store = StallingStore()
-    with stage(store=store) as s:
-        s.make_it_lead()
-        s.raft.apply(b"first").result(PATIENCE)
+    with scripted_cluster(store=store) as s:
+        s.become_leader()
+        s.raft.apply(b"first").result(WAIT_TIMEOUT)
         store.open.clear()
         future = s.raft.apply(b"second")
-        assert store.stalled.wait(PATIENCE)
+        assert store.stalled.wait(WAIT_TIMEOUT)
         eventually(lambda: s.s2.matched == s.raft.commit_index + 1, "a follower holds it already")
 
         store.error = OSError("no space left on device")
         store.open.set()
 
-        error = future.exception(PATIENCE)
+        error = future.exception(WAIT_TIMEOUT)
         assert isinstance(error, LeadershipLostError)
         assert isinstance(error.__cause__, StorageError)
-        assert s.raft.wait_stopped(PATIENCE)
+        assert s.raft.wait_stopped(WAIT_TIMEOUT)
         assert s.raft.state is RaftState.SHUTDOWN
         assert isinstance(s.raft.failure, StorageError)

@@ -20,13 +20,21 @@ from pyraft.messages import (
     RpcHeader,
     TimeoutNowRequest,
 )
-from tests.support.leader_steps import Steps
-from tests.support.nodes import PATIENCE, S1_TO_S3, append_request, eventually, server, stage, vote_request
+from tests.support.leader_steps import SteppedLeader
+from tests.support.nodes import (
+    S1_TO_S3,
+    WAIT_TIMEOUT,
+    append_request,
+    eventually,
+    scripted_cluster,
+    server,
+    vote_request,
+)
 
 
 @pytest.fixture
 def steps():
-    return Steps()
+    return SteppedLeader()
 
 
 def sent_timeout_now(steps, target):
@@ -83,7 +91,7 @@ def test_up_to_date_target_gets_timeout_now_immediately(steps):
 
 def test_default_target_is_the_most_up_to_date_voter():
     s4 = Server("s4", "s4", Suffrage.NONVOTER)
-    steps = Steps(Configuration((*S1_TO_S3.servers, s4)))
+    steps = SteppedLeader(Configuration((*S1_TO_S3.servers, s4)))
     steps.apply(b"a", b"b")
     steps.hold("s4")
     steps.hold("s3", steps.last - 1)
@@ -97,8 +105,8 @@ def test_default_target_is_the_most_up_to_date_voter():
 
 
 def test_target_campaigns_immediately_with_transfer_flag_and_no_pre_vote():
-    never = 10 * PATIENCE  # no election timeout can fire during this test
-    with stage(heartbeat_timeout=never, election_timeout=never, leader_lease_timeout=never) as s:
+    never = 10 * WAIT_TIMEOUT  # no election timeout can fire during this test
+    with scripted_cluster(heartbeat_timeout=never, election_timeout=never, leader_lease_timeout=never) as s:
         s.s2.sends(append_request(2, leader="s2"))
         s.s2.votes = s.s3.votes = False
 
@@ -127,8 +135,8 @@ def test_transfer_target_with_stale_log_gets_no_vote():
 
 
 def test_old_leader_votes_for_target_and_steps_down():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
         term = s.raft.term
         future = s.raft.leadership_transfer("s2")
         eventually(lambda: s.s2.received(TimeoutNowRequest), "s2 receives TimeoutNow")
@@ -141,12 +149,12 @@ def test_old_leader_votes_for_target_and_steps_down():
         eventually(lambda: s.raft.state is RaftState.FOLLOWER, "the server is a follower")
         assert not future.done()  # there is no new leader yet
         s.s2.sends(append_request(term + 1, leader="s2"))
-        assert future.result(PATIENCE) is None
+        assert future.result(WAIT_TIMEOUT) is None
 
 
 def test_transfer_fails_if_another_server_becomes_leader():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
         term = s.raft.term
         future = s.raft.leadership_transfer("s2")
         eventually(lambda: s.s2.received(TimeoutNowRequest), "s2 receives TimeoutNow")
@@ -154,7 +162,7 @@ def test_transfer_fails_if_another_server_becomes_leader():
         s.s3.sends(append_request(term + 1, leader="s3"))
 
         with pytest.raises(TransferFailedError):
-            future.result(PATIENCE)
+            future.result(WAIT_TIMEOUT)
 
 
 # Failed transfers
@@ -181,28 +189,28 @@ def test_leader_accepts_commands_again_after_transfer_times_out(steps, holds_all
 
 
 def test_transfer_fails_if_leadership_is_lost_before_timeout_now_is_sent():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
         term = s.raft.term
         s.s2.holds_appends = True
-        s.raft.apply(b"a").result(PATIENCE)
+        s.raft.apply(b"a").result(WAIT_TIMEOUT)
         future = s.raft.leadership_transfer("s2")
-        assert isinstance(s.raft.apply(b"b").exception(PATIENCE), LeadershipTransferInProgressError)
+        assert isinstance(s.raft.apply(b"b").exception(WAIT_TIMEOUT), LeadershipTransferInProgressError)
 
         s.s3.sends(append_request(term + 1, leader="s3"))
 
         with pytest.raises(TransferFailedError):
-            future.result(PATIENCE)
+            future.result(WAIT_TIMEOUT)
         assert not s.s2.received(TimeoutNowRequest)
 
 
 def test_command_rejected_during_transfer_is_never_replicated():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
         s.s2.holds_appends = True
-        s.raft.apply(b"a").result(PATIENCE)
+        s.raft.apply(b"a").result(WAIT_TIMEOUT)
         s.raft.leadership_transfer("s2")
-        assert isinstance(s.raft.apply(b"refused").exception(PATIENCE), LeadershipTransferInProgressError)
+        assert isinstance(s.raft.apply(b"refused").exception(WAIT_TIMEOUT), LeadershipTransferInProgressError)
         s.s2.let_go()
         eventually(lambda: s.s2.received(TimeoutNowRequest), "s2 receives TimeoutNow")
 

@@ -13,16 +13,16 @@ from pyraft.core.rules.election import is_elected
 from pyraft.core.rules.membership import Change, MembershipChange, next_configuration
 from pyraft.errors import EnqueueTimeoutError
 from pyraft.log import Log, LogType
-from tests.support.leader_steps import Steps
+from tests.support.leader_steps import SteppedLeader
 from tests.support.logs import entries
 from tests.support.nodes import (
-    PATIENCE,
     S1_TO_S3,
     S1_TO_S5,
+    WAIT_TIMEOUT,
     append_request,
     eventually,
+    scripted_cluster,
     server,
-    stage,
     voters,
 )
 
@@ -98,19 +98,19 @@ def test_all_voters_can_be_replaced_one_at_a_time_without_shrinking_the_cluster(
 
 
 def test_figure_4_1_follower_rejects_membership_changes():
-    with stage() as s:
+    with scripted_cluster() as s:
         s.s2.sends(append_request(2, leader="s2"))
 
         for future in (s.raft.add_voter("s4", "s4"), s.raft.remove_server("s3")):
             with pytest.raises(NotLeaderError) as rejected:
-                future.result(PATIENCE)
+                future.result(WAIT_TIMEOUT)
             assert rejected.value.leader_id == "s2"
 
 
 def test_membership_change_resolves_once_committed():
-    with stage() as s:
-        s.make_it_lead()
-        s.raft.barrier().result(PATIENCE)
+    with scripted_cluster() as s:
+        s.become_leader()
+        s.raft.barrier().result(WAIT_TIMEOUT)
         s.s2.holds_appends = s.s3.holds_appends = True
 
         future = s.raft.add_nonvoter("s4", "s4")
@@ -118,13 +118,13 @@ def test_membership_change_resolves_once_committed():
         assert not future.done()
         s.s3.let_go()
 
-        assert future.result(PATIENCE) is None
+        assert future.result(WAIT_TIMEOUT) is None
         assert future.index == s.raft.get_configuration().index
 
 
 def test_leader_uses_new_configuration_as_soon_as_it_is_appended():
     four = voters("s1", "s2", "s3", "s4")
-    steps = Steps(four)
+    steps = SteppedLeader(four)
     steps.change(Change.REMOVE_SERVER, "s4")
     assert steps.members == ["s1", "s2", "s3"]
     assert steps.commit_index < steps.last
@@ -136,7 +136,7 @@ def test_leader_uses_new_configuration_as_soon_as_it_is_appended():
 
 def test_addition_is_committed_by_quorum_of_new_configuration():
     s4 = Server("s4", "s4", Suffrage.NONVOTER)
-    steps = Steps(Configuration((*S1_TO_S3.servers, s4)))
+    steps = SteppedLeader(Configuration((*S1_TO_S3.servers, s4)))
     steps.hold("s4")
     steps.change(Change.ADD_VOTER, "s4")
     assert steps.node.state.configuration.is_voter("s4")
@@ -150,7 +150,7 @@ def test_addition_is_committed_by_quorum_of_new_configuration():
 
 def test_nonvoters_do_not_count_toward_quorum():
     nonvoters = [Server(id, id, Suffrage.NONVOTER) for id in ("s4", "s5")]
-    steps = Steps(Configuration((*S1_TO_S3.servers, *nonvoters)))
+    steps = SteppedLeader(Configuration((*S1_TO_S3.servers, *nonvoters)))
     steps.apply(b"a")
 
     steps.hold("s4")
@@ -160,7 +160,7 @@ def test_nonvoters_do_not_count_toward_quorum():
 
 
 def test_change_waits_until_previous_change_is_committed():
-    steps = Steps()
+    steps = SteppedLeader()
     steps.change(Change.ADD_NONVOTER, "s8")
     steps.change(Change.ADD_NONVOTER, "s9")
     first = steps.last
@@ -173,7 +173,7 @@ def test_change_waits_until_previous_change_is_committed():
 
 
 def test_change_that_times_out_in_the_queue_has_no_effect():
-    steps = Steps()
+    steps = SteppedLeader()
     steps.change(Change.ADD_NONVOTER, "s8")
     second = steps.change(Change.ADD_NONVOTER, "s9", timeout=1)
 
@@ -189,7 +189,7 @@ def test_new_leader_defers_changes_until_it_commits_an_entry_of_its_term():
 
     Source: D. Ongaro, "bug in single-server membership changes", raft-dev, 2015, which corrects §4.1.
     """
-    steps = Steps(is_new=True)
+    steps = SteppedLeader(is_new=True)
     steps.change(Change.ADD_NONVOTER, "s9")
     assert steps.members == ["s1", "s2", "s3"]
     no_op = steps.last

@@ -7,12 +7,12 @@ import pytest
 from pyraft import Configuration, EnqueueTimeoutError, Suffrage
 from pyraft.configuration import Server
 from pyraft.core.rules.membership import Change
-from tests.support.leader_steps import Steps
+from tests.support.leader_steps import SteppedLeader
 
 
 @pytest.fixture
 def steps():
-    return Steps()
+    return SteppedLeader()
 
 
 def run_round(steps, seconds):
@@ -47,7 +47,7 @@ def test_figure_4_4_servers_added_in_quick_succession_do_not_block_commits(steps
         assert steps.commit_index == steps.last
         assert steps.members == ["s1", "s2", "s3", *new[:count]]
         assert all(
-            steps.leader._peers.session_of(later) is None for later in new[count + 1 :]
+            steps.leader._peers.replication(later) is None for later in new[count + 1 :]
         )  # servers catch up one at a time
         steps.hold(id)
         assert id in steps.members
@@ -74,7 +74,7 @@ def test_replication_to_new_server_starts_when_the_change_is_requested(steps):
     steps.change(Change.ADD_VOTER, "s4")
 
     assert "repl-s4" in steps.spawned
-    assert steps.leader._peers.session_of("s4").peer == Server("s4", "s4", Suffrage.NONVOTER)
+    assert steps.leader._peers.replication("s4").peer == Server("s4", "s4", Suffrage.NONVOTER)
 
 
 def test_round_shorter_than_election_timeout_completes_catch_up(steps):
@@ -84,7 +84,7 @@ def test_round_shorter_than_election_timeout_completes_catch_up(steps):
 
     assert steps.node.state.configuration.is_voter("s4")
     assert (
-        steps.leader._peers.session_of("s4").match_index < steps.last - 1
+        steps.leader._peers.replication("s4").match_index < steps.last - 1
     )  # the remaining entries take no longer than this round did
 
 
@@ -120,14 +120,14 @@ def test_server_that_is_too_slow_in_every_round_is_rejected(steps):
 
     for _ in range(rounds - 1):
         run_round(steps, 2 * steps.node.config.election_timeout)
-    assert not future.done() and steps.leader._peers.session_of("s4") is not None
+    assert not future.done() and steps.leader._peers.replication("s4") is not None
     run_round(steps, 2 * steps.node.config.election_timeout)
 
     error = steps.error_of(future)
     assert isinstance(error, EnqueueTimeoutError)
     assert f"it is still too far behind after {rounds} rounds" in str(error)
     assert steps.members == ["s1", "s2", "s3"]
-    assert steps.leader._peers.session_of("s4") is None  # replication to s4 has stopped
+    assert steps.leader._peers.replication("s4") is None  # replication to s4 has stopped
 
 
 def test_unreachable_new_server_does_not_block_other_changes_forever(steps):
@@ -137,7 +137,7 @@ def test_unreachable_new_server_does_not_block_other_changes_forever(steps):
     for timeouts in range(1, 12):  # the leader checks once per election timeout
         steps.node.runtime.at += steps.node.config.election_timeout
         for id in ("s2", "s3"):
-            steps.leader._peers.session_of(id).contact = steps.node.runtime.now()
+            steps.leader._peers.replication(id).contact = steps.node.runtime.now()
         steps.leader._on_timer()
         assert unreachable.done() is (timeouts > 10)
 
@@ -147,7 +147,7 @@ def test_unreachable_new_server_does_not_block_other_changes_forever(steps):
 
 def test_nonvoter_catches_up_before_promotion():
     s4 = Server("s4", "s4", Suffrage.NONVOTER)
-    steps = Steps(Configuration((Server("s1", "s1"), Server("s2", "s2"), Server("s3", "s3"), s4)))
+    steps = SteppedLeader(Configuration((Server("s1", "s1"), Server("s2", "s2"), Server("s3", "s3"), s4)))
     steps.change(Change.ADD_VOTER, "s4")
     assert not steps.node.state.configuration.is_voter("s4")
 

@@ -14,7 +14,7 @@ from pyraft.core.rules.membership import Change
 from pyraft.core.state.events import VoteReceived
 from pyraft.log import Log, LogType
 from pyraft.messages import RequestVoteResponse, RpcHeader
-from tests.support.leader_steps import Steps
+from tests.support.leader_steps import SteppedLeader
 from tests.support.nodes import append_request, server, voters
 
 REMOVALS = [Change.REMOVE_SERVER, Change.DEMOTE_VOTER]
@@ -24,7 +24,7 @@ S2_AND_S3 = voters("s2", "s3")
 @pytest.fixture(params=REMOVALS, ids=lambda change: change.value)
 def steps(request):
     """Return a leader of three voters that has appended, but not replicated, its own removal or demotion."""
-    steps = Steps()
+    steps = SteppedLeader()
     steps.change(request.param, "s1")
     assert not steps.node.state.is_voter
     return steps
@@ -67,16 +67,16 @@ def test_leader_does_not_count_itself_for_entries_after_its_removal(steps):
     ("change", "role"), [(Change.REMOVE_SERVER, RoleName.STOP), (Change.DEMOTE_VOTER, RoleName.FOLLOWER)]
 )
 def test_leader_steps_down_once_its_removal_is_committed(change, role):
-    steps = Steps()
+    steps = SteppedLeader()
     steps.change(change, "s1")
 
     steps.commit()
 
-    assert steps.leader._departure.role is role
+    assert steps.leader._step_down.role is role
 
 
 def test_remaining_voter_of_two_commits_the_leaders_removal():
-    steps = Steps(voters("s1", "s2"))
+    steps = SteppedLeader(voters("s1", "s2"))
     steps.change(Change.REMOVE_SERVER, "s1")
     assert steps.commit_index < steps.last
 
@@ -96,11 +96,11 @@ def removed(commit):
 
 def test_server_may_campaign_while_its_removal_is_uncommitted():
     """Servers with the entry reject candidates without it, so this server may be the only electable one."""
-    assert Follower(removed(commit=1))._why_not_stand() is None
+    assert Follower(removed(commit=1))._campaign_blocker() is None
 
 
 def test_server_does_not_campaign_once_its_removal_is_committed():
-    assert "not a voter" in Follower(removed(commit=2))._why_not_stand()
+    assert "not a voter" in Follower(removed(commit=2))._campaign_blocker()
 
 
 @pytest.mark.parametrize(("voters_for_it", "wins"), [(("s2",), False), (("s2", "s3"), True)])
@@ -108,7 +108,7 @@ def test_removed_candidate_needs_quorum_of_the_remaining_voters(voters_for_it, w
     node = removed(commit=1)
     node.spawn = lambda name, run: None
     candidate = Candidate(node, is_transfer=True)  # skips the pre-vote
-    assert candidate._ask() is None
+    assert candidate._start_round() is None
 
     for voter in voters_for_it:
         vote = RequestVoteResponse(RpcHeader(voter, voter), candidate._term, True)
@@ -124,5 +124,5 @@ def test_server_that_was_never_a_voter_does_not_campaign_on_uncommitted_change()
 
     on_append_entries(node, append_request(2, prev=(1, 1), logs=[entry], commit=1))
 
-    assert "not a voter" in Follower(node)._why_not_stand()
+    assert "not a voter" in Follower(node)._campaign_blocker()
     assert node.state.configuration.servers == (Server("s2", "s2"),)

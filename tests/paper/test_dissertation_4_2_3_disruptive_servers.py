@@ -3,22 +3,22 @@
 import pytest
 
 from pyraft.configuration import Configuration
-from pyraft.core.install_snapshot import answer_snapshot
+from pyraft.core.install_snapshot import on_install_snapshot
 from pyraft.core.roles.candidate import Candidate
 from pyraft.core.rpc_handlers import on_append_entries, on_request_pre_vote, on_request_vote
-from pyraft.core.rules.election import Ballot, LogPosition, Newborn, may_be_heard
+from pyraft.core.rules.election import CatchUpTarget, HardState, LogPosition, should_consider_candidate
 from pyraft.core.rules.membership import Change
 from pyraft.errors import CorruptStoreError, TransportError
 from pyraft.messages import AppendEntriesRequest, InstallSnapshotRequest, RpcHeader
 from pyraft.transport.base import IncomingRpc
-from tests.support.leader_steps import Steps
+from tests.support.leader_steps import SteppedLeader
 from tests.support.logs import entries
 from tests.support.nodes import (
     S1_TO_S3,
     append_request,
     pre_vote_request,
+    scripted_cluster,
     server,
-    stage,
     vote_request,
     voters,
 )
@@ -46,11 +46,11 @@ from tests.support.nodes import (
 def test_vote_request_eligibility_depends_on_leader_membership_and_transfer(
     leader, candidate, transfer, heard
 ):
-    assert may_be_heard(S1_TO_S3, leader, candidate, transfer) is heard
+    assert should_consider_candidate(S1_TO_S3, leader, candidate, transfer) is heard
 
 
 def test_server_without_configuration_considers_any_candidate():
-    assert may_be_heard(Configuration(), None, "s9", False)
+    assert should_consider_candidate(Configuration(), None, "s9", False)
 
 
 def following_s3():
@@ -65,7 +65,7 @@ def test_candidate_does_not_raise_term_of_follower_with_live_leader():
     answer = on_request_vote(node, vote_request(50, last=(9, 9), candidate="s2"))
 
     assert (answer.granted, answer.term) == (False, 2)
-    assert node.state.ballot.term == 2
+    assert node.state.hard_state.term == 2
 
 
 def test_figure_4_6_server_being_removed_does_not_disrupt_followers():
@@ -77,19 +77,19 @@ def test_figure_4_6_server_being_removed_does_not_disrupt_followers():
         assert not on_request_pre_vote(node, pre_vote_request(term, last=(2, 2), candidate="s4")).granted
         assert not on_request_vote(node, vote_request(term, last=(2, 2), candidate="s4")).granted
 
-    assert (node.state.ballot.term, node.current_leader()) == (2, "s3")
+    assert (node.state.hard_state.term, node.current_leader()) == (2, "s3")
 
 
 def test_figure_4_6_server_being_removed_does_not_disrupt_the_leader():
-    steps = Steps(voters("s1", "s2", "s3", "s4"))
+    steps = SteppedLeader(voters("s1", "s2", "s3", "s4"))
     steps.change(Change.REMOVE_SERVER, "s4")
-    term, last = steps.node.state.ballot.term, steps.node.state.log.last
+    term, last = steps.node.state.hard_state.term, steps.node.state.log.last
 
     rpc = RecordedRpc(vote_request(term + 5, last=(last.index + 5, term + 4), candidate="s4"))
     assert steps.leader._on_rpc(rpc) is None
 
     assert not rpc.answer.granted
-    assert steps.node.state.ballot.term == term
+    assert steps.node.state.hard_state.term == term
 
 
 def test_vote_is_granted_once_leader_is_silent_for_the_heartbeat_timeout():
@@ -111,7 +111,7 @@ def test_removed_server_gets_no_vote_even_without_a_leader():
     answer = on_request_vote(node, vote_request(50, last=(1, 1), candidate="s9"))
 
     assert not answer.granted
-    assert node.state.ballot.term == 2
+    assert node.state.hard_state.term == 2
 
 
 def test_unknown_candidate_with_a_newer_log_is_granted_a_vote():
@@ -120,12 +120,12 @@ def test_unknown_candidate_with_a_newer_log_is_granted_a_vote():
 
     assert on_request_pre_vote(node, pre_vote_request(3, last=(2, 1), candidate="s9")).granted
     assert on_request_vote(node, vote_request(3, last=(2, 1), candidate="s9")).granted
-    assert node.state.ballot == Ballot(3, "s9")
+    assert node.state.hard_state == HardState(3, "s9")
 
 
 def test_leader_ignores_higher_term_in_vote_request_from_partitioned_server():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
         term = s.raft.term
 
         answer = s.s3.sends(vote_request(term + 40, last=(9, term), candidate="s3"))
@@ -146,7 +146,7 @@ def test_follower_with_live_leader_rejects_foreign_leader():
         rejection = on_append_entries(node, request)
         assert isinstance(rejection, TransportError) and "two clusters use the address" in str(rejection)
 
-    assert (node.state.ballot.term, node.current_leader(), node.state.log.last.index) == (2, "s3", 1)
+    assert (node.state.hard_state.term, node.current_leader(), node.state.log.last.index) == (2, "s3", 1)
 
 
 def test_member_with_uncommitted_removal_is_accepted_as_leader():
@@ -160,8 +160,8 @@ def test_snapshot_from_foreign_leader_is_rejected_before_transfer():
     node = following_s3()
     request = InstallSnapshotRequest(RpcHeader("s9", "s9"), 50, 900, 40, S1_TO_S3, 1, 5)
 
-    assert isinstance(answer_snapshot(node, request, None), TransportError)
-    assert (node.state.ballot.term, node.current_leader()) == (2, "s3")
+    assert isinstance(on_install_snapshot(node, request, None), TransportError)
+    assert (node.state.hard_state.term, node.current_leader()) == (2, "s3")
 
 
 @pytest.mark.parametrize("header", [RpcHeader("s2", "elsewhere"), RpcHeader("", "s2"), RpcHeader("", "")])
@@ -203,8 +203,8 @@ def test_member_that_conflicts_with_committed_entries_stops_the_server():
 
 
 def test_leader_does_not_step_down_for_foreign_leader():
-    with stage(("s2", "s3")) as s:
-        s.make_it_lead()
+    with scripted_cluster(("s2", "s3")) as s:
+        s.become_leader()
         term = s.raft.term
         foreign = append_request(term + 40, leader="s9")
 
@@ -218,8 +218,8 @@ def test_empty_server_offered_a_snapshot_sets_catch_up_target_in_leaders_term():
     node = server("", configuration=Configuration())
     request = InstallSnapshotRequest(RpcHeader("s3", "s3"), 12, 144, 9, S1_TO_S3, 1, 5)
 
-    assert answer_snapshot(node, request, None) is None  # the transfer may proceed
-    assert node.state.ballot.newborn == Newborn(12, 144, LogPosition(12, 144))
+    assert on_install_snapshot(node, request, None) is None  # the transfer may proceed
+    assert node.state.hard_state.catch_up == CatchUpTarget(12, 144, LogPosition(12, 144))
 
 
 def compacted():
@@ -237,7 +237,7 @@ def test_foreign_leader_does_not_stop_a_server_that_has_a_snapshot(is_snapshot):
     snapshot = InstallSnapshotRequest(RpcHeader("s9", "s9"), 9, 3, 9, S1_TO_S3, 1, 5)
 
     answer = (
-        answer_snapshot(node, snapshot, None)
+        on_install_snapshot(node, snapshot, None)
         if is_snapshot
         else on_append_entries(node, append_request(9, (3, 9), leader="s9"))
     )

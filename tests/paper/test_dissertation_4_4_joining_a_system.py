@@ -9,7 +9,15 @@ from pyraft.configuration import encode_configuration
 from pyraft.core.roles.follower import Follower
 from pyraft.core.rpc_handlers import on_append_entries, on_request_vote
 from pyraft.log import Log, LogType
-from tests.support.nodes import PATIENCE, S1_TO_S3, append_request, server, stage, vote_request, voters
+from tests.support.nodes import (
+    S1_TO_S3,
+    WAIT_TIMEOUT,
+    append_request,
+    scripted_cluster,
+    server,
+    vote_request,
+    voters,
+)
 
 
 def empty_server():
@@ -22,7 +30,7 @@ def first_entry(members):
 
 
 def test_bootstrap_writes_a_configuration_as_the_first_entry():
-    with stage() as s:
+    with scripted_cluster() as s:
         entry = s.store.get_log(1)
 
         assert (entry.index, entry.term, entry.type) == (1, 1, LogType.CONFIGURATION)
@@ -34,13 +42,16 @@ def test_unconfigured_server_never_campaigns():
     node = empty_server()
     node.runtime.at += 1000 * node.config.heartbeat_timeout
 
-    assert not Follower(node)._may_stand()
-    assert node.state.ballot.term == 0
+    assert not Follower(node)._may_campaign()
+    assert node.state.hard_state.term == 0
 
 
 def test_unconfigured_server_rejects_explicit_campaign():
-    with stage(bootstrapped=False) as s, pytest.raises(NotVoterError, match="not part of a cluster yet"):
-        s.raft.campaign().result(PATIENCE)
+    with (
+        scripted_cluster(bootstrapped=False) as s,
+        pytest.raises(NotVoterError, match="not part of a cluster yet"),
+    ):
+        s.raft.campaign().result(WAIT_TIMEOUT)
 
 
 def test_unconfigured_server_learns_configuration_from_unknown_leader():
@@ -60,7 +71,7 @@ def test_configuration_in_the_log_decides_whether_server_may_campaign(members):
     node = empty_server()
     on_append_entries(node, append_request(1, logs=[first_entry(members)], commit=1))
 
-    assert (Follower(node)._why_not_stand() is None) is members.is_voter("s1")
+    assert (Follower(node)._campaign_blocker() is None) is members.is_voter("s1")
 
 
 def test_unconfigured_server_grants_vote_to_any_candidate():
@@ -69,5 +80,5 @@ def test_unconfigured_server_grants_vote_to_any_candidate():
 
 
 def test_second_bootstrap_is_rejected():
-    with stage() as s, pytest.raises(CantBootstrapError):
-        s.raft.bootstrap_cluster(S1_TO_S3).result(PATIENCE)
+    with scripted_cluster() as s, pytest.raises(CantBootstrapError):
+        s.raft.bootstrap_cluster(S1_TO_S3).result(WAIT_TIMEOUT)

@@ -14,14 +14,14 @@ from pyraft.log import Log, LogType
 from pyraft.messages import InstallSnapshotRequest, RpcHeader
 from pyraft.snapshots import InmemSnapshotStore
 from tests.support.nodes import (
-    PATIENCE,
     S1_TO_S3,
     S1_TO_S5,
+    WAIT_TIMEOUT,
     RecordingFSM,
     append_request,
     eventually,
     pre_vote_request,
-    stage,
+    scripted_cluster,
 )
 
 
@@ -68,7 +68,7 @@ class RecordingSnapshotStore(InmemSnapshotStore):
 def following(drawn="", commit=1):
     """Run s1 as a follower of s2 in term 3, with the entries ``drawn`` after the bootstrap entry."""
     snapshots = RecordingSnapshotStore()
-    with stage(fsm=Register(), snapshots=snapshots, trailing_logs=0) as s:
+    with scripted_cluster(fsm=Register(), snapshots=snapshots, trailing_logs=0) as s:
         s.snapshots = snapshots
         logs = [
             Log(index, int(term), LogType.COMMAND, b"command %d" % index)
@@ -85,7 +85,7 @@ def send_snapshot(peer, term=3, *, last, members=S1_TO_S3, data=b"from the leade
     header = RpcHeader(peer.id, peer.id)
     request = InstallSnapshotRequest(header, term, index, last_term, members, 1, len(data))
     source = io.BytesIO(data)
-    return peer.transport.install_snapshot(Server("s1", "s1"), request, source, PATIENCE, lambda: False)
+    return peer.transport.install_snapshot(Server("s1", "s1"), request, source, WAIT_TIMEOUT, lambda: False)
 
 
 def stored_terms(s):
@@ -100,7 +100,7 @@ def stored_terms(s):
 def test_figure_5_2_snapshot_replaces_the_entries_it_covers():
     with following("1123", commit=4) as s:
         taken = s.raft.snapshot()
-        taken.result(PATIENCE)
+        taken.result(WAIT_TIMEOUT)
 
         meta = taken.meta
         assert (meta.index, meta.term, meta.configuration) == (4, 2, S1_TO_S3)
@@ -113,7 +113,7 @@ def test_figure_5_2_snapshot_replaces_the_entries_it_covers():
 def test_consistency_check_still_works_after_compaction():
     """The snapshot's last index and term are retained for the AppendEntries consistency check."""
     with following("112", commit=4) as s:
-        s.raft.snapshot().result(PATIENCE)
+        s.raft.snapshot().result(WAIT_TIMEOUT)
         eventually(lambda: stored_terms(s) == [], "nothing is left in the log")
 
         seven = [Log(7, 3, LogType.COMMAND, b"too far")]
@@ -127,7 +127,7 @@ def test_consistency_check_still_works_after_compaction():
 
 def test_votes_compare_against_snapshot_position_after_compaction():
     with following("112", commit=4) as s:
-        s.raft.snapshot().result(PATIENCE)
+        s.raft.snapshot().result(WAIT_TIMEOUT)
         eventually(lambda: stored_terms(s) == [])
         answers = [
             s.s3.sends(pre_vote_request(4, last=last, candidate="s2")).granted
@@ -165,7 +165,7 @@ def test_truncated_snapshot_is_discarded():
 
         with pytest.raises(TransportError):
             s.s2.transport.install_snapshot(
-                Server("s1", "s1"), request, io.BytesIO(b"ten bytes."), PATIENCE, lambda: False
+                Server("s1", "s1"), request, io.BytesIO(b"ten bytes."), WAIT_TIMEOUT, lambda: False
             )
 
         eventually(lambda: s.snapshots.ends)

@@ -7,8 +7,8 @@ import pytest
 from pyraft import Configuration, NotLeaderError, ReadTimeoutError, Suffrage
 from pyraft.configuration import Server
 from pyraft.core.replication.heartbeat import Heartbeat
-from pyraft.core.state.events import ReadIndexAsked
-from pyraft.core.state.leadership import Leadership, Session
+from pyraft.core.state.events import ReadIndexRequested
+from pyraft.core.state.leadership import Leadership, PeerReplication
 from pyraft.log import Log, LogType
 from pyraft.messages import (
     AppendEntriesRequest,
@@ -18,20 +18,20 @@ from pyraft.messages import (
     RpcHeader,
 )
 from pyraft.transport.base import IncomingRpc
-from tests.support.leader_steps import Steps
+from tests.support.leader_steps import SteppedLeader
 from tests.support.nodes import (
-    PATIENCE,
     S1_TO_S3,
     S1_TO_S5,
+    WAIT_TIMEOUT,
     GatedFSM,
     append_request,
     eventually,
+    scripted_cluster,
     server,
-    stage,
 )
 
 
-class Reads(Steps):
+class Reads(SteppedLeader):
     """A leader that serves read index requests and records the results, in order, in ``answers``."""
 
     def __init__(self, *args, **kwargs):
@@ -47,8 +47,10 @@ class Reads(Steps):
     def hear(self, *ids, sent_at=None):
         """Record heartbeat responses from ``ids`` for a heartbeat sent at ``sent_at`` (default: now)."""
         for id in ids:
-            self.leader._peers.session_of(id).heard(self.node.runtime.now() if sent_at is None else sent_at)
-        self.leader._reads.look()
+            self.leader._peers.replication(id).record_response(
+                self.node.runtime.now() if sent_at is None else sent_at
+            )
+        self.leader._reads.poll()
 
 
 # Step 1: the leader commits an entry of its own term
@@ -75,7 +77,7 @@ def test_heartbeats_from_before_the_first_commit_do_not_confirm_a_read():
     reads.hear("s2", "s3")
 
     reads.hold("s2")
-    reads.leader._reads.look()
+    reads.leader._reads.poll()
 
     assert reads.answers == []
 
@@ -102,7 +104,7 @@ def test_heartbeats_from_before_the_request_do_not_confirm_a_read():
     reads = Reads()
     reads.hear("s2", "s3")
     reads.read()
-    reads.leader._reads.look()
+    reads.leader._reads.poll()
     assert reads.answers == []
 
     reads.hear("s3")
@@ -155,20 +157,20 @@ def test_pending_reads_share_a_round_and_later_reads_share_the_next():
 
 
 def test_thousand_reads_during_a_round_need_only_one_more_round():
-    never = 10 * PATIENCE
-    with stage(heartbeat_timeout=never, election_timeout=never, leader_lease_timeout=never) as s:
-        s.make_it_lead()
-        s.raft.apply(b"a").result(PATIENCE)
+    never = 10 * WAIT_TIMEOUT
+    with scripted_cluster(heartbeat_timeout=never, election_timeout=never, leader_lease_timeout=never) as s:
+        s.become_leader()
+        s.raft.apply(b"a").result(WAIT_TIMEOUT)
         gates = [Gate(s.s2), Gate(s.s3)]
-        first = s.raft.read_index(PATIENCE)
+        first = s.raft.read_index(WAIT_TIMEOUT)
         eventually(lambda: all(gate.held for gate in gates), "both peers receive a heartbeat")
 
-        futures = [s.raft.read_index(PATIENCE) for _ in range(1000)]
+        futures = [s.raft.read_index(WAIT_TIMEOUT) for _ in range(1000)]
         before = len(s.s2.received(AppendEntriesRequest))
         for gate in gates:
             gate.open()
 
-        assert {future.result(PATIENCE) for future in [first, *futures]} == {s.raft.commit_index}
+        assert {future.result(WAIT_TIMEOUT) for future in [first, *futures]} == {s.raft.commit_index}
         assert len(s.s2.received(AppendEntriesRequest)) - before < 5
 
 
@@ -189,7 +191,7 @@ class Gate:
 def test_heartbeat_response_is_timestamped_with_the_request_send_time():
     """A delayed response must not confirm the leadership for a time at which it may have ended."""
     node = server("1", term=2)
-    session = Session(Server("s2", "s2"), Leadership(2, 0, node.config), node.runtime.now(), 2)
+    session = PeerReplication(Server("s2", "s2"), Leadership(2, 0, node.config), node.runtime.now(), 2)
     asked_at = node.runtime.now() + 1.0
     node.runtime.at = asked_at
 
@@ -217,7 +219,7 @@ def test_pending_read_fails_when_leader_steps_down():
     reads = Reads()
     reads.read()
 
-    reads.leader._end()
+    reads.leader._stop()
 
     assert [type(answer) for answer in reads.answers] == [NotLeaderError]
     reads.hear("s2", "s3")
@@ -229,10 +231,10 @@ def test_pending_read_fails_when_leader_steps_down():
 
 def test_confirmed_read_waits_for_the_state_machine():
     fsm = GatedFSM()
-    with stage(fsm=fsm) as s:
-        s.make_it_lead()
+    with scripted_cluster(fsm=fsm) as s:
+        s.become_leader()
         s.raft.apply(b"a")
-        assert fsm.inside.wait(PATIENCE)
+        assert fsm.inside.wait(WAIT_TIMEOUT)
         committed = s.raft.commit_index
 
         reading = s.raft.read_index()
@@ -243,7 +245,7 @@ def test_confirmed_read_waits_for_the_state_machine():
         assert not reading.done()
         fsm.gate.set()
 
-        assert reading.result(PATIENCE) >= committed
+        assert reading.result(WAIT_TIMEOUT) >= committed
         assert [log.data for log in fsm.applied] == [b"a"]
 
 
@@ -270,7 +272,7 @@ def serve_read_index(peer, index):
 
 
 def test_follower_gets_read_index_from_leader_and_waits_for_its_own_fsm():
-    with stage() as s:
+    with scripted_cluster() as s:
         follows_s2(s, index=6, commit=3)
         serve_read_index(s.s2, 6)
 
@@ -280,26 +282,26 @@ def test_follower_gets_read_index_from_leader_and_waits_for_its_own_fsm():
         assert not reading.done()
         s.s2.sends(append_request(2, prev=(6, 2), commit=6))
 
-        assert reading.result(PATIENCE) == 6
+        assert reading.result(WAIT_TIMEOUT) == 6
         assert [log.data for log in s.fsm.applied] == [b"2", b"3", b"4", b"5", b"6"]
 
 
 def test_follower_never_uses_its_own_commit_index_as_read_index():
-    with stage() as s:
+    with scripted_cluster() as s:
         follows_s2(s, index=3, commit=3)
         eventually(lambda: s.raft.applied_index == 3)
 
         with pytest.raises(ReadTimeoutError):  # s2 ignores ReadIndex requests
-            s.raft.read_index(0.05).result(PATIENCE)
+            s.raft.read_index(0.05).result(WAIT_TIMEOUT)
 
 
 def test_former_leader_rejects_read_index_request():
     answers = []
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
         s.s2.sends(append_request(s.raft.term + 1, leader="s2"))
 
-        s.raft._node.context.inbox.put(ReadIndexAsked(answers.append))
+        s.raft._node.context.inbox.put(ReadIndexRequested(answers.append))
 
         eventually(lambda: answers, "the request is resolved")
     assert isinstance(answers[0], NotLeaderError)

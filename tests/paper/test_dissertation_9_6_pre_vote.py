@@ -4,19 +4,19 @@ import pytest
 
 from pyraft import RaftState
 from pyraft.core.rpc_handlers import on_append_entries, on_request_pre_vote
-from pyraft.core.rules.election import Ballot, Newborn, would_vote
+from pyraft.core.rules.election import CatchUpTarget, HardState, would_vote
 from pyraft.errors import TransportError, UnsupportedProtocolError
 from pyraft.messages import RequestPreVoteRequest, RequestPreVoteResponse, RequestVoteRequest
 from pyraft.transport import InmemTransport
-from tests.support.logs import end_of
+from tests.support.logs import last_position
 from tests.support.nodes import (
     S1_TO_S3,
     FailingStore,
     append_request,
     eventually,
     pre_vote_request,
+    scripted_cluster,
     server,
-    stage,
 )
 
 SHORT_TIMEOUTS = dict(heartbeat_timeout=0.02, election_timeout=0.02, leader_lease_timeout=0.02)
@@ -25,12 +25,12 @@ SHORT_TIMEOUTS = dict(heartbeat_timeout=0.02, election_timeout=0.02, leader_leas
 @pytest.mark.parametrize(
     ("ballot", "own", "term", "candidate", "yes"),
     [
-        (Ballot(3), "12", 4, "12", True),
-        (Ballot(3), "12", 4, "122", True),
-        (Ballot(3), "12", 4, "1", False),
-        (Ballot(5), "12", 4, "12", False),
-        (Ballot(4, "s3"), "12", 4, "12", True),
-        (Ballot(3, None, Newborn(3, 9)), "", 4, "12", False),
+        (HardState(3), "12", 4, "12", True),
+        (HardState(3), "12", 4, "122", True),
+        (HardState(3), "12", 4, "1", False),
+        (HardState(5), "12", 4, "12", False),
+        (HardState(4, "s3"), "12", 4, "12", True),
+        (HardState(3, None, CatchUpTarget(3, 9)), "", 4, "12", False),
     ],
     ids=[
         "an equal log",
@@ -42,11 +42,11 @@ SHORT_TIMEOUTS = dict(heartbeat_timeout=0.02, election_timeout=0.02, leader_leas
     ],
 )
 def test_pre_vote_decision(ballot, own, term, candidate, yes):
-    assert would_vote(ballot, end_of(own), S1_TO_S3, "s2", term, end_of(candidate)) is yes
+    assert would_vote(ballot, last_position(own), S1_TO_S3, "s2", term, last_position(candidate)) is yes
 
 
 def test_non_member_gets_no_pre_vote():
-    assert not would_vote(Ballot(3), end_of("1"), S1_TO_S3, "s9", 4, end_of("1"))
+    assert not would_vote(HardState(3), last_position("1"), S1_TO_S3, "s9", 4, last_position("1"))
 
 
 def test_granting_a_pre_vote_leaves_voter_state_unchanged():
@@ -58,7 +58,7 @@ def test_granting_a_pre_vote_leaves_voter_state_unchanged():
 
     assert answer.granted
     assert answer.term == 9  # the proposed term
-    assert node.state.ballot == Ballot(3)
+    assert node.state.hard_state == HardState(3)
     assert node.state.last_contact is None
     assert store.writes == []
 
@@ -80,7 +80,7 @@ def test_follower_with_live_leader_rejects_pre_vote():
 
 
 def test_server_that_loses_pre_vote_does_not_increment_its_term():
-    with stage(votes=False, **SHORT_TIMEOUTS) as s:
+    with scripted_cluster(votes=False, **SHORT_TIMEOUTS) as s:
         eventually(lambda: len(s.s2.received(RequestPreVoteRequest)) >= 3)
 
         assert s.raft.term == 1
@@ -88,7 +88,7 @@ def test_server_that_loses_pre_vote_does_not_increment_its_term():
 
 
 def test_server_that_wins_pre_vote_campaigns_in_the_proposed_term():
-    with stage(**SHORT_TIMEOUTS) as s:
+    with scripted_cluster(**SHORT_TIMEOUTS) as s:
         eventually(lambda: s.raft.state is RaftState.LEADER)
 
         pre_vote = s.s2.received(RequestPreVoteRequest)[-1]
@@ -97,14 +97,14 @@ def test_server_that_wins_pre_vote_campaigns_in_the_proposed_term():
 
 
 def test_server_adopts_higher_term_from_pre_vote_rejection():
-    with stage(votes=False, **SHORT_TIMEOUTS) as s:
+    with scripted_cluster(votes=False, **SHORT_TIMEOUTS) as s:
         s.s2.term = 9
 
         eventually(lambda: s.raft.term == 9)
 
 
 def test_voter_without_pre_vote_support_counts_as_granting():
-    with stage(**SHORT_TIMEOUTS) as s:
+    with scripted_cluster(**SHORT_TIMEOUTS) as s:
         for old in (s.s2, s.s3):
             original = old.answer
 
@@ -128,13 +128,13 @@ def test_voter_whose_transport_lacks_pre_vote_counts_as_granting(monkeypatch):
         return call(self, peer, request, timeout)
 
     monkeypatch.setattr(InmemTransport, "call", call_without_pre_vote)
-    with stage(**SHORT_TIMEOUTS) as s:
+    with scripted_cluster(**SHORT_TIMEOUTS) as s:
         eventually(lambda: s.raft.state is RaftState.LEADER)
 
 
 def test_late_pre_vote_grants_do_not_count_in_a_later_election():
     # s1 proposes term 2, but the responses carry the term of an earlier election.
-    with stage(**SHORT_TIMEOUTS) as s:
+    with scripted_cluster(**SHORT_TIMEOUTS) as s:
         for peer in (s.s2, s.s3):
             original = peer.answer
 

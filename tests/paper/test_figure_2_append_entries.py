@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyraft.core.rpc_handlers import answer_heartbeat, answer_request, on_append_entries
+from pyraft.core.rpc_handlers import handle_heartbeat_fast, handle_request, on_append_entries
 from pyraft.core.rules.commitment import follower_commit_index
 from pyraft.core.rules.replication import count_already_stored, is_contiguous
 from pyraft.core.state.node_state import RaftState
@@ -270,10 +270,10 @@ def test_unsupported_protocol_version_is_rejected(version):
     node = server("1", term=1)
     request = AppendEntriesRequest(RpcHeader("s2", "s2", version), 2)
 
-    response = answer_request(node, request)
+    response = handle_request(node, request)
 
     assert isinstance(response, UnsupportedProtocolError)
-    assert node.state.ballot.term == 1
+    assert node.state.hard_state.term == 1
 
 
 def following(leader="s2", term=3):
@@ -286,7 +286,7 @@ def test_transport_thread_handles_heartbeat_from_current_leader():
     node = following()
     node.runtime.at += 0.5
 
-    response = answer_heartbeat(node, append_request(3))
+    response = handle_heartbeat_fast(node, append_request(3))
 
     assert response.success
     assert node.state.last_contact == node.runtime.at
@@ -300,7 +300,7 @@ def test_heartbeat_that_could_change_state_is_left_to_the_main_thread(request_):
     heard = node.state.last_contact
     node.runtime.at += 0.5
 
-    assert answer_heartbeat(node, request_) is None
+    assert handle_heartbeat_fast(node, request_) is None
     assert node.state.last_contact == heard
 
 
@@ -309,7 +309,7 @@ def test_heartbeat_fast_path_is_used_only_by_followers(role):
     node = following()
     node.state.role = role
 
-    assert answer_heartbeat(node, append_request(3)) is None
+    assert handle_heartbeat_fast(node, append_request(3)) is None
 
 
 @pytest.mark.parametrize("kind", [LogType.ADD_PEER_DEPRECATED, LogType.REMOVE_PEER_DEPRECATED])
@@ -324,9 +324,9 @@ def test_deprecated_membership_entries_are_rejected_with_their_type_name(kind):
     assert "ProtocolVersion to 3" in str(response)
     assert log_terms(node) == "11"
     # A Go leader reports the error only in its own log.
-    assert any(str(response) in text for text in node.problems.tell())
+    assert any(str(response) in text for text in node.problems.describe())
 
     # The no-op of a new leader.
     on_append_entries(node, append_request(2, prev=(2, 1), logs=[Log(3, 2, LogType.NOOP)]))
 
-    assert not any("PeerDeprecated" in text for text in node.problems.tell())
+    assert not any("PeerDeprecated" in text for text in node.problems.describe())

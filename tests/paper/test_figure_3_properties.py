@@ -10,7 +10,7 @@ from pyraft.core.rpc_handlers import on_append_entries, on_request_vote
 from pyraft.core.rules.commitment import leader_commit_index
 from pyraft.core.rules.election import is_elected, majority
 from pyraft.errors import CorruptStoreError
-from tests.support.logs import end_of, entries, terms
+from tests.support.logs import entries, last_position, terms
 from tests.support.nodes import append_request, restarted, server, vote_request, voters
 
 NAMES = ["s1", "s2", "s3", "s4", "s5", "s6", "s7"]
@@ -132,7 +132,9 @@ def test_leader_completeness_every_electable_candidate_has_the_committed_entries
             shared = [_common(log, leader) for log in (other, third)]
             commit = leader_commit_index(0, [len(leader), *shared], first_of_term)
             for candidate in (leader, other, third):
-                votes = sum(end_of(voter) <= end_of(candidate) for voter in (leader, other, third))
+                votes = sum(
+                    last_position(voter) <= last_position(candidate) for voter in (leader, other, third)
+                )
                 if commit and votes >= majority(3):
                     assert candidate[:commit] == leader[:commit]
                     checked += 1

@@ -2,9 +2,9 @@
 
 import pytest
 
-from pyraft.core.rpc_handlers import answer_request
-from pyraft.core.rules.election import Ballot
-from pyraft.core.state.node_state import load_ballot
+from pyraft.core.rpc_handlers import handle_request
+from pyraft.core.rules.election import HardState
+from pyraft.core.state.node_state import load_hard_state
 from pyraft.errors import CorruptStoreError, StorageError
 from tests.support.nodes import (
     FailingStore,
@@ -23,10 +23,10 @@ def test_higher_term_is_adopted_and_persisted_before_the_response(request_):
     store = FailingStore()
     node = server(term=3, store=store)
 
-    response = answer_request(node, request_)
+    response = handle_request(node, request_)
 
     assert response.term == 7
-    assert load_ballot(store).term == 7
+    assert load_hard_state(store).term == 7
 
 
 @pytest.mark.parametrize(
@@ -35,29 +35,29 @@ def test_higher_term_is_adopted_and_persisted_before_the_response(request_):
 def test_request_with_stale_term_is_rejected_with_the_current_term(request_):
     node = server("1", term=3)
 
-    response = answer_request(node, request_)
+    response = handle_request(node, request_)
 
     assert response.term == 3
     assert not getattr(response, "granted", False)
     assert not getattr(response, "success", False)
-    assert node.state.ballot == Ballot(3)
+    assert node.state.hard_state == HardState(3)
 
 
 def test_new_term_clears_the_vote():
-    assert Ballot(3, "s2").at_term(4) == Ballot(4, None)
+    assert HardState(3, "s2").at_term(4) == HardState(4, None)
 
 
 def test_same_or_lower_term_keeps_the_vote():
-    assert Ballot(3, "s2").at_term(3) == Ballot(3, "s2")
-    assert Ballot(3, "s2").at_term(2) == Ballot(3, "s2")
+    assert HardState(3, "s2").at_term(3) == HardState(3, "s2")
+    assert HardState(3, "s2").at_term(2) == HardState(3, "s2")
 
 
 def test_the_term_survives_a_crash():
     store = FailingStore()
     node = server(store=store)
-    answer_request(node, append_request(7))
+    handle_request(node, append_request(7))
 
-    assert restarted(node, store).state.ballot.term == 7
+    assert restarted(node, store).state.hard_state.term == 7
 
 
 def test_a_term_that_cannot_be_stored_is_not_adopted():
@@ -66,15 +66,15 @@ def test_a_term_that_cannot_be_stored_is_not_adopted():
     store.error = OSError("read-only file system")
 
     with pytest.raises(StorageError):
-        answer_request(node, append_request(7))
+        handle_request(node, append_request(7))
 
-    assert node.state.ballot.term == 3
+    assert node.state.hard_state.term == 3
 
 
 def test_current_term_never_decreases():
     node = server(term=3)
 
     with pytest.raises(CorruptStoreError, match="§5.1"):
-        node.state.save_ballot(Ballot(2))
+        node.state.save_hard_state(HardState(2))
 
-    assert node.state.ballot.term == 3
+    assert node.state.hard_state.term == 3

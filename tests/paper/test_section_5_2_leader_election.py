@@ -19,7 +19,15 @@ from pyraft.messages import (
     RequestVoteResponse,
     RpcHeader,
 )
-from tests.support.nodes import S1_TO_S3, S1_TO_S5, append_request, eventually, server, stage, vote_request
+from tests.support.nodes import (
+    S1_TO_S3,
+    S1_TO_S5,
+    append_request,
+    eventually,
+    scripted_cluster,
+    server,
+    vote_request,
+)
 
 SHORT_TIMEOUTS = dict(heartbeat_timeout=0.02, election_timeout=0.02, leader_lease_timeout=0.02)
 
@@ -42,7 +50,7 @@ def test_cluster_without_voters_elects_no_leader():
 
 def test_repeated_grants_from_one_voter_count_once():
     # Only s2 grants its vote. However often it responds, two of five votes are not a quorum.
-    with stage(("s2", "s3", "s4", "s5"), **SHORT_TIMEOUTS) as s:
+    with scripted_cluster(("s2", "s3", "s4", "s5"), **SHORT_TIMEOUTS) as s:
         for silent in (s.s3, s.s4, s.s5):
             silent.mute = True
 
@@ -90,7 +98,7 @@ def test_several_heartbeats_are_sent_per_heartbeat_timeout():
 
 
 def test_follower_without_leader_contact_starts_an_election():
-    with stage(**SHORT_TIMEOUTS) as s:
+    with scripted_cluster(**SHORT_TIMEOUTS) as s:
         eventually(lambda: s.raft.state is RaftState.LEADER)
 
         asked = s.s2.received(RequestVoteRequest)[0]
@@ -99,16 +107,16 @@ def test_follower_without_leader_contact_starts_an_election():
 
 
 def test_candidate_increments_term_and_votes_for_itself_before_requesting_votes():
-    with stage(pre_vote=False, votes=False, **SHORT_TIMEOUTS) as s:
+    with scripted_cluster(pre_vote=False, votes=False, **SHORT_TIMEOUTS) as s:
         eventually(lambda: s.s2.received(RequestVoteRequest))
 
-        ballot = s.raft._state.ballot
+        ballot = s.raft._state.hard_state
         assert ballot.voted_for == "s1"
         assert ballot.term >= s.s2.received(RequestVoteRequest)[0].term == 2
 
 
 def test_split_vote_leads_to_a_new_election_in_a_new_term():
-    with stage(pre_vote=False, votes=False, **SHORT_TIMEOUTS) as s:
+    with scripted_cluster(pre_vote=False, votes=False, **SHORT_TIMEOUTS) as s:
         eventually(lambda: len({request.term for request in s.s2.received(RequestVoteRequest)}) >= 3)
 
         s.s3.votes = True
@@ -119,7 +127,7 @@ def test_split_vote_leads_to_a_new_election_in_a_new_term():
 
 
 def test_candidate_follows_a_leader_of_its_own_term():
-    with stage(
+    with scripted_cluster(
         votes=False, election_timeout=60.0, heartbeat_timeout=0.02, leader_lease_timeout=0.02, pre_vote=False
     ) as s:
         eventually(lambda: s.raft.state is RaftState.CANDIDATE and s.raft.term == 2)
@@ -131,7 +139,7 @@ def test_candidate_follows_a_leader_of_its_own_term():
 
 
 def test_candidate_rejects_leader_with_stale_term():
-    with stage(
+    with scripted_cluster(
         votes=False, election_timeout=60.0, heartbeat_timeout=0.02, leader_lease_timeout=0.02, pre_vote=False
     ) as s:
         eventually(lambda: s.raft.state is RaftState.CANDIDATE and s.raft.term == 2)
@@ -143,7 +151,7 @@ def test_candidate_rejects_leader_with_stale_term():
 
 
 def test_candidate_steps_down_and_adopts_a_higher_term():
-    with stage(
+    with scripted_cluster(
         votes=False, election_timeout=60.0, heartbeat_timeout=0.02, leader_lease_timeout=0.02, pre_vote=False
     ) as s:
         s.s2.term = s.s3.term = 9
@@ -155,7 +163,7 @@ def test_candidate_steps_down_and_adopts_a_higher_term():
 
 
 def test_follower_that_receives_heartbeats_starts_no_election():
-    with stage(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3) as s:
+    with scripted_cluster(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3) as s:
         s.s2.sends(append_request(5))
         began = heard = time.monotonic()
 
@@ -173,8 +181,8 @@ def test_follower_that_receives_heartbeats_starts_no_election():
 
 
 def test_new_leader_sends_heartbeats_immediately():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
 
         for peer in (s.s2, s.s3):
             eventually(lambda peer=peer: any(r.is_heartbeat for r in peer.received(AppendEntriesRequest)))
@@ -182,8 +190,8 @@ def test_new_leader_sends_heartbeats_immediately():
 
 
 def test_leader_steps_down_on_response_with_higher_term():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
         term = s.raft.term
 
         s.s2.term = term + 3
@@ -194,8 +202,8 @@ def test_leader_steps_down_on_response_with_higher_term():
 
 
 def test_leader_follows_a_leader_of_a_later_term():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
         later = s.raft.term + 1
 
         response = s.s3.sends(append_request(later, leader="s3"))
@@ -205,7 +213,7 @@ def test_leader_follows_a_leader_of_a_later_term():
 
 
 def test_single_voter_elects_itself():
-    with stage((), **SHORT_TIMEOUTS) as s:
+    with scripted_cluster((), **SHORT_TIMEOUTS) as s:
         eventually(lambda: s.raft.state is RaftState.LEADER)
 
         assert s.raft.apply(b"alone").result(30) == b"ALONE"

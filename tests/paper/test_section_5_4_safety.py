@@ -6,8 +6,8 @@ import pytest
 
 from pyraft.core.rpc_handlers import on_request_vote
 from pyraft.core.rules.commitment import leader_commit_index
-from pyraft.core.rules.election import Ballot, decide_vote, grants, is_elected, majority
-from tests.support.logs import end_of
+from pyraft.core.rules.election import HardState, decide_vote, grants_vote, is_elected, majority
+from tests.support.logs import last_position
 from tests.support.nodes import S1_TO_S3, S1_TO_S5, server, vote_request
 
 # §5.4.1: election restriction
@@ -28,9 +28,9 @@ from tests.support.nodes import S1_TO_S3, S1_TO_S5, server, vote_request
     ],
 )
 def test_5_4_1_logs_are_compared_by_last_term_then_by_length(voter, candidate, granted):
-    after = decide_vote(Ballot(3), end_of(voter), S1_TO_S3, "s2", 3, end_of(candidate))
+    after = decide_vote(HardState(3), last_position(voter), S1_TO_S3, "s2", 3, last_position(candidate))
 
-    assert grants(after, "s2", 3) is granted
+    assert grants_vote(after, "s2", 3) is granted
 
 
 FIGURE_7_VOTERS = ["111445566", "1114", "11144556666", "111445566677", "1114444", "11122233333"]
@@ -40,7 +40,11 @@ def test_5_4_1_the_leader_of_figure_7_could_be_elected_by_a_b_e_f_and_itself():
     candidate = "1114455666"
 
     votes = [
-        grants(decide_vote(Ballot(7), end_of(log), S1_TO_S3, "s2", 8, end_of(candidate)), "s2", 8)
+        grants_vote(
+            decide_vote(HardState(7), last_position(log), S1_TO_S3, "s2", 8, last_position(candidate)),
+            "s2",
+            8,
+        )
         for log in FIGURE_7_VOTERS
     ]
 
@@ -74,7 +78,7 @@ FIGURE_8 = {
 
 
 def supporters_of(candidate, logs):
-    return {name for name, log in logs.items() if end_of(log) <= end_of(logs[candidate])}
+    return {name for name, log in logs.items() if last_position(log) <= last_position(logs[candidate])}
 
 
 def test_figure_8a_an_entry_on_a_minority_is_not_committed():

@@ -10,8 +10,8 @@ from tests.support.nodes import (
     append_request,
     eventually,
     restarted,
+    scripted_cluster,
     server,
-    stage,
     vote_request,
 )
 
@@ -74,10 +74,10 @@ def test_commit_index_is_volatile():
 
 
 def test_leader_retries_until_follower_responds():
-    with stage(election_timeout=5.0, heartbeat_timeout=5.0, leader_lease_timeout=5.0) as s:
+    with scripted_cluster(election_timeout=5.0, heartbeat_timeout=5.0, leader_lease_timeout=5.0) as s:
         s.network.drop(src="s1", dst="s3", when=lambda m: isinstance(m, AppendEntriesRequest) and m.entries)
         s.s3.is_strict = True
-        s.make_it_lead()
+        s.become_leader()
         s.raft.apply(b"a").result(30)
         assert s.s3.matched == 0
 
@@ -88,8 +88,8 @@ def test_leader_retries_until_follower_responds():
 
 
 def test_crashed_minority_does_not_block_progress():
-    with stage() as s:
+    with scripted_cluster() as s:
         s.s3.transport.close()
-        s.make_it_lead()
+        s.become_leader()
 
         assert s.raft.apply(b"a").result(30) == b"A"

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from pyraft import Config, ConfigError
-from pyraft.core.rules.timing import back_off, heartbeat_interval, lease_ends_at
+from pyraft.core.rules.timing import backoff_delay, check_quorum_deadline, heartbeat_interval
 
 
 def test_default_timeouts_satisfy_the_timing_requirement():
@@ -33,10 +33,10 @@ def test_at_least_five_heartbeats_fit_into_the_heartbeat_timeout(timeout):
 
 
 def test_backoff_grows_exponentially_up_to_a_limit():
-    waits = [back_off(failures, longest=0.5) for failures in range(10)]
+    waits = [backoff_delay(failures, maximum=0.5) for failures in range(10)]
 
     assert waits == [0.0, 0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.5, 0.5, 0.5]
-    assert back_off(10_000, longest=0.5) == 0.5
+    assert backoff_delay(10_000, maximum=0.5) == 0.5
 
 
 # Check quorum: how long a leader keeps its role without hearing from a quorum
@@ -54,9 +54,9 @@ def test_backoff_grows_exponentially_up_to_a_limit():
     ids=["one server", "two", "three", "four", "five"],
 )
 def test_lease_starts_at_the_oldest_contact_of_the_most_recent_quorum(contacts, ends):
-    assert lease_ends_at(contacts, lease=0.5) == ends
-    assert lease_ends_at(contacts[::-1], lease=0.5) == ends
+    assert check_quorum_deadline(contacts, lease=0.5) == ends
+    assert check_quorum_deadline(contacts[::-1], lease=0.5) == ends
 
 
 def test_lease_without_voters_never_expires():
-    assert lease_ends_at([], lease=0.5) == float("inf")
+    assert check_quorum_deadline([], lease=0.5) == float("inf")

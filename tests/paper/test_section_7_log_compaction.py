@@ -4,7 +4,7 @@ import pytest
 
 from pyraft import CorruptStoreError, TransportError
 from pyraft.configuration import Configuration
-from pyraft.core.rpc_handlers import answer_heartbeat, on_append_entries, on_request_vote
+from pyraft.core.rpc_handlers import handle_heartbeat_fast, on_append_entries, on_request_vote
 from pyraft.core.rules.election import LogPosition
 from pyraft.snapshots.base import SnapshotMeta
 from tests.support.logs import entries, node_log, terms
@@ -21,7 +21,7 @@ def compacted(drawn, upto, trailing=0):
     log = node.state.log
     node.state.commit_index = log.last.index
     log.snapshot = LogPosition(log.term_at(upto), upto)
-    while log.drop_prefix(upto - trailing, at_most=2):
+    while log.drop_prefix(upto - trailing, max_entries=2):
         pass
     return node
 
@@ -105,7 +105,7 @@ def test_diverged_leader_is_rejected_while_the_conflict_is_uncommitted(prev, dra
 
     assert node.current_leader() is None  # so that this server can vote and campaign
     assert isinstance(on_append_entries(node, append_request(3)), TransportError)
-    assert answer_heartbeat(node, append_request(3)) is None
+    assert handle_heartbeat_fast(node, append_request(3)) is None
     assert on_request_vote(node, vote_request(4, (2, 4), "s3")).granted
     assert on_append_entries(node, append_request(4, leader="s3")).success
 
@@ -129,7 +129,7 @@ def test_request_that_starts_in_the_compacted_prefix_appends_new_entries():
 def test_snapshot_beyond_the_end_of_the_log_replaces_the_log():
     node = server("111", term=3)
 
-    node.state.take_snapshot_position(snapshot_of(10, 2))
+    node.state.install_snapshot(snapshot_of(10, 2))
 
     assert node.state.log.last == LogPosition(2, 10)
     assert node.state.log.first_index == 0
@@ -139,7 +139,7 @@ def test_snapshot_beyond_the_end_of_the_log_replaces_the_log():
 def test_conflicting_snapshot_replaces_the_entire_log():
     node = server("111222", term=3)
 
-    node.state.take_snapshot_position(snapshot_of(4, 3))
+    node.state.install_snapshot(snapshot_of(4, 3))
 
     assert node.state.log.last == LogPosition(3, 4)
     assert node.state.log.term_at(5) is None
@@ -148,7 +148,7 @@ def test_conflicting_snapshot_replaces_the_entire_log():
 def test_entries_after_a_matching_snapshot_are_retained():
     node = server("111222", term=3)
 
-    node.state.take_snapshot_position(snapshot_of(4, 2))
+    node.state.install_snapshot(snapshot_of(4, 2))
 
     assert node.state.log.last == LogPosition(2, 6)
     assert node.state.commit_index == 4
@@ -188,7 +188,7 @@ def test_drop_prefix_removes_at_most_the_requested_number_of_entries():
     log = node_log("1111111")
     log.snapshot = LogPosition(1, 5)
 
-    assert log.drop_prefix(7, at_most=3)
+    assert log.drop_prefix(7, max_entries=3)
     assert log.first_index == 4
-    assert not log.drop_prefix(7, at_most=3)
+    assert not log.drop_prefix(7, max_entries=3)
     assert log.first_index == 6

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from pyraft import Config, NotLeaderError, Raft
-from pyraft.core.rules.election import Ballot, LogPosition, Newborn
-from pyraft.core.state.node_state import load_ballot
+from pyraft.core.rules.election import CatchUpTarget, HardState, LogPosition
+from pyraft.core.state.node_state import load_hard_state
 from pyraft.logstore import InmemStore, LMDBStore
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport
@@ -111,16 +111,16 @@ def write(rafts, command):
 @pytest.mark.parametrize(
     ("record", "ballot"),
     [
-        ("0100000000000000070100000000000000000000000000000000006e32", Ballot(7, "n2")),
-        (BALLOT_OF_TERM_9, Ballot(9)),
-        ("010000000000000007000100000000000000050000000000000028", Ballot(7, None, Newborn(5, 40))),
+        ("0100000000000000070100000000000000000000000000000000006e32", HardState(7, "n2")),
+        (BALLOT_OF_TERM_9, HardState(9)),
+        ("010000000000000007000100000000000000050000000000000028", HardState(7, None, CatchUpTarget(5, 40))),
         (
             "0200000000000000070101000000000000000500000000000000280000000000000006000000000000002c6e32",
-            Ballot(7, "n2", Newborn(5, 40, LogPosition(6, 44))),
+            HardState(7, "n2", CatchUpTarget(5, 40, LogPosition(6, 44))),
         ),
         (
             "0300000000000000070100000000000000000000000000000000003ff80000000000006e32",
-            Ballot(7, "n2", None, 1.5),
+            HardState(7, "n2", None, 1.5),
         ),
     ],
     ids=[
@@ -135,7 +135,7 @@ def test_every_hard_state_format_version_is_readable(record, ballot):
     store = InmemStore()
     store.set(b"Ballot", bytes.fromhex(record))
 
-    assert load_ballot(store) == ballot
+    assert load_hard_state(store) == ballot
 
 
 def test_server_starts_from_a_snapshot_written_by_hashicorp_raft(tmp_path):

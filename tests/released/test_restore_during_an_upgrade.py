@@ -11,8 +11,8 @@ from pyraft.cli.main import main
 from tests.e2e.cli.test_serve_processes import Process, is_ready
 from tests.released.make_data import IDS
 from tests.released.test_rolling_upgrade import PROJECT, code_of
-from tests.support.clusters import PATIENCE, eventually
-from tests.support.http_clusters import ask
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import send_http
 from tests.support.ports import free_ports
 
 
@@ -34,7 +34,9 @@ def test_an_old_leader_enforces_the_delay_and_all_members_agree(tmp_path):
 
     def state_of(server):
         return (
-            ask(server, "GET", "/v1/backup").body.partition(b"pyraft-sessions-1\n")[2].rpartition(b"crc64")[0]
+            send_http(server, "GET", "/v1/backup")
+            .body.partition(b"pyraft-sessions-1\n")[2]
+            .rpartition(b"crc64")[0]
         )
 
     try:
@@ -42,12 +44,12 @@ def test_an_old_leader_enforces_the_delay_and_all_members_agree(tmp_path):
             server.start()
         eventually(lambda: all(map(is_ready, servers)), "the cluster is ready")
         lead(IDS[0])
-        with Client(addresses, ttl=5) as first, Client(addresses, ttl=600, timeout=PATIENCE) as second:
+        with Client(addresses, ttl=5) as first, Client(addresses, ttl=600, timeout=WAIT_TIMEOUT) as second:
             first.put("owner", b"first", bound=True).result()
-            backup = ask(servers[0], "GET", "/v1/backup").body
+            backup = send_http(servers[0], "GET", "/v1/backup").body
             hold = first.lock("payroll").acquire().result()
             relies_until = time.monotonic() + hold.left
-            assert ask(servers[0], "PUT", "/v1/backup", backup).status == 204
+            assert send_http(servers[0], "PUT", "/v1/backup", backup).status == 204
             lead(IDS[1])
 
             with second.lock("payroll"):

@@ -14,7 +14,7 @@ from pyraft import Client
 from pyraft.server.http.watch import Cursor, encode_cursor
 from tests.e2e.cli.test_serve_processes import Process, is_ready
 from tests.released.make_data import IDS, Server, write
-from tests.support.clusters import PATIENCE, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_addresses, free_ports
 
 PROJECT = Path(__file__).parents[2]
@@ -24,7 +24,7 @@ def code_of(commit, folder):
     """Extract the package at ``commit`` into ``folder`` and return the folder."""
     command = ["git", "-C", str(PROJECT), "archive", commit, "pyraft"]
     try:
-        found = subprocess.run(command, capture_output=True, timeout=PATIENCE)
+        found = subprocess.run(command, capture_output=True, timeout=WAIT_TIMEOUT)
     except FileNotFoundError:
         pytest.skip("needs git")
     if found.returncode:
@@ -45,7 +45,7 @@ def test_rolling_upgrade_of_embedded_raft_servers(tmp_path):
         count = len(write(servers, range(10)))
         for number, id in enumerate(IDS, 1):
             servers[id].process.kill()
-            servers[id].process.wait(PATIENCE)
+            servers[id].process.wait(WAIT_TIMEOUT)
             left = {other: server for other, server in servers.items() if other != id}
             write(left, range(10 * number, 10 * number + 9))
             for server in left.values():
@@ -58,7 +58,7 @@ def test_rolling_upgrade_of_embedded_raft_servers(tmp_path):
     finally:
         for server in servers.values():
             server.process.kill()
-            server.process.wait(PATIENCE)
+            server.process.wait(WAIT_TIMEOUT)
 
 
 @pytest.mark.slow
@@ -73,7 +73,7 @@ def test_rolling_upgrade_of_key_value_store_members(tmp_path):
     counted, is_over = [0], threading.Event()
 
     def count():
-        with Client([server.clients for server in servers], timeout=PATIENCE) as client:
+        with Client([server.clients for server in servers], timeout=WAIT_TIMEOUT) as client:
             while not is_over.is_set():
                 counted.append(client.add("visits").result())
 
@@ -84,13 +84,13 @@ def test_rolling_upgrade_of_key_value_store_members(tmp_path):
             seen = len(counted)
             eventually(lambda seen=seen: len(counted) > seen + 3, "the client writes")
             server.process.terminate()
-            server.process.wait(PATIENCE)
+            server.process.wait(WAIT_TIMEOUT)
             server.code = PROJECT
             server.start()
             eventually(lambda server=server: is_ready(server), "the restarted server is ready")
     finally:
         is_over.set()
-        writer.join(2 * PATIENCE)
+        writer.join(2 * WAIT_TIMEOUT)
         for server in servers:
             server.kill()
     assert counted == list(range(len(counted)))
@@ -103,7 +103,7 @@ def test_watch_survives_an_upgrade_and_both_versions_accept_its_cursor(tmp_path)
     server.start()
     try:
         eventually(lambda: is_ready(server), "the old server is ready")
-        with Client([server.clients], timeout=PATIENCE) as client, client.watch() as watch:
+        with Client([server.clients], timeout=WAIT_TIMEOUT) as client, client.watch() as watch:
             client.put("a", b"1").result()
             keys = set()
             while "a" not in keys:
@@ -112,7 +112,7 @@ def test_watch_survives_an_upgrade_and_both_versions_accept_its_cursor(tmp_path)
             assert next(client.watch(after=of_a_new_one)).is_whole
 
             server.process.terminate()
-            server.process.wait(PATIENCE)
+            server.process.wait(WAIT_TIMEOUT)
             server.code = PROJECT
             server.start()
             eventually(lambda: is_ready(server), "the new server is ready")

@@ -9,7 +9,7 @@ import subprocess
 import sys
 from base64 import b64decode
 
-from tests.support.clusters import PATIENCE, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 
 NAMES = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
 
@@ -130,4 +130,4 @@ class Browser:
         self._out.close()
         self._in.close()
         self._process.terminate()
-        self._process.wait(PATIENCE)
+        self._process.wait(WAIT_TIMEOUT)

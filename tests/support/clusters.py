@@ -40,7 +40,7 @@ from pyraft.logstore import InmemStore
 from pyraft.snapshots import DiscardSnapshotStore, SnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport, Transport
 
-PATIENCE = 40.0
+WAIT_TIMEOUT = 40.0
 """Seconds to wait for an expected condition before the test fails."""
 
 
@@ -59,7 +59,7 @@ def config(timeout: float = 0.3, **changes: object) -> Config:
     return Config(**values)  # type: ignore[arg-type]
 
 
-ALONE = 0.05
+SINGLE_SERVER_TIMEOUT = 0.05
 """The timeout for single-server clusters, which need no heartbeats."""
 
 
@@ -81,7 +81,7 @@ class Recorder(FSM):
         self.applied = state.split(b"\n") if state else []
 
 
-class Gated(Recorder):
+class GatedRecorder(Recorder):
     """An FSM whose ``apply()`` sets ``inside`` and then blocks until ``gate`` is set."""
 
     def __init__(self) -> None:
@@ -95,7 +95,7 @@ class Gated(Recorder):
         return super().apply(log)
 
 
-def eventually(holds: Callable[[], object], what: str, timeout: float = PATIENCE) -> object:
+def eventually(holds: Callable[[], object], what: str, timeout: float = WAIT_TIMEOUT) -> object:
     """Poll until ``holds()`` is true and return its result. On timeout, fail with ``what`` and all stacks."""
     deadline = time.monotonic() + timeout
     while True:
@@ -125,7 +125,7 @@ def pyraft_threads() -> set[threading.Thread]:
 
 
 @contextmanager
-def leaves_no_thread():
+def assert_no_thread_leak():
     """Assert that every thread started in the block has exited.
 
     pyraft's threads must be gone when the block exits. Other threads get some time, because gRPC's exit
@@ -138,7 +138,7 @@ def leaves_no_thread():
     eventually(lambda: not set(threading.enumerate()) - before, "third-party threads have exited")
 
 
-class Eager:
+class EarlyElectionRandom:
     """A random source that shortens a server's first election timeout to speed up tests."""
 
     def __init__(self, rng: random.Random, timeout: float) -> None:
@@ -215,9 +215,9 @@ class Cluster:
         self._numbers = itertools.count(1)
         self.members: dict[str, Member] = {}
         for id in ids:
-            self._enrol(id)
+            self._add_member(id)
 
-    def _enrol(self, id: str, joins: bool = False) -> Member:
+    def _add_member(self, id: str, joins: bool = False) -> Member:
         address = f"{id}.test:1"
         if self._connect is not None:
             # Bind any free port. The transport holds it until the server starts.
@@ -264,7 +264,7 @@ class Cluster:
 
     def join(self, id: str) -> Member:
         """Start an additional server without a configuration."""
-        member = self._enrol(id, joins=True)
+        member = self._add_member(id, joins=True)
         self._start(member, is_eager=False)
         return member
 
@@ -293,7 +293,7 @@ class Cluster:
             member.raft = self._from_parts(member, transport)
         if is_eager:
             context = member.raft._node.context
-            context.rng = Eager(context.rng, self.settings.heartbeat_timeout)
+            context.rng = EarlyElectionRandom(context.rng, self.settings.heartbeat_timeout)
         member.raft.start()
 
     def _from_parts(self, member: Member, transport: Transport) -> Raft:
@@ -321,7 +321,7 @@ class Cluster:
         """Shut down the servers ``ids``."""
         futures = [self.members[id].raft.shutdown() for id in ids]
         for future in futures:
-            future.result(timeout=PATIENCE)
+            future.result(timeout=WAIT_TIMEOUT)
 
     def wipe(self, id: str) -> None:
         """Delete the data directory of a stopped server."""
@@ -337,13 +337,13 @@ class Cluster:
     def shutdown(self) -> None:
         """Shut down every server, regardless of its state."""
         for member in self.members.values():
-            if isinstance(member.fsm, Gated):
+            if isinstance(member.fsm, GatedRecorder):
                 member.fsm.gate.set()
         futures = [member.raft.shutdown() for member in self.members.values() if member.raft is not None]
         for transport in self._transports.values():
             transport.close()
         for future in futures:
-            future.exception(timeout=PATIENCE)
+            future.exception(timeout=WAIT_TIMEOUT)
         for id in self.members:
             self.close_store(id)
 
@@ -392,7 +392,7 @@ class Cluster:
         """Write through the current leader until ``count`` commands of at least ``size`` bytes are
         acknowledged.
         """
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT
         done = 0
         command = (b"command %d " % next(self._numbers)).ljust(size, b".")
         while done < count:
@@ -400,7 +400,7 @@ class Cluster:
                 f"{count} writes were not acknowledged in time: {self.describe()}"
             )
             try:
-                self.leader(among).raft.apply(command, timeout=PATIENCE).result(timeout=PATIENCE)
+                self.leader(among).raft.apply(command, timeout=WAIT_TIMEOUT).result(timeout=WAIT_TIMEOUT)
             except NotAppliedError:
                 continue
             except (OutcomeUnknownError, RaftShutdownError):
@@ -412,11 +412,11 @@ class Cluster:
 
     def change(self, ask: Callable[[Raft], RaftFuture[object]]) -> None:
         """Run the membership change ``ask(raft)`` on the leader, retrying if the leader changes."""
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT
         may_be_made = False
         while True:
             try:
-                ask(self.leader().raft).result(PATIENCE)
+                ask(self.leader().raft).result(WAIT_TIMEOUT)
                 return
             except (NotLeaderError, OutcomeUnknownError) as error:
                 assert time.monotonic() < deadline, f"the change was not made: {self.describe()}"
@@ -432,14 +432,14 @@ class Cluster:
         Successful commands are added to ``acknowledged``.
         """
         commands, futures = [], []
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT
         while not until():
             assert time.monotonic() < deadline, f"timed out waiting for the condition: {self.describe()}"
             commands.append((b"command %d " % next(self._numbers)).ljust(size, b"."))
             futures.append(member.raft.apply(commands[-1], timeout=0.1))
             if len(futures) % 4 == 0:
-                wait(futures[-1:], timeout=PATIENCE)
-        wait(futures, timeout=PATIENCE)
+                wait(futures[-1:], timeout=WAIT_TIMEOUT)
+        wait(futures, timeout=WAIT_TIMEOUT)
         for command, future in zip(commands, futures, strict=True):
             if future.exception(timeout=0) is None:
                 self.acknowledged.append(command)
@@ -476,9 +476,9 @@ def _tcp_transport(bind: str) -> Transport:
     return TcpTransport(bind)
 
 
-def alone(fsm: FSM | None = None, **changes: object) -> Raft:
+def start_single_server(fsm: FSM | None = None, **changes: object) -> Raft:
     """Start an in-memory single-server cluster and return the server once it is the leader."""
-    changes.setdefault("timeout", ALONE)
+    changes.setdefault("timeout", SINGLE_SERVER_TIMEOUT)
     cluster = Cluster(["n1"], settings=config(**changes), fsm=lambda: fsm or Recorder())
     raft = cluster.start().members["n1"].raft
     cluster.leader()

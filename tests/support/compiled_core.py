@@ -4,7 +4,7 @@ import pytest
 
 from pyraft.runtime.compiled import is_compiled
 
-replaces_a_part = pytest.mark.skipif(
+patches_core = pytest.mark.skipif(
     is_compiled(),
     reason="patches a method or constant of the core, which has no effect on compiled code",
 )

@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection
 
 from pyraft.server import Server
-from tests.support.clusters import PATIENCE, config
+from tests.support.clusters import WAIT_TIMEOUT, config
 from tests.support.ports import free_ports
 
 
@@ -33,7 +33,7 @@ def running(root, size=3, each=lambda id: {}, **options):
         ]
 
 
-class Answer:
+class HttpResult:
     def __init__(self, response):
         self.status = response.status
         self.headers = response.headers
@@ -48,14 +48,14 @@ class Answer:
         return int(self.headers["etag"].strip('"'))
 
 
-def ask(server, method, path, body=None, **headers):
+def send_http(server, method, path, body=None, **headers):
     """Send one request on a new connection and return the response."""
     host, port = server.clients.rsplit(":", 1)
-    connection = HTTPConnection(host, int(port), timeout=PATIENCE)
+    connection = HTTPConnection(host, int(port), timeout=WAIT_TIMEOUT)
     try:
         connection.request(
             method, path, body, {name.replace("_", "-"): value for name, value in headers.items()}
         )
-        return Answer(connection.getresponse())
+        return HttpResult(connection.getresponse())
     finally:
         connection.close()

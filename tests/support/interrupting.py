@@ -3,7 +3,7 @@
 import sys
 import threading
 
-from tests.support.nodes import PATIENCE
+from tests.support.nodes import WAIT_TIMEOUT
 
 
 def interrupted_at_each_line(function, make):
@@ -16,7 +16,7 @@ def interrupted_at_each_line(function, make):
     place, reached = 0, True
     while reached:
         run, intrude, check = make()
-        intruder = Intruder(intrude)
+        intruder = InterruptingThread(intrude)
         lines = 0
 
         def trace(frame, event, arg, place=place, intruder=intruder):
@@ -25,7 +25,7 @@ def interrupted_at_each_line(function, make):
                 return None
             if event == "line":
                 if lines == place:
-                    reached = intruder.come_in()
+                    reached = intruder.interrupt_now()
                 lines += 1
             return trace
 
@@ -42,7 +42,7 @@ def interrupted_at_each_line(function, make):
     assert place > 1, f"{function} was never interrupted"
 
 
-class Intruder:
+class InterruptingThread:
     """A thread that runs when signaled, or after half a second in case the code under test waits for it."""
 
     def __init__(self, intrude):
@@ -57,7 +57,7 @@ class Intruder:
             self._told.set()
         intrude()
 
-    def come_in(self):
+    def interrupt_now(self):
         """Signal the thread to run, and return False if it had already started on its own."""
         with self._inside:
             in_time = not self._told.is_set()
@@ -67,5 +67,5 @@ class Intruder:
 
     def has_left(self):
         self._told.set()
-        self._thread.join(PATIENCE)
+        self._thread.join(WAIT_TIMEOUT)
         return not self._thread.is_alive()

@@ -6,7 +6,7 @@ from pyraft.configuration import Configuration
 from pyraft.core.leader.leader import Leader
 from pyraft.core.rules.membership import MembershipChange
 from pyraft.core.state.events import (
-    AddressLookedAt,
+    AddressProbed,
     MembershipRequested,
     PeerMatched,
     StopRequested,
@@ -17,7 +17,7 @@ from pyraft.log import LogType
 from tests.support.nodes import S1_TO_S3, server
 
 
-class Steps:
+class SteppedLeader:
     """A leader ``s1`` whose peers acknowledge entries only under the test's control.
 
     Attributes:
@@ -36,7 +36,7 @@ class Steps:
         self.node.snapshots = None
         self.node.notifier.stop()
         self.node.notifier.run()  # from now on, futures resolve immediately on this thread
-        self.leader._begin()
+        self.leader._start()
         if not is_new:
             self.commit()
 
@@ -44,18 +44,18 @@ class Steps:
         self.spawned.append(name)
         if name.startswith("look-"):  # the probe of a member's new address finds no conflict
             changes = self.leader._changes
-            changes.looked(AddressLookedAt(changes._looking, None))
+            changes.on_address_checked(AddressProbed(changes._checking_address, None))
 
     def _meet(self, server):
         """Start replicating to ``server``, which immediately reports a match at index 1 unless ``is_silent``."""
         self._start_replicating(server)
         if not self.is_silent:
-            self.leader._peers.session_of(server.id).match_index = 1
+            self.leader._peers.replication(server.id).match_index = 1
 
     def hold(self, id, index=None):
         """Make peer ``id`` acknowledge the log up to ``index`` (default: the last entry)."""
         index = self.node.state.log.last.index if index is None else index
-        session = self.leader._peers.session_of(id)
+        session = self.leader._peers.replication(id)
         session.contact = self.node.runtime.now()
         self.leader._on_matched(PeerMatched(session, index))
 
@@ -70,7 +70,7 @@ class Steps:
         futures = [ApplyFuture(self.node.runtime) for _ in commands]
         for command, future in zip(commands, futures, strict=True):
             self.node.proposals.put((LogType.COMMAND, command, b"", future))
-        self.leader._appending.append_waiting()
+        self.leader._appender.append_queued()
         return futures
 
     def change(self, kind, id, address=None, timeout=None):
@@ -78,14 +78,14 @@ class Steps:
         deadline = None if timeout is None else self.node.runtime.now() + timeout
         change = MembershipChange(kind, id, address or id, force=True)  # no peer responds to heartbeats here
         self.leader._on_request(MembershipRequested(future, change, deadline))
-        self._find_nobody()
+        self._finish_address_probes()
         return future
 
-    def _find_nobody(self):
+    def _finish_address_probes(self):
         """Complete all pending probes of new member addresses with no response."""
         changes = self.leader._changes
-        while changes._looking is not None:
-            changes.looked(AddressLookedAt(changes._looking, None))
+        while changes._checking_address is not None:
+            changes.on_address_checked(AddressProbed(changes._checking_address, None))
 
     def transfer(self, target=None, address=None):
         future = RaftFuture(self.node.runtime)
@@ -95,10 +95,10 @@ class Steps:
     def pass_time(self, seconds):
         """Advance the clock while all peers keep responding to heartbeats."""
         self.node.runtime.at += seconds
-        for session in self.leader._leadership.sessions.values():
+        for session in self.leader._leadership.peers.values():
             session.contact = self.node.runtime.now()
         self.leader._on_timer()
-        self._find_nobody()
+        self._finish_address_probes()
 
     def serve(self, event):
         """Run the leader's loop on ``event``, then stop the loop."""
@@ -126,4 +126,4 @@ class Steps:
     @property
     def is_leaving(self):
         """Whether the leader is about to step down."""
-        return self.leader._departure is not None
+        return self.leader._step_down is not None

@@ -36,7 +36,7 @@ def terms(log: NodeLog) -> str:
     return "".join(str(log.term_at(index)) for index in range(1, log.last.index + 1))
 
 
-def end_of(drawn: str) -> LogPosition:
+def last_position(drawn: str) -> LogPosition:
     """Return the position of the last entry of the log ``drawn``."""
     return LogPosition(int(drawn[-1]), len(drawn)) if drawn else LogPosition(0, 0)
 

@@ -13,10 +13,10 @@ from pyraft.configuration import Configuration, Server
 from pyraft.core.apply.fsm_runner import FsmRunner
 from pyraft.core.context import NodeContext
 from pyraft.core.notifier import Notifier
-from pyraft.core.rules.election import Ballot
+from pyraft.core.rules.election import HardState
 from pyraft.core.rules.membership import Configurations
 from pyraft.core.state.events import ProposalsWaiting
-from pyraft.core.state.node_state import NodeState, encode_ballot
+from pyraft.core.state.node_state import NodeState, encode_hard_state
 from pyraft.core.state.proposals import ProposalQueue
 from pyraft.log import Log
 from pyraft.logstore import InmemStore
@@ -37,11 +37,11 @@ from pyraft.transport import InmemNetwork, InmemTransport
 from pyraft.transport.base import IncomingRpc
 from tests.support.logs import stored
 
-PATIENCE = 30.0
+WAIT_TIMEOUT = 30.0
 """Seconds to wait for an expected condition before the test fails."""
 
 
-def fail_here(futures, make_error):
+def fail_futures_inline(futures, make_error):
     """Fail ``futures`` on the calling thread instead of the notifier thread."""
     for future in futures:
         future.try_set_exception(make_error())
@@ -49,13 +49,13 @@ def fail_here(futures, make_error):
 
 def eventually(holds: Callable[[], object], what: str = "") -> None:
     """Poll until ``holds()`` is true, or fail after ``WAIT_TIMEOUT`` seconds."""
-    give_up_at = time.monotonic() + PATIENCE
+    give_up_at = time.monotonic() + WAIT_TIMEOUT
     while not holds():
         assert time.monotonic() < give_up_at, f"timed out waiting for: {what or holds}"
         time.sleep(0.001)
 
 
-class ClockRuntime(ThreadRuntime):
+class ManualClockRuntime(ThreadRuntime):
     """A thread runtime whose clock advances only when the test changes ``at``."""
 
     def __init__(self) -> None:
@@ -99,7 +99,7 @@ class GatedFSM(RecordingFSM):
 
     def apply(self, log: Log) -> object:
         self.inside.set()
-        assert self.gate.wait(PATIENCE)
+        assert self.gate.wait(WAIT_TIMEOUT)
         return super().apply(log)
 
 
@@ -151,7 +151,7 @@ class StallingStore(InmemStore):
     def store_logs(self, logs: Sequence[Log]) -> None:
         if not self.open.is_set():
             self.stalled.set()
-            assert self.open.wait(PATIENCE)
+            assert self.open.wait(WAIT_TIMEOUT)
         if self.error is not None:
             raise self.error
         super().store_logs(logs)
@@ -175,8 +175,8 @@ def server(
     if store is None:
         store = stored(drawn)
     if term or voted_for:
-        store.set(b"Ballot", encode_ballot(Ballot(term, voted_for)))
-    runtime = ClockRuntime()
+        store.set(b"Ballot", encode_hard_state(HardState(term, voted_for)))
+    runtime = ManualClockRuntime()
     state = NodeState(id, store, store)
     state.configurations = Configurations(configuration, 0, configuration, 0)
     inbox = runtime.inbox("main")
@@ -187,7 +187,7 @@ def server(
         state=state,
         inbox=inbox,
         proposals=ProposalQueue(runtime, NotifyChannel(inbox, ProposalsWaiting()), 100, 10_000),
-        fsm=FsmRunner(runtime, id, RecordingFSM(), state.log, lambda: None, fail_here),
+        fsm=FsmRunner(runtime, id, RecordingFSM(), state.log, lambda: None, fail_futures_inline),
         notifier=Notifier(runtime, id),
         spawn=lambda name, run: runtime.spawn(name, run),
     )
@@ -289,12 +289,12 @@ class ScriptedPeer:
         """Return all entries received so far, in order of arrival."""
         return [log for request in self.received(AppendEntriesRequest) for log in request.entries]
 
-    def sends(self, request: object, to: str = "s1", timeout: float = PATIENCE):
+    def sends(self, request: object, to: str = "s1", timeout: float = WAIT_TIMEOUT):
         """Send ``request`` to the server under test and return the response."""
         return self.transport.call(Server(to, to), request, timeout)
 
 
-class Stage:
+class ScriptedCluster:
     """A running server ``s1`` with scripted peers on an in-memory network."""
 
     def __init__(self, network: InmemNetwork, raft: Raft, fsm: FSM, store: InmemStore, peers) -> None:
@@ -310,7 +310,7 @@ class Stage:
         except KeyError:
             raise AttributeError(name) from None
 
-    def make_it_lead(self) -> None:
+    def become_leader(self) -> None:
         """Make s1 the leader through a transfer from the first peer, without waiting for an election timeout."""
         first = next(iter(self.peers.values()))
         first.sends(append_request(self.raft.term + 1, leader=first.id))
@@ -319,7 +319,7 @@ class Stage:
 
 
 @contextmanager
-def stage(
+def scripted_cluster(
     peers: Sequence[str] = ("s2", "s3"),
     *,
     store: InmemStore | None = None,
@@ -346,6 +346,6 @@ def stage(
         peer.votes = votes
     with ExitStack() as stack:
         raft = Raft(config, fsm, store, store, snapshots, transport)
-        stack.callback(lambda: raft.shutdown(timeout=5).exception(PATIENCE))
+        stack.callback(lambda: raft.shutdown(timeout=5).exception(WAIT_TIMEOUT))
         raft.start()
-        yield Stage(network, raft, fsm, store, scripted)
+        yield ScriptedCluster(network, raft, fsm, store, scripted)

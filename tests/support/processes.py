@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
-from tests.support.clusters import PATIENCE
+from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.ports import free_addresses
 
 _ROOT = Path(__file__).parent.parent.parent
@@ -66,7 +66,7 @@ class ServerProcess:
                 self._process.stdin.flush()
             except (BrokenPipeError, ValueError):
                 raise ServerDiedError(f"cannot send {do} to {self.id}: the process has exited") from None
-        return future.result(2 * PATIENCE)
+        return future.result(2 * WAIT_TIMEOUT)
 
     @property
     def has_ended(self) -> bool:
@@ -83,7 +83,7 @@ class ServerProcess:
             self._over = True
             self._process.stdin.close()
         try:
-            self._process.wait(PATIENCE)
+            self._process.wait(WAIT_TIMEOUT)
         finally:
             self.kill()
 
@@ -181,7 +181,7 @@ class Processes:
 
     def change(self, what: str, *arguments: str) -> None:
         """Run a membership or leadership change on the leader, retrying if the leader changes."""
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT
         may_be_made = False
         while (answer := self.leader().ask("change", what, *arguments)) != "ok":
             if answer == "ConfigError":
@@ -199,11 +199,11 @@ class Processes:
 
     def eventually(self, holds: Callable[[], Any], what: str, pause: float = 0.02) -> Any:
         """Poll until ``holds()`` is true and return its result."""
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT
         while not (found := holds()):
             dead = [id for id, server in list(self.running.items()) if server.has_ended]
             assert not [id for id in dead if id in self.running], f"{dead} exited unexpectedly\n{self.said()}"
-            assert time.monotonic() < deadline, f"not within {PATIENCE:g} s: {what}\n{self.said()}"
+            assert time.monotonic() < deadline, f"not within {WAIT_TIMEOUT:g} s: {what}\n{self.said()}"
             time.sleep(pause)
         return found
 

@@ -32,12 +32,12 @@ from pyraft import (
 from pyraft.snapshots import SnapshotSink
 from pyraft.transport import TcpTransport
 
-PATIENCE = 40.0
+WAIT_TIMEOUT = 40.0
 """The timeout for a command, in seconds."""
-_LAST_WORDS = 10.0
+_SHUTDOWN_TIMEOUT = 10.0
 """Seconds allowed for a graceful shutdown after stdin is closed."""
-_PIECE = 64 * 1024
-_BODY = bytes(range(256)) * (_PIECE // 256 - 1) + bytes(248)  # the part of a chunk after its number
+_CHUNK_BYTES = 64 * 1024
+_BODY = bytes(range(256)) * (_CHUNK_BYTES // 256 - 1) + bytes(248)  # the part of a chunk after its number
 
 
 class Ledger(FSM):
@@ -60,7 +60,7 @@ class Ledger(FSM):
         return hashlib.sha256(json.dumps(self.applied).encode()).hexdigest()
 
 
-class Vast(FSM):
+class LargeStateFSM(FSM):
     """An FSM whose state has as many MiB as the latest command specifies. Only a checksum is kept in memory."""
 
     def __init__(self) -> None:
@@ -72,11 +72,11 @@ class Vast(FSM):
         return self.mib
 
     def snapshot(self) -> FSMSnapshot:
-        return _VastSnapshot(self.mib)
+        return _LargeSnapshot(self.mib)
 
     def restore(self, source: BinaryIO) -> None:
         size = checksum = 0
-        while piece := source.read(_PIECE):
+        while piece := source.read(_CHUNK_BYTES):
             size += len(piece)
             checksum = zlib.crc32(piece, checksum)
         self.mib, self.checksum = size >> 20, checksum
@@ -85,18 +85,18 @@ class Vast(FSM):
         return f"{self.mib} MiB, {self.checksum:08x}"
 
 
-class _VastSnapshot(FSMSnapshot):
+class _LargeSnapshot(FSMSnapshot):
     def __init__(self, mib: int) -> None:
         self._mib = mib
 
     def persist(self, sink: SnapshotSink) -> None:
-        for piece in vast_pieces(self._mib):
+        for piece in large_state_chunks(self._mib):
             sink.write(piece)
 
 
-def vast_pieces(mib: int) -> Any:
+def large_state_chunks(mib: int) -> Any:
     """Yield a state of ``mib`` MiB in distinct chunks."""
-    for number in range((mib << 20) // _PIECE):
+    for number in range((mib << 20) // _CHUNK_BYTES):
         yield number.to_bytes(8, "big") + _BODY
 
 
@@ -108,7 +108,7 @@ def anonymous_bytes() -> int:
     raise RuntimeError("this kernel does not count anonymous memory")
 
 
-class MemoryWatch:
+class MemoryMonitor:
     """A thread that samples the anonymous memory of this process to track its peak."""
 
     def __init__(self) -> None:
@@ -120,7 +120,7 @@ class MemoryWatch:
             self._peak = max(self._peak, anonymous_bytes())
             time.sleep(0.005)
 
-    def start_anew(self) -> int:
+    def reset_peak(self) -> int:
         self._peak = now = anonymous_bytes()
         return now
 
@@ -128,18 +128,18 @@ class MemoryWatch:
         return max(self._peak, anonymous_bytes())
 
 
-class Orders:
+class CommandHandler:
     """The commands that the parent process can send. Each runs on its own thread."""
 
     def __init__(self, raft: Raft, fsm: Any) -> None:
         self._raft = raft
         self._fsm = fsm
-        self._memory = MemoryWatch() if isinstance(fsm, Vast) else None
+        self._memory = MemoryMonitor() if isinstance(fsm, LargeStateFSM) else None
 
     def write(self, number: int) -> str:
         """Apply ``number`` and return ``ok``, ``not applied`` or ``unknown``."""
         try:
-            self._raft.apply(b"%d" % number, timeout=PATIENCE).result(timeout=PATIENCE)
+            self._raft.apply(b"%d" % number, timeout=WAIT_TIMEOUT).result(timeout=WAIT_TIMEOUT)
         except NotAppliedError:
             return "not applied"
         except (OutcomeUnknownError, RaftShutdownError):
@@ -153,7 +153,7 @@ class Orders:
     def change(self, what: str, *arguments: str) -> str:
         """Run a membership or leadership change, and return ``ok`` or the name of the exception type."""
         try:
-            getattr(self._raft, what)(*arguments).result(timeout=PATIENCE)
+            getattr(self._raft, what)(*arguments).result(timeout=WAIT_TIMEOUT)
         except RaftError as error:
             return type(error).__name__
         return "ok"
@@ -161,13 +161,13 @@ class Orders:
     def snapshot(self) -> int:
         """Take a snapshot, unless the latest one is current, and return its index."""
         try:
-            return self._raft.snapshot().result(timeout=PATIENCE).index
+            return self._raft.snapshot().result(timeout=WAIT_TIMEOUT).index
         except NothingNewToSnapshotError:
             return self._raft.status().snapshot_index
 
     def last_index(self) -> int:
         """Wait for a barrier and return the last log index. Works only on the leader."""
-        self._raft.barrier().result(timeout=PATIENCE)
+        self._raft.barrier().result(timeout=WAIT_TIMEOUT)
         return self._raft.last_index
 
     def members(self) -> list[str]:
@@ -183,7 +183,7 @@ class Orders:
 
     def digest(self, index: int) -> str:
         """Return a digest of the state once ``index`` is applied."""
-        self._raft.wait_applied(index, PATIENCE)
+        self._raft.wait_applied(index, WAIT_TIMEOUT)
         return self._fsm.digest()
 
     def applied(self) -> list[int]:
@@ -191,7 +191,7 @@ class Orders:
 
     def measure(self) -> int:
         """Reset the peak and return the current anonymous memory, in bytes."""
-        return self._memory.start_anew()
+        return self._memory.reset_peak()
 
     def peak(self) -> int:
         return self._memory.peak()
@@ -200,7 +200,7 @@ class Orders:
 def main() -> None:
     settings = json.loads(sys.argv[1])
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
-    fsm = {"ledger": Ledger, "vast": Vast}[settings["fsm"]]()
+    fsm = {"ledger": Ledger, "vast": LargeStateFSM}[settings["fsm"]]()
     where: dict[str, Any] = {"address": settings["address"]}
     if settings["transport"] == "tcp":
         where = {"transport": TcpTransport(settings["address"])}
@@ -213,7 +213,7 @@ def main() -> None:
         **where,
     )
     raft.start()
-    orders = Orders(raft, fsm)
+    orders = CommandHandler(raft, fsm)
     speaking = threading.Lock()
 
     def answer(number: int, **text: Any) -> None:
@@ -228,10 +228,10 @@ def main() -> None:
 
     for line in sys.stdin:
         threading.Thread(target=obey, args=(json.loads(line),), daemon=True).start()
-    ending = threading.Timer(_LAST_WORDS, os._exit, (1,))
+    ending = threading.Timer(_SHUTDOWN_TIMEOUT, os._exit, (1,))
     ending.daemon = True
     ending.start()
-    raft.shutdown().result(timeout=_LAST_WORDS)
+    raft.shutdown().result(timeout=_SHUTDOWN_TIMEOUT)
     os._exit(0)
 
 

@@ -7,17 +7,17 @@ from collections.abc import Callable
 from typing import Any
 
 from pyraft.runtime.threads import ThreadRuntime
-from tests.support.nodes import PATIENCE
+from tests.support.nodes import WAIT_TIMEOUT
 
 
 def in_thread(run: Callable[[], Any]) -> Callable[[], Any]:
     """Start ``run`` on a new thread. Return a function that joins it and returns the result or exception."""
     outcome: list[Any] = []
-    thread = threading.Thread(target=_keeping(run, outcome), daemon=True)
+    thread = threading.Thread(target=_capture_outcome(run, outcome), daemon=True)
     thread.start()
 
     def joined() -> Any:
-        thread.join(PATIENCE)
+        thread.join(WAIT_TIMEOUT)
         assert outcome, "the thread did not finish in time"
         return outcome[0]
 
@@ -27,11 +27,11 @@ def in_thread(run: Callable[[], Any]) -> Callable[[], Any]:
 def on_pyraft_thread(run: Callable[[], Any]) -> Any:
     """Call ``run`` on a pyraft runtime thread and return its result or exception."""
     outcome: list[Any] = []
-    assert ThreadRuntime().spawn("pyraft-n1-fsm", _keeping(run, outcome)).join(PATIENCE)
+    assert ThreadRuntime().spawn("pyraft-n1-fsm", _capture_outcome(run, outcome)).join(WAIT_TIMEOUT)
     return outcome[0]
 
 
-def _keeping(run: Callable[[], Any], outcome: list[Any]) -> Callable[[], None]:
+def _capture_outcome(run: Callable[[], Any], outcome: list[Any]) -> Callable[[], None]:
     def keep() -> None:
         try:
             outcome.append(run())

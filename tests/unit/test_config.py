@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pyraft import Config, ConfigError
-from pyraft.config import LARGEST_MESSAGE_BYTES
+from pyraft.config import MAX_MESSAGE_BYTES
 
 SECONDS = [
     "heartbeat_timeout",
@@ -90,8 +90,8 @@ def test_pre_vote_must_be_a_bool(value):
     [
         ("election_timeout", {"election_timeout": 0.5}),
         ("leader_lease_timeout", {"heartbeat_timeout": 0.3, "election_timeout": 0.3}),
-        ("max_command_bytes", {"max_command_bytes": LARGEST_MESSAGE_BYTES + 1}),
-        ("max_append_bytes", {"max_append_bytes": LARGEST_MESSAGE_BYTES + 1}),
+        ("max_command_bytes", {"max_command_bytes": MAX_MESSAGE_BYTES + 1}),
+        ("max_append_bytes", {"max_append_bytes": MAX_MESSAGE_BYTES + 1}),
         ("max_proposal_bytes", {"max_proposal_bytes": 1000}),
         ("max_uncommitted_bytes", {"max_uncommitted_bytes": 1000}),
         ("heartbeat_timeout", {"heartbeat_timeout": 0.001, "leader_lease_timeout": 0.005}),

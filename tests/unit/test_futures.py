@@ -16,8 +16,8 @@ import pytest
 from pyraft.errors import ConfigError, LeadershipLostError, WouldDeadlockError
 from pyraft.futures import ApplyFuture, IndexFuture, RaftFuture, ShutdownFuture
 from pyraft.runtime.threads import ThreadRuntime
-from pyraft.runtime.waiters import alarm_of
-from tests.support.nodes import PATIENCE, eventually
+from pyraft.runtime.waiters import get_loop_waker
+from tests.support.nodes import WAIT_TIMEOUT, eventually
 from tests.support.threads import in_thread, on_pyraft_thread
 
 RUNTIME = ThreadRuntime()
@@ -54,7 +54,7 @@ def test_result_raises_the_error_and_exception_returns_it():
 
 def test_several_waiters_get_the_same_result():
     f = future()
-    waiters = [in_thread(lambda: f.result(PATIENCE)) for _ in range(5)]
+    waiters = [in_thread(lambda: f.result(WAIT_TIMEOUT)) for _ in range(5)]
     eventually(lambda: len(f._queue("_wakers")) == 5, "all waiters are registered")
 
     f.try_set_result("done")
@@ -120,11 +120,11 @@ def test_result_set_at_moment_of_timeout_is_returned():
 def test_blocking_callback_does_not_delay_waiter():
     f = future()
     entered, leave = threading.Event(), threading.Event()
-    f.add_done_callback(lambda _: (entered.set(), leave.wait(PATIENCE)))
-    waiter = in_thread(lambda: f.result(PATIENCE))
+    f.add_done_callback(lambda _: (entered.set(), leave.wait(WAIT_TIMEOUT)))
+    waiter = in_thread(lambda: f.result(WAIT_TIMEOUT))
     eventually(lambda: len(f._queue("_wakers")) == 1, "the waiter is registered")
     finisher = in_thread(lambda: f.try_set_result("done"))
-    assert entered.wait(PATIENCE)
+    assert entered.wait(WAIT_TIMEOUT)
 
     try:
         eventually(lambda: len(f._queue("_wakers")) == 0, "no waiter is left")
@@ -271,7 +271,7 @@ def test_exactly_one_of_many_concurrent_completions_wins():
         barrier = threading.Barrier(4)
 
         def finish(value, f=f, barrier=barrier):
-            barrier.wait(PATIENCE)
+            barrier.wait(WAIT_TIMEOUT)
             return value if f.try_set_result(value) else None
 
         threads = [in_thread(lambda value=value, finish=finish: finish(value)) for value in range(1, 5)]
@@ -296,7 +296,7 @@ def test_concurrent_futures_wait_separates_done_and_pending():
 
 def test_concurrent_futures_wait_is_woken():
     futures = [future() for _ in range(3)]
-    waiting = in_thread(lambda: concurrent.futures.wait(futures, timeout=PATIENCE))
+    waiting = in_thread(lambda: concurrent.futures.wait(futures, timeout=WAIT_TIMEOUT))
     eventually(
         lambda: all(f.__dict__.get("_lazy_waiters") for f in futures), "wait() is registered on every future"
     )
@@ -311,7 +311,7 @@ def test_concurrent_futures_wait_can_stop_at_the_first_error():
     futures = [future() for _ in range(2)]
     waiting = in_thread(
         lambda: concurrent.futures.wait(
-            futures, timeout=PATIENCE, return_when=concurrent.futures.FIRST_EXCEPTION
+            futures, timeout=WAIT_TIMEOUT, return_when=concurrent.futures.FIRST_EXCEPTION
         )
     )
     eventually(lambda: all(f.__dict__.get("_lazy_waiters") for f in futures))
@@ -329,7 +329,7 @@ def test_interrupted_wait_does_not_block_completion():
     finished = in_thread(lambda: f.try_set_result(7))
 
     assert finished()
-    assert f.result(PATIENCE) == 7
+    assert f.result(WAIT_TIMEOUT) == 7
 
 
 def test_completion_during_wait_is_delivered_when_condition_is_released():
@@ -350,7 +350,7 @@ def test_as_completed_yields_in_the_order_of_completion():
     first, second = future(), future()
     order = []
     ended = in_thread(
-        lambda: order.extend(concurrent.futures.as_completed([first, second], timeout=PATIENCE))
+        lambda: order.extend(concurrent.futures.as_completed([first, second], timeout=WAIT_TIMEOUT))
     )
     eventually(lambda: all(f.__dict__.get("_lazy_waiters") for f in (first, second)))
 
@@ -421,7 +421,7 @@ def test_timed_out_await_leaves_future_pending():
             await asyncio.wait_for(f, timeout=0.001)
         assert not f.done()
         asyncio.get_running_loop().call_soon(finish_later, f, "later")
-        return await asyncio.wait_for(f, PATIENCE)
+        return await asyncio.wait_for(f, WAIT_TIMEOUT)
 
     assert asyncio.run(main()) == "later"
 
@@ -501,7 +501,7 @@ def test_interrupted_task_does_not_block_others_in_its_batch():
 
     async def main():
         in_thread(lambda: [f.try_set_result("done") for f in (first, second)])()
-        await asyncio.sleep(PATIENCE)
+        await asyncio.sleep(WAIT_TIMEOUT)
 
     with closing(asyncio.new_event_loop()) as loop:
         task, other = loop.create_task(interrupted()), loop.create_task(wait())
@@ -510,7 +510,7 @@ def test_interrupted_task_does_not_block_others_in_its_batch():
         with pytest.raises(KeyboardInterrupt):
             loop.run_until_complete(sleeping)
 
-        assert loop.run_until_complete(asyncio.wait_for(other, PATIENCE)) == "done"
+        assert loop.run_until_complete(asyncio.wait_for(other, WAIT_TIMEOUT)) == "done"
         assert isinstance(task.exception(), KeyboardInterrupt)
         sleeping.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -626,11 +626,11 @@ def test_completion_while_loop_drains_queue_is_not_lost(moment):
         return await f
 
     async def main():
-        alarm_of(asyncio.get_running_loop())._done = FinishesLate()
+        get_loop_waker(asyncio.get_running_loop())._ready = FinishesLate()
         tasks = [asyncio.create_task(wait(f)) for f in (early, late)]
         await asyncio.sleep(0)
         finish_later(early, "early")
-        return await asyncio.wait_for(asyncio.gather(*tasks), PATIENCE)
+        return await asyncio.wait_for(asyncio.gather(*tasks), WAIT_TIMEOUT)
 
     assert asyncio.run(main()) == ["early", "late"]
 
@@ -705,10 +705,10 @@ def test_index_is_available_when_fsm_raises():
 
 def test_shutdown_future_also_waits_for_last_thread():
     leave = threading.Event()
-    last = RUNTIME.spawn("pyraft-n1-main", lambda: leave.wait(PATIENCE))
+    last = RUNTIME.spawn("pyraft-n1-main", lambda: leave.wait(WAIT_TIMEOUT))
     f = ShutdownFuture(RUNTIME, lambda: last)
     f.set_result(None)
-    waiter = in_thread(lambda: (f.result(PATIENCE), last.join(0)))
+    waiter = in_thread(lambda: (f.result(WAIT_TIMEOUT), last.join(0)))
 
     leave.set()
 
@@ -737,4 +737,4 @@ def test_interrupted_wakeup_does_not_strand_waiters_in_same_loop():
     async def awaited(one):
         return await one
 
-    assert asyncio.run(asyncio.wait_for(main(), PATIENCE)) == ([1, 2], 1)
+    assert asyncio.run(asyncio.wait_for(main(), WAIT_TIMEOUT)) == ([1, 2], 1)

@@ -3,7 +3,7 @@
 import pytest
 
 from pyraft.metrics import BOUNDS, COUNTER, GAUGE, HISTOGRAM, METRICS, Histogram, Metrics, quantile
-from tests.support.clusters import alone
+from tests.support.clusters import start_single_server
 
 
 def measured(*seconds):
@@ -59,7 +59,7 @@ def test_reported_metrics_match_the_table():
             expected.add(metric.name)
     assert len({metric.name for metric in METRICS}) == len(METRICS)
 
-    raft = alone()
+    raft = start_single_server()
     try:
         assert set(raft.metrics()) == expected
     finally:

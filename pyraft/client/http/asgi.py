@@ -8,15 +8,15 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from ...errors import NotDeliveredError, TransportError
-from .transport import Place, Question, Refused, Reply, TooLateError, Wire
+from .transport import Endpoint, HttpRequest, HttpResponse, HttpTransport, RequestExpiredError, StatusError
 
-App = Callable[[dict[str, Any], Callable[[], Any], Callable[[Any], Any]], Awaitable[None]]
+AsgiApp = Callable[[dict[str, Any], Callable[[], Any], Callable[[Any], Any]], Awaitable[None]]
 
 
-class AppWire(Wire):
+class AsgiTransport(HttpTransport):
     """A transport that runs an ASGI application on the calling thread, one request at a time."""
 
-    def __init__(self, new_app: Callable[[], App]) -> None:
+    def __init__(self, new_app: Callable[[], AsgiApp]) -> None:
         """Create a transport with its own application from ``new_app``, because an application is tied to one
         event loop.
         """
@@ -26,31 +26,31 @@ class AppWire(Wire):
         self._is_closed = False
         # The thread that pops this item owns the loop. A lock could deadlock, because the garbage collector
         # may call ``close`` at any point.
-        self._free = [True]
+        self._loop_token = [True]
 
-    def ask(self, place: Place, question: Question, seconds: float) -> Reply:
+    def request(self, endpoint: Endpoint, request: HttpRequest, seconds: float) -> HttpResponse:
         with self._using_loop():
-            if not question.may_go():
-                raise TooLateError("the deadline passed before the request was sent")
-            exchange = _Exchange(question)
+            if not request.should_send():
+                raise RequestExpiredError("the deadline passed before the request was sent")
+            exchange = _Exchange(request)
             self._run(lambda: self._app(exchange.scope, exchange.receive, exchange.send), seconds)
-            return exchange.reply()
+            return exchange.response()
 
-    def follow(self, place: Place, question: Question, silence: float) -> Iterator[bytes]:
+    def stream(self, endpoint: Endpoint, request: HttpRequest, idle_timeout: float) -> Iterator[bytes]:
         with self._using_loop():
-            yield from self._follow(question, silence)
+            yield from self._stream(request, idle_timeout)
 
-    def _follow(self, question: Question, silence: float) -> Iterator[bytes]:
-        exchange = _Exchange(question)
-        running = self._loop.create_task(_finish(self._app, exchange))
+    def _stream(self, request: HttpRequest, idle_timeout: float) -> Iterator[bytes]:
+        exchange = _Exchange(request)
+        running = self._loop.create_task(_run_app(self._app, exchange))
         try:
             rest = b""
-            while (piece := self._run(exchange.pieces.get, silence)) is not None:
-                *lines, rest = (rest + piece).split(b"\n")
+            while (chunk := self._run(exchange.chunks.get, idle_timeout)) is not None:
+                *lines, rest = (rest + chunk).split(b"\n")
                 if exchange.status == 200:
                     yield from (line + b"\n" for line in lines)
             if exchange.status != 200:
-                raise Refused(exchange.reply())
+                raise StatusError(exchange.response())
         finally:
             running.cancel()
             self._loop.run_until_complete(asyncio.wait([running]))
@@ -71,20 +71,20 @@ class AppWire(Wire):
     @contextmanager
     def _using_loop(self) -> Iterator[None]:
         try:
-            self._free.pop()
+            self._loop_token.pop()
         except IndexError:
             raise NotDeliveredError("the client is closed") from None
         try:
             yield
         finally:
-            self._free.append(True)
+            self._loop_token.append(True)
             if self._is_closed:
                 self._close_loop()
 
     def _close_loop(self) -> None:
         """Close the loop to free its file descriptors. If the loop is in use, its owner closes it on release."""
         with suppress(IndexError):
-            self._free.pop()
+            self._loop_token.pop()
             self._loop.close()
 
     def __del__(self) -> None:
@@ -110,29 +110,29 @@ class AppWire(Wire):
 class _Exchange:
     """The ASGI side of one request and its response."""
 
-    def __init__(self, question: Question) -> None:
-        path, _, query = question.target.partition("?")
-        headers = {"host": "localhost", "content-length": str(len(question.body)), **question.headers}
+    def __init__(self, request: HttpRequest) -> None:
+        path, _, query = request.target.partition("?")
+        headers = {"host": "localhost", "content-length": str(len(request.body)), **request.headers}
         self.scope = {
             "type": "http",
-            "method": question.method,
+            "method": request.method,
             "path": path,
             "raw_path": path.encode(),
             "query_string": query.encode(),
             "headers": [(name.encode(), value.encode()) for name, value in headers.items()],
         }
         self.status = 0
-        self.pieces: asyncio.Queue[bytes | None] = asyncio.Queue()
+        self.chunks: asyncio.Queue[bytes | None] = asyncio.Queue()
         self._headers: dict[str, str] = {}
         self._body: list[bytes] = []
-        self._question: Question | None = question
+        self._request: HttpRequest | None = request
 
     async def receive(self) -> dict[str, Any]:
         """Return the request body on the first call, and block until canceled on later calls."""
-        if self._question is None:
+        if self._request is None:
             await asyncio.Event().wait()
-        assert self._question is not None
-        body, self._question = self._question.body, None
+        assert self._request is not None
+        body, self._request = self._request.body, None
         return {"type": "http.request", "body": body, "more_body": False}
 
     async def send(self, message: dict[str, Any]) -> None:
@@ -146,17 +146,17 @@ class _Exchange:
         body = message.get("body", b"")
         if self.status != 200 or "text/event-stream" not in self._headers.get("content-type", ""):
             self._body.append(body)
-        self.pieces.put_nowait(body)
+        self.chunks.put_nowait(body)
         await asyncio.sleep(0)
 
-    def reply(self) -> Reply:
+    def response(self) -> HttpResponse:
         """Return the complete response."""
-        return Reply(self.status, self._headers, b"".join(self._body))
+        return HttpResponse(self.status, self._headers, b"".join(self._body))
 
 
-async def _finish(app: App, exchange: _Exchange) -> None:
+async def _run_app(app: AsgiApp, exchange: _Exchange) -> None:
     """Run the application, then mark the end of the response."""
     try:
         await app(exchange.scope, exchange.receive, exchange.send)
     finally:
-        exchange.pieces.put_nowait(None)
+        exchange.chunks.put_nowait(None)

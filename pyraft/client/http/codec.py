@@ -6,28 +6,28 @@ from typing import Any
 
 from ...errors import ConfigError, OutcomeUnknownError, RaftError
 from ...store.codec import read_answer, unpack
-from .transport import Place, Reply
+from .transport import Endpoint, HttpResponse
 
 
-def outcome_of(answer: bytes) -> tuple[Any, RaftError | None]:
+def decode_result(result: bytes) -> tuple[Any, RaftError | None]:
     """Decode an encoded result into ``(value, None)`` or ``(None, error)``."""
     try:
-        return read_answer(answer), None
+        return read_answer(result), None
     except RaftError as error:
         # The traceback would keep the future alive, and its frames are of no use to the caller.
         return None, error.with_traceback(None)
 
 
-def fields_of(place: Place, reply: Reply, count: int) -> list[Any]:
+def decode_fields(endpoint: Endpoint, response: HttpResponse, count: int) -> list[Any]:
     """Decode a response body of the form ``[version, ...]`` with at least ``count`` fields.
 
     Raises:
         OutcomeUnknownError: The body has another form.
     """
     try:
-        fields = unpack(reply.body)
+        fields = unpack(response.body)
     except ConfigError:
         fields = None
     if not isinstance(fields, list) or len(fields) < count or fields[0] != 1:
-        raise OutcomeUnknownError(f"{place} sent a response that is not in pyraft's format")
+        raise OutcomeUnknownError(f"{endpoint} sent a response that is not in pyraft's format")
     return fields

@@ -7,39 +7,41 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from ...errors import NotDeliveredError, RaftError, TransportError
-from .endpoints import Servers
-from .retry import RetryPolicy, error_of
-from .transport import Place, Question, Refused, Wire, parse_events
+from .endpoints import EndpointPool
+from .retry import RetryPolicy, response_error
+from .transport import Endpoint, HttpRequest, HttpTransport, StatusError, parse_events
 
 if TYPE_CHECKING:
     from ...runtime import Runtime, Task
 
-_SILENCE = 15.0
+_IDLE_TIMEOUT = 15.0
 """The idle timeout in seconds. Servers send a keepalive every 5 seconds."""
 
 
-class Follower(ABC):
+class EventStream(ABC):
     """A thread that reads server-sent events and reconnects until it is stopped."""
 
-    def __init__(self, runtime: Runtime, wire: Wire, servers: Servers, name: str) -> None:
+    def __init__(
+        self, runtime: Runtime, transport: HttpTransport, endpoints: EndpointPool, name: str
+    ) -> None:
         self._runtime = runtime
-        self._wire = wire
-        self._servers = servers
+        self._transport = transport
+        self._endpoints = endpoints
         self._name = name
-        self._retry = RetryPolicy(servers, runtime, name)
-        self._is_over = False
+        self._retry = RetryPolicy(endpoints, runtime, name)
+        self._is_stopped = False
         self._task: Task | None = None
 
     @abstractmethod
-    def question(self) -> tuple[str, Mapping[str, str]]:
+    def next_request(self) -> tuple[str, Mapping[str, str]]:
         """Return the target and the headers for the next connection."""
 
     @abstractmethod
-    def take(self, id: str, data: dict[str, Any]) -> None:
+    def on_event(self, id: str, data: dict[str, Any]) -> None:
         """Handle an event."""
 
     @abstractmethod
-    def fail(self, error: RaftError) -> bool:
+    def on_rejection(self, error: RaftError) -> bool:
         """Handle a final rejection, and return whether to keep retrying anyway."""
 
     def start(self) -> None:
@@ -50,43 +52,43 @@ class Follower(ABC):
         """Stop the stream. Thread-safe and non-blocking."""
         if self._runtime.is_forked():
             return  # A forked child shares the connection with its parent.
-        self._is_over = True
-        self._wire.close()
+        self._is_stopped = True
+        self._transport.close()
 
     def _run(self) -> None:
-        while not self._is_over:
-            error = self._listen(self._retry.place)
-            if error is not None and not self.fail(error):
+        while not self._is_stopped:
+            error = self._listen(self._retry.endpoint)
+            if error is not None and not self.on_rejection(error):
                 break
             self._retry.rotate()
-        self._wire.close()
+        self._transport.close()
 
-    def _listen(self, place: Place) -> RaftError | None:
+    def _listen(self, endpoint: Endpoint) -> RaftError | None:
         """Read events from ``endpoint`` until the stream ends.
 
         Return an error if other servers would reject it too.
         """
-        target, headers = self.question()
+        target, headers = self.next_request()
         try:
-            lines = self._wire.follow(place, Question("GET", target, b"", headers), _SILENCE)
-            for id, data in parse_events(self._noting_members(place, lines)):
+            lines = self._transport.stream(endpoint, HttpRequest("GET", target, b"", headers), _IDLE_TIMEOUT)
+            for id, data in parse_events(self._tracking_members(endpoint, lines)):
                 self._retry.record_success()
-                self.take(id, data)
-        except Refused as refused:
-            if self._retry.is_final(place, refused.reply):
-                return error_of(place, refused.reply)
+                self.on_event(id, data)
+        except StatusError as rejection:
+            if self._retry.is_final(endpoint, rejection.response):
+                return response_error(endpoint, rejection.response)
         except NotDeliveredError:
-            self._retry.record_unreachable(place)
+            self._retry.record_unreachable(endpoint)
         except (TransportError, ValueError, KeyError, TypeError, AttributeError):
             pass  # The connection broke, or the peer is not a pyraft server. Try the next one.
         return None
 
-    def _noting_members(self, place: Place, lines: Iterable[bytes]) -> Iterator[bytes]:
+    def _tracking_members(self, endpoint: Endpoint, lines: Iterable[bytes]) -> Iterator[bytes]:
         """Yield ``lines`` while driving member discovery, because a client that only watches gets no other
         responses.
         """
         for line in lines:
             if line.startswith(b"members: "):
-                self._servers.note_members(line[9:].decode().strip())
-            self._servers.see(place)
+                self._endpoints.record_members_version(line[9:].decode().strip())
+            self._endpoints.record_response(endpoint)
             yield line

@@ -19,33 +19,33 @@ from ...errors import (
     StateFullError,
     UnsupportedProtocolError,
 )
-from .transport import Place, Reply
+from .transport import Endpoint, HttpResponse
 
 if TYPE_CHECKING:
     import random
 
     from ...runtime import Runtime
-    from .endpoints import Servers
+    from .endpoints import EndpointPool
 
 
-_LONGEST_PAUSE = 1.0
-_FIRST_PAUSE = 0.01
+_MAX_BACKOFF = 1.0
+_INITIAL_BACKOFF = 0.01
 _SLOW_SECONDS = 0.4
 """An attempt that lasts this long counts as slow. The value is below the shortest attempt timeout."""
-_NOT_DONE = (408, 429, 503)
-_WILL_NOT = (501, 507)
+_RETRYABLE_STATUSES = (408, 429, 503)
+_FINAL_STATUSES = (501, 507)
 """Any other status from 500 up leaves the outcome unknown: servers send 500 and 504, and proxies many more."""
-_HOPE_SECONDS = 5.0
+_DENIAL_GRACE_SECONDS = 5.0
 """Seconds to keep retrying denials while another server is unreachable, because that server may be
 restarting.
 """
-_FORGOTTEN_SECONDS = 10.0
+_DENIAL_RESET_SECONDS = 10.0
 """Seconds after which earlier denials are forgotten, because the servers' settings may have changed."""
-_LEAST_REFUSALS = 3
+_MIN_DENIALS = 3
 """Behind a load balancer, each connection to the same endpoint may reach a different server."""
 
 
-class Pace:
+class RetryBackoff:
     """Exponential backoff: 0, 10, 20, 40 ms and so on up to a second, each shortened by up to half at random."""
 
     def __init__(self, rng: random.Random) -> None:
@@ -56,46 +56,50 @@ class Pace:
         """Reset the backoff after a success."""
         self.failures = 0
 
-    def pause(self) -> float:
+    def next_delay(self) -> float:
         """Record a failure, and return the seconds to wait before the next attempt."""
         self.failures += 1
         if self.failures == 1:
             return 0.0
-        longest = min(_FIRST_PAUSE * 2 ** min(self.failures - 2, 10), _LONGEST_PAUSE)
-        return longest * self._rng.uniform(0.5, 1.0)
+        ceiling = min(_INITIAL_BACKOFF * 2 ** min(self.failures - 2, 10), _MAX_BACKOFF)
+        return ceiling * self._rng.uniform(0.5, 1.0)
 
 
-class Patience:
+class AttemptTimeout:
     """The timeout of a single attempt, which doubles after each slow failure because the network may be slow.
 
     An immediate failure, such as a refused connection, is no evidence of latency and leaves it unchanged.
     """
 
-    def __init__(self, least: float, longest: float, runtime: Runtime) -> None:
-        self._least = least
-        self._longest = longest
+    def __init__(self, minimum: float, maximum: float, runtime: Runtime) -> None:
+        self._minimum = minimum
+        self._maximum = maximum
         self._now = runtime.now
-        self._asked_at = 0.0
-        self._misses = 0
+        self._started_at = 0.0
+        self._slow_failures = 0
 
-    def begin(self, most: float = inf) -> float:
+    def start(self, limit: float = inf) -> float:
         """Start an attempt and return its timeout, capped at ``limit`` but never below the minimum."""
-        self._asked_at = self._now()
-        return min(self._least * 2 ** min(self._misses, 10), self._longest, max(most, self._least))
+        self._started_at = self._now()
+        return min(
+            self._minimum * 2 ** min(self._slow_failures, 10), self._maximum, max(limit, self._minimum)
+        )
 
     def reset(self) -> None:
         """Reset the timeout after a response."""
-        self._misses = 0
+        self._slow_failures = 0
 
-    def miss(self) -> None:
+    def record_failure(self) -> None:
         """Record a failed attempt. Only a slow failure doubles the next timeout."""
-        self._misses += self._now() - self._asked_at >= _SLOW_SECONDS
+        self._slow_failures += self._now() - self._started_at >= _SLOW_SECONDS
 
 
 class RetryPolicy:
     """Backoff, server rotation and classification of rejections for one failover loop. Not thread-safe."""
 
-    def __init__(self, servers: Servers, runtime: Runtime, name: str, *, fail_fast: bool = False) -> None:
+    def __init__(
+        self, endpoints: EndpointPool, runtime: Runtime, name: str, *, fail_fast: bool = False
+    ) -> None:
         """Create a policy whose jitter comes from the random stream ``name``.
 
         Args:
@@ -103,50 +107,50 @@ class RetryPolicy:
                 each has denied it or was unreachable. By default a failed server is skipped for a while, and an
                 unreachable one gets a few seconds to come back.
         """
-        self._servers = servers
+        self._endpoints = endpoints
         self._runtime = runtime
         self._now = runtime.now
         self._fail_fast = fail_fast
-        self._pace = Pace(runtime.random(name))
-        self._place: Place | None = None
-        self._closed: set[Place] = set()
-        self._count = 0
+        self._backoff = RetryBackoff(runtime.random(name))
+        self._endpoint: Endpoint | None = None
+        self._denied: set[Endpoint] = set()
+        self._denials = 0
         self._since = -inf
-        self._latest_at = -inf
-        self._latest = ""
+        self._last_denial_at = -inf
+        self._last_denial = ""
 
     @property
-    def place(self) -> Place:
+    def endpoint(self) -> Endpoint:
         """The server for the current attempt."""
-        if self._place is None:
-            self._place = self._servers.first()
-        return self._place
+        if self._endpoint is None:
+            self._endpoint = self._endpoints.first()
+        return self._endpoint
 
     def prefer_leader(self) -> None:
         """Send the next request to the leader, if it is known."""
-        self._place = self._servers.leader or self._place
+        self._endpoint = self._endpoints.leader or self._endpoint
 
     def record_success(self) -> None:
         """Reset the backoff and forget earlier rejections."""
-        self._pace.reset()
-        self._latest = ""
-        self._begin()
+        self._backoff.reset()
+        self._last_denial = ""
+        self._reset_denials()
 
-    def record_unreachable(self, place: Place) -> None:
+    def record_unreachable(self, endpoint: Endpoint) -> None:
         """Record that ``endpoint`` did not respond."""
         if self._fail_fast:
-            self._closed.add(place)
+            self._denied.add(endpoint)
         else:
-            self._servers.avoid(place)
+            self._endpoints.avoid(endpoint)
 
-    def rotate(self, longest_pause: float = inf) -> None:
+    def rotate(self, max_delay: float = inf) -> None:
         """Switch to the next server and wait for the backoff, but no more than ``max_delay`` seconds."""
-        self._place = self._servers.after(self.place)
-        pause = min(self._pace.pause(), longest_pause)
-        if pause > 0:
-            self._runtime.signal().wait(pause)
+        self._endpoint = self._endpoints.after(self.endpoint)
+        delay = min(self._backoff.next_delay(), max_delay)
+        if delay > 0:
+            self._runtime.signal().wait(delay)
 
-    def is_final(self, place: Place, reply: Reply, *, can_repeat: bool = True) -> bool:
+    def is_final(self, endpoint: Endpoint, response: HttpResponse, *, can_repeat: bool = True) -> bool:
         """Record the rejection ``response`` from ``endpoint``, and return whether the caller must stop
         retrying.
 
@@ -154,47 +158,49 @@ class RetryPolicy:
             can_repeat: False for a write without a session, which would be applied twice. The caller must
                 have checked that the rejection comes from a server rather than a proxy.
         """
-        if not reply.is_closed_to_us:
-            self._begin()  # This server grants access, so earlier denials no longer count.
-            return not (is_for_another(reply) if can_repeat else reply.status in _NOT_DONE)
+        if not response.is_denial:
+            self._reset_denials()  # This server grants access, so earlier denials no longer count.
+            return not (is_retryable(response) if can_repeat else response.status in _RETRYABLE_STATUSES)
         if self._fail_fast:
-            self._closed.add(place)
-            return self._closed.issuperset(self._servers.all)
-        self._servers.avoid(place)
-        if self._now() - self._latest_at > _FORGOTTEN_SECONDS:
-            self._begin()
-        self._latest_at, self._latest = self._now(), str(error_of(place, reply))
-        self._closed.add(place)
-        self._count += 1
-        have_all = self._closed.issuperset(self._servers.all) and self._count >= _LEAST_REFUSALS
-        if not have_all and self._latest_at - self._since < _HOPE_SECONDS:
+            self._denied.add(endpoint)
+            return self._denied.issuperset(self._endpoints.all)
+        self._endpoints.avoid(endpoint)
+        if self._now() - self._last_denial_at > _DENIAL_RESET_SECONDS:
+            self._reset_denials()
+        self._last_denial_at, self._last_denial = self._now(), str(response_error(endpoint, response))
+        self._denied.add(endpoint)
+        self._denials += 1
+        all_denied = self._denied.issuperset(self._endpoints.all) and self._denials >= _MIN_DENIALS
+        if not all_denied and self._last_denial_at - self._since < _DENIAL_GRACE_SECONDS:
             return False
-        self._begin()
+        self._reset_denials()
         return True
 
     def explain(self, error: Exception) -> str:
         """Describe the last error, followed by the last denial of access, which may be the actual cause."""
         text = f"Last error: {error}"
-        return text if self._latest in text else f"{text}. {self._latest}"
+        return text if self._last_denial in text else f"{text}. {self._last_denial}"
 
-    def _begin(self) -> None:
-        self._closed.clear()
-        self._count = 0
+    def _reset_denials(self) -> None:
+        self._denied.clear()
+        self._denials = 0
         self._since = self._now()
 
 
-def is_for_another(reply: Reply) -> bool:
+def is_retryable(response: HttpResponse) -> bool:
     """Return whether another server, or a later attempt, may respond differently."""
-    return reply.status in _NOT_DONE or (reply.status >= 500 and reply.status not in _WILL_NOT)
+    return response.status in _RETRYABLE_STATUSES or (
+        response.status >= 500 and response.status not in _FINAL_STATUSES
+    )
 
 
-def error_of(place: Place, reply: Reply, session: int = 0) -> RaftError:
+def response_error(endpoint: Endpoint, response: HttpResponse, session: int = 0) -> RaftError:
     """Return the exception that corresponds to an unsuccessful response."""
-    text = f"{place} responded: {reason_of(reply)}"
-    match reply.status:
+    text = f"{endpoint} responded: {error_text(response)}"
+    match response.status:
         case 410:
             return SessionEndedError(session)
-        case _ if session and reply.lacks_receipt:  # A proxy may have forwarded the commands first.
+        case _ if session and response.lacks_receipt:  # A proxy may have forwarded the commands first.
             return OutcomeUnknownError(text)
         case 413:
             return CommandTooLargeError(text)
@@ -202,29 +208,29 @@ def error_of(place: Place, reply: Reply, session: int = 0) -> RaftError:
             return UnsupportedProtocolError(text)
         case 507:
             return StateFullError("sessions")
-        case status if status in _NOT_DONE and is_of_server(reply):
+        case status if status in _RETRYABLE_STATUSES and is_from_server(response):
             return NotAppliedError(text)
-        case _ if is_for_another(reply):
+        case _ if is_retryable(response):
             return OutcomeUnknownError(text)
     return ConfigError(text)
 
 
-def is_of_server(reply: Reply) -> bool:
+def is_from_server(response: HttpResponse) -> bool:
     """Return whether a rejection comes from a pyraft server.
 
     Some proxies also return 503 when a server dies before responding, and the request may then have been
     applied.
     """
     # The error bodies of proxies have additional fields.
-    return reply.has_receipt or [*reply.details] == ["error"]
+    return response.has_receipt or [*response.details] == ["error"]
 
 
-def reason_of(reply: Reply) -> str:
+def error_text(response: HttpResponse) -> str:
     """Return the error text of a server, or the start of a proxy's error page."""
-    reason = reply.details.get("error") or reply.body[:200].decode(errors="replace").strip()
-    return str(reason or f"status {reply.status}")
+    reason = response.details.get("error") or response.body[:200].decode(errors="replace").strip()
+    return str(reason or f"status {response.status}")
 
 
-def not_yet(place: Place) -> str:
+def no_response_yet(endpoint: Endpoint) -> str:
     """Describe a request that has had neither a response nor an error yet."""
-    return f"{place} has not responded yet"
+    return f"{endpoint} has not responded yet"

@@ -8,7 +8,7 @@ from ...runtime import Runtime
 from ...transport.tls import Certificates, Tls, build_context
 
 
-class Contexts:
+class TlsContexts:
     """A source of TLS contexts that follows certificate rotation.
 
     Call it for each new connection. Thread-safe.

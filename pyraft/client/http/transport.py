@@ -31,15 +31,15 @@ from ...errors import NotDeliveredError, TransportError
 if TYPE_CHECKING:
     from ...runtime import Runtime
 
-_MOST_ANSWER_BYTES = 64 << 20
-_MOST_LINE_BYTES = 64 << 20
-_PIECE_BYTES = 512 * 1024
+_MAX_RESPONSE_BYTES = 64 << 20
+_MAX_LINE_BYTES = 64 << 20
+_CHUNK_BYTES = 512 * 1024
 CONNECT_SECONDS = 3.0
-_BEGIN_SECONDS = 4.0
+_STREAM_START_SECONDS = 4.0
 """The initial timeout for the headers of a streaming response, which servers send immediately."""
 
 
-class Place(NamedTuple):
+class Endpoint(NamedTuple):
     """The address at which a server listens for clients."""
 
     host: str
@@ -50,21 +50,21 @@ class Place(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class HttpRequest:
     """An HTTP request. ``target`` is the percent-encoded path and query."""
 
     method: str
     target: str
     body: bytes = b""
     headers: Mapping[str, str] = field(default_factory=dict)
-    may_go: Callable[[], bool] = lambda: True
+    should_send: Callable[[], bool] = lambda: True
     """Checked just before the first byte is sent, because the caller may have timed out while connecting."""
     wants_receipt: bool = False
     """Add a nonce, which a server repeats in an error response to prove that the error is its own."""
 
 
 @dataclass(frozen=True, slots=True)
-class Reply:
+class HttpResponse:
     """An HTTP response. Header names are lowercase."""
 
     status: int
@@ -85,16 +85,16 @@ class Reply:
         return found if isinstance(found, dict) else {}
 
     @property
-    def is_closed_to_us(self) -> bool:
+    def is_denial(self) -> bool:
         """Whether the server rejects the client's credentials or the host name, or does not know the route."""
         return self.status in (401, 403, 404, 405, 421)
 
 
-class Wire(ABC):
+class HttpTransport(ABC):
     """A transport that carries one request at a time. Only ``interrupt`` and ``close`` are thread-safe."""
 
     @abstractmethod
-    def ask(self, place: Place, question: Question, seconds: float) -> Reply:
+    def request(self, endpoint: Endpoint, request: HttpRequest, seconds: float) -> HttpResponse:
         """Send a request to ``endpoint``, and return the response within ``seconds``.
 
         Raises:
@@ -103,7 +103,7 @@ class Wire(ABC):
         """
 
     @abstractmethod
-    def follow(self, place: Place, question: Question, silence: float) -> Iterator[bytes]:
+    def stream(self, endpoint: Endpoint, request: HttpRequest, idle_timeout: float) -> Iterator[bytes]:
         """Yield the lines of a streaming response, waiting at most ``idle_timeout`` seconds for each.
 
         Raises:
@@ -120,7 +120,7 @@ class Wire(ABC):
         """Abort the request in flight and reject later ones. Thread-safe."""
 
 
-class TooLateError(NotDeliveredError):
+class RequestExpiredError(NotDeliveredError):
     """The request was not sent, because its caller timed out before the connection was ready."""
 
 
@@ -128,15 +128,15 @@ class HandshakeRejectedError(NotDeliveredError):
     """The server closed the connection after the TLS handshake, probably because of the client certificate."""
 
 
-class Refused(Exception):
+class StatusError(Exception):
     """A server responded with an unexpected status."""
 
-    def __init__(self, reply: Reply) -> None:
-        super().__init__(reply.status)
-        self.reply = reply
+    def __init__(self, response: HttpResponse) -> None:
+        super().__init__(response.status)
+        self.response = response
 
 
-class HttpWire(Wire):
+class SocketTransport(HttpTransport):
     """An HTTP/1.1 transport that keeps the connection to the most recently used server open."""
 
     def __init__(
@@ -157,79 +157,85 @@ class HttpWire(Wire):
         self._context = context
         self._connect_seconds = connect_seconds
         self._expects_receipts = False
-        self._place: Place | None = None
+        self._endpoint: Endpoint | None = None
         self._connection: HTTPConnection | None = None
-        self._socket: _Timed | None = None
-        self._begin_seconds = _BEGIN_SECONDS
+        self._socket: _DeadlineSocket | None = None
+        self._stream_start_seconds = _STREAM_START_SECONDS
         self._is_closed = False
         self._is_busy = False
 
-    def ask(self, place: Place, question: Question, seconds: float) -> Reply:
+    def request(self, endpoint: Endpoint, request: HttpRequest, seconds: float) -> HttpResponse:
         self._is_busy = True
         try:
-            return self._ask(place, question, self._runtime.now() + seconds)
+            return self._round_trip(endpoint, request, self._runtime.now() + seconds)
         finally:
             self._is_busy = False
 
-    def _ask(self, place: Place, question: Question, deadline: float) -> Reply:
-        nonce = new_nonce() if question.wants_receipt else ""
-        return self._receive(place, self._send(place, question, deadline, nonce), nonce)
+    def _round_trip(self, endpoint: Endpoint, request: HttpRequest, deadline: float) -> HttpResponse:
+        nonce = new_nonce() if request.wants_receipt else ""
+        return self._receive(endpoint, self._send(endpoint, request, deadline, nonce), nonce)
 
-    def _receive(self, place: Place, response: HTTPResponse, nonce: str = "") -> Reply:
+    def _receive(self, endpoint: Endpoint, response: HTTPResponse, nonce: str = "") -> HttpResponse:
         """Read the entire response, and check the receipt of an error if the request had a ``nonce``."""
         try:
-            body = response.read(_MOST_ANSWER_BYTES + 1)
-            if len(body) > _MOST_ANSWER_BYTES:
-                raise OSError(f"the response exceeds {_MOST_ANSWER_BYTES} bytes")
+            body = response.read(_MAX_RESPONSE_BYTES + 1)
+            if len(body) > _MAX_RESPONSE_BYTES:
+                raise OSError(f"the response exceeds {_MAX_RESPONSE_BYTES} bytes")
             if response.length:  # With a size limit, read() does not raise for a truncated body.
                 raise OSError(f"the connection closed {response.length} bytes before the end of the response")
         except (OSError, HTTPException, ValueError) as error:
-            self._drop()
-            raise _no_answer(place, error) from error
-        reply = Reply(response.status, {name.lower(): value for name, value in response.getheaders()}, body)
+            self._disconnect()
+            raise _no_response(endpoint, error) from error
+        reply = HttpResponse(
+            response.status, {name.lower(): value for name, value in response.getheaders()}, body
+        )
         if reply.status < 300:
             self._expects_receipts = "pyraft-receipts" in reply.headers
         elif nonce and reply.details.get("receipt") == f"{nonce} {reply.status}":
             reply = replace(reply, has_receipt=True)
         elif nonce and self._expects_receipts:
             reply = replace(reply, lacks_receipt=True)
-        if reply.is_closed_to_us:
-            self._drop()  # Behind a load balancer, a new connection may reach another server.
+        if reply.is_denial:
+            self._disconnect()  # Behind a load balancer, a new connection may reach another server.
         return reply
 
-    def follow(self, place: Place, question: Question, silence: float) -> Iterator[bytes]:
+    def stream(self, endpoint: Endpoint, request: HttpRequest, idle_timeout: float) -> Iterator[bytes]:
         self._is_busy = True
         try:
-            response = self._begin(place, question, silence)
+            response = self._start_stream(endpoint, request, idle_timeout)
             if response.status != 200:
-                raise Refused(self._receive(place, response))
+                raise StatusError(self._receive(endpoint, response))
             while True:
                 assert self._socket is not None
-                self._socket.deadline = self._runtime.now() + silence
-                line = response.readline(_MOST_LINE_BYTES + 1)
-                if not line or len(line) > _MOST_LINE_BYTES:
+                self._socket.deadline = self._runtime.now() + idle_timeout
+                line = response.readline(_MAX_LINE_BYTES + 1)
+                if not line or len(line) > _MAX_LINE_BYTES:
                     return
                 yield line
         except (OSError, HTTPException, ValueError) as error:
-            raise _no_answer(place, error) from error
+            raise _no_response(endpoint, error) from error
         finally:
-            self._drop()
+            self._disconnect()
             self._is_busy = False
 
-    def _begin(self, place: Place, question: Question, silence: float) -> HTTPResponse:
+    def _start_stream(self, endpoint: Endpoint, request: HttpRequest, idle_timeout: float) -> HTTPResponse:
         """Send a streaming request.
 
         A timeout doubles the next attempt's limit, because the network may be slow.
         """
-        until = self._runtime.now() + min(self._begin_seconds, silence)
+        until = self._runtime.now() + min(self._stream_start_seconds, idle_timeout)
         try:
-            return self._send(place, question, until)
+            return self._send(endpoint, request, until)
         finally:
             is_slow = self._runtime.now() >= until
-            self._begin_seconds = min(2 * self._begin_seconds, silence) if is_slow else _BEGIN_SECONDS
+            self._stream_start_seconds = (
+                min(2 * self._stream_start_seconds, idle_timeout) if is_slow else _STREAM_START_SECONDS
+            )
 
     @contextmanager
-    def download(self, place: Place, question: Question, silence: float) -> Iterator[HTTPResponse]:
+    def download(
+        self, endpoint: Endpoint, request: HttpRequest, idle_timeout: float
+    ) -> Iterator[HTTPResponse]:
         """Yield a response of any size, to be read in chunks that arrive at most ``idle_timeout`` seconds
         apart.
 
@@ -238,18 +244,22 @@ class HttpWire(Wire):
             TransportError: No response arrived, or a chunked response was cut off.
         """
         try:
-            self._open_for_transfer(place, silence)
-            response = self._request(place, question)
+            self._open_for_transfer(endpoint, idle_timeout)
+            response = self._write_request(endpoint, request)
             if response.status != 200:
-                raise Refused(self._receive(place, response))
+                raise StatusError(self._receive(endpoint, response))
             with response:
                 yield response
         except HTTPException as error:
-            raise TransportError(f"the response from {place} was cut off: {text_of(error)}") from error
+            raise TransportError(
+                f"the response from {endpoint} was cut off: {describe_error(error)}"
+            ) from error
         finally:
-            self._drop()
+            self._disconnect()
 
-    def upload(self, place: Place, target: str, body: BinaryIO, size: int, silence: float) -> Reply:
+    def upload(
+        self, endpoint: Endpoint, target: str, body: BinaryIO, size: int, idle_timeout: float
+    ) -> HttpResponse:
         """PUT ``size`` bytes of ``body``, allowing ``idle_timeout`` seconds for each chunk and for the
         response.
 
@@ -258,8 +268,8 @@ class HttpWire(Wire):
             StatusError: The request was rejected before the body was sent completely.
             TransportError: The outcome is unknown.
         """
-        connection = self._open_for_transfer(place, silence)
-        connection.blocksize = _PIECE_BYTES
+        connection = self._open_for_transfer(endpoint, idle_timeout)
+        connection.blocksize = _CHUNK_BYTES
         is_sent, nonce = False, new_nonce()
         headers = {**self._headers, "content-length": str(size)}
         try:
@@ -267,21 +277,21 @@ class HttpWire(Wire):
                 connection.request("PUT", _with_nonce(target, nonce), body, headers)
                 is_sent = True
             response = connection.getresponse()
-            reply = self._receive(place, response, nonce)
+            reply = self._receive(endpoint, response, nonce)
         except (OSError, HTTPException, ValueError) as error:
             kind = TransportError if is_sent else NotDeliveredError
-            raise kind(str(_no_answer(place, error))) from error
+            raise kind(str(_no_response(endpoint, error))) from error
         finally:
-            self._drop()
+            self._disconnect()
         if not is_sent and reply.status >= 300:
-            raise Refused(reply)
+            raise StatusError(reply)
         return reply
 
-    def _open_for_transfer(self, place: Place, silence: float) -> HTTPConnection:
+    def _open_for_transfer(self, endpoint: Endpoint, idle_timeout: float) -> HTTPConnection:
         """Open a new connection that limits idle time rather than total time."""
-        self._open(place, self._runtime.now() + 2 * CONNECT_SECONDS)
+        self._open(endpoint, self._runtime.now() + 2 * CONNECT_SECONDS)
         assert self._connection is not None and self._socket is not None
-        self._socket.silence = silence
+        self._socket.idle_timeout = idle_timeout
         return self._connection
 
     def interrupt(self) -> None:
@@ -294,60 +304,62 @@ class HttpWire(Wire):
         self._is_closed = True
         self.interrupt()
         if not self._is_busy:
-            self._drop()
+            self._disconnect()
 
-    def _send(self, place: Place, question: Question, deadline: float, nonce: str = "") -> HTTPResponse:
-        if place != self._place or not self._is_connected():
-            self._open(place, deadline)
+    def _send(
+        self, endpoint: Endpoint, request: HttpRequest, deadline: float, nonce: str = ""
+    ) -> HTTPResponse:
+        if endpoint != self._endpoint or not self._is_connected():
+            self._open(endpoint, deadline)
         assert self._socket is not None
         self._socket.deadline = deadline
-        if not question.may_go():
-            raise TooLateError("the deadline passed before the request was sent")
-        return self._request(place, question, nonce)
+        if not request.should_send():
+            raise RequestExpiredError("the deadline passed before the request was sent")
+        return self._write_request(endpoint, request, nonce)
 
-    def _open(self, place: Place, deadline: float) -> None:
-        self._connect(place, deadline)
-        if self._context is not None and not self._is_let_in(place, deadline):
-            self._connect(place, deadline)
+    def _open(self, endpoint: Endpoint, deadline: float) -> None:
+        self._connect(endpoint, deadline)
+        if self._context is not None and not self._verify_accepted(endpoint, deadline):
+            self._connect(endpoint, deadline)
 
-    def _request(self, place: Place, question: Question, nonce: str = "") -> HTTPResponse:
+    def _write_request(self, endpoint: Endpoint, request: HttpRequest, nonce: str = "") -> HTTPResponse:
         assert self._connection is not None
-        target, headers = _with_nonce(question.target, nonce), {**self._headers, **question.headers}
+        target, headers = _with_nonce(request.target, nonce), {**self._headers, **request.headers}
         try:
-            self._connection.request(question.method, target, question.body or None, headers)
+            self._connection.request(request.method, target, request.body or None, headers)
             return self._connection.getresponse()
         except (OSError, HTTPException, ValueError) as error:
-            self._drop()
-            raise _no_answer(place, error) from error
+            self._disconnect()
+            raise _no_response(endpoint, error) from error
 
     def _is_connected(self) -> bool:
         if self._connection is None or self._connection.sock is None or self._socket is None:
             return False
         return not self._socket.is_stale()
 
-    def _connect(self, place: Place, deadline: float) -> None:
-        self._drop()
+    def _connect(self, endpoint: Endpoint, deadline: float) -> None:
+        self._disconnect()
         seconds = min(deadline - self._runtime.now(), self._connect_seconds)
         try:
-            plain = socket.create_connection(place, timeout=max(seconds, 0.001))
+            sock = socket.create_connection(endpoint, timeout=max(seconds, 0.001))
             try:
-                plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 if self._context is not None:
-                    plain = self._context().wrap_socket(plain, server_hostname=place.host)
+                    sock = self._context().wrap_socket(sock, server_hostname=endpoint.host)
             except BaseException:
-                plain.close()
+                sock.close()
                 raise
         except (OSError, ValueError) as error:  # ValueError means that the host name is invalid.
-            raise NotDeliveredError(f"failed to connect to {place}: {text_of(error)}") from error
-        self._socket = _Timed(plain, self._runtime.now)
-        connection: Any = HTTPConnection(*place)
+            raise NotDeliveredError(f"failed to connect to {endpoint}: {describe_error(error)}") from error
+        self._socket = _DeadlineSocket(sock, self._runtime.now)
+        connection: Any = HTTPConnection(*endpoint)
         connection.sock = self._socket
-        self._connection, self._place = connection, place
+        self._connection, self._endpoint = connection, endpoint
         if self._is_closed:
-            self._drop()
+            self._disconnect()
             raise NotDeliveredError("the client is closed")
 
-    def _is_let_in(self, place: Place, deadline: float) -> bool:
+    def _verify_accepted(self, endpoint: Endpoint, deadline: float) -> bool:
         """Verify that the server accepted the client certificate, and return whether the connection is
         reusable.
 
@@ -361,16 +373,16 @@ class HttpWire(Wire):
         self._socket.deadline = deadline
         try:
             self._connection.request("GET", "/v1/health", headers=self._headers)
-            self._connection.getresponse().read(_MOST_ANSWER_BYTES)
+            self._connection.getresponse().read(_MAX_RESPONSE_BYTES)
         except (OSError, HTTPException, ValueError) as error:
-            self._drop()
+            self._disconnect()
             raise HandshakeRejectedError(
-                f"{place} closed the connection after the TLS handshake, and may require a different client "
-                f"certificate ({text_of(error)})"
+                f"{endpoint} closed the connection after the TLS handshake, and may require a different client "
+                f"certificate ({describe_error(error)})"
             ) from error
         return self._is_connected()
 
-    def _drop(self) -> None:
+    def _disconnect(self) -> None:
         if self._connection is not None:
             self._connection.close()
         if self._socket is not None:
@@ -378,28 +390,28 @@ class HttpWire(Wire):
         self._connection = self._socket = None
 
 
-class _Timed:
+class _DeadlineSocket:
     """A socket wrapper for ``http.client`` whose operations all time out at ``deadline``."""
 
-    def __init__(self, plain: socket.socket, now: Callable[[], float]) -> None:
+    def __init__(self, sock: socket.socket, now: Callable[[], float]) -> None:
         self.deadline = now()
-        self.silence: float | None = None  # If set, each call may take this long, whatever the deadline.
-        self._plain = plain
+        self.idle_timeout: float | None = None  # If set, each call may take this long, whatever the deadline.
+        self._sock = sock
         self._now = now
 
     def arm(self) -> None:
         """Set the socket's timeout for the next operation."""
-        left = self.silence or self.deadline - self._now()
+        left = self.idle_timeout or self.deadline - self._now()
         if left <= 0:
             raise TimeoutError("timed out")
-        self._plain.settimeout(left)
+        self._sock.settimeout(left)
 
     def sendall(self, data: bytes) -> None:
         self.arm()
-        self._plain.sendall(data)
+        self._sock.sendall(data)
 
     def makefile(self, mode: str) -> BufferedReader:
-        return BufferedReader(_Reader(self, self._plain.makefile("rb", buffering=0)), 1 << 16)
+        return BufferedReader(_DeadlineReader(self, self._sock.makefile("rb", buffering=0)), 1 << 16)
 
     def is_stale(self) -> bool:
         """Return whether the server has closed the connection, which is the only reason for an idle one to be
@@ -407,7 +419,7 @@ class _Timed:
         """
         try:
             with selectors.DefaultSelector() as selector:
-                selector.register(self._plain, selectors.EVENT_READ)
+                selector.register(self._sock, selectors.EVENT_READ)
                 return bool(selector.select(0))
         except (OSError, ValueError):
             return True
@@ -415,16 +427,16 @@ class _Timed:
     def interrupt(self) -> None:
         """Wake any thread that is blocked on the socket."""
         try:
-            self._plain.shutdown(socket.SHUT_RDWR)
+            self._sock.shutdown(socket.SHUT_RDWR)
         except OSError:
             pass  # The socket is already closed.
 
     def close(self) -> None:
-        self._plain.close()
+        self._sock.close()
 
 
-class _Reader(RawIOBase):
-    def __init__(self, timed: _Timed, raw: Any) -> None:
+class _DeadlineReader(RawIOBase):
+    def __init__(self, timed: _DeadlineSocket, raw: Any) -> None:
         self._timed = timed
         self._raw = raw
 
@@ -465,11 +477,11 @@ def parse_events(lines: Iterable[bytes]) -> Iterator[tuple[str, dict[str, Any]]]
             id = ""
 
 
-def _no_answer(place: Place, error: Exception) -> TransportError:
-    return TransportError(f"no response from {place}: {text_of(error)}")
+def _no_response(endpoint: Endpoint, error: Exception) -> TransportError:
+    return TransportError(f"no response from {endpoint}: {describe_error(error)}")
 
 
-def text_of(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """Describe a connection error, naming the likely cause if the server speaks another protocol."""
     if isinstance(error, BadStatusLine | LineTooLong) and not isinstance(error, RemoteDisconnected):
         return "the server does not speak HTTP. Check that this is its client port and not its member port"

@@ -21,22 +21,22 @@ from ...runtime import checked_timeout
 from ...store import commands
 from ...store.semaphores import Holder
 from ..reads import checked_max_age
-from .grants import Acquiring, Asker, Hold, Loans
+from .grants import AcquireFuture, GrantRequest, GrantTracker, Hold
 
 if TYPE_CHECKING:
     import asyncio
 
 
 @dataclass(frozen=True, eq=False, slots=True)
-class _Inside:
+class _Block:
     """A ``with`` block that is currently running."""
 
     lock: Lock
     hold: Hold
-    guard: Guard | None
+    guard: CancelOnLoss | None
 
 
-_entered: ContextVar[tuple[_Inside, ...]] = ContextVar("pyraft-locks", default=())
+_entered: ContextVar[tuple[_Block, ...]] = ContextVar("pyraft-locks", default=())
 """The lock blocks that enclose the running code, with the innermost last."""
 
 
@@ -52,16 +52,16 @@ class Lock:
     """
 
     def __init__(
-        self, client: object, loans: Loans, name: str, slots: int, note: bytes, timeout: float | None
+        self, client: object, loans: GrantTracker, name: str, slots: int, note: bytes, timeout: float | None
     ) -> None:
         """Create a lock handle. Use ``Client.lock`` instead of calling this directly."""
         if type(slots) is not int or slots < 1:
             raise ConfigError(f"slots must be a positive integer, got {slots!r:.80}")
         self._command = commands.acquire(name, slots, note)
-        self._make = partial(Hold, client=client)
-        self._loans = loans
+        self._make_hold = partial(Hold, client=client)
+        self._tracker = loans
         self._name = name
-        self._inside: list[_Inside] = []
+        self._blocks: list[_Block] = []
         self._timeout = checked_wait(timeout)
 
     def acquire(self, timeout: float | None = None) -> RaftFuture[Hold]:
@@ -73,7 +73,7 @@ class Lock:
         Raises:
             LockTimeoutError: Through the future, if the lock was not granted in time.
         """
-        return self._ask(self._timeout if timeout is None else checked_wait(timeout))
+        return self._request(self._timeout if timeout is None else checked_wait(timeout))
 
     def holders(self, *, max_age: float = 0.0) -> RaftFuture[list[Holder]]:
         """Return a future of the current holders and their notes.
@@ -81,38 +81,38 @@ class Lock:
         Args:
             max_age: The acceptable staleness in seconds, as for ``Client.get``.
         """
-        promise = self._loans.core.promise("holders")
-        finish = promise.follow(lambda found: [Holder(*one) for one in found])
-        self._loans.core.read(["holders", self._name], checked_max_age(max_age), finish)
-        return promise
+        future = self._tracker.context.new_future("holders")
+        finish = future.map_callback(lambda found: [Holder(*holder) for holder in found])
+        self._tracker.context.read(["holders", self._name], checked_max_age(max_age), finish)
+        return future
 
-    def _ask(self, timeout: float | None) -> Acquiring[Hold]:
-        promise = self._loans.new_future(f"acquiring lock {self._name!r:.200}")
+    def _request(self, timeout: float | None) -> AcquireFuture[Hold]:
+        future = self._tracker.new_future(f"acquiring lock {self._name!r:.200}")
 
-        def too_late(error: BaseException | None) -> None:
+        def on_timeout(error: BaseException | None) -> None:
             why = f"other holders kept it for the entire {timeout:g} s" if error is None else str(error)
-            promise.finish(None, LockTimeoutError(f"failed to acquire lock {self._name!r:.200}: {why}"))
+            future.finish(None, LockTimeoutError(f"failed to acquire lock {self._name!r:.200}: {why}"))
 
-        promise.asker = Asker(self._loans, self._name, self._make, promise, too_late)
-        self._loans.ask(promise.asker, self._command, timeout)
-        return promise
+        future.request = GrantRequest(self._tracker, self._name, self._make_hold, future, on_timeout)
+        self._tracker.acquire(future.request, self._command, timeout)
+        return future
 
     # ── Context managers ──
 
     def __enter__(self) -> Hold:
-        self._loans.core.check()
-        reason = self._loans.core.runtime.must_not_wait()
+        self._tracker.context.check_usable()
+        reason = self._tracker.context.runtime.must_not_wait()
         if reason is not None:
             raise WouldDeadlockError(
                 f"waiting for a lock here could deadlock, because {reason}; use `async with` in a coroutine"
             )
-        promise = self._ask(self._timeout)
+        future = self._request(self._timeout)
         try:
-            hold = promise.result()
+            hold = future.result()
         except BaseException:  # This includes KeyboardInterrupt.
-            promise.give_up()
+            future.abandon()
             raise
-        self._enter(hold, None)
+        self._push_block(hold, None)
         return hold
 
     def __exit__(
@@ -121,16 +121,16 @@ class Lock:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        hold = self._leave().hold
-        was_lost, leaving = hold.is_lost, hold.leave()
-        if leaving.exception() is None:  # If the release fails, the end of the session frees the lock.
-            was_lost |= leaving.result()
+        hold = self._pop_block().hold
+        was_lost, released = hold.is_lost, hold.leave()
+        if released.exception() is None:  # If the release fails, the end of the session frees the lock.
+            was_lost |= released.result()
         if was_lost and error is None:
-            raise _lost(self._name)
+            raise _lost_error(self._name)
 
     async def __aenter__(self) -> Hold:
-        hold = await self._ask(self._timeout)
-        self._enter(hold, Guard(hold))
+        hold = await self._request(self._timeout)
+        self._push_block(hold, CancelOnLoss(hold))
         return hold
 
     async def __aexit__(
@@ -141,41 +141,41 @@ class Lock:
     ) -> None:
         import asyncio
 
-        inside = self._leave()
-        hold, guard = inside.hold, inside.guard
+        block = self._pop_block()
+        hold, guard = block.hold, block.guard
         was_lost = hold.is_lost
-        was_ours = guard is not None and guard.end()
-        leaving = hold.leave()
-        leaving.add_done_callback(lambda done: done.exception())
-        if was_ours and isinstance(error, asyncio.CancelledError):
-            raise _lost(self._name) from error
+        canceled_by_loss = guard is not None and guard.disarm()
+        released = hold.leave()
+        released.add_done_callback(lambda done: done.exception())
+        if canceled_by_loss and isinstance(error, asyncio.CancelledError):
+            raise _lost_error(self._name) from error
         try:
-            was_lost |= await leaving
+            was_lost |= await released
         except (NotAppliedError, OutcomeUnknownError):
             pass  # If the release fails, the end of the session frees the lock.
         if was_lost and error is None:
-            raise _lost(self._name)
+            raise _lost_error(self._name)
 
-    def _enter(self, hold: Hold, guard: Guard | None) -> None:
-        inside = _Inside(self, hold, guard)
-        self._inside.append(inside)
-        _entered.set((*_entered.get(), inside))
+    def _push_block(self, hold: Hold, guard: CancelOnLoss | None) -> None:
+        block = _Block(self, hold, guard)
+        self._blocks.append(block)
+        _entered.set((*_entered.get(), block))
 
-    def _leave(self) -> _Inside:
+    def _pop_block(self) -> _Block:
         """Remove and return this lock's innermost block, or its latest one if it was entered on another
         thread.
         """
         entered = _entered.get()
-        ours = [one for one in entered if one.lock is self] or self._inside
-        if not ours:
+        blocks = [other for other in entered if other.lock is self] or self._blocks
+        if not blocks:
             raise RuntimeError(f"lock {self._name!r:.200} was exited without being entered")
-        inside = ours[-1]
-        self._inside.remove(inside)
-        _entered.set(tuple(one for one in entered if one is not inside))
-        return inside
+        block = blocks[-1]
+        self._blocks.remove(block)
+        _entered.set(tuple(other for other in entered if other is not block))
+        return block
 
 
-class Guard:
+class CancelOnLoss:
     """A guard that cancels the holding task when its lock is lost, in the manner of ``asyncio.timeout``."""
 
     def __init__(self, hold: Hold) -> None:
@@ -187,10 +187,10 @@ class Guard:
         self._loop = asyncio.get_running_loop()
         self._cancelling = task.cancelling()
         self._has_cancelled = False
-        self._is_over = False
-        hold.when_lost(self._lost)
+        self._is_disarmed = False
+        hold.when_lost(self._on_lost)
 
-    def _lost(self) -> None:
+    def _on_lost(self) -> None:
         """Schedule the cancellation. May be called from any thread."""
         try:
             self._loop.call_soon_threadsafe(self._cancel)
@@ -198,13 +198,13 @@ class Guard:
             pass  # The loop is closed, so the task is no longer running.
 
     def _cancel(self) -> None:
-        if not self._is_over and not self._has_cancelled:
+        if not self._is_disarmed and not self._has_cancelled:
             self._has_cancelled = True
             self._task.cancel()
 
-    def end(self) -> bool:
+    def disarm(self) -> bool:
         """Disarm the guard, and return whether the loss of the lock was the only reason for a cancellation."""
-        self._is_over = True
+        self._is_disarmed = True
         return self._has_cancelled and self._task.uncancel() <= self._cancelling
 
 
@@ -220,7 +220,7 @@ def checked_wait(timeout: float | None) -> float | None:
     return seconds
 
 
-def _lost(name: str) -> LockLostError:
+def _lost_error(name: str) -> LockLostError:
     return LockLostError(
         f"lost lock {name!r:.200} while holding it; another client may have acquired it. Verify the work "
         "done under the lock"

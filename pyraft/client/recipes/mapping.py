@@ -16,16 +16,16 @@ from ...errors import (
     WouldDeadlockError,
 )
 from ...store.changes import Changes, Entry
-from .watch import Listener
+from .watch import ChangeStream
 
 if TYPE_CHECKING:
     from ...futures import RaftFuture
-    from ..context import Core
+    from ..context import ClientContext
 
 
-_FEW = 100
-_NOTHING = object()
-_NEVER = 1 << 64
+_POPITEM_CANDIDATES = 100
+_MISSING = object()
+_MAX_INDEX = 1 << 64
 """An index that no log ever reaches."""
 
 
@@ -77,7 +77,7 @@ class ReplicatedDict(MutableMapping[str, Any]):
     modified value back to store it.
     """
 
-    def __init__(self, client: KeyValueClient, core: Core, prefix: str, codec: Codec) -> None:
+    def __init__(self, client: KeyValueClient, core: ClientContext, prefix: str, codec: Codec) -> None:
         """Create a mapping. Use ``Client.mapping`` instead of calling this directly."""
         if not all(callable(getattr(codec, name, None)) for name in ("encode", "decode")):
             raise ConfigError(
@@ -89,8 +89,8 @@ class ReplicatedDict(MutableMapping[str, Any]):
         self._timeout = core.timeout
         self._prefix = prefix
         self._codec = codec
-        self._copy = Copy(core, prefix)
-        self._copy.start()
+        self._cache = MappingCache(core, prefix)
+        self._cache.start()
 
     def __getitem__(self, key: Any) -> Any:
         entry = self._entries().get(self._prefix + key) if isinstance(key, str) else None
@@ -108,41 +108,44 @@ class ReplicatedDict(MutableMapping[str, Any]):
         self.update({key: value})
 
     def __delitem__(self, key: str) -> None:
-        self._check_wait()
-        revision = self._client.write({}, [self._full(key)]).result()
+        self._check_can_block()
+        revision = self._client.write({}, [self._full_key(key)]).result()
         if not revision:
             raise KeyError(key)
-        self._copy.deleted(self._full(key), revision)
+        self._cache.record_delete(self._full_key(key), revision)
 
     def __repr__(self) -> str:
         return f"<ReplicatedDict {self._prefix!r:.200}>"
 
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Set several keys atomically."""
-        self._check_wait()
-        puts = {self._full(key): self._codec.encode(value) for key, value in {**dict(other), **more}.items()}
+        self._check_can_block()
+        puts = {
+            self._full_key(key): self._codec.encode(value) for key, value in {**dict(other), **more}.items()
+        }
         if puts:
-            self._copy.put(puts, self._client.write(puts).result())
+            self._cache.record_puts(puts, self._client.write(puts).result())
 
     def setdefault(self, key: str, default: Any = None) -> Any:
         """Return the value of ``key``, setting it to ``default`` if it is missing.
 
         Only one client's default is stored.
         """
-        self._check_wait()
+        self._check_can_block()
         value = self._codec.encode(default)
         while True:
             try:
-                self._copy.put(
-                    {self._full(key): value}, self._client.put(self._full(key), value, expect=0).result()
+                self._cache.record_puts(
+                    {self._full_key(key): value},
+                    self._client.put(self._full_key(key), value, expect=0).result(),
                 )
                 return default
             except ConflictError:
-                entry = self._client.get(self._full(key)).result()
+                entry = self._client.get(self._full_key(key)).result()
                 if entry is not None:
                     return self._codec.decode(entry.value)
 
-    def pop(self, key: str, default: Any = _NOTHING) -> Any:
+    def pop(self, key: str, default: Any = _MISSING) -> Any:
         """Remove ``key`` and return its value, or ``default`` if it is missing.
 
         Only one client receives the value.
@@ -150,14 +153,16 @@ class ReplicatedDict(MutableMapping[str, Any]):
         Raises:
             KeyError: The key is missing and no default was given.
         """
-        self._check_wait()
-        full = self._full(key)
+        self._check_can_block()
+        full = self._full_key(key)
         while (entry := self._client.get(full).result()) is not None:
             value = self._codec.decode(entry.value)
             with suppress(ConflictError):  # Retry if another client changed the key.
-                self._copy.deleted(full, self._client.write({}, [full], {full: entry.revision}).result())
+                self._cache.record_delete(
+                    full, self._client.write({}, [full], {full: entry.revision}).result()
+                )
                 return value
-        if default is _NOTHING:
+        if default is _MISSING:
             raise KeyError(key)
         return default
 
@@ -167,8 +172,8 @@ class ReplicatedDict(MutableMapping[str, Any]):
         Raises:
             KeyError: The mapping is empty.
         """
-        self._check_wait()
-        while found := self._client.list(self._prefix, limit=_FEW).result():
+        self._check_can_block()
+        while found := self._client.list(self._prefix, limit=_POPITEM_CANDIDATES).result():
             for key in [entry.key[len(self._prefix) :] for entry in found]:
                 with suppress(KeyError):  # Another client removed the key first.
                     return key, self.pop(key)
@@ -184,22 +189,22 @@ class ReplicatedDict(MutableMapping[str, Any]):
 
     def close(self) -> None:
         """Stop updating the local cache. Later reads raise ``NotAppliedError``."""
-        self._copy.close()
+        self._cache.close()
 
     def __del__(self) -> None:
-        if "_copy" in self.__dict__:  # The attribute is missing if ``__init__`` raised.
-            self._copy.stop()
+        if "_cache" in self.__dict__:  # The attribute is missing if ``__init__`` raised.
+            self._cache.stop()
 
-    def _at_one_moment(self) -> list[tuple[str, Any]]:
+    def _snapshot_items(self) -> list[tuple[str, Any]]:
         """Return a consistent, sorted list of the items.
 
         Reading key by key could miss a key or see half of a write.
         """
         self._entries()
         first = len(self._prefix)
-        return [(entry.key[first:], self._codec.decode(entry.value)) for entry in self._copy.all()]
+        return [(entry.key[first:], self._codec.decode(entry.value)) for entry in self._cache.snapshot()]
 
-    def _full(self, key: Any) -> str:
+    def _full_key(self, key: Any) -> str:
         if not isinstance(key, str):
             raise ConfigError(f"key must be a string, got {key!r:.80}")
         return self._prefix + key
@@ -207,11 +212,11 @@ class ReplicatedDict(MutableMapping[str, Any]):
     def _entries(self) -> Mapping[str, Entry]:
         """Return the cached entries, waiting for the initial snapshot if necessary."""
         self._check_process()  # The cache is not updated in a forked child.
-        if not self._copy.is_ready:
-            self._check_wait()
-        return self._copy.entries(self._timeout)
+        if not self._cache.is_ready:
+            self._check_can_block()
+        return self._cache.entries(self._timeout)
 
-    def _check_wait(self) -> None:
+    def _check_can_block(self) -> None:
         self._check_process()
         reason = self._runtime.must_not_wait()
         if reason is not None:
@@ -225,33 +230,33 @@ class _Items(ItemsView[str, Any]):
     _mapping: ReplicatedDict
 
     def __iter__(self) -> Iterator[tuple[str, Any]]:
-        return iter(self._mapping._at_one_moment())
+        return iter(self._mapping._snapshot_items())
 
 
 class _Values(ValuesView[Any]):
     _mapping: ReplicatedDict
 
     def __iter__(self) -> Iterator[Any]:
-        return iter([value for _, value in self._mapping._at_one_moment()])
+        return iter([value for _, value in self._mapping._snapshot_items()])
 
     def __contains__(self, value: object) -> bool:
         return any(found is value or found == value for found in self)
 
 
-class Copy(Listener):
+class MappingCache(ChangeStream):
     """The cached keys under a prefix. The mapping's own writes are added before the watch reports them."""
 
-    def __init__(self, core: Core, prefix: str) -> None:
-        super().__init__(core.runtime, core.new_wire(), core.servers, prefix)
+    def __init__(self, context: ClientContext, prefix: str) -> None:
+        super().__init__(context.runtime, context.new_transport(), context.endpoints, prefix)
         self.is_ready = False
-        self._lock = core.runtime.lock()
-        self._ready = core.promise("loading a mapping")
+        self._lock = context.runtime.lock()
+        self._ready = context.new_future("loading a mapping")
         self._entries: dict[str, Entry] = {}
-        self._gone: dict[str, int] = {}
+        self._tombstones: dict[str, int] = {}
         self._index = 0  # The log index up to which the watch has reported changes.
         self._is_ended = False
         self._error: RaftError | None = None
-        core.end_with_us(self)
+        context.register_stream(self)
 
     def entries(self, timeout: float) -> Mapping[str, Entry]:
         """Return all entries. The caller must not modify the result.
@@ -272,41 +277,43 @@ class Copy(Listener):
             raise NotAppliedError(f"the cached keys may be out of date because {why}. Create a new mapping")
         return self._entries
 
-    def all(self) -> list[Entry]:
+    def snapshot(self) -> list[Entry]:
         """Return a consistent snapshot of all entries in key order."""
         with self._lock:
             entries = [*self._entries.values()]
         return sorted(entries)
 
-    def put(self, puts: Mapping[str, bytes], revision: int) -> None:
+    def record_puts(self, puts: Mapping[str, bytes], revision: int) -> None:
         """Record a committed write by this mapping."""
         self._merge({key: Entry(key, value, revision) for key, value in puts.items()}, [], 0)
 
-    def deleted(self, key: str, revision: int) -> None:
+    def record_delete(self, key: str, revision: int) -> None:
         """Record a committed deletion by this mapping."""
         self._merge({}, [key], revision)
 
-    def changed(self, changes: Changes) -> None:
+    def on_changes(self, changes: Changes) -> None:
         if changes.is_full:
-            self._begin_anew(changes)
+            self._load_snapshot(changes)
         else:
             self._merge(changes.puts, changes.deletes, changes.index)
         with self._lock:
             self._index = changes.index
-            self._gone = {key: index for key, index in self._gone.items() if index > changes.index}
+            self._tombstones = {
+                key: index for key, index in self._tombstones.items() if index > changes.index
+            }
         self.is_ready = True
         self._ready.finish(None)
 
-    def forget(self) -> None:
+    def on_reset(self) -> None:
         with self._lock:
-            self._index = _NEVER
+            self._index = _MAX_INDEX
 
-    def end(self, error: RaftError | None) -> None:
+    def on_end(self, error: RaftError | None) -> None:
         self._error = self._error or error
         self._is_ended = True
         self._ready.finish(None, error)
 
-    def _begin_anew(self, changes: Changes) -> None:
+    def _load_snapshot(self, changes: Changes) -> None:
         """Replace the cache with a full snapshot, keeping this mapping's more recent writes.
 
         A snapshot with a lower index than before comes from a restored or different cluster. It is unknown
@@ -315,10 +322,12 @@ class Copy(Listener):
         with self._lock:
             since = changes.index
             if changes.index < self._index:
-                since, self._gone = _NEVER, {}
-            ours = {key: entry for key, entry in self._entries.items() if entry.revision > since}
-            puts = {key: entry for key, entry in changes.puts.items() if self._gone.get(key, 0) <= since}
-            self._entries = puts | ours
+                since, self._tombstones = _MAX_INDEX, {}
+            local = {key: entry for key, entry in self._entries.items() if entry.revision > since}
+            puts = {
+                key: entry for key, entry in changes.puts.items() if self._tombstones.get(key, 0) <= since
+            }
+            self._entries = puts | local
 
     def _merge(self, puts: Mapping[str, Entry], deletes: list[str], index: int) -> None:
         """Apply the changes that are newer than the cached entries."""
@@ -327,11 +336,11 @@ class Copy(Listener):
             for key in deletes:
                 if key not in entries or entries[key].revision <= index:
                     entries.pop(key, None)
-                    self._gone[key] = max(index, self._gone.get(key, 0))
+                    self._tombstones[key] = max(index, self._tombstones.get(key, 0))
             for key, entry in puts.items():
                 old = entries.get(key)
                 # A local write may be recorded after the watch has already reported both the write and a
                 # later deletion.
-                floor = max(self._gone.get(key, 0), self._index)
+                floor = max(self._tombstones.get(key, 0), self._index)
                 if entry.revision > floor and (old is None or entry.revision >= old.revision):
                     entries[key] = entry

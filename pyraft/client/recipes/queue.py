@@ -9,7 +9,7 @@ from typing import Any, overload
 from ...errors import LockLostError
 from ...futures import RaftFuture
 from ...store import commands
-from .grants import Asker, Hold, Lent, Loans
+from .grants import GrantRequest, GrantState, GrantTracker, Hold
 from .lock import checked_wait
 
 
@@ -24,7 +24,7 @@ class Job(Hold):
         attempt: The number of deliveries of this item, including this one.
     """
 
-    def __init__(self, loans: Loans, shelf: str, lent: Lent, client: object) -> None:
+    def __init__(self, loans: GrantTracker, shelf: str, lent: GrantState, client: object) -> None:
         super().__init__(loans, shelf, lent, client)
         self.item = lent.item
         self.attempt = lent.attempt
@@ -39,11 +39,11 @@ class Job(Hold):
         def check(was_ours: bool) -> None:
             if not was_ours:
                 raise LockLostError(
-                    f"an item of queue {self._shelf!r:.200} was acknowledged too late; another consumer may "
+                    f"an item of queue {self._name!r:.200} was acknowledged too late; another consumer may "
                     "process it again"
                 )
 
-        return self._end(commands.ack(self._shelf, self._ticket), check)
+        return self._end(commands.ack(self._name, self._ticket), check)
 
     def requeue(self) -> RaftFuture[None]:
         """Return the item to its original position in the queue, so that it is delivered again."""
@@ -62,7 +62,7 @@ class Job(Hold):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if not self._was_given_back:
+        if not self._was_released:
             (self.done() if error is None else self.requeue()).result()
 
     async def __aenter__(self) -> Job:
@@ -74,7 +74,7 @@ class Job(Hold):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if not self._was_given_back:
+        if not self._was_released:
             await (self.done() if error is None else self.requeue())
 
 
@@ -84,18 +84,18 @@ class Queue:
     Each item is granted to one consumer at a time, and stays in the queue until a consumer acknowledges it.
     """
 
-    def __init__(self, client: object, loans: Loans, name: str) -> None:
+    def __init__(self, client: object, loans: GrantTracker, name: str) -> None:
         """Create a queue handle. Use ``Client.queue`` instead of calling this directly."""
-        self._make = partial(Job, client=client)
+        self._make_job = partial(Job, client=client)
         self._command = commands.acquire(name)
-        self._loans = loans
+        self._tracker = loans
         self._name = name
 
     def put(self, item: bytes) -> RaftFuture[int]:
         """Append ``item`` to the queue, and return a future of a number that increases with each item."""
-        promise = self._loans.core.promise("put")
-        self._loans.core.send(commands.enqueue(self._name, item), promise.finish)
-        return promise
+        future = self._tracker.context.new_future("put")
+        self._tracker.context.send(commands.enqueue(self._name, item), future.finish)
+        return future
 
     @overload
     def take(self, timeout: None = None) -> RaftFuture[Job]: ...
@@ -110,7 +110,9 @@ class Queue:
             timeout: Seconds to wait, after which the result is None. By default the wait is unlimited.
         """
         timeout = checked_wait(timeout)
-        promise = self._loans.new_future(f"take from queue {self._name!r:.200}")
-        promise.asker = Asker(self._loans, self._name, self._make, promise, partial(promise.finish, None))
-        self._loans.ask(promise.asker, self._command, timeout)
-        return promise
+        future = self._tracker.new_future(f"take from queue {self._name!r:.200}")
+        future.request = GrantRequest(
+            self._tracker, self._name, self._make_job, future, partial(future.finish, None)
+        )
+        self._tracker.acquire(future.request, self._command, timeout)
+        return future

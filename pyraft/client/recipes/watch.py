@@ -10,13 +10,13 @@ from urllib.parse import quote
 
 from ...errors import ConfigError, RaftError
 from ...store.changes import Changes, Entry
-from ..futures import Promise
-from ..http.events import Follower
+from ..futures import ClientFuture
+from ..http.events import EventStream
 
 if TYPE_CHECKING:
     from ...runtime import Runtime
-    from ..http.endpoints import Servers
-    from ..http.transport import Wire
+    from ..http.endpoints import EndpointPool
+    from ..http.transport import HttpTransport
 
 
 class Watch:
@@ -27,9 +27,9 @@ class Watch:
     batch with the latest value of each changed key. Iteration ends when the watch or its client is closed.
     """
 
-    def __init__(self, client: object, feed: Feed) -> None:
+    def __init__(self, client: object, feed: WatchStream) -> None:
         self._client = client  # Keeps the client from being garbage collected.
-        self._feed = feed
+        self._stream = feed
         feed.start()
 
     @property
@@ -38,29 +38,29 @@ class Watch:
 
         Pass it to ``Client.watch`` as ``after`` to resume, even in another process.
         """
-        return self._feed.cursor
+        return self._stream.cursor
 
     def close(self) -> None:
         """Stop watching and end the iteration."""
-        self._feed.close()
+        self._stream.close()
 
     def __iter__(self) -> Watch:
         return self
 
     def __next__(self) -> Changes:
-        changes = self._feed.next().result()
+        changes = self._stream.next().result()
         if changes is None:
             raise StopIteration
-        return self._feed.taken(changes)
+        return self._stream.mark_delivered(changes)
 
     def __aiter__(self) -> Watch:
         return self
 
     async def __anext__(self) -> Changes:
-        changes = await self._feed.next()
+        changes = await self._stream.next()
         if changes is None:
             raise StopAsyncIteration
-        return self._feed.taken(changes)
+        return self._stream.mark_delivered(changes)
 
     def __enter__(self) -> Watch:
         return self
@@ -69,132 +69,137 @@ class Watch:
         self.close()
 
     def __del__(self) -> None:
-        self._feed.stop()
+        self._stream.stop()
 
 
-class Listener(Follower):
+class ChangeStream(EventStream):
     """An event stream of the changes to the keys under a prefix."""
 
     def __init__(
-        self, runtime: Runtime, wire: Wire, servers: Servers, prefix: str, after: str | None = None
+        self,
+        runtime: Runtime,
+        transport: HttpTransport,
+        endpoints: EndpointPool,
+        prefix: str,
+        after: str | None = None,
     ) -> None:
-        super().__init__(runtime, wire, servers, "pyraft-client-watch")
+        super().__init__(runtime, transport, endpoints, "pyraft-client-watch")
         self._target = f"/v1/watch?prefix={quote(prefix, safe='')}"
-        self._heard = after
+        self._last_event_id = after
         self._pieces: list[dict[str, Any]] = []
 
     @abstractmethod
-    def changed(self, changes: Changes) -> None:
+    def on_changes(self, changes: Changes) -> None:
         """Handle the changes since the previous call. Runs on the stream's thread."""
 
-    def forget(self) -> None:
+    def on_reset(self) -> None:
         """Handle a reset: the cluster does not know the history reported so far, and a full snapshot follows."""
 
     @abstractmethod
-    def end(self, error: RaftError | None) -> None:
+    def on_end(self, error: RaftError | None) -> None:
         """Handle the end of the stream."""
 
     def close(self) -> None:
         """Stop the stream and call ``on_end``."""
         self.stop()
         if not self._runtime.is_forked():  # In a forked child, an inherited lock may never be released.
-            self.end(None)
+            self.on_end(None)
 
-    def question(self) -> tuple[str, Mapping[str, str]]:
+    def next_request(self) -> tuple[str, Mapping[str, str]]:
         self._pieces = []  # Discard the pieces of a batch that was cut off.
-        return self._target, {} if self._heard is None else {"last-event-id": self._heard}
+        return self._target, {} if self._last_event_id is None else {"last-event-id": self._last_event_id}
 
-    def take(self, id: str, data: dict[str, Any]) -> None:
+    def on_event(self, id: str, data: dict[str, Any]) -> None:
         self._pieces.append(data)
         if not data["more"]:
-            changes = _changes_of(self._pieces)
+            changes = _decode_changes(self._pieces)
             self._pieces = []
-            self._heard = id or str(changes.index)
+            self._last_event_id = id or str(changes.index)
             if data.get("anew"):  # Older servers do not send this field.
-                self.forget()
-            self.changed(changes)
+                self.on_reset()
+            self.on_changes(changes)
 
-    def fail(self, error: RaftError) -> bool:
-        self.end(error)
+    def on_rejection(self, error: RaftError) -> bool:
+        self.on_end(error)
         return False
 
 
-class Feed(Listener):
+class WatchStream(ChangeStream):
     """The stream behind a ``Watch``. Undelivered batches are coalesced, so no backlog builds up."""
 
     def __init__(
         self,
         runtime: Runtime,
-        wire: Wire,
-        servers: Servers,
+        transport: HttpTransport,
+        endpoints: EndpointPool,
         prefix: str,
         after: str | None,
-        new_promise: Callable[[], Promise[Changes | None]],
+        new_future: Callable[[], ClientFuture[Changes | None]],
     ) -> None:
-        super().__init__(runtime, wire, servers, prefix, after)
+        super().__init__(runtime, transport, endpoints, prefix, after)
         self.cursor = after
         self._lock = runtime.lock()
-        self._new_promise = new_promise
+        self._new_future = new_future
         self._pending: Changes | None = None
         self._cursor_of_pending = self._cursor_of_next = after
-        self._next: Promise[Changes | None] | None = None
+        self._next: ClientFuture[Changes | None] | None = None
         self._is_ended = False
         self._error: RaftError | None = None
 
-    def next(self) -> Promise[Changes | None]:
+    def next(self) -> ClientFuture[Changes | None]:
         """Return a future of the next batch, or of None at the end of the stream.
 
         The same future is returned until ``mark_delivered`` is called, so a canceled wait loses no changes.
         """
         with self._lock:
-            promise = self._next
-            if promise is None:
-                promise = self._next = self._new_promise()
+            future = self._next
+            if future is None:
+                future = self._next = self._new_future()
                 if self._pending is not None:
                     changes, self._pending = self._pending, None
                     self._cursor_of_next = self._cursor_of_pending
-                    promise.finish(changes)
+                    future.finish(changes)
                 elif self._is_ended:
-                    promise.finish(None, self._error)
-            return promise
+                    future.finish(None, self._error)
+            return future
 
-    def taken(self, changes: Changes) -> Changes:
+    def mark_delivered(self, changes: Changes) -> Changes:
         """Record that the application has received ``changes``, and advance the cursor."""
         with self._lock:
             self._next = None
             self.cursor = self._cursor_of_next
         return changes
 
-    def end(self, error: RaftError | None) -> None:
+    def on_end(self, error: RaftError | None) -> None:
         """End the iteration, with ``error`` if the stream failed."""
         with self._lock:
             if not self._is_ended:
                 self._is_ended, self._error = True, error
-            promise = self._next
-        if promise is not None:  # If this future already holds a batch, the next one reports the error.
-            promise.finish(None, error)
+            future = self._next
+        if future is not None:  # If this future already holds a batch, the next one reports the error.
+            future.finish(None, error)
 
-    def changed(self, changes: Changes) -> None:
+    def on_changes(self, changes: Changes) -> None:
         with self._lock:
             if self._next is not None and not self._next.done():
-                promise, self._cursor_of_next = self._next, self._heard
+                future, self._cursor_of_next = self._next, self._last_event_id
             else:
-                self._cursor_of_pending = self._heard
-                self._pending = changes if self._pending is None else together(self._pending, changes)
+                self._cursor_of_pending = self._last_event_id
+                self._pending = changes if self._pending is None else coalesce(self._pending, changes)
                 return
-        promise.finish(changes)
+        future.finish(changes)
 
 
-def together(first: Changes, then: Changes) -> Changes:
+def coalesce(first: Changes, second: Changes) -> Changes:
     """Return one batch with the same effect as applying both batches in order."""
-    if then.is_full:
-        return then
-    gone = {*then.deletes}
-    puts = {key: entry for key, entry in first.puts.items() if key not in gone} | then.puts
+    if second.is_full:
+        return second
+    deleted = {*second.deletes}
+    puts = {key: entry for key, entry in first.puts.items() if key not in deleted} | second.puts
     if first.is_full:
-        return Changes(then.index, puts, [], True)
-    deletes = [key for key in first.deletes if key not in then.puts and key not in gone]
-    return Changes(then.index, puts, deletes + then.deletes, False)
+        return Changes(second.index, puts, [], True)
+    deletes = [key for key in first.deletes if key not in second.puts and key not in deleted]
+    return Changes(second.index, puts, deletes + second.deletes, False)
 
 
 def checked_cursor(after: Any) -> str | None:
@@ -212,7 +217,7 @@ def checked_cursor(after: Any) -> str | None:
     )
 
 
-def _changes_of(pieces: list[dict[str, Any]]) -> Changes:
+def _decode_changes(pieces: list[dict[str, Any]]) -> Changes:
     puts = {}
     for piece in pieces:
         for entry in piece["puts"]:

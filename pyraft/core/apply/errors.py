@@ -22,7 +22,7 @@ from .events import Restore
 
 _log = logging.getLogger(__name__)
 
-_SAY_SO_EVERY = 60.0  # seconds
+_LOG_INTERVAL = 60.0  # seconds
 
 
 def restore_failure(meta: SnapshotMeta, error: BaseException) -> FSMFailedError:
@@ -63,21 +63,21 @@ def open_state(event: Restore) -> BinaryIO:
         ) from error
 
 
-class _Note(NamedTuple):
+class _CommandError(NamedTuple):
     entry: int
     error: BaseException
 
 
-class _Raised:
+class _ErrorTracker:
     """An object owned by a failed command's future, whose finalizer reports an unretrieved error."""
 
     __slots__ = ("_errors", "_note")
 
-    def __init__(self, errors: RaisedErrors, note: _Note) -> None:
+    def __init__(self, errors: UnreadErrors, note: _CommandError) -> None:
         self._errors = errors
-        self._note: _Note | None = note
+        self._note: _CommandError | None = note
 
-    def was_read(self) -> None:
+    def mark_retrieved(self) -> None:
         """Mark the exception as retrieved."""
         self._note = None
 
@@ -87,10 +87,10 @@ class _Raised:
         note = self._note
         if note is not None:
             with suppress(BaseException):
-                self._errors._nobody_read(note)
+                self._errors._on_unretrieved(note)
 
 
-class RaisedErrors:
+class UnreadErrors:
     """One server's record of command exceptions that no caller has retrieved.
 
     Attributes:
@@ -101,43 +101,45 @@ class RaisedErrors:
         self._server_id = server_id
         self._metrics = metrics
         # Only the first error is kept; None counts each later one.
-        self._unread: deque[_Note | None] = deque()
-        self._told = 0
-        self._unasked: _Note | None = None  # the latest error of a command that has no future on this server
-        self._unasked_since = 0
-        self._say_at = -inf
-        self._say_unasked_at = -inf
+        self._unread: deque[_CommandError | None] = deque()
+        self._logged = 0
+        self._remote_error: _CommandError | None = (
+            None  # the latest error of a command that has no future on this server
+        )
+        self._remote_count = 0
+        self._log_at = -inf
+        self._log_remote_at = -inf
         self._closed = False
 
     @property
     def unread(self) -> int:
-        return self._told + len(self._unread)
+        return self._logged + len(self._unread)
 
-    def answer(self, log: Log, error: Exception, future: RaftFuture[Any] | None) -> None:
+    def record(self, log: Log, error: Exception, future: RaftFuture[Any] | None) -> None:
         """Record that a command raised ``error``, and fail its future if it has one. FSM thread only."""
         self._metrics.apply_errors_total += 1
-        note = _Note(log.index, error)
+        note = _CommandError(log.index, error)
         if future is None:
-            self._unasked = note
-            self._unasked_since += 1
+            self._remote_error = note
+            self._remote_count += 1
         else:
-            future.try_set_raised(error, _Raised(self, note).was_read)
+            future.try_set_raised(error, _ErrorTracker(self, note).mark_retrieved)
 
-    def _nobody_read(self, note: _Note) -> None:
+    def _on_unretrieved(self, note: _CommandError) -> None:
         is_first = not self._unread
         self._unread.append(note if is_first else None)
         if self._closed and is_first:
-            self._say_unread()
+            self._log_unread()
 
-    def say(self, now: float) -> None:
+    def log_pending(self, now: float) -> None:
         """Log the accumulated errors, at most once a minute. Main thread only."""
-        if self._unread and now >= self._say_at:
-            self._say_at = now + _SAY_SO_EVERY
-            self._say_unread()
-        note = self._unasked
-        if note is not None and now >= self._say_unasked_at:
-            self._say_unasked_at = now + _SAY_SO_EVERY
-            count, self._unasked_since, self._unasked = self._unasked_since, 0, None
+        if self._unread and now >= self._log_at:
+            self._log_at = now + _LOG_INTERVAL
+            self._log_unread()
+        note = self._remote_error
+        if note is not None and now >= self._log_remote_at:
+            self._log_remote_at = now + _LOG_INTERVAL
+            count, self._remote_count, self._remote_error = self._remote_count, 0, None
             _log.info(
                 "the state machine raised for commands submitted on other servers count=%d latest_entry=%d "
                 "error=%r [id=%s]",
@@ -150,15 +152,15 @@ class RaisedErrors:
     def close(self) -> None:
         """Log the remaining errors at shutdown. Errors that are reported later are logged immediately."""
         if self._unread:
-            self._say_unread()
+            self._log_unread()
         self._closed = True
 
-    def _say_unread(self) -> None:
+    def _log_unread(self) -> None:
         notes = []
         with suppress(IndexError):
             while True:
                 notes.append(self._unread.popleft())
-        self._told += len(notes)
+        self._logged += len(notes)
         for note in notes:
             if note is not None:
                 more = f" and {len(notes) - 1} more" if len(notes) > 1 else ""

@@ -22,7 +22,7 @@ class Committed(NamedTuple):
     futures: Futures | None
 
 
-class LookUp:
+class ApplyUpTo:
     """A request to read committed entries up to ``target`` from the log and apply them.
 
     The main thread may raise the target until the FSM thread takes the event. The main thread writes
@@ -45,7 +45,7 @@ class ReadAt(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Captured:
+class CapturedState:
     """The FSM's state immediately after the entry at ``index``, not yet persisted."""
 
     state: FSMSnapshot | bytes
@@ -59,7 +59,7 @@ class Capture(NamedTuple):
     """A request to capture the FSM's state. The callback receives the state or an error."""
 
     newer_than: int
-    answer: Callable[[Captured | RaftError], None]
+    callback: Callable[[CapturedState | RaftError], None]
 
 
 class Restore(NamedTuple):
@@ -69,11 +69,11 @@ class Restore(NamedTuple):
     open: Callable[[], BinaryIO]
 
 
-class Stop:
+class StopFsm:
     pass
 
 
-class Awaited(Waiters):
+class IndexWaiters(Waiters):
     """The threads that are waiting for one index to be applied.
 
     ``callers`` is incremented before a thread starts to wait and decremented after it has finished.

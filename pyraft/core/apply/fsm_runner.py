@@ -34,9 +34,9 @@ from ...metrics import Metrics
 from ...runtime.threads import Inbox, Runtime
 from ...snapshots.base import SnapshotMeta
 from ..state.node_log import NodeLog
-from .errors import RaisedErrors, fsm_failure, open_state, restore_failure
-from .events import Awaited, Capture, Captured, Committed, LookUp, ReadAt, Restore, Stop
-from .staged_restore import Trial, Verdict
+from .errors import UnreadErrors, fsm_failure, open_state, restore_failure
+from .events import ApplyUpTo, Capture, CapturedState, Committed, IndexWaiters, ReadAt, Restore, StopFsm
+from .staged_restore import RestoreDecision, StagedRestore
 
 if TYPE_CHECKING:
     from .events import Futures
@@ -78,39 +78,39 @@ class FsmRunner:
         self._applied_term = 0
         self._configuration, self._configuration_index = Configuration(), 0  # as of applied_index
         if restored is not None:
-            self._stands_at(restored)
+            self._set_position(restored)
         self._restored_at = self.applied_index  # the index of the latest restored snapshot
         self.has_changed = restored is not None
-        self.ask_again: Callable[[Sequence[RaftFuture[int]]], None] = lambda futures: None
+        self.retry_reads: Callable[[Sequence[RaftFuture[int]]], None] = lambda futures: None
         self.metrics = Metrics()
-        self.raised = RaisedErrors(server_id, self.metrics)
+        self.unread_errors = UnreadErrors(server_id, self.metrics)
         self._runtime = runtime
         self.calling: str | None = None
         self.stopping = False
         # Two counters with one writer each instead of a flag: the snapshot thread may stage a restore before
         # the FSM thread has finished the previous one.
-        self._trials_begun = 0
-        self._trials_ended = 0
+        self._stages_started = 0
+        self._stages_finished = 0
         self.failure: BaseException | None = None
         self._fail_futures = fail
-        self._look_up: LookUp | None = None  # the latest such event, if nothing is queued after it
+        self._apply_request: ApplyUpTo | None = None  # the latest such event, if nothing is queued after it
         self._inbox: Inbox = runtime.inbox(f"{server_id}-fsm")
         self._fsm = fsm
         self._batching = fsm if isinstance(fsm, BatchingFSM) else None
         self._fsm_log = log
         self._on_progress = on_progress
-        self._awaited: dict[int, Awaited] = {}  # waiting caller threads, by index
-        self._coming_and_going = runtime.lock()  # taken only by caller threads, never by the server's
+        self._awaited: dict[int, IndexWaiters] = {}  # waiting caller threads, by index
+        self._waiters_lock = runtime.lock()  # taken only by caller threads, never by the server's
         self._reads: list[ReadAt] = []
         self._batch: Committed | None = None  # the batch being applied, so that abandon() can fail it
 
     @property
-    def is_on_trial(self) -> bool:
+    def has_staged_restore(self) -> bool:
         """Whether the FSM may hold the state of a user restore that is neither accepted nor rolled back yet."""
-        return self._trials_ended != self._trials_begun
+        return self._stages_finished != self._stages_started
 
     @property
-    def busy_with(self) -> str:
+    def current_call(self) -> str:
         """A description of the user code that is running on the FSM thread, for error messages."""
         return "a function passed to read()" if self.calling == "read" else f"FSM.{self.calling or 'apply'}"
 
@@ -120,18 +120,18 @@ class FsmRunner:
         """Queue ``logs`` to be applied, and their futures, if any, to be resolved."""
         # Do not extend a queued ApplyUpTo from now on, or it would apply entries of this batch without their
         # futures.
-        self._look_up = None
+        self._apply_request = None
         self._inbox.put(Committed(logs, futures))
 
     def committed_up_to(self, index: int) -> None:
         """Queue all entries up to ``index`` to be read from the log and applied."""
-        look_up = self._look_up
-        if look_up is not None:
-            look_up.target = index
-            if not look_up.taken:
+        request = self._apply_request
+        if request is not None:
+            request.target = index
+            if not request.taken:
                 return  # the FSM thread will see the new target
-        self._look_up = LookUp(index)
-        self._inbox.put(self._look_up)
+        self._apply_request = ApplyUpTo(index)
+        self._inbox.put(self._apply_request)
 
     def read_at(self, index: int, futures: Sequence[RaftFuture[int]]) -> None:
         """Resolve ``futures`` with ``index`` once that index is applied, unless they are already done."""
@@ -145,15 +145,15 @@ class FsmRunner:
         Returns:
             False if the wait timed out, otherwise True.
         """
-        fresh = Awaited(self._runtime)
+        fresh = IndexWaiters(self._runtime)
         # Register before the first check of the condition, so that the FSM thread's wake-up cannot be missed.
-        with self._coming_and_going:
+        with self._waiters_lock:
             waiters = self._awaited.setdefault(index, fresh)
             waiters.callers += 1
         try:
             return waiters.wait_until(lambda: self.applied_index >= index or self.stopping, timeout)
         finally:
-            with self._coming_and_going:
+            with self._waiters_lock:
                 waiters.callers -= 1
                 if not waiters.callers:
                     self._awaited.pop(index, None)
@@ -164,25 +164,25 @@ class FsmRunner:
         for waiters in list(self._awaited.values()):
             waiters.notify()
 
-    def capture(self, newer_than: int, answer: Callable[[Captured | RaftError], None]) -> None:
+    def capture(self, newer_than: int, callback: Callable[[CapturedState | RaftError], None]) -> None:
         """Queue a capture of the FSM's state, provided that the applied index is greater than ``newer_than``.
 
         The callback receives the state, or an error if there is none. It runs on the FSM thread and must not
         block.
         """
-        self._inbox.put(Capture(newer_than, answer))
+        self._inbox.put(Capture(newer_than, callback))
 
     def restore(self, meta: SnapshotMeta, open: Callable[[], BinaryIO]) -> None:
         """Queue a restore from the snapshot that ``open()`` reads, if it is ahead of the FSM."""
-        self._look_up = None
+        self._apply_request = None
         self._inbox.put(Restore(meta, open))
 
-    def try_out(self, trial: Trial) -> None:
+    def stage(self, restore: StagedRestore) -> None:
         """Queue a staged restore. The FSM loads the snapshot and applies nothing until it is decided."""
-        self._look_up = None
+        self._apply_request = None
         # Count it before queueing it, because other threads read the FSM without going through the inbox.
-        self._trials_begun += 1
-        self._inbox.put(trial)
+        self._stages_started += 1
+        self._inbox.put(restore)
 
     def stop(self, drain: bool = False) -> None:
         """Stop the thread after the entry that it is applying, and fail the pending futures.
@@ -192,7 +192,7 @@ class FsmRunner:
         """
         if not drain:
             self.stopping = True
-        self._inbox.put(Stop())
+        self._inbox.put(StopFsm())
 
     def abandon(self) -> None:
         """Fail all pending futures on behalf of an FSM thread that is stuck in user code."""
@@ -215,19 +215,19 @@ class FsmRunner:
             while not self.stopping:
                 event = self._inbox.take()
                 if isinstance(event, Committed):
-                    self._take_batch(event)
+                    self._on_committed(event)
                 elif isinstance(event, ReadAt):
                     self._reads.append(event)
                 elif isinstance(event, Capture):
                     self._capture(event)
                 elif isinstance(event, Restore):
                     self._restore(event)
-                elif isinstance(event, Trial):
-                    self._try_out(event)
-                elif isinstance(event, LookUp):
+                elif isinstance(event, StagedRestore):
+                    self._run_staged_restore(event)
+                elif isinstance(event, ApplyUpTo):
                     event.taken = True
                     self.apply_up_to(event.target)
-                elif isinstance(event, Stop):
+                elif isinstance(event, StopFsm):
                     return
                 if self._reads:
                     self._finish_reads()
@@ -263,7 +263,7 @@ class FsmRunner:
 
     def _finish_reads(self) -> None:
         """Complete the reads whose index is applied, unless a restore is pending."""
-        if self.is_on_trial or self._fsm_log.snapshot.index > self.applied_index:
+        if self.has_staged_restore or self._fsm_log.snapshot.index > self.applied_index:
             # Callers read the FSM on their own threads and could see the restored state, which may never be
             # committed.
             return
@@ -274,7 +274,7 @@ class FsmRunner:
             if read.target < self._restored_at:
                 # A restore has moved the state past the confirmed read index. If it was a user restore, the
                 # state may not be committed yet, so get a new read index from the leader.
-                self.ask_again(read.futures)
+                self.retry_reads(read.futures)
                 continue
             if read.target > self.applied_index:
                 later.append(read)
@@ -288,8 +288,8 @@ class FsmRunner:
     def _dispose(self, event: Any) -> None:
         """Fail the futures or the callback of an event that will not be processed."""
         failure = self.failure
-        if isinstance(event, Capture | Trial):
-            event.answer(RaftShutdownError(failure=failure))
+        if isinstance(event, Capture | StagedRestore):
+            event.callback(RaftShutdownError(failure=failure))
         if isinstance(event, ReadAt):
             self._fail_futures(list(event.futures), lambda: RaftShutdownError(failure=failure))
         if isinstance(event, Committed) and event.futures is not None:
@@ -298,7 +298,7 @@ class FsmRunner:
                 lambda: RaftShutdownError(outcome_unknown=True, failure=failure),
             )
 
-    def _take_batch(self, batch: Committed) -> None:
+    def _on_committed(self, batch: Committed) -> None:
         self._batch = batch
         if batch.logs[-1].index <= self._restored_at:
             self._finish_replaced(batch)
@@ -414,7 +414,7 @@ class FsmRunner:
             if log.index in self._awaited:
                 self._wake(log.index)
             if error is not None:
-                self.raised.answer(log, error, future)
+                self.unread_errors.record(log, error, future)
                 error = future = None  # break the cycle future -> error -> this frame -> future
             elif future is not None:
                 future.try_set_result(result)
@@ -461,7 +461,7 @@ class FsmRunner:
             self._applied_term = log.term
             self.applied_index = log.index
             if isinstance(result, Exception):
-                self.raised.answer(log, result, future)
+                self.unread_errors.record(log, result, future)
             elif future is not None:
                 future.try_set_result(result)
         self.calling = None
@@ -470,11 +470,11 @@ class FsmRunner:
     def _configuration_committed(self, log: Log, future: RaftFuture[Any] | None) -> None:
         self._configuration, self._configuration_index = decode_configuration(log.data), log.index
         try:
-            self._tell_configuration()
+            self._store_configuration()
         except BaseException as raised:
             self._fail(raised, log, future)
 
-    def _tell_configuration(self) -> None:
+    def _store_configuration(self) -> None:
         if isinstance(self._fsm, ConfigurationStore):
             self.calling = "store_configuration"
             self._fsm.store_configuration(self._configuration_index, self._configuration)
@@ -482,7 +482,7 @@ class FsmRunner:
 
     # snapshots
 
-    def _stands_at(self, meta: SnapshotMeta) -> None:
+    def _set_position(self, meta: SnapshotMeta) -> None:
         """Record that the FSM now has the state of the snapshot ``meta``."""
         self._configuration, self._configuration_index = meta.configuration, meta.configuration_index
         self._applied_term = meta.term
@@ -490,7 +490,7 @@ class FsmRunner:
 
     def _capture(self, event: Capture) -> None:
         if self.applied_index <= event.newer_than:
-            event.answer(
+            event.callback(
                 NothingNewToSnapshotError(
                     "nothing new to snapshot: no entries were applied since the snapshot at entry "
                     f"{event.newer_than}"
@@ -507,20 +507,20 @@ class FsmRunner:
                 "running, but its log grows until a snapshot succeeds. Fix the FSM"
             )
             error.__cause__ = raised
-            event.answer(error)
+            event.callback(error)
             return
         finally:
             self.calling = None
             self.metrics.capture_seconds.add(self._runtime.measured() - began)
         if not isinstance(state, FSMSnapshot | bytes):
-            event.answer(
+            event.callback(
                 SnapshotFailedError(
                     f"FSM.snapshot must return bytes or an FSMSnapshot, got {type(state).__name__}"
                 )
             )
             return
-        event.answer(
-            Captured(
+        event.callback(
+            CapturedState(
                 state, self.applied_index, self._applied_term, self._configuration, self._configuration_index
             )
         )
@@ -536,9 +536,9 @@ class FsmRunner:
         try:
             with source:
                 self._fsm.restore(source)
-            self._stands_at(meta)
+            self._set_position(meta)
             self._restored_at = meta.index
-            self._tell_configuration()
+            self._store_configuration()
         except NodeFailedError:
             raise
         except BaseException as raised:
@@ -547,32 +547,32 @@ class FsmRunner:
         self.metrics.restore_seconds.add(self._runtime.measured() - began)
         _log.info("restored snapshot=%s index=%d bytes=%d", meta.id, meta.index, meta.size)
 
-    def _try_out(self, trial: Trial) -> None:
+    def _run_staged_restore(self, restore: StagedRestore) -> None:
         self.has_changed = True
         self.calling = "restore"
         began = self._runtime.measured()
-        error = trial.read(self._fsm)
+        error = restore.load(self._fsm)
         self.calling = None
         self.metrics.restore_seconds.add(self._runtime.measured() - began)
-        trial.answer(error)
-        match trial.wait():
-            case Verdict.KEPT:
-                self._stands_at(trial.meta)
-                self._restored_at = trial.meta.index
-                self._tell_configuration()
-            case Verdict.TAKEN_BACK:
+        restore.callback(error)
+        match restore.wait():
+            case RestoreDecision.KEPT:
+                self._set_position(restore.meta)
+                self._restored_at = restore.meta.index
+                self._store_configuration()
+            case RestoreDecision.ROLLED_BACK:
                 self.calling = "restore"
                 try:
-                    trial.go_back(self._fsm)
+                    restore.roll_back(self._fsm)
                 except FSMFailedError as failure:
-                    trial.answer(failure)
+                    restore.callback(failure)
                     raise
                 self.calling = None
-                trial.answer(None)
-            case Verdict.ENDED:
+                restore.callback(None)
+            case RestoreDecision.STOPPED:
                 self.stopping = True  # the state matches no log, so nothing may be applied to it
                 return
-        self._trials_ended += 1
+        self._stages_finished += 1
 
     def _stop_if_fatal(self, error: Exception, log: Log, future: RaftFuture[Any] | None) -> None:
         try:

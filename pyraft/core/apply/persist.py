@@ -12,7 +12,7 @@ from ...snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
 from ...transport.base import Transport
 
 if TYPE_CHECKING:
-    from .events import Captured
+    from .events import CapturedState
 
 _CHUNK_BYTES = 256 * 1024
 
@@ -20,7 +20,7 @@ _log = logging.getLogger(__name__)
 
 
 def write_snapshot(
-    store: SnapshotStore, captured: Captured, transport: Transport, lineage: bytes
+    store: SnapshotStore, captured: CapturedState, transport: Transport, lineage: bytes
 ) -> SnapshotMeta:
     """Write ``captured`` to a new snapshot in ``store``, and return once it is durable.
 
@@ -39,9 +39,11 @@ def write_snapshot(
         release(captured)
 
 
-def _write(store: SnapshotStore, captured: Captured, transport: Transport, lineage: bytes) -> SnapshotMeta:
+def _write(
+    store: SnapshotStore, captured: CapturedState, transport: Transport, lineage: bytes
+) -> SnapshotMeta:
     try:
-        sink = _Counting(
+        sink = _CountingSink(
             store.create(
                 1,
                 captured.index,
@@ -77,7 +79,7 @@ def _write(store: SnapshotStore, captured: Captured, transport: Transport, linea
     )
 
 
-def release(captured: Captured) -> None:
+def release(captured: CapturedState) -> None:
     """Release the state in ``captured``. Errors are logged, not raised."""
     release_state(captured.state)
 
@@ -148,12 +150,12 @@ def persist(state: FSMSnapshot | bytes, sink: SnapshotSink) -> int:
     Raises:
         SnapshotFailedError: If the FSM wrote nothing.
     """
-    counting = _Counting(sink)
+    counting = _CountingSink(sink)
     _persist(state, counting)
     return counting.size
 
 
-def _persist(state: FSMSnapshot | bytes, sink: _Counting) -> None:
+def _persist(state: FSMSnapshot | bytes, sink: _CountingSink) -> None:
     if isinstance(state, bytes):
         sink.write(state)
         return
@@ -165,7 +167,7 @@ def _persist(state: FSMSnapshot | bytes, sink: _Counting) -> None:
         )
 
 
-class _Counting(SnapshotSink):
+class _CountingSink(SnapshotSink):
     """The sink that the FSM writes to. It counts bytes and makes ``close`` optional.
 
     Closing it does not publish the snapshot. ``persist()`` may still fail afterward, or may be closing the

@@ -22,15 +22,15 @@ if TYPE_CHECKING:
     from tempfile import _TemporaryFileWrapper
 
 
-class Verdict(Enum):
+class RestoreDecision(Enum):
     """The outcome of a staged restore."""
 
     KEPT = "kept"
-    TAKEN_BACK = "rolled back"
-    ENDED = "ended"
+    ROLLED_BACK = "rolled back"
+    STOPPED = "ended"
 
 
-class Trial:
+class StagedRestore:
     """A user-provided snapshot that is being loaded, together with the state to roll back to.
 
     Attributes:
@@ -43,8 +43,8 @@ class Trial:
         self,
         runtime: Runtime,
         meta: SnapshotMeta,
-        draft: Draft,
-        answer: Callable[[RaftError | None], None],
+        staged: StagedSnapshot,
+        callback: Callable[[RaftError | None], None],
     ) -> None:
         """Initialize the staged restore.
 
@@ -55,29 +55,29 @@ class Trial:
                 not block.
         """
         self.meta = meta
-        self.answer = answer
-        self.verdict = Verdict.ENDED
+        self.callback = callback
+        self.decision = RestoreDecision.STOPPED
         self.rewritten: FSMSnapshot | bytes | None = None
-        self._draft = draft
-        self._before: FSMSnapshot | bytes | None = None
-        self._why_no_way_back = ""
-        self._way_back: Callable[[], BinaryIO] | None = None
-        self._has_verdict = runtime.signal()
+        self._staged = staged
+        self._previous: FSMSnapshot | bytes | None = None
+        self._rollback_error = ""
+        self._open_previous: Callable[[], BinaryIO] | None = None
+        self._decided = runtime.signal()
 
     # -- FSM thread --
 
-    def read(self, fsm: FSM) -> SnapshotFailedError | None:
+    def load(self, fsm: FSM) -> SnapshotFailedError | None:
         """Capture the current state of ``fsm`` and load the new one. Return the error if loading fails."""
         try:
             before = fsm.snapshot()
             if isinstance(before, FSMSnapshot | bytes):
-                self._before = before
+                self._previous = before
             else:
-                self._why_no_way_back = f"FSM.snapshot returned {type(before).__name__}"
+                self._rollback_error = f"FSM.snapshot returned {type(before).__name__}"
         except BaseException as raised:  # not fatal: a broken state may be the reason for the restore
-            self._why_no_way_back = f"FSM.snapshot failed with {raised!r}"
+            self._rollback_error = f"FSM.snapshot failed with {raised!r}"
         try:
-            with self._draft.read_back() as source:
+            with self._staged.read_back() as source:
                 if not isinstance(fsm, BackupRewriter):
                     fsm.restore(source)
                 elif fsm.restore_backup(source, self.meta.index):
@@ -94,12 +94,12 @@ class Trial:
             return error
         return None
 
-    def wait(self) -> Verdict:
+    def wait(self) -> RestoreDecision:
         """Block until there is a decision. The snapshot thread always provides one, even if it fails."""
-        self._has_verdict.wait()
-        return self.verdict
+        self._decided.wait()
+        return self.decision
 
-    def go_back(self, fsm: FSM) -> None:
+    def roll_back(self, fsm: FSM) -> None:
         """Restore the previous state of ``fsm``.
 
         Raises:
@@ -107,9 +107,9 @@ class Trial:
                 startup.
         """
         try:
-            if self._way_back is None:
-                raise SnapshotFailedError(self._why_no_way_back or "failed to write the previous state")
-            with self._way_back() as source:
+            if self._open_previous is None:
+                raise SnapshotFailedError(self._rollback_error or "failed to write the previous state")
+            with self._open_previous() as source:
                 fsm.restore(source)
         except BaseException as raised:
             raise FSMFailedError(
@@ -122,10 +122,10 @@ class Trial:
 
     def keep(self) -> None:
         """Decide to keep the new state."""
-        self.verdict = Verdict.KEPT
-        self._has_verdict.set()
+        self.decision = RestoreDecision.KEPT
+        self._decided.set()
 
-    def take_back(self, make_sink: Callable[[], SnapshotSink]) -> Draft | None:
+    def reject(self, make_sink: Callable[[], SnapshotSink]) -> StagedSnapshot | None:
         """Decide to roll back, and prepare the previous state for the FSM thread to read.
 
         Args:
@@ -134,29 +134,29 @@ class Trial:
         Returns:
             The sink that the caller must cancel after the rollback, or None if none was needed.
         """
-        before, draft = self._before, None
+        before, staged = self._previous, None
         try:
             if isinstance(before, bytes):
-                self._way_back = lambda: io.BytesIO(before)
+                self._open_previous = lambda: io.BytesIO(before)
             elif before is not None:
-                draft = Draft(make_sink())
-                persist(before, draft)
-                self._way_back = draft.read_back
+                staged = StagedSnapshot(make_sink())
+                persist(before, staged)
+                self._open_previous = staged.read_back
         except BaseException as raised:
-            self._why_no_way_back = f"failed to write the previous state: {raised!r}"
-        self.verdict = Verdict.TAKEN_BACK
-        self._has_verdict.set()
-        return draft
+            self._rollback_error = f"failed to write the previous state: {raised!r}"
+        self.decision = RestoreDecision.ROLLED_BACK
+        self._decided.set()
+        return staged
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Release the captured states, and unblock the FSM thread if no decision was made."""
-        self._has_verdict.set()
-        for state in (self._before, self.rewritten):
+        self._decided.set()
+        for state in (self._previous, self.rewritten):
             if state is not None:
                 release_state(state)
 
 
-class Draft(SnapshotSink):
+class StagedSnapshot(SnapshotSink):
     """A sink that can be read back before it is closed. It keeps a temporary copy if the store's sink cannot."""
 
     def __init__(self, sink: SnapshotSink) -> None:

@@ -16,22 +16,22 @@ from ...errors import LeadershipTransferInProgressError
 from ...futures import RaftFuture
 from ...log import EntryEncoder, Log, LogType
 from ..context import NodeContext
-from ..roles.base import Next, RoleName
-from ..rules.log_checksum import data_of_its_own
+from ..roles.base import RoleName, Transition
+from ..rules.log_checksum import unique_noop_data
 from ..state.leadership import Leadership
 from ..state.proposals import Proposal, futures_of
-from .inflight import Batch, Committing
+from .inflight import InflightBatch, InflightList
 from .peers import Peers
-from .transfer import Transfers
-from .user_restore import ExternalRestore
+from .transfer import LeadershipTransfer
+from .user_restore import UserRestore
 
-LONGEST_WAIT_FOR_CALLERS = 0.05  # seconds
+MAX_BATCH_DELAY = 0.05  # seconds
 # A base and a per-proposal time in seconds. A longer delay means that another thread is keeping the GIL from
 # the callers.
 _SLOW_CALLERS = 0.003, 0.001
 
 
-class Appending:
+class Appender:
     """The path by which entries are added to the log during one term of leadership.
 
     Attributes:
@@ -44,40 +44,40 @@ class Appending:
         node: NodeContext,
         leadership: Leadership,
         peers: Peers,
-        commits: Committing,
-        transfers: Transfers,
-        restore: ExternalRestore,
+        inflight: InflightList,
+        transfers: LeadershipTransfer,
+        restore: UserRestore,
     ) -> None:
         self._node = node
         self._leadership = leadership
         self._peers = peers
-        self._commits = commits
+        self._inflight = inflight
         self._transfers = transfers
         self._restore = restore
-        self.callers = CallersWait(node)
+        self.batch_delay = BatchDelay(node)
         self.taken: list[Proposal] = []
         self._unapplied: deque[tuple[int, int]] = deque()  # (last index, size in bytes) of each batch
         self._unapplied_bytes = 0
 
-    def append_waiting(self) -> Next | None:
+    def append_queued(self) -> Transition | None:
         """Append the queued proposals as one batch, up to the entry and byte limits.
 
         Raises:
             StorageError: If the write failed. See ``append``.
         """
         node, config = self._node, self._node.config
-        is_handing_over, is_restoring = self._transfers.is_active, self._restore.is_active
-        is_refusing = is_handing_over or is_restoring
-        if not self.callers.end() and self.callers.begin(is_refusing):
+        is_transferring, is_restoring = self._transfers.is_active, self._restore.is_active
+        is_rejecting = is_transferring or is_restoring
+        if not self.batch_delay.stop() and self.batch_delay.start(is_rejecting):
             return None
         # Clear before reading the queue, so that a notification for a later proposal is not lost.
         node.proposals.channel.clear()
-        if is_handing_over:
-            self._refuse_during_transfer()
+        if is_transferring:
+            self._reject_during_transfer()
             return None
         if is_restoring:
             return None  # the end of the restore sends a new notification
-        entries, size = self._room()
+        entries, size = self._capacity()
         if not entries or not size:
             return None  # the FSM thread sends a notification when it makes progress
         proposals = node.proposals.take(
@@ -93,10 +93,10 @@ class Appending:
         transition = self.append(logs, futures)
         if len(node.proposals):
             node.proposals.channel.poke()  # via the inbox, so that pending RPCs are handled first
-            self.callers.left_some = True
+            self.batch_delay.has_backlog = True
         return transition
 
-    def append(self, logs: list[Log], futures: list[RaftFuture[Any] | None]) -> Next | None:
+    def append(self, logs: list[Log], futures: list[RaftFuture[Any] | None]) -> Transition | None:
         """Add entries to the in-flight list, start replicating them, and write them to the local log.
 
         The leader counts its own copy only after the write has returned.
@@ -108,34 +108,34 @@ class Appending:
             StorageError: If the write failed. Followers may already have the entries, so their indexes cannot
                 be reused in this term, and the server must stop.
         """
-        node, commits = self._node, self._commits
-        began = node.runtime.now()
-        commits.in_flight.append(Batch(logs, futures, began))
+        node, inflight = self._node, self._inflight
+        started_at = node.runtime.now()
+        inflight.in_flight.append(InflightBatch(logs, futures, started_at))
         self.taken = []
         before = node.state.log.last
         size = node.state.log.stage(logs)
         self._unapplied.append((logs[-1].index, size))
         self._unapplied_bytes += size
-        self._leadership.write_began_at = began
-        later = [
+        self._leadership.write_started_at = started_at
+        to_notify = [
             peer.replicator
             for peer in self._peers.by_id.values()
-            if peer.replicator.offer(logs, size, before, began)
+            if peer.replicator.try_send_inline(logs, size, before, started_at)
         ]
         writing = node.runtime.measured()
         node.state.log.write_staged(node.state.commit_index)
-        self._leadership.write_began_at = None
+        self._leadership.write_started_at = None
         node.metrics.log_written(node.runtime.measured() - writing, logs[0].index, logs[-1].index)
-        for replicator in later:
-            replicator.poke()
-        took = node.runtime.now() - began
+        for replicator in to_notify:
+            replicator.notify()
+        took = node.runtime.now() - started_at
         node.metrics.appended_entries_total += len(logs)
         node.metrics.appended_batches_total += 1
-        commits.written = logs[-1].index
-        commits.advance()
+        inflight.written = logs[-1].index
+        inflight.advance()
         if took >= node.config.election_timeout and len(node.state.configuration.voters) > 1:
             node.log.warning("stepping down: a log write took %.3f s", took)
-            return Next(RoleName.FOLLOWER)
+            return Transition(RoleName.FOLLOWER)
         return None
 
     def first_entry(self) -> Log:
@@ -145,30 +145,32 @@ class Appending:
         members. The unique data makes their log checksums differ from this entry on (see
         ``rules/log_checksum.py``).
         """
-        return self.own_entry(LogType.NOOP, data_of_its_own(self._node.runtime.wall_time_ns()))
+        return self.next_entry(LogType.NOOP, unique_noop_data(self._node.runtime.wall_time_ns()))
 
-    def own_entry(self, type: LogType, data: bytes) -> Log:
+    def next_entry(self, type: LogType, data: bytes) -> Log:
         """Build the next log entry for data that originates from the leader rather than from a proposal."""
         last = self._node.state.log.last
         now = self._node.runtime.wall_time_ns()
         return Log(last.index + 1, self._leadership.term, type, data, b"", now)
 
-    def _refuse_during_transfer(self) -> None:
+    def _reject_during_transfer(self) -> None:
         node, config = self._node, self._node.config
         waiting = node.proposals.take(config.max_proposals, config.max_proposal_bytes)
-        node.notifier.fail(futures_of(waiting), handing_over(node.id))
+        node.notifier.fail(futures_of(waiting), transfer_in_progress(node.id))
         if len(node.proposals):
             node.proposals.channel.poke()
 
-    def _room(self) -> tuple[int, int]:
+    def _capacity(self) -> tuple[int, int]:
         """Return how many more entries and bytes may be appended before the FSM catches up. Zero means wait."""
         config, applied, waiting = self._node.config, self._node.fsm.applied_index, self._node.proposals
         while self._unapplied and self._unapplied[0][0] <= applied:
             self._unapplied_bytes -= self._unapplied.popleft()[1]
-        ahead = self._node.state.log.last.index - max(applied, self._commits.first_of_term - 1)
+        ahead = self._node.state.log.last.index - max(applied, self._inflight.first_of_term - 1)
         return (
-            _worthwhile(ahead, config.max_uncommitted_entries, min(len(waiting), config.max_append_entries)),
-            _worthwhile(
+            _usable_capacity(
+                ahead, config.max_uncommitted_entries, min(len(waiting), config.max_append_entries)
+            ),
+            _usable_capacity(
                 self._unapplied_bytes,
                 config.max_uncommitted_bytes,
                 min(waiting.waiting_bytes, config.max_append_bytes),
@@ -191,7 +193,7 @@ class Appending:
         return logs, futures
 
 
-def _worthwhile(used: int, limit: int, wanted: int) -> int:
+def _usable_capacity(used: int, limit: int, wanted: int) -> int:
     """Return the unused part of ``limit``, or 0 if that is small compared with ``wanted``.
 
     Writing a few entries each time the FSM makes progress would cost more than waiting until a full batch
@@ -201,14 +203,14 @@ def _worthwhile(used: int, limit: int, wanted: int) -> int:
     return left if left >= max(min(wanted, (limit + 1) // 2), 1) else 0
 
 
-def handing_over(id: str) -> Callable[[], LeadershipTransferInProgressError]:
+def transfer_in_progress(id: str) -> Callable[[], LeadershipTransferInProgressError]:
     """Return a factory for the error that rejects requests during a leadership transfer."""
     return lambda: LeadershipTransferInProgressError(
         f"{id} is transferring leadership and is not accepting commands; retry shortly on the new leader"
     )
 
 
-class CallersWait:
+class BatchDelay:
     """A short delay before the next batch, for callers that are likely to propose again right away.
 
     One batch for all of them costs little more than a batch for the first, and the main thread does not
@@ -224,20 +226,20 @@ class CallersWait:
     def __init__(self, node: NodeContext) -> None:
         self._node = node
         self.ends_at = inf
-        self.left_some = False
+        self.has_backlog = False
 
-    def end(self) -> bool:
+    def stop(self) -> bool:
         """End the delay, hurrying any late callers, and return whether a delay was active."""
         if self.ends_at == inf:
             return False
         node = self._node
-        lasted = LONGEST_WAIT_FOR_CALLERS - (self.ends_at - node.runtime.now())
+        lasted = MAX_BATCH_DELAY - (self.ends_at - node.runtime.now())
         self.ends_at = inf
         if lasted > _SLOW_CALLERS[0] + _SLOW_CALLERS[1] * len(node.proposals):
             node.runtime.hurry_callers()
         return True
 
-    def begin(self, is_refusing: bool) -> bool:
+    def start(self, is_rejecting: bool) -> bool:
         """Start a delay if callers are still being woken, and return whether it was started.
 
         Args:
@@ -245,12 +247,14 @@ class CallersWait:
                 follow.
         """
         node, config = self._node, self._node.config
-        goes_on, self.left_some = self.left_some, False
-        if goes_on or is_refusing:
+        had_backlog, self.has_backlog = self.has_backlog, False
+        if had_backlog or is_rejecting:
             return False
-        if not len(node.proposals) or node.proposals.has(config.max_append_entries, config.max_append_bytes):
+        if not len(node.proposals) or node.proposals.has_at_least(
+            config.max_append_entries, config.max_append_bytes
+        ):
             return False
         if not node.runtime.after_callers(node.proposals.channel.insist):
             return False
-        self.ends_at = node.runtime.now() + LONGEST_WAIT_FOR_CALLERS
+        self.ends_at = node.runtime.now() + MAX_BATCH_DELAY
         return True

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ..context import NodeContext
-from ..rules.timing import lease_ends_at
+from ..rules.timing import check_quorum_deadline
 
-_SHORTEST_CHECK = 0.01  # seconds
+_MIN_CHECK_INTERVAL = 0.01  # seconds
 
 
-class Lease:
+class CheckQuorum:
     """The quorum check for one term of leadership.
 
     Attributes:
@@ -32,16 +32,16 @@ class Lease:
         self._contacts = contacts
         self.check_at = 0.0
 
-    def plan_check(self) -> None:
+    def schedule(self) -> None:
         """Schedule the next check for the time when quorum would be lost if no more responses arrived."""
         now = self._node.runtime.now()
-        lasts = self._node.config.leader_lease_timeout
-        self.check_at = min(max(self._ends_at(now), now + _SHORTEST_CHECK), now + lasts)
+        timeout = self._node.config.leader_lease_timeout
+        self.check_at = min(max(self._expires_at(now), now + _MIN_CHECK_INTERVAL), now + timeout)
 
-    def has_ended(self) -> bool:
+    def has_lost_quorum(self) -> bool:
         """Return whether the leader must step down because no quorum has responded recently."""
         now = self._node.runtime.now()
-        if self._ends_at(now) > now:
+        if self._expires_at(now) > now:
             return False
         self._node.log.info(
             "stepping down: no response from a quorum of voters for %.3f s",
@@ -49,6 +49,6 @@ class Lease:
         )
         return True
 
-    def _ends_at(self, now: float) -> float:
-        lasts = self._node.config.leader_lease_timeout
-        return lease_ends_at([min(contact, now) for contact in self._contacts()], lasts)
+    def _expires_at(self, now: float) -> float:
+        timeout = self._node.config.leader_lease_timeout
+        return check_quorum_deadline([min(contact, now) for contact in self._contacts()], timeout)

@@ -16,29 +16,29 @@ from ..rules.commitment import leader_commit_index
 from ..state.leadership import Leadership
 from .membership import MembershipChanges
 from .peers import Peers
-from .read_index import ReadRounds
+from .read_index import ReadIndexRounds
 
 
-class Batch(NamedTuple):
+class InflightBatch(NamedTuple):
     """Entries that were appended together and are not committed yet, with their futures."""
 
     logs: Sequence[Log]
     futures: Sequence[RaftFuture[Any] | None]
-    began: float  # time of the append, for the commit latency metric
+    appended_at: float  # time of the append, for the commit latency metric
 
     @property
     def last(self) -> int:
         return self.logs[-1].index
 
 
-class CommittingLeader(Protocol):
+class CommitListener(Protocol):
     """The part of the leader that ``InflightList`` calls."""
 
     def configuration_committed(self) -> None:
         """Handle the commit of the latest configuration."""
 
 
-class Committing:
+class InflightList:
     """The uncommitted entries of one term of leadership, and the logic that commits them.
 
     Attributes:
@@ -53,9 +53,9 @@ class Committing:
         node: NodeContext,
         leadership: Leadership,
         peers: Peers,
-        reads: ReadRounds,
+        reads: ReadIndexRounds,
         changes: MembershipChanges,
-        leader: CommittingLeader,
+        leader: CommitListener,
     ) -> None:
         self._node = node
         self._leadership = leadership
@@ -65,7 +65,7 @@ class Committing:
         self._leader = leader
         self.written = node.state.log.last.index
         self.first_of_term = self.written + 1
-        self.in_flight: deque[Batch] = deque()
+        self.in_flight: deque[InflightBatch] = deque()
 
     def advance(self) -> None:
         """Commit the entries that a quorum has persisted, and pass them to the FSM in one batch."""
@@ -85,34 +85,34 @@ class Committing:
         if commit <= state.commit_index:
             return
         before, configuration = state.commit_index, state.configurations.committed_index
-        if commit >= state.remembers_at:
+        if commit >= state.next_checksum_save:
             # This advance persists the commit index, and that write can stall like any other.
-            self._leadership.write_began_at = self._node.runtime.now()
+            self._leadership.write_started_at = self._node.runtime.now()
         state.advance_commit(commit)
-        self._leadership.write_began_at = None
+        self._leadership.write_started_at = None
         self._leadership.commit_index = commit
-        self._hand_over(before, commit)
+        self._send_to_fsm(before, commit)
         if before < self.first_of_term <= commit:
             self._reads.own_term_committed()
         if state.configurations.committed_index != configuration:
             self._leader.configuration_committed()
         if self._changes.is_waiting:
-            self._changes.go_on()
+            self._changes.advance()
 
-    def begin_again_at(self, index: int) -> None:
+    def reset_to_snapshot(self, index: int) -> None:
         """Reset the indexes after a snapshot at ``index`` has replaced the log."""
         self._leadership.commit_index = self.written = index
         # Treat this as the start of the term: the restored state must not be read until the no-op that
         # follows the snapshot is committed.
         self.first_of_term = index + 1
 
-    def give_up(self) -> list[RaftFuture[Any]]:
+    def drain(self) -> list[RaftFuture[Any]]:
         """Remove all in-flight entries and return their futures."""
         futures = [future for batch in self.in_flight for future in batch.futures if future is not None]
         self.in_flight.clear()
         return futures
 
-    def _hand_over(self, before: int, commit: int) -> None:
+    def _send_to_fsm(self, before: int, commit: int) -> None:
         """Pass the committed prefix of the in-flight list to the FSM thread."""
         node = self._node
         if before + 1 < self.first_of_term:
@@ -123,11 +123,11 @@ class Committing:
             batch = self.in_flight.popleft()
             if batch.last > commit:
                 count = commit + 1 - batch.logs[0].index
-                rest = Batch(batch.logs[count:], batch.futures[count:], batch.began)
+                rest = InflightBatch(batch.logs[count:], batch.futures[count:], batch.appended_at)
                 self.in_flight.appendleft(rest)
-                batch = Batch(batch.logs[:count], batch.futures[:count], batch.began)
+                batch = InflightBatch(batch.logs[:count], batch.futures[:count], batch.appended_at)
             logs.extend(batch.logs)
             futures.extend(batch.futures)
-            node.metrics.commit_seconds.add(node.runtime.measured() - batch.began, len(batch.logs))
+            node.metrics.commit_seconds.add(node.runtime.measured() - batch.appended_at, len(batch.logs))
         if logs:
             node.fsm.committed(logs, futures)

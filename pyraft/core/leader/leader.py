@@ -24,47 +24,47 @@ from ...log import LogType
 from ...messages import ReadIndexRequest, ReadIndexResponse, TimeoutNowRequest
 from ...transport.base import IncomingRpc
 from ..context import NodeContext
-from ..roles.base import Next, RoleName, answer, leaders_term, raise_failure, refuse_bootstrap
-from ..roles.probes import Doubles
-from ..rpc_handlers import object_to_stray_leader
+from ..roles.base import RoleName, Transition, handle_rpc, leader_term, raise_failure, reject_bootstrap
+from ..roles.probes import DuplicateIdCheck
+from ..rpc_handlers import check_leader_membership
 from ..state.events import (
-    AddressLookedAt,
+    AddressProbed,
     BootstrapRequested,
     CampaignRequested,
     ConfigReloaded,
-    DoubleLookedFor,
+    DuplicateIdChecked,
     ForeignLogFound,
     HigherTermSeen,
     LeaderRequest,
     MembershipRequested,
     NodeFailed,
-    PeerHeard,
+    PeerInfoReceived,
     PeerMatched,
+    PeerResponded,
     ProposalsWaiting,
-    ReadIndexAsked,
-    RestoreAsked,
-    RestoreEnded,
-    RestoreRead,
+    ReadIndexRequested,
+    RestoreFailed,
+    RestoreReceived,
+    RestoreRequested,
     RestoreWritten,
-    StandingHeard,
     StopRequested,
-    TransferAnswered,
     TransferRequested,
+    TransferResponded,
     VerifyRequested,
     VoteReceived,
 )
-from ..state.foreign_logs import ADVICE, describe_foreign
-from ..state.leadership import Leadership, Session
+from ..state.foreign_logs import FOREIGN_LOG_ADVICE, describe_foreign
+from ..state.leadership import Leadership, PeerReplication
 from ..state.node_state import RaftState
 from ..state.proposals import futures_of
-from .append import Appending, handing_over
-from .check_quorum import Lease
-from .inflight import Committing
+from .append import Appender, transfer_in_progress
+from .check_quorum import CheckQuorum
+from .inflight import InflightList
 from .membership import MembershipChanges
-from .peers import Peers, note_address
-from .read_index import ReadRounds
-from .transfer import Transfers
-from .user_restore import ExternalRestore
+from .peers import Peers, record_advertised_address
+from .read_index import ReadIndexRounds
+from .transfer import LeadershipTransfer
+from .user_restore import UserRestore
 
 
 class Leader:
@@ -72,41 +72,47 @@ class Leader:
 
     def __init__(self, node: NodeContext) -> None:
         self._node = node
-        self._leadership = Leadership(node.state.ballot.term, node.state.commit_index, node.config)
+        self._leadership = Leadership(node.state.hard_state.term, node.state.commit_index, node.config)
         self._peers = Peers(node, self._leadership)
         self._changes = MembershipChanges(node, self._peers, self)
-        self._reads = ReadRounds(node, self._leadership, self._peers.contacts, self._peers.beat_now)
-        self._transfers = Transfers(
-            node, self._leadership.term, self._peers.match_of, self._peers.is_heard, self._peers.beat_now
+        self._reads = ReadIndexRounds(node, self._leadership, self._peers.contacts, self._peers.beat_now)
+        self._transfers = LeadershipTransfer(
+            node,
+            self._leadership.term,
+            self._peers.match_index,
+            self._peers.is_responsive,
+            self._peers.beat_now,
         )
-        self._restore = ExternalRestore(node, self)
-        self._departure: Next | None = None  # a pending step-down, which takes effect after the current event
-        self._lease = Lease(node, self._peers.contacts)
-        self._doubles = Doubles(node)
-        self._commits = Committing(node, self._leadership, self._peers, self._reads, self._changes, self)
-        self._appending = Appending(
-            node, self._leadership, self._peers, self._commits, self._transfers, self._restore
+        self._restore = UserRestore(node, self)
+        self._step_down: Transition | None = (
+            None  # a pending step-down, which takes effect after the current event
         )
-        self._callers = self._appending.callers
+        self._check_quorum = CheckQuorum(node, self._peers.contacts)
+        self._duplicate_check = DuplicateIdCheck(node)
+        self._inflight = InflightList(node, self._leadership, self._peers, self._reads, self._changes, self)
+        self._appender = Appender(
+            node, self._leadership, self._peers, self._inflight, self._transfers, self._restore
+        )
+        self._batch_delay = self._appender.batch_delay
         self._failure: BaseException | None = None
 
-    def run(self) -> Next:
+    def run(self) -> Transition:
         """Handle events until this server stops leading, and return the transition.
 
         Source: Figure 2, Rules for Servers, Leaders.
         """
         try:
-            transition = self._begin() or self._serve()
+            transition = self._start() or self._serve()
             if transition.role is not RoleName.STOP:
-                self._restore.leave(self._not_leading)
+                self._restore.on_step_down(self._not_leader_error)
             return transition
         except NodeFailedError as error:
             self._failure = error
             raise
         finally:
-            self._end()
+            self._stop()
 
-    def _begin(self) -> Next | None:
+    def _start(self) -> Transition | None:
         node = self._node
         node.metrics.leaderships_total += 1
         node.leadership = self._leadership
@@ -116,170 +122,174 @@ class Leader:
                 self._peers.start(server)
         node.log.info("became leader last=%d peers=%d", node.state.log.last.index, len(self._peers.by_id))
         # Committing a no-op of this term also commits the entries left by earlier terms (§8).
-        return self._appending.append([self._appending.first_entry()], [None])
+        return self._appender.append([self._appender.first_entry()], [None])
 
-    def _serve(self) -> Next:
+    def _serve(self) -> Transition:
         node = self._node
-        transition: Next | None = None
-        self._lease.plan_check()
-        wake_at = self._lease.check_at
-        while transition is None and self._departure is None:
-            event = node.take(wake_at)
+        transition: Transition | None = None
+        self._check_quorum.schedule()
+        wake_at = self._check_quorum.check_at
+        while transition is None and self._step_down is None:
+            event = node.next_event(wake_at)
             match event:
                 case PeerMatched():
                     self._on_matched(event)
                 case ProposalsWaiting():
-                    transition = self._appending.append_waiting()
-                    wake_at = min(wake_at, self._callers.ends_at)
+                    transition = self._appender.append_queued()
+                    wake_at = min(wake_at, self._batch_delay.ends_at)
                 case None:
                     transition = self._on_timer()
                     wake_at = self._next_timer()
                 case IncomingRpc():
                     transition = self._on_rpc(event)
-                case PeerHeard():
-                    self._reads.look()
-                    self._transfers.go_on()  # it may be waiting for voters to release their lease grants
+                case PeerResponded():
+                    self._reads.poll()
+                    self._transfers.advance()  # it may be waiting for voters to release their lease grants
                     self._changes.peer_responded()
-                case ForeignLogFound(session=session):
-                    self._on_foreign(session)
-                case HigherTermSeen(session=session) if session.alive and not self._peers.is_leaving(session):
+                case ForeignLogFound(replication=session):
+                    self._on_foreign_log(session)
+                case HigherTermSeen(replication=session) if session.alive and not self._peers.is_leaving(
+                    session
+                ):
                     node.log.info("stepping down: peer=%s has a higher term=%d", session.peer.id, event.term)
-                    transition = self._adopt(event.term)
+                    transition = self._adopt_term(event.term)
                 case LeaderRequest():
                     self._on_request(event)
                     wake_at = min(wake_at, self._next_timer())
-                case AddressLookedAt():
-                    self._changes.looked(event)
-                case DoubleLookedFor() if self._doubles.has_one(event):
+                case AddressProbed():
+                    self._changes.on_address_checked(event)
+                case DuplicateIdChecked() if self._duplicate_check.on_result(event):
                     node.log.warning("stepping down: another server has the same ID")
-                    transition = Next(RoleName.FOLLOWER)
-                case TransferAnswered():
-                    self._transfers.on_answer(event)
-                    self._changes.go_on()  # a change may have been waiting for the transfer to end
-                case ReadIndexAsked():
-                    self._reads.read(event.answer, self._may_read())
-                case RestoreAsked():
-                    self._restore.ask(event)
+                    transition = Transition(RoleName.FOLLOWER)
+                case TransferResponded():
+                    self._transfers.on_response(event)
+                    self._changes.advance()  # a change may have been waiting for the transfer to end
+                case ReadIndexRequested():
+                    self._reads.read(event.respond, self._may_read())
+                case RestoreRequested():
+                    self._restore.start(event)
                     wake_at = min(wake_at, self._next_timer())
-                case RestoreRead():
-                    self._restore.read(event)
+                case RestoreReceived():
+                    self._restore.on_read(event)
                 case RestoreWritten():
-                    self._restore.written(event)
-                case RestoreEnded():
-                    self._restore.gave_up(event)
+                    self._restore.on_written(event)
+                case RestoreFailed():
+                    self._restore.on_failed(event)
                 case CampaignRequested():
                     node.notifier.resolve(event.future)  # already the leader
                 case BootstrapRequested():
-                    refuse_bootstrap(
+                    reject_bootstrap(
                         node, event, f"cannot bootstrap {node.id}: it is the leader of an existing cluster"
                     )
                 case ConfigReloaded():
-                    wake_at = self._lease.check_at = node.runtime.now()
+                    wake_at = self._check_quorum.check_at = node.runtime.now()
                 case NodeFailed():
                     raise_failure(event)
                 case StopRequested():
-                    return Next(RoleName.STOP)
-                case HigherTermSeen() | VoteReceived() | StandingHeard() | DoubleLookedFor():
+                    return Transition(RoleName.STOP)
+                case HigherTermSeen() | VoteReceived() | PeerInfoReceived() | DuplicateIdChecked():
                     pass  # left over from a stopped peer or an earlier role
-        return transition or self._departure or Next(RoleName.FOLLOWER)
+        return transition or self._step_down or Transition(RoleName.FOLLOWER)
 
     def _on_request(self, request: LeaderRequest) -> None:
         match request:
             case MembershipRequested() if self._transfers.is_active:
-                self._node.notifier.fail([request.future], handing_over(self._node.id))
+                self._node.notifier.fail([request.future], transfer_in_progress(self._node.id))
             case MembershipRequested():
                 self._changes.add(request)
             case TransferRequested() if self._restore.is_active:
-                self._node.notifier.fail([request.future], _restoring)
+                self._node.notifier.fail([request.future], _restore_in_progress)
             case TransferRequested():
-                self._transfers.begin(request)
+                self._transfers.start(request)
             case VerifyRequested():
-                self._reads.verify(_finish_with(self._node, request.future))
+                self._reads.verify(_future_callback(self._node, request.future))
 
-    def _on_timer(self) -> Next | None:
+    def _on_timer(self) -> Transition | None:
         now = self._node.runtime.now()
         self._transfers.expire()
         self._restore.expire()
         self._changes.expire()
         self._peers.expire(now)
         transition = None
-        if now >= self._lease.check_at:
-            self._lease.plan_check()
-            self._doubles.look()
-            if self._lease.has_ended():
-                transition = Next(RoleName.FOLLOWER)
-        if now >= self._callers.ends_at and transition is None and self._departure is None:
-            transition = self._appending.append_waiting()
+        if now >= self._check_quorum.check_at:
+            self._check_quorum.schedule()
+            self._duplicate_check.poll()
+            if self._check_quorum.has_lost_quorum():
+                transition = Transition(RoleName.FOLLOWER)
+        if now >= self._batch_delay.ends_at and transition is None and self._step_down is None:
+            transition = self._appender.append_queued()
         return transition
 
     def _next_timer(self) -> float:
         soonest = min(self._transfers.wake_at, self._restore.wake_at, self._changes.wake_at())
-        return min([self._lease.check_at, self._callers.ends_at, soonest, *self._peers.wake_at()])
+        return min([self._check_quorum.check_at, self._batch_delay.ends_at, soonest, *self._peers.wake_at()])
 
     # -- responses from peers --
 
     def _on_matched(self, event: PeerMatched) -> None:
-        session = event.session
+        session = event.replication
         if not session.alive or session.leadership is not self._leadership:
             return
         if session.is_foreign and event.index:  # a match at index 0 proves nothing: it holds for any log
             session.is_foreign = False
-            self._node.problems.has_another_log(session.peer.id, None)
+            self._node.problems.set_foreign_log(session.peer.id, None)
             self._node.log.info("peer=%s no longer has a foreign log", session.peer.id)
-        if event.took is not None:
-            self._node.metrics.replication_seconds.add(event.took)
+        if event.round_trip_s is not None:
+            self._node.metrics.replication_seconds.add(event.round_trip_s)
         if event.index > session.match_index:
             session.match_index = event.index
             if event.index > self._node.state.commit_index:  # otherwise the commit index cannot advance
-                self._commits.advance()
-            self._transfers.go_on()
-            self._changes.go_on()
-        self._reads.look()
+                self._inflight.advance()
+            self._transfers.advance()
+            self._changes.advance()
+        self._reads.poll()
 
-    def _on_foreign(self, session: Session) -> None:
+    def _on_foreign_log(self, session: PeerReplication) -> None:
         """Record that a peer has a foreign log, log it once, and fail a pending request to add that peer."""
         if session.is_foreign or not session.alive or session.leadership is not self._leadership:
             return
         session.is_foreign = True
         session.match_index = 0  # the entries that it acknowledged earlier are gone
         self._node.metrics.foreign_logs_total += 1
-        text = f"{describe_foreign(session.peer, self._node.id)}. {ADVICE}"
-        self._node.problems.has_another_log(session.peer.id, text)
+        text = f"{describe_foreign(session.peer, self._node.id)}. {FOREIGN_LOG_ADVICE}"
+        self._node.problems.set_foreign_log(session.peer.id, text)
         self._node.log.error("%s", text)
-        self._changes.go_on()
+        self._changes.advance()
 
     # -- RPCs and stepping down --
 
-    def _on_rpc(self, rpc: IncomingRpc) -> Next | None:
+    def _on_rpc(self, rpc: IncomingRpc) -> Transition | None:
         node, request = self._node, rpc.request
-        term = leaders_term(rpc)
+        term = leader_term(rpc)
         if term is not None and term >= self._leadership.term:
-            refusal = object_to_stray_leader(node, request)
-            if refusal is not None:
-                rpc.respond(refusal)
+            rejection = check_leader_membership(node, request)
+            if rejection is not None:
+                rpc.respond(rejection)
                 return None
             if term == self._leadership.term:
                 node.log.error("found another leader in the same term: id=%s", request.header.id)
-            return Next(RoleName.FOLLOWER, carry=rpc)
+            return Transition(RoleName.FOLLOWER, pending_rpc=rpc)
         if isinstance(request, TimeoutNowRequest):
             rpc.respond(TransportError(f"{node.id} rejected TimeoutNow: it is the leader"))
             return None
         if isinstance(request, ReadIndexRequest):
-            self._reads.read(_answer_read(node, rpc, self._leadership.term), self._may_read())
+            self._reads.read(_rpc_callback(node, rpc, self._leadership.term), self._may_read())
             return None
-        answer(node, rpc)
-        if node.state.ballot.term > self._leadership.term:
+        handle_rpc(node, rpc)
+        if node.state.hard_state.term > self._leadership.term:
             node.log.info("stepping down: received a vote request with a higher term")
-            return Next(RoleName.FOLLOWER)
+            return Transition(RoleName.FOLLOWER)
         return None
 
-    def _adopt(self, term: int) -> Next:
+    def _adopt_term(self, term: int) -> Transition:
         self._leadership.alive = False
         self._node.state.adopt_term(term)
-        return Next(RoleName.FOLLOWER)
+        return Transition(RoleName.FOLLOWER)
 
     def _may_read(self) -> bool:
-        return self._node.state.commit_index >= self._commits.first_of_term and not self._restore.hides_state
+        return (
+            self._node.state.commit_index >= self._inflight.first_of_term and not self._restore.blocks_reads
+        )
 
     # -- callbacks for membership changes and user restores --
 
@@ -293,23 +303,23 @@ class Leader:
             self.is_settled()
             and not self._transfers.is_active
             and not self._restore.is_active
-            and self._departure is None
+            and self._step_down is None
         )
 
     def is_settled(self) -> bool:
         configurations = self._node.state.configurations
         return self._may_read() and configurations.latest_index == configurations.committed_index
 
-    def is_handing_over(self) -> bool:
+    def is_transferring(self) -> bool:
         return self._transfers.is_active
 
-    def take_commands(self) -> None:
+    def resume(self) -> None:
         self._node.proposals.channel.poke()
-        self._changes.go_on()
+        self._changes.advance()
         if self._may_read():
             self._reads.own_term_committed()
 
-    def stand_on_snapshot(self, written: RestoreWritten, lost: Callable[[], RaftError]) -> None:
+    def replace_log(self, written: RestoreWritten, lost: Callable[[], RaftError]) -> None:
         """Replace the log with the snapshot of a user restore, and append the no-op that commits it.
 
         Raises:
@@ -318,17 +328,17 @@ class Leader:
         node, meta = self._node, written.meta
         # Stop the replicators first. Otherwise one could send entries of the old log with the new commit
         # index.
-        former = self._peers.end_all()
+        former = self._peers.stop_all()
         self._peers.by_id.clear()
-        node.notifier.fail(self._commits.give_up(), lost)
-        node.state.take_snapshot_position(meta)
-        self._commits.begin_again_at(meta.index)
+        node.notifier.fail(self._inflight.drain(), lost)
+        node.state.install_snapshot(meta)
+        self._inflight.reset_to_snapshot(meta.index)
         node.fsm.restore(meta, node.snapshots.opener(meta))
         for peer in former:
             self._peers.start(peer.session.peer)
             self._peers.by_id[peer.session.peer.id].session.contact = peer.session.contact
-        transition = self._appending.append([self._appending.first_entry()], [written.future])
-        self._departure = self._departure or transition
+        transition = self._appender.append([self._appender.first_entry()], [written.future])
+        self._step_down = self._step_down or transition
 
     def append_configuration(self, configuration: Configuration, future: RaftFuture[None]) -> None:
         """Append ``configuration``, which takes effect immediately.
@@ -338,40 +348,40 @@ class Leader:
         """
         state = self._node.state
         before = state.configurations
-        entry = self._appending.own_entry(LogType.CONFIGURATION, encode_configuration(configuration))
+        entry = self._appender.next_entry(LogType.CONFIGURATION, encode_configuration(configuration))
         assert isinstance(future, IndexFuture)
         future._index = entry.index
-        state.take_configurations([entry])
-        self._node.configurations_changed(before)
-        self._peers.follow_configuration()
-        self._transfers.target_changed()
-        transition = self._appending.append([entry], [future])
-        self._departure = self._departure or transition
+        state.activate_configurations([entry])
+        self._node.log_configuration_change(before)
+        self._peers.sync_with_configuration()
+        self._transfers.on_configuration_changed()
+        transition = self._appender.append([entry], [future])
+        self._step_down = self._step_down or transition
 
     def configuration_committed(self) -> None:
         """Stop replicating to removed servers, and step down if this server is no longer a voter."""
         node = self._node
-        self._peers.end_strangers(self._changes.is_preparing)
+        self._peers.remove_non_members(self._changes.is_preparing)
         if node.state.is_voter:
             return
         removed = node.state.configuration.find(node.id) is None
         node.log.warning("stepping down: this server was %s", "removed" if removed else "demoted")
         stop = removed and node.config.shutdown_on_remove
-        self._departure = Next(RoleName.STOP if stop else RoleName.FOLLOWER, drain=stop)
+        self._step_down = Transition(RoleName.STOP if stop else RoleName.FOLLOWER, drain=stop)
 
-    def _end(self) -> None:
+    def _stop(self) -> None:
         """Stop replication to every peer before any other state changes, then fail the pending futures."""
         node = self._node
         self._leadership.alive = False
         node.leadership = None
         for peer in self._peers.all():
-            peer.end()
-            note_address(node, peer.session.peer, peer.session.peer.address)
-        node.problems.forget("entries")
-        self._transfers.end()
-        self._changes.end(self._not_leading)
-        self._reads.end(self._not_leading)
-        futures = self._commits.give_up() + futures_of(self._appending.taken)
+            peer.stop()
+            record_advertised_address(node, peer.session.peer, peer.session.peer.address)
+        node.problems.clear_failures("entries")
+        self._transfers.on_step_down()
+        self._changes.fail_all(self._not_leader_error)
+        self._reads.fail_all(self._not_leader_error)
+        futures = self._inflight.drain() + futures_of(self._appender.taken)
         failure = self._failure
 
         def lost() -> LeadershipLostError:
@@ -392,17 +402,17 @@ class Leader:
         node.state.last_contact = node.runtime.measured()  # only for status(); no leader is known
         node.log.info("leadership ended in_flight=%d", len(futures))
 
-    def _not_leading(self) -> NotLeaderError | RaftShutdownError:
+    def _not_leader_error(self) -> NotLeaderError | RaftShutdownError:
         if self._failure is not None:
             return RaftShutdownError(failure=self._failure)
         return NotLeaderError(self._node.id, None, None)
 
 
-def _restoring() -> ConfigError:
+def _restore_in_progress() -> ConfigError:
     return ConfigError("a user restore is in progress; wait for it to finish")
 
 
-def _finish_with(node: NodeContext, future: RaftFuture[None]) -> Callable[[int | RaftError], None]:
+def _future_callback(node: NodeContext, future: RaftFuture[None]) -> Callable[[int | RaftError], None]:
     """Return a read index callback that completes ``future`` and discards the index."""
 
     def finish(result: int | RaftError) -> None:
@@ -414,7 +424,7 @@ def _finish_with(node: NodeContext, future: RaftFuture[None]) -> Callable[[int |
     return finish
 
 
-def _answer_read(node: NodeContext, rpc: IncomingRpc, term: int) -> Callable[[int | RaftError], None]:
+def _rpc_callback(node: NodeContext, rpc: IncomingRpc, term: int) -> Callable[[int | RaftError], None]:
     """Return a read index callback that responds to another server's ReadIndex request."""
 
     def answer_rpc(result: int | RaftError) -> None:

@@ -17,17 +17,17 @@ from ...futures import RaftFuture
 from ...transport.base import check_newcomers
 from ..context import NodeContext
 from ..rules.membership import Change, MembershipChange, needs_quorum_probe, next_configuration
-from ..state.events import AddressLookedAt, MembershipRequested
-from ..state.foreign_logs import ADVICE, describe_foreign
-from ..state.leadership import Session
-from .peers import Peers, look_before_moving
+from ..state.events import AddressProbed, MembershipRequested
+from ..state.foreign_logs import FOREIGN_LOG_ADVICE, describe_foreign
+from ..state.leadership import PeerReplication
+from .peers import Peers, check_new_address
 from .quorum_probe import QuorumProbe
 
 _UNREACHABLE_AFTER = 10
 """Election timeouts without a response after which the leader gives up on adding a voter."""
 
 
-class ChangingLeader(Protocol):
+class MembershipHost(Protocol):
     """The part of the leader that ``MembershipChanges`` calls."""
 
     def can_change(self) -> bool:
@@ -36,31 +36,31 @@ class ChangingLeader(Protocol):
     def append_configuration(self, configuration: Configuration, future: RaftFuture[Any]) -> None: ...
 
 
-class _CatchingUp(NamedTuple):
+class _CatchUpRound(NamedTuple):
     request: MembershipRequested
     round: int  # 0: the server need not catch up, but the leader waits for its first response
     target: int  # the leader's last index at the start of the round
-    began: float
+    started_at: float
 
 
 class MembershipChanges:
     """The queue of membership changes, and the change that is being prepared."""
 
-    def __init__(self, node: NodeContext, peers: Peers, leader: ChangingLeader) -> None:
+    def __init__(self, node: NodeContext, peers: Peers, leader: MembershipHost) -> None:
         self._node = node
         self._peers = peers
         self._leader = leader
         self._waiting: deque[MembershipRequested] = deque()
-        self._catching_up: _CatchingUp | None = None
-        self._looking: MembershipRequested | None = None  # its new address is being checked
-        self._looked: MembershipRequested | None = None
+        self._catching_up: _CatchUpRound | None = None
+        self._checking_address: MembershipRequested | None = None  # its new address is being checked
+        self._address_checked: MembershipRequested | None = None
         self._probe: QuorumProbe | None = None
-        self._is_going_on = False
+        self._is_advancing = False
 
     def add(self, request: MembershipRequested) -> None:
         """Queue ``request``, and start it immediately if possible."""
         self._waiting.append(request)
-        self.go_on()
+        self.advance()
 
     @property
     def is_waiting(self) -> bool:
@@ -69,31 +69,31 @@ class MembershipChanges:
 
     @property
     def _is_preparing_any(self) -> bool:
-        return self._catching_up is not None or self._looking is not None or self._probe is not None
+        return self._catching_up is not None or self._checking_address is not None or self._probe is not None
 
     def is_preparing(self, server_id: str) -> bool:
         """Return whether the server is catching up before it is added."""
         return self._catching_up is not None and self._catching_up.request.change.id == server_id
 
-    def go_on(self) -> None:
+    def advance(self) -> None:
         """Advance the change that is being prepared, and start queued changes if possible."""
-        if self._is_going_on:
+        if self._is_advancing:
             return  # reentered through a commit made by the loop below, which checks again
-        self._is_going_on = True
+        self._is_advancing = True
         try:
             if self._catching_up is not None:
-                self._look_at_round(self._catching_up)
+                self._check_round(self._catching_up)
             if self._probe is not None:
                 self._poll(self._probe)
             while self._waiting and not self._is_preparing_any and self._leader.can_change():
-                self._begin(self._waiting.popleft())
+                self._start(self._waiting.popleft())
         finally:
-            self._is_going_on = False
+            self._is_advancing = False
 
     def peer_responded(self) -> None:
         """Continue a change that is waiting for responses from the remaining voters."""
         if self._probe is not None:
-            self.go_on()
+            self.advance()
 
     def wake_at(self) -> float:
         """Return the latest time at which ``expire`` must be called."""
@@ -101,7 +101,7 @@ class MembershipChanges:
         soonest = inf if self._probe is None else self._probe.wake_at
         if self._catching_up is not None:
             requests.append(self._catching_up.request)
-            since = self._node.runtime.now() if self._catching_up.round else self._catching_up.began
+            since = self._node.runtime.now() if self._catching_up.round else self._catching_up.started_at
             soonest = since + self._node.config.election_timeout
         return min([soonest, *(r.deadline for r in requests if r.deadline is not None)])
 
@@ -114,58 +114,61 @@ class MembershipChanges:
             self._fail(request, f"{request.change} timed out while waiting for another membership change")
         if self._catching_up is not None:
             self._expire_catching_up(self._catching_up, now)
-        self.go_on()  # a leadership transfer may have timed out as well
+        self.advance()  # a leadership transfer may have timed out as well
 
-    def end(self, make_error: Callable[[], RaftError]) -> None:
+    def fail_all(self, make_error: Callable[[], RaftError]) -> None:
         """Fail all pending changes because leadership has ended. None of them has been appended."""
         requests = [*self._waiting]
         if self._catching_up is not None:
             requests.append(self._catching_up.request)
-        if self._looking is not None:
-            requests.append(self._looking)
+        if self._checking_address is not None:
+            requests.append(self._checking_address)
         if self._probe is not None:
             requests.append(self._probe.request)
         self._waiting.clear()
-        self._catching_up = self._looking = self._probe = None
+        self._catching_up = self._checking_address = self._probe = None
         self._node.notifier.fail([request.future for request in requests], make_error)
 
-    def looked(self, event: AddressLookedAt) -> None:
+    def on_address_checked(self, event: AddressProbed) -> None:
         """Handle the result of checking a member's new address."""
-        if event.request is not self._looking:
+        if event.request is not self._checking_address:
             return
-        self._looking = None
-        if event.refusal is not None:
-            self._node.notifier.fail_one(event.request.future, event.refusal)
+        self._checking_address = None
+        if event.rejection is not None:
+            self._node.notifier.fail_one(event.request.future, event.rejection)
         else:
-            self._looked = event.request
+            self._address_checked = event.request
             self._waiting.appendleft(event.request)
-        self.go_on()
+        self.advance()
 
     # -- internals --
 
-    def _expire_catching_up(self, current: _CatchingUp, now: float) -> None:
+    def _expire_catching_up(self, current: _CatchUpRound, now: float) -> None:
         deadline = current.request.deadline
-        session = self._peers.session_of(current.request.change.id)
-        heard = session.contact if session is not None else -inf
+        session = self._peers.replication(current.request.change.id)
+        last_contact = session.contact if session is not None else -inf
         if not current.round:
             if deadline is not None and deadline <= now:
-                self._begin_change(current)
+                self._finish_catch_up(current)
         elif deadline is not None and deadline <= now:
-            why = self._node.problems.why_missing(current.request.change.id)
-            self._give_up(
+            why = self._node.problems.failure_reason(current.request.change.id)
+            self._abort_catch_up(
                 current,
                 "it did not catch up before the timeout" + (f": {why}" if why else ""),
             )
-        elif now - max(heard, current.began) > _UNREACHABLE_AFTER * self._node.config.election_timeout:
-            why = self._node.problems.why_missing(current.request.change.id) or "no response"
-            self._give_up(
+        elif (
+            now - max(last_contact, current.started_at)
+            > _UNREACHABLE_AFTER * self._node.config.election_timeout
+        ):
+            why = self._node.problems.failure_reason(current.request.change.id) or "no response"
+            self._abort_catch_up(
                 current,
                 f"it is unreachable: {why}. Check that it is running and that the address is correct",
             )
 
-    def _begin(self, request: MembershipRequested) -> None:
+    def _start(self, request: MembershipRequested) -> None:
         # The request is in no queue now. Record it so that its future is failed if the main thread raises.
-        self._node.in_hand = request
+        self._node.current_event = request
         configurations = self._node.state.configurations
         change = request.change
         try:
@@ -174,15 +177,17 @@ class MembershipChanges:
         except ConfigError as error:
             self._node.notifier.fail_one(request.future, error)
             return
-        if request is not self._looked and self._look(request, configurations.latest.find(change.id)):
+        if request is not self._address_checked and self._start_address_check(
+            request, configurations.latest.find(change.id)
+        ):
             return
         if change.kind is Change.ADD_VOTER and self._must_catch_up(change.id):
-            self._peers.begin_catching_up(Server(change.id, change.address, Suffrage.NONVOTER))
+            self._peers.start_catch_up(Server(change.id, change.address, Suffrage.NONVOTER))
             self._node.log.info("catching up a new voter peer=%s", change.id)
-            self._begin_round(request, 1)
-        elif change.kind in (Change.ADD_VOTER, Change.ADD_NONVOTER) and self._is_stranger(change):
-            self._peers.begin_catching_up(Server(change.id, change.address, Suffrage.NONVOTER))
-            self._begin_round(request, 0)
+            self._start_round(request, 1)
+        elif change.kind in (Change.ADD_VOTER, Change.ADD_NONVOTER) and self._is_non_member(change):
+            self._peers.start_catch_up(Server(change.id, change.address, Suffrage.NONVOTER))
+            self._start_round(request, 0)
         elif needs_quorum_probe(configurations.latest, after, change):
             self._probe = QuorumProbe(self._node, self._peers, request, after)
             self._poll(self._probe)
@@ -193,7 +198,7 @@ class MembershipChanges:
         outcome = probe.poll()
         if outcome is False:
             return
-        self._node.in_hand = probe.request  # see _start
+        self._node.current_event = probe.request  # see _start
         self._probe = None
         self._peers.stop_probe()
         if outcome is not True:
@@ -203,20 +208,20 @@ class MembershipChanges:
         else:  # a leadership transfer or a restore has started: probe again when it is over
             self._waiting.appendleft(probe.request)
 
-    def _is_stranger(self, change: MembershipChange) -> bool:
+    def _is_non_member(self, change: MembershipChange) -> bool:
         """Return whether the server is not a member yet, which means that its log has not been checked."""
         return self._node.state.configuration.find(change.id) is None
 
-    def _look(self, request: MembershipRequested, member: Server | None) -> bool:
+    def _start_address_check(self, request: MembershipRequested, member: Server | None) -> bool:
         """If ``request`` changes a member's address, start checking the new address and return True."""
         node, change = self._node, request.change
         if member is None or not change.address or change.address == member.address:
             return False
 
         def run() -> None:
-            node.inbox.put(AddressLookedAt(request, look_before_moving(node, member, change.address)))
+            node.inbox.put(AddressProbed(request, check_new_address(node, member, change.address)))
 
-        self._looking = request
+        self._checking_address = request
         node.spawn(f"look-{change.id}", run)
         return True
 
@@ -224,45 +229,47 @@ class MembershipChanges:
         node = self._node
         return node.config.catch_up_rounds > 0 and not node.state.configuration.is_voter(server_id)
 
-    def _begin_round(self, request: MembershipRequested, number: int) -> None:
+    def _start_round(self, request: MembershipRequested, number: int) -> None:
         node = self._node
-        self._catching_up = _CatchingUp(request, number, node.state.log.last.index, node.runtime.now())
-        self._look_at_round(self._catching_up)
+        self._catching_up = _CatchUpRound(request, number, node.state.log.last.index, node.runtime.now())
+        self._check_round(self._catching_up)
 
-    def _look_at_round(self, current: _CatchingUp) -> None:
+    def _check_round(self, current: _CatchUpRound) -> None:
         """Append the change, start another catch-up round, or give up, depending on the server's progress.
 
         The server has caught up once it completes a round within an election timeout (dissertation §4.2.1).
         """
         node = self._node
-        session = self._peers.session_of(current.request.change.id)
+        session = self._peers.replication(current.request.change.id)
         if session is None or not self._leader.can_change():
             return
         if session.is_foreign:
-            self._refuse_foreign(current, session)
+            self._reject_foreign(current, session)
             return
         if not current.round:
-            if session.match_index or node.runtime.now() - current.began >= node.config.election_timeout:
-                self._begin_change(current)
+            if session.match_index or node.runtime.now() - current.started_at >= node.config.election_timeout:
+                self._finish_catch_up(current)
             return
         if session.match_index < current.target:
             return
-        if node.runtime.now() - current.began < node.config.election_timeout:
-            self._begin_change(current)
+        if node.runtime.now() - current.started_at < node.config.election_timeout:
+            self._finish_catch_up(current)
         elif current.round >= node.config.catch_up_rounds:
-            self._give_up(current, f"it is still too far behind after {current.round} rounds")
+            self._abort_catch_up(current, f"it is still too far behind after {current.round} rounds")
         else:
-            self._begin_round(current.request, current.round + 1)
+            self._start_round(current.request, current.round + 1)
 
-    def _begin_change(self, current: _CatchingUp) -> None:
+    def _finish_catch_up(self, current: _CatchUpRound) -> None:
         self._catching_up = None
         change = current.request.change
-        stranger = (
-            None if current.round else self._node.problems.stranger_at(Server(change.id, change.address))
+        wrong_server = (
+            None
+            if current.round
+            else self._node.problems.wrong_server_error(Server(change.id, change.address))
         )
-        if stranger is not None:
-            self._fail(current.request, f"{change} was rejected: {stranger}. Nothing was changed")
-            self._let_go()
+        if wrong_server is not None:
+            self._fail(current.request, f"{change} was rejected: {wrong_server}. Nothing was changed")
+            self._sync_peers()
             return
         self._append(current.request)
 
@@ -273,32 +280,32 @@ class MembershipChanges:
         except ConfigError as error:
             self._node.notifier.fail_one(request.future, error)
             return
-        self._node.in_hand = request  # see _start
+        self._node.current_event = request  # see _start
         self._leader.append_configuration(after, request.future)
 
-    def _give_up(self, current: _CatchingUp, why: str) -> None:
-        session = self._peers.session_of(current.request.change.id)
+    def _abort_catch_up(self, current: _CatchUpRound, why: str) -> None:
+        session = self._peers.replication(current.request.change.id)
         self._catching_up = None
-        holds = session.match_index if session is not None else 0
+        match_index = session.match_index if session is not None else 0
         self._fail(
             current.request,
             f"{current.request.change} was rejected because a lagging voter would delay commits: {why} (it "
-            f"has entries up to {holds} of {self._node.state.log.last.index}). Nothing was changed",
+            f"has entries up to {match_index} of {self._node.state.log.last.index}). Nothing was changed",
         )
-        self._let_go()
+        self._sync_peers()
 
-    def _refuse_foreign(self, current: _CatchingUp, session: Session) -> None:
+    def _reject_foreign(self, current: _CatchUpRound, session: PeerReplication) -> None:
         self._catching_up = None
         why = describe_foreign(session.peer, self._node.id)
         error = ForeignLogError(
-            f"{current.request.change} was rejected: {why}. The membership was not changed. {ADVICE}"
+            f"{current.request.change} was rejected: {why}. The membership was not changed. {FOREIGN_LOG_ADVICE}"
         )
         self._node.notifier.fail_one(current.request.future, error)
-        self._let_go()
+        self._sync_peers()
 
-    def _let_go(self) -> None:
-        self._peers.end_strangers(self.is_preparing)
-        self._peers.follow_configuration()  # catch-up may have used a different address for a member
+    def _sync_peers(self) -> None:
+        self._peers.remove_non_members(self.is_preparing)
+        self._peers.sync_with_configuration()  # catch-up may have used a different address for a member
 
     def _fail(self, request: MembershipRequested, text: str) -> None:
         self._node.log.warning("%s", text)

@@ -13,7 +13,7 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
-from ..._addresses import shown
+from ..._addresses import display_name
 from ...configuration import Server, Suffrage
 from ...errors import ConfigError, RaftError
 from ...messages import Response, StandingRequest, StandingResponse
@@ -23,26 +23,26 @@ from ..context import NodeContext
 from ..replication.heartbeat import Heartbeat
 from ..replication.replicator import Replicator
 from ..rules.election import LogPosition
-from ..state.leadership import Leadership, Session
-from ..state.problems import call_to_move
+from ..state.leadership import Leadership, PeerReplication
+from ..state.problems import address_change_call
 
 
-class Peer(NamedTuple):
-    session: Session
+class PeerHandle(NamedTuple):
+    session: PeerReplication
     replicator: Replicator
     heartbeat: Heartbeat
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Stop the peer's threads. From now on nothing is sent to the peer, and its responses are ignored."""
-        self.session.end()
+        self.session.invalidate()
         self.replicator.stop()
         self.heartbeat.stop()
 
 
-class Leaving(NamedTuple):
+class RemovedPeer(NamedTuple):
     """A removed peer that may not have learned of its removal yet."""
 
-    peer: Peer
+    peer: PeerHandle
     until: float
 
 
@@ -52,22 +52,22 @@ class Peers:
     def __init__(self, node: NodeContext, leadership: Leadership) -> None:
         self._node = node
         self._leadership = leadership
-        self.by_id: dict[str, Peer] = {}
-        self._leaving: dict[str, Leaving] = {}
+        self.by_id: dict[str, PeerHandle] = {}
+        self._leaving: dict[str, RemovedPeer] = {}
 
     # -- queries --
 
-    def session_of(self, server_id: str) -> Session | None:
+    def replication(self, server_id: str) -> PeerReplication | None:
         peer = self.by_id.get(server_id)
         return None if peer is None else peer.session
 
-    def match_of(self, server_id: str) -> int:
-        session = self.session_of(server_id)
+    def match_index(self, server_id: str) -> int:
+        session = self.replication(server_id)
         return 0 if session is None else session.match_index
 
-    def is_heard(self, server_id: str) -> bool:
+    def is_responsive(self, server_id: str) -> bool:
         """Return whether the peer has responded within ``leader_lease_timeout``."""
-        session = self.session_of(server_id)
+        session = self.replication(server_id)
         return (
             session is not None
             and self._node.runtime.now() - session.contact <= self._node.config.leader_lease_timeout
@@ -88,7 +88,7 @@ class Peers:
                 contacts.append(-inf)
         return contacts
 
-    def is_leaving(self, session: Session) -> bool:
+    def is_leaving(self, session: PeerReplication) -> bool:
         leaving = self._leaving.get(session.peer.id)
         return leaving is not None and leaving.peer.session is session
 
@@ -106,73 +106,73 @@ class Peers:
 
     # -- adding and removing peers --
 
-    def follow_configuration(self) -> None:
+    def sync_with_configuration(self) -> None:
         """Ensure that the leader replicates to every member at its current address."""
         for server in self._node.state.configuration.servers:
             if server.id == self._node.id:
                 continue
             leaving = self._leaving.pop(server.id, None)
             if leaving is not None:
-                leaving.peer.end()
+                leaving.peer.stop()
             known = self.by_id.get(server.id)
             if known is None:
                 self.start(server)
             elif known.session.peer.address != server.address:
                 # The new address may be a different machine, so discard what the old one acknowledged.
                 contact = known.session.contact
-                known.end()
+                known.stop()
                 self.start(server)
                 self.by_id[server.id].session.contact = contact
 
-    def begin_catching_up(self, server: Server) -> None:
+    def start_catch_up(self, server: Server) -> None:
         leaving = self._leaving.pop(server.id, None)
         if leaving is not None:
-            leaving.peer.end()
+            leaving.peer.stop()
         known = self.by_id.get(server.id)
         if known is not None and known.session.peer.address != server.address:
-            self.by_id.pop(server.id).end()
+            self.by_id.pop(server.id).stop()
             known = None
         if known is None:
             self.start(server)
 
-    def end_strangers(self, is_preparing: Callable[[str], bool]) -> None:
+    def remove_non_members(self, is_preparing: Callable[[str], bool]) -> None:
         configurations = self._node.state.configurations
         for id in list(self.by_id):
             if configurations.latest.find(id) is not None or is_preparing(id):
                 continue
             peer = self.by_id.pop(id)
-            self._publish_sessions()
-            note_address(self._node, peer.session.peer, peer.session.peer.address)
+            self._publish_peers()
+            record_advertised_address(self._node, peer.session.peer, peer.session.peer.address)
             self._node.notifier.observe(PeerObservation(peer.session.peer, removed=True))
             # Keep replicating for a while. A server that does not learn that its removal is committed keeps
             # requesting votes.
             until = self._node.runtime.now() + self._node.config.election_timeout
             peer.session.is_leaving = True
-            self._leaving[id] = Leaving(peer, until)
+            self._leaving[id] = RemovedPeer(peer, until)
 
     def expire(self, now: float) -> None:
         """Stop the removed peers that have had enough time to learn of their removal."""
         for id, leaving in list(self._leaving.items()):
             if leaving.until <= now:
-                self._leaving.pop(id).peer.end()
+                self._leaving.pop(id).peer.stop()
 
     def wake_at(self) -> list[float]:
         """Return the times at which ``expire`` must be called."""
         return [leaving.until for leaving in self._leaving.values()]
 
-    def end_all(self) -> list[Peer]:
+    def stop_all(self) -> list[PeerHandle]:
         """Stop all peers, and return those that are members. They remain in ``by_id``."""
         for peer in self.all():
-            peer.end()
+            peer.stop()
         self._leaving.clear()
         return list(self.by_id.values())
 
-    def all(self) -> list[Peer]:
+    def all(self) -> list[PeerHandle]:
         """Return all peers, including recently removed ones."""
         return [*self.by_id.values(), *(leaving.peer for leaving in self._leaving.values())]
 
-    def _publish_sessions(self) -> None:
-        self._leadership.sessions = {id: peer.session for id, peer in self.by_id.items()}
+    def _publish_peers(self) -> None:
+        self._leadership.peers = {id: peer.session for id, peer in self.by_id.items()}
 
     def start(self, server: Server) -> None:
         node, state = self._node, self._node.state
@@ -181,7 +181,7 @@ class Peers:
         # committed entries, so the peer can then vote for any of them, whereas the end of the log may exist
         # only on this server. Index 1, the bootstrap entry, is the same on all servers.
         committed = max(state.commit_index, state.configurations.committed_index, 1)
-        session = Session(server, self._leadership, node.runtime.now(), committed + 1)
+        session = PeerReplication(server, self._leadership, node.runtime.now(), committed + 1)
         known = LogPosition(state.log.term_at(state.commit_index) or 0, state.commit_index)
         replicator = Replicator(
             runtime=node.runtime,
@@ -191,8 +191,8 @@ class Peers:
             session=session,
             to_main=node.inbox.put,
             snapshots=node.snapshots,
-            note=partial(self._note, server, "entries"),
-            tell_loss=partial(self._tell_loss, server),
+            on_result=partial(self._record_result, server, "entries"),
+            on_lost_entries=partial(self._warn_lost_entries, server),
         )
         heartbeat = Heartbeat(
             runtime=node.runtime,
@@ -202,52 +202,52 @@ class Peers:
             to_main=node.inbox.put,
             on_reachable=replicator.peer_is_reachable,
             observe=node.notifier.observe,
-            note=partial(self._note, server, ""),
-            lineage=state.log.checksum.lineage(known),
-            calls_itself=partial(note_address, node, server),
-            note_promises=partial(self._note_promises, server),
+            on_result=partial(self._record_result, server, ""),
+            lineage=state.log.checksum.encode(known),
+            on_address=partial(record_advertised_address, node, server),
+            on_lease_grants=partial(self._record_lease_grants, server),
         )
-        note_address(node, server, server.address)
-        node.problems.has_another_log(server.id, None)  # until the peer rejects this leader's log
-        self.by_id[server.id] = Peer(session, replicator, heartbeat)
-        self._publish_sessions()
+        record_advertised_address(node, server, server.address)
+        node.problems.set_foreign_log(server.id, None)  # until the peer rejects this leader's log
+        self.by_id[server.id] = PeerHandle(session, replicator, heartbeat)
+        self._publish_peers()
         node.notifier.observe(PeerObservation(server))
         node.spawn(f"repl-{server.id}", replicator.run)
         node.spawn(f"beat-{server.id}", heartbeat.run)
 
-    def _note_promises(self, peer: Server, has_some: bool) -> None:
+    def _record_lease_grants(self, peer: Server, is_granting: bool) -> None:
         """Record or clear the problem that ``peer`` does not grant read leases. Runs on its heartbeat thread."""
         text = None
-        if not has_some and self._node.state.configuration.is_voter(peer.id):
+        if not is_granting and self._node.state.configuration.is_voter(peer.id):
             text = (
-                f"{shown(peer.id)} does not grant read leases, so it does not count toward the quorum for "
+                f"{display_name(peer.id)} does not grant read leases, so it does not count toward the quorum for "
                 "lease_reads. Either lease_reads is disabled on that server, or it runs an older version "
                 "or hashicorp/raft"
             )
-        self._node.problems.note(f"lease grants of {peer.id}", text)
+        self._node.problems.set_problem(f"lease grants of {peer.id}", text)
 
-    def _tell_loss(self, server: Server, had: int, has: int) -> None:
+    def _warn_lost_entries(self, server: Server, acknowledged: int, last_index: int) -> None:
         """Warn that ``server`` has lost entries that it acknowledged. Runs on its replicator thread."""
         self._node.log.warning(
             "%s at %s has lost entries that it acknowledged: its log reached index %d and now ends at %d. "
             "Its data directory may have been restored from an older copy. The entries will be replicated "
             "again, but it may also have forgotten its votes: remove it, then add it again with an empty "
             "directory. Never restore a single member from a copy",
-            shown(server.id),
-            shown(server.address),
-            had,
-            has,
+            display_name(server.id),
+            display_name(server.address),
+            acknowledged,
+            last_index,
         )
 
-    def _note(self, peer: Server, tried: str, error: RaftError | None) -> None:
+    def _record_result(self, peer: Server, operation: str, error: RaftError | None) -> None:
         """Record the result of an attempt to reach ``peer``. Runs on the peer's threads."""
         if error is None:
-            self._node.problems.reached(peer.id, tried)
+            self._node.problems.record_success(peer.id, operation)
         elif self._leadership.alive:
-            self._node.problems.missed(peer, error, tried)
+            self._node.problems.record_failure(peer, error, operation)
 
 
-def look_before_moving(node: NodeContext, member: Server, address: str) -> ConfigError | None:
+def check_new_address(node: NodeContext, member: Server, address: str) -> ConfigError | None:
     """Check which server is at a member's new address, and return an error to reject the change.
 
     A typo in the ID or address would send the member's entries to the wrong machine, and a server with an
@@ -257,10 +257,10 @@ def look_before_moving(node: NodeContext, member: Server, address: str) -> Confi
     Blocks, so it runs on a separate thread.
     """
     # Short enough that a partitioned leader still appends the change before it steps down.
-    patience = node.config.leader_lease_timeout / 2
+    timeout = node.config.leader_lease_timeout / 2
     try:
         with transport_errors(node.transport):
-            answer = node.transport.call(Server(member.id, address), StandingRequest(node.header), patience)
+            response = node.transport.call(Server(member.id, address), StandingRequest(node.header), timeout)
     except RaftError as error:
         node.log.warning(
             "changing the address of %r from %r to %r, but failed to identify a server at the new address: "
@@ -269,35 +269,36 @@ def look_before_moving(node: NodeContext, member: Server, address: str) -> Confi
             member.address,
             address,
             error,
-            call_to_move(member, member.address),
+            address_change_call(member, member.address),
         )
         return None
-    why = _why_not(node, member, address, answer)
+    why = _address_conflict(node, member, address, response)
     if why is None:
         return None
     return ConfigError(
-        f"{call_to_move(member, address)} was rejected: {member.id!r} is a member at {member.address!r}, "
+        f"{address_change_call(member, address)} was rejected: {member.id!r} is a member at {member.address!r}, "
         f"and {why}. Nothing was changed"
     )
 
 
-def note_address(node: NodeContext, peer: Server, own: str) -> None:
+def record_advertised_address(node: NodeContext, peer: Server, advertised: str) -> None:
     """Record a problem if the address that ``peer`` advertises differs from its configured address.
 
     Clears the problem if they match. May be called from any thread.
     """
     text = None
-    if own != peer.address:
+    if advertised != peer.address:
         text = (
-            f"{shown(peer.id)} responds at its configured address {shown(peer.address)} but advertises "
-            f"{shown(own)}, and redirects others there. Start it with advertise={peer.address!r}, or call "
-            f"{call_to_move(peer, own)} on the leader"
+            f"{display_name(peer.id)} responds at its configured address {display_name(peer.address)} but advertises "
+            f"{display_name(advertised)}, and redirects others there. "
+            f"Start it with advertise={peer.address!r}, or call "
+            f"{address_change_call(peer, advertised)} on the leader"
         )
-    node.problems.note(f"address of {peer.id}", text)
+    node.problems.set_problem(f"address of {peer.id}", text)
 
 
-def _why_not(node: NodeContext, member: Server, address: str, answer: Response) -> str | None:
-    found = answer.header
+def _address_conflict(node: NodeContext, member: Server, address: str, response: Response) -> str | None:
+    found = response.header
     if found.id not in ("", member.id):
         return (
             f"the server at {address!r} is {found.id!r}. To add that server, call add_voter({found.id!r}, "
@@ -311,13 +312,13 @@ def _why_not(node: NodeContext, member: Server, address: str, answer: Response) 
             else f"it is the current leader; the server at {address!r} has the same ID. Stop that server"
         )
     # A server started with bootstrap= is safe: it runs discovery before it votes, and has a term afterward.
-    is_blank = isinstance(answer, StandingResponse) and not (
-        answer.last_log or answer.term or answer.first_members.servers
+    is_blank = isinstance(response, StandingResponse) and not (
+        response.last_log or response.term or response.first_members.servers
     )
     if is_blank and member.suffrage is Suffrage.VOTER:
         return (
             f"the server at {address!r} has an empty disk: it would vote without knowing the earlier votes "
             f"and entries of {member.id!r}. Call remove_server({member.id!r}) first, and then "
-            f"{call_to_move(member, address)}"
+            f"{address_change_call(member, address)}"
         )
     return None

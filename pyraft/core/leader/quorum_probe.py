@@ -65,6 +65,6 @@ class QuorumProbe:
     def _contact(self, id: str) -> float:
         if id == self._node.id:
             return inf
-        session = self._peers.session_of(id)
+        session = self._peers.replication(id)
         # A server with a foreign log may respond, but it stores none of this leader's entries.
         return -inf if session is None or session.is_foreign else session.contact

@@ -15,19 +15,19 @@ from typing import NamedTuple
 from ...errors import RaftError
 from ..context import NodeContext
 from ..read_lease import has_lease
-from ..rules.timing import majority_contact
+from ..rules.timing import quorum_contact
 from ..state.leadership import Leadership
 
-Answer = Callable[["int | RaftError"], None]
+ReadCallback = Callable[["int | RaftError"], None]
 
 
-class _Asked(NamedTuple):
+class _PendingRead(NamedTuple):
     at: float
     commit: int
-    answer: Answer
+    callback: ReadCallback
 
 
-class ReadRounds:
+class ReadIndexRounds:
     """The reads and ``verify_leader`` calls that are waiting for a quorum to confirm leadership."""
 
     def __init__(
@@ -47,14 +47,14 @@ class ReadRounds:
         self._leadership = leadership
         self._contacts = contacts
         self._beat_now = beat_now
-        self._early: list[Answer] = []  # reads received before an entry of this term was committed
-        self._asked: list[_Asked] = []
+        self._deferred: list[ReadCallback] = []  # reads received before an entry of this term was committed
+        self._pending: list[_PendingRead] = []
 
-    def verify(self, answer: Answer) -> None:
+    def verify(self, callback: ReadCallback) -> None:
         """Invoke the callback once a quorum has confirmed leadership. Its index is not a read index."""
-        self._ask([answer])
+        self._confirm([callback])
 
-    def read(self, answer: Answer, may_read: bool) -> None:
+    def read(self, callback: ReadCallback, may_read: bool) -> None:
         """Invoke the callback with the read index once a quorum has confirmed leadership.
 
         Args:
@@ -62,45 +62,45 @@ class ReadRounds:
                 commit index may be lower than an index that an earlier leader acknowledged (§6.4, step 1).
         """
         if may_read:
-            self._ask([answer])
+            self._confirm([callback])
         else:
-            self._early.append(answer)
+            self._deferred.append(callback)
 
     def own_term_committed(self) -> None:
         """Allow reads and start the deferred ones, now that the commit index covers every acknowledged write."""
         self._leadership.is_readable = True
-        early, self._early = self._early, []
-        if early:
-            self._ask(early)
+        deferred, self._deferred = self._deferred, []
+        if deferred:
+            self._confirm(deferred)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Complete the reads that a quorum has confirmed."""
-        if not self._asked:
+        if not self._pending:
             return
-        confirmed = majority_contact(self._contacts())
+        confirmed = quorum_contact(self._contacts())
         # The comparison is strict: a request with the same timestamp as the read may have been sent before
         # the read arrived.
-        done = [asked for asked in self._asked if asked.at < confirmed]
-        self._asked = [asked for asked in self._asked if asked.at >= confirmed]
-        self._leadership.asked_at = self._asked[0].at if self._asked else inf
-        for asked in done:
-            asked.answer(asked.commit)
+        done = [read for read in self._pending if read.at < confirmed]
+        self._pending = [read for read in self._pending if read.at >= confirmed]
+        self._leadership.read_requested_at = self._pending[0].at if self._pending else inf
+        for read in done:
+            read.callback(read.commit)
 
-    def end(self, make_error: Callable[[], RaftError]) -> None:
+    def fail_all(self, make_error: Callable[[], RaftError]) -> None:
         """Fail all pending reads because leadership has ended."""
-        answers = [*self._early, *(asked.answer for asked in self._asked)]
-        self._early, self._asked = [], []
-        for answer in answers:
-            answer(make_error())
+        callbacks = [*self._deferred, *(read.callback for read in self._pending)]
+        self._deferred, self._pending = [], []
+        for callback in callbacks:
+            callback(make_error())
 
-    def _ask(self, answers: list[Answer]) -> None:
+    def _confirm(self, callbacks: list[ReadCallback]) -> None:
         if has_lease(self._node, self._leadership):
-            for answer in answers:
-                answer(self._node.state.commit_index)
+            for callback in callbacks:
+                callback(self._node.state.commit_index)
             return
         now, commit = self._node.runtime.now(), self._node.state.commit_index
-        self._asked += [_Asked(now, commit, answer) for answer in answers]
+        self._pending += [_PendingRead(now, commit, callback) for callback in callbacks]
         # Set this before the heartbeats are sent, because their threads read it when a response arrives.
-        self._leadership.asked_at = self._asked[0].at
+        self._leadership.read_requested_at = self._pending[0].at
         self._beat_now()
-        self.look()  # a single voter is its own quorum
+        self.poll()  # a single voter is its own quorum

@@ -23,18 +23,18 @@ from ...messages import TimeoutNowRequest
 from ...transport.base import transport_errors
 from ..context import NodeContext
 from ..rules.election import majority
-from ..state.events import TransferAnswered, TransferRequested
+from ..state.events import TransferRequested, TransferResponded
 
 
-class Transfers:
+class LeadershipTransfer:
     """The state of a leadership transfer. At most one is active at a time."""
 
     def __init__(
         self,
         node: NodeContext,
         term: int,
-        match_of: Callable[[str], int],
-        is_heard: Callable[[str], bool],
+        match_index: Callable[[str], int],
+        is_responsive: Callable[[str], bool],
         beat_now: Callable[[], None] = lambda: None,
     ) -> None:
         """Initialize with no active transfer.
@@ -46,13 +46,13 @@ class Transfers:
         """
         self._node = node
         self._term = term
-        self._match_of = match_of
-        self._is_heard = is_heard
+        self._match_index = match_index
+        self._is_responsive = is_responsive
         self._beat_now = beat_now
         self._future: RaftFuture[None] | None = None
         self._target: Server | None = None
         self._deadline = inf
-        self._told = False
+        self._sent_timeout_now = False
 
     @property
     def is_active(self) -> bool:
@@ -62,32 +62,36 @@ class Transfers:
     def wake_at(self) -> float:
         return self._deadline
 
-    def begin(self, request: TransferRequested) -> None:
+    def start(self, request: TransferRequested) -> None:
         """Start a transfer, or fail the request's future if there is no valid target."""
         node = self._node
         try:
-            target = self._choose(request)
+            target = self._choose_target(request)
         except RaftError as error:
             node.notifier.fail_one(request.future, error)
             return
         node.log.info("transferring leadership target=%s", target.id)
-        self._future, self._target, self._told = request.future, target, False
+        self._future, self._target, self._sent_timeout_now = request.future, target, False
         self._deadline = node.runtime.now() + node.config.election_timeout
-        self.go_on()
+        self.advance()
 
-    def go_on(self) -> None:
+    def advance(self) -> None:
         """Send TimeoutNow once the target has the entire log and enough voters are free to vote for it."""
         target = self._target
-        if target is None or self._told or self._match_of(target.id) < self._node.state.log.last.index:
+        if (
+            target is None
+            or self._sent_timeout_now
+            or self._match_index(target.id) < self._node.state.log.last.index
+        ):
             return
-        if not self._are_voters_free(target):
+        if not self._release_lease(target):
             return
-        self._told = True
+        self._sent_timeout_now = True
         # Allow another election timeout for the election itself.
         self._deadline = self._node.runtime.now() + self._node.config.election_timeout
-        self._tell(target)
+        self._send_timeout_now(target)
 
-    def on_answer(self, event: TransferAnswered) -> None:
+    def on_response(self, event: TransferResponded) -> None:
         """Fail the transfer if the TimeoutNow request failed."""
         if event.future is self._future and event.error is not None:
             self._fail(f"TimeoutNow request to {self._target and self._target.id} failed: {event.error}")
@@ -98,34 +102,34 @@ class Transfers:
             return
         target = self._target
         assert target is not None
-        if self._told:
+        if self._sent_timeout_now:
             self._fail(f"{target.id} was sent TimeoutNow but did not become leader in time")
         else:
             self._fail(
-                f"{target.id} did not catch up in time: it has entries up to {self._match_of(target.id)} of "
+                f"{target.id} did not catch up in time: it has entries up to {self._match_index(target.id)} of "
                 f"{self._node.state.log.last.index}"
             )
 
-    def target_changed(self) -> None:
+    def on_configuration_changed(self) -> None:
         """Fail the transfer if the target is not a voter in the new configuration."""
         target = self._target
         if target is not None and not self._node.state.configuration.is_voter(target.id):
             self._fail(f"{target.id} is no longer a voter")
 
-    def end(self) -> None:
+    def on_step_down(self) -> None:
         """Handle the end of leadership. If TimeoutNow was sent, the next election decides the outcome."""
         future, target = self._future, self._target
         if future is None or target is None:
             return
-        if self._told:
-            self._node.watch_transfer(future, target.id, self._term, self._deadline)
+        if self._sent_timeout_now:
+            self._node.track_transfer(future, target.id, self._term, self._deadline)
         else:
             self._fail("this server lost leadership before the target caught up")
         self._clear()
 
     # -- internals --
 
-    def _are_voters_free(self, target: Server) -> bool:
+    def _release_lease(self, target: Server) -> bool:
         """End the read lease, and return whether a quorum is free to vote for the target.
 
         The lease must end before TimeoutNow is sent. Otherwise this server could serve lease reads after the
@@ -134,14 +138,14 @@ class Transfers:
         node, leadership = self._node, self._node.leadership
         if leadership is None or not node.config.lease_reads:
             return True
-        if not leadership.is_lease_over:
-            leadership.is_lease_over = True
+        if not leadership.is_lease_revoked:
+            leadership.is_lease_revoked = True
             self._beat_now()
-        voters, sessions = node.state.configuration.voters, leadership.sessions
+        voters, sessions = node.state.configuration.voters, leadership.peers
         free = {id for id, session in sessions.items() if session.is_released} | {node.id, target.id}
         return sum(voter.id in free for voter in voters) >= majority(len(voters))
 
-    def _choose(self, request: TransferRequested) -> Server:
+    def _choose_target(self, request: TransferRequested) -> Server:
         """Return the target of the transfer.
 
         Raises:
@@ -161,8 +165,8 @@ class Transfers:
                 raise ConfigError(
                     f"cannot transfer leadership: {node.id} is the only voter; add another voter first"
                 )
-            return max(others, key=lambda voter: (self._is_heard(voter.id), self._match_of(voter.id)))
-        found = self._named(request)
+            return max(others, key=lambda voter: (self._is_responsive(voter.id), self._match_index(voter.id)))
+        found = self._find_target(request)
         if found.id == node.id:
             raise ConfigError(f"cannot transfer leadership to itself: {node.id} is already the leader")
         if found not in others:
@@ -176,7 +180,7 @@ class Transfers:
             )
         return found
 
-    def _named(self, request: TransferRequested) -> Server:
+    def _find_target(self, request: TransferRequested) -> Server:
         """Return the member that the request identifies, by ID or otherwise by address."""
         configuration = self._node.state.configuration
         if request.target is not None:
@@ -189,7 +193,7 @@ class Transfers:
                 return server
         raise ConfigError(f"cannot transfer leadership to {request.address!r}: no member has that address")
 
-    def _tell(self, target: Server) -> None:
+    def _send_timeout_now(self, target: Server) -> None:
         node, future = self._node, self._future
         assert future is not None
 
@@ -205,7 +209,7 @@ class Transfers:
                     )
             except RaftError as raised:
                 error = raised
-            node.inbox.put(TransferAnswered(future, error))
+            node.inbox.put(TransferResponded(future, error))
 
         node.spawn(f"transfer-{target.id}", run)
 

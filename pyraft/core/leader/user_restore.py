@@ -25,10 +25,10 @@ from ...errors import (
 from ...futures import RaftFuture
 from ..context import NodeContext
 from ..rules.election import LogPosition
-from ..state.events import RestoreAsked, RestoreEnded, RestorePlace, RestoreRead, RestoreWritten
+from ..state.events import RestoreFailed, RestorePosition, RestoreReceived, RestoreRequested, RestoreWritten
 
 
-class RestoringLeader(Protocol):
+class RestoreHost(Protocol):
     """The part of the leader that ``UserRestore`` calls."""
 
     def is_settled(self) -> bool:
@@ -38,45 +38,45 @@ class RestoringLeader(Protocol):
         ``check_reaches`` in ``snapshot/startup.py``).
         """
 
-    def is_handing_over(self) -> bool: ...
+    def is_transferring(self) -> bool: ...
 
-    def stand_on_snapshot(self, written: RestoreWritten, lost: Callable[[], RaftError]) -> None:
+    def replace_log(self, written: RestoreWritten, lost: Callable[[], RaftError]) -> None:
         """Replace the log with the snapshot, and append the no-op whose commit completes the restore."""
 
-    def take_commands(self) -> None:
+    def resume(self) -> None:
         """Resume the proposals, membership changes and reads that were held back."""
 
 
-class ExternalRestore:
+class UserRestore:
     """The state of a user restore. At most one is active, and it holds back proposals and membership changes."""
 
-    def __init__(self, node: NodeContext, leader: RestoringLeader) -> None:
+    def __init__(self, node: NodeContext, leader: RestoreHost) -> None:
         self._node = node
         self._leader = leader
-        self._of: RaftFuture[None] | None = None
+        self._future: RaftFuture[None] | None = None
         self._deadline = inf
-        self.hides_state = False  # blocks reads while the FSM may hold uncommitted state
+        self.blocks_reads = False  # blocks reads while the FSM may hold uncommitted state
 
     @property
     def is_active(self) -> bool:
-        return self._of is not None
+        return self._future is not None
 
     @property
     def wake_at(self) -> float:
         return self._deadline
 
-    def ask(self, event: RestoreAsked) -> None:
+    def start(self, event: RestoreRequested) -> None:
         """Start a restore: hold back proposals, and respond with the log position for the snapshot."""
-        if self._leader.is_handing_over():
-            event.answer(
+        if self._leader.is_transferring():
+            event.respond(
                 LeadershipTransferInProgressError(
                     f"cannot restore a snapshot: {self._node.id} is transferring leadership"
                 )
             )
         elif self.is_active:
-            event.answer(ConfigError("another restore is in progress; wait for it to finish"))
+            event.respond(ConfigError("another restore is in progress; wait for it to finish"))
         elif not self._leader.is_settled():
-            event.answer(
+            event.respond(
                 ConfigError(
                     "cannot restore a snapshot now: a configuration is not committed yet; retry shortly"
                 )
@@ -86,119 +86,119 @@ class ExternalRestore:
             assert leadership is not None
             # The FSM may load the snapshot at any time from now on. resume() allows reads again.
             leadership.is_readable = False
-            self._of = event.future
+            self._future = event.future
             self._deadline = inf if event.deadline is None else event.deadline
             state = self._node.state
             configurations = state.configurations
-            place = LogPosition(state.ballot.term, max(state.log.last.index, event.meta.index) + 1)
-            event.answer(
-                RestorePlace(
-                    place.index,
-                    place.term,
+            position = LogPosition(state.hard_state.term, max(state.log.last.index, event.meta.index) + 1)
+            event.respond(
+                RestorePosition(
+                    position.index,
+                    position.term,
                     configurations.latest,
                     configurations.latest_index,
-                    state.log.checksum.after_restore(place, state.commit_index),
+                    state.log.checksum.after_restore(position, state.commit_index),
                 )
             )
 
-    def read(self, event: RestoreRead) -> None:
+    def on_read(self, event: RestoreReceived) -> None:
         """Block reads before the FSM loads the snapshot, until it is committed or the old state is restored."""
-        if self._of is event.future:
-            self.hides_state = True
-            event.answer(None)
+        if self._future is event.future:
+            self.blocks_reads = True
+            event.respond(None)
         else:
-            event.answer(ConfigError("the restore was aborted"))
+            event.respond(ConfigError("the restore was aborted"))
 
-    def written(self, event: RestoreWritten) -> None:
+    def on_written(self, event: RestoreWritten) -> None:
         """Finalize the snapshot, which is on disk and loaded into the FSM, and replace the log with it.
 
         Raises:
             StorageError: If the disk failed. The server must stop.
         """
-        if self._of is not event.future:
-            event.answer(ConfigError("the restore was aborted"))
+        if self._future is not event.future:
+            event.respond(ConfigError("the restore was aborted"))
             return
         node = self._node
         leadership = node.leadership
         assert leadership is not None
         # Finalize the snapshot on the main thread, where this server is known to be the leader. Otherwise the
         # next startup could find a snapshot that the cluster knows nothing about.
-        leadership.write_began_at = node.runtime.now()
+        leadership.write_started_at = node.runtime.now()
         try:
             event.sink.close()
             is_kept = node.snapshots.has(event.meta)
         except StoreFullError as error:  # the snapshot was not stored
-            event.answer(error)
-            self.end()
+            event.respond(error)
+            self.finish()
             return
         except Exception as error:
             # The snapshot may have been stored despite the error. The server must stop, or it would append
             # conflicting entries from the snapshot's index on.
-            failure = error if isinstance(error, NodeFailedError) else _unknown(error)
-            event.answer(failure)
+            failure = error if isinstance(error, NodeFailedError) else _finalize_error(error)
+            event.respond(failure)
             raise failure from error
         finally:
-            leadership.write_began_at = None
+            leadership.write_started_at = None
         if not is_kept:
-            event.answer(StorageError("the snapshot store did not retain the snapshot. Nothing was changed"))
-            self.end()
+            event.respond(StorageError("the snapshot store did not retain the snapshot. Nothing was changed"))
+            self.finish()
             return
         node.log.warning(
             "restoring a user-provided snapshot index=%d bytes=%d", event.meta.index, event.meta.size
         )
-        self._of, self._deadline, self.hides_state = None, inf, False
+        self._future, self._deadline, self.blocks_reads = None, inf, False
         try:
-            self._leader.stand_on_snapshot(event, _replaced)
+            self._leader.replace_log(event, _aborted_error)
         except NodeFailedError as error:
-            event.answer(error)
-            node.notifier.fail([event.future], _cut_off)
+            event.respond(error)
+            node.notifier.fail([event.future], _leadership_lost_error)
             raise
-        event.answer(None)
-        self._leader.take_commands()
+        event.respond(None)
+        self._leader.resume()
 
-    def leave(self, not_leading: Callable[[], RaftError]) -> None:
+    def on_step_down(self, not_leading: Callable[[], RaftError]) -> None:
         """Fail the active restore because this server has stepped down."""
-        if self._of is not None:
-            self._node.notifier.fail([self._of], not_leading)
-            self._node.snapshots.give_up_reading()
+        if self._future is not None:
+            self._node.notifier.fail([self._future], not_leading)
+            self._node.snapshots.abort_restore()
 
     def expire(self) -> None:
         """Abort the restore and resume proposals if the snapshot was not read before the deadline."""
-        future = self._of
+        future = self._future
         if future is None or self._node.runtime.now() < self._deadline:
             return
-        self._node.notifier.fail([future], _too_slow)
-        self._node.snapshots.give_up_reading()
-        self.end()
+        self._node.notifier.fail([future], _timeout_error)
+        self._node.snapshots.abort_restore()
+        self.finish()
 
-    def gave_up(self, event: RestoreEnded) -> None:
+    def on_failed(self, event: RestoreFailed) -> None:
         """End the restore after the snapshot thread has reported a failure."""
-        if self._of is event.future:
-            self.end()
+        if self._future is event.future:
+            self.finish()
 
-    def end(self) -> None:
-        self._of, self._deadline, self.hides_state = None, inf, False
-        self._leader.take_commands()
+    def finish(self) -> None:
+        self._future, self._deadline, self.blocks_reads = None, inf, False
+        self._leader.resume()
 
 
-def _unknown(error: Exception) -> StorageError:
+def _finalize_error(error: Exception) -> StorageError:
     return StorageError(
         f"failed to finalize the restored snapshot, which may be on disk nevertheless: {error}"
     )
 
 
-def _cut_off() -> LeadershipLostError:
+def _leadership_lost_error() -> LeadershipLostError:
     return LeadershipLostError(
         "this server lost leadership with the restored snapshot on its disk; the snapshot may still become "
         "the state of the cluster after a restart. Read the state before restoring again"
     )
 
 
-def _too_slow() -> EnqueueTimeoutError:
+def _timeout_error() -> EnqueueTimeoutError:
     return EnqueueTimeoutError("timed out reading the snapshot. Nothing was changed")
 
 
-def _replaced() -> AbortedByRestoreError:
+def _aborted_error() -> AbortedByRestoreError:
     return AbortedByRestoreError(
         "a user restore replaced the log while the command was in flight; a quorum may have the command, "
         "so it may still be applied if this leader fails now. Read the state before retrying"

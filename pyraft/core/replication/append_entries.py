@@ -19,14 +19,14 @@ from ...messages import AppendEntriesRequest, AppendEntriesResponse, RpcHeader
 from ...runtime.threads import Inbox, Runtime
 from ...transport.base import check_sender
 from ..rules.election import LogPosition
-from ..rules.log_checksum import Lineage, Mark, add_to_checksum, encode_lineage
-from ..state.events import ForeignLogFound, HigherTermSeen, PeerHeard, PeerMatched
-from ..state.leadership import Session
+from ..rules.log_checksum import Checkpoint, LogChecksums, add_to_checksum, encode_checksums
+from ..state.events import ForeignLogFound, HigherTermSeen, PeerMatched, PeerResponded
+from ..state.leadership import PeerReplication
 from ..state.node_log import NodeLog
-from .flow_control import MOST_BYTES, Answer, CatchUpPace, Stream
+from .flow_control import MAX_READ_BYTES, CatchUpThrottle, PipelineState, ReceivedResponse
 
 
-class Requests:
+class RequestBuilder:
     """The builder of AppendEntries requests for one peer.
 
     Attributes:
@@ -35,16 +35,21 @@ class Requests:
     """
 
     def __init__(
-        self, runtime: Runtime, header: RpcHeader, session: Session, log: NodeLog, pace: CatchUpPace
+        self,
+        runtime: Runtime,
+        header: RpcHeader,
+        session: PeerReplication,
+        log: NodeLog,
+        throttle: CatchUpThrottle,
     ) -> None:
         self._runtime = runtime
         self._header = header
         self._session = session
         self._entries = log
-        self._pace = pace
+        self._throttle = throttle
         self.needs_snapshot = False
         self.read_store = False
-        self._summed = 0, 0  # (index, log checksum) at the end of the last read from the log store
+        self._last_checksum = 0, 0  # (index, log checksum) at the end of the last read from the log store
 
     def build(self, first: int, slowness: int = 1, *, probe: bool = False) -> AppendEntriesRequest | None:
         """Return the request that starts at index ``first``, or None if nothing may be sent now.
@@ -65,7 +70,7 @@ class Requests:
         except LogNotFoundError:
             prev_term = None
         commit = leadership.commit_index
-        lineage = b"" if prev_term is None else self._lineage(LogPosition(prev_term, prev), logs, probe)
+        lineage = b"" if prev_term is None else self._checksums(LogPosition(prev_term, prev), logs, probe)
         # Check this after reading the log. If leadership ended before the read, the entries may be another
         # leader's and must not be sent under this term.
         if not self._session.alive:
@@ -79,23 +84,23 @@ class Requests:
         # implementation could otherwise commit stale entries of its own beyond that point.
         commit = min(commit, prev + len(logs))
         request = AppendEntriesRequest(self._header, leadership.term, prev, prev_term, logs, commit, lineage)
-        return self._as_for_others(request) if logs else request
+        return self._reuse(request) if logs else request
 
-    def of_staged(self, logs: Sequence[Log], before: LogPosition) -> AppendEntriesRequest:
+    def build_staged(self, logs: Sequence[Log], before: LogPosition) -> AppendEntriesRequest:
         """Return the request for ``logs``, which were just staged after ``before``. Main thread only."""
         leadership = self._session.leadership
         latest = leadership.latest_request
         if latest is not None and latest.entries is logs:
             return latest
         commit = min(leadership.commit_index, before.index + len(logs))
-        lineage = self._entries.checksum.name(before)
+        lineage = self._entries.checksum.encode_at(before)
         request = AppendEntriesRequest(
             self._header, leadership.term, before.index, before.term, logs, commit, lineage
         )
         leadership.latest_request = request
         return request
 
-    def _as_for_others(self, request: AppendEntriesRequest) -> AppendEntriesRequest:
+    def _reuse(self, request: AppendEntriesRequest) -> AppendEntriesRequest:
         """Reuse an identical request built for another peer, so that the transport encodes it once."""
         leadership = self._session.leadership
         latest = leadership.latest_request
@@ -121,42 +126,45 @@ class Requests:
             LogNotFoundError: If the entries have been compacted.
         """
         config = self._session.leadership.config
-        most, most_bytes = config.max_append_entries, config.max_append_bytes // slowness
+        max_entries, max_bytes = config.max_append_entries, config.max_append_bytes // slowness
         self.read_store = not self._entries.is_in_memory(prev + 1)
         if self.read_store:
-            most, most_bytes = min(most, self._pace.begin_reading()), min(most_bytes, MOST_BYTES)
-        logs = self._entries.read(prev + 1, min(end, prev + most), most_bytes)
+            max_entries, max_bytes = (
+                min(max_entries, self._throttle.start_read()),
+                min(max_bytes, MAX_READ_BYTES),
+            )
+        logs = self._entries.read(prev + 1, min(end, prev + max_entries), max_bytes)
         if self.read_store:
-            self._pace.read_count = len(logs)
+            self._throttle.read_count = len(logs)
         return logs
 
-    def _lineage(self, prev: LogPosition, logs: Sequence[Log], probe: bool) -> bytes:
+    def _checksums(self, prev: LogPosition, logs: Sequence[Log], probe: bool) -> bytes:
         """Return the checksums with which the peer verifies that its log matches up to ``prev``."""
         checksum = self._entries.checksum
         if probe:
-            return checksum.lineage(prev)
+            return checksum.encode(prev)
         if not self.read_store:
-            return checksum.name(prev)
+            return checksum.encode_at(prev)
         # The peer is far behind the cached checksums, so continue from the checksum of the previous request.
-        index, value = self._summed
+        index, value = self._last_checksum
         known = value if index == prev.index else checksum.at(prev.index)
         if known is None:
             return b""
-        self._summed = prev.index + len(logs), add_to_checksum(known, logs)
-        return encode_lineage(Lineage(checksum.since, (Mark(prev.index, prev.term, known),)))
+        self._last_checksum = prev.index + len(logs), add_to_checksum(known, logs)
+        return encode_checksums(LogChecksums(checksum.since, (Checkpoint(prev.index, prev.term, known),)))
 
 
-class Answered(NamedTuple):
+class ResponseReady(NamedTuple):
     """A wake-up for the replicator: the pipeline has a response to process."""
 
 
-class Broke(NamedTuple):
-    stream: Stream
+class PipelineFailed(NamedTuple):
+    stream: PipelineState
     error: RaftError
-    answer: AppendEntriesResponse | None = None  # set if the response came from the wrong server
+    response: AppendEntriesResponse | None = None  # set if the response came from the wrong server
 
 
-class Answers:
+class ResponseHandler:
     """The handler for one peer's AppendEntries responses.
 
     Attributes:
@@ -167,7 +175,7 @@ class Answers:
     def __init__(
         self,
         runtime: Runtime,
-        session: Session,
+        session: PeerReplication,
         log: NodeLog,
         to_main: Callable[[Any], None],
         inbox: Inbox,
@@ -178,29 +186,31 @@ class Answers:
         self._entries = log
         self._to_main = to_main
         self._inbox = inbox
-        self.is_patient = False
+        self.defers_wakeup = False
 
-    def on_reply(self, stream: Stream, response: AppendEntriesResponse) -> None:
+    def on_response(self, stream: PipelineState, response: AppendEntriesResponse) -> None:
         """Match ``response`` to its request, and wake the replicator if it has to act on it."""
         try:
             check_sender(self._session.peer, response)
-            sent = stream.unanswered.popleft()
+            sent = stream.outstanding.popleft()
         except TransportError as error:
-            self._inbox.put(Broke(stream, error, response))
+            self._inbox.put(PipelineFailed(stream, error, response))
             return
         except IndexError:
-            self._inbox.put(Broke(stream, TransportError("received a response with no matching request")))
+            self._inbox.put(
+                PipelineFailed(stream, TransportError("received a response with no matching request"))
+            )
             return
-        self._session.in_flight = len(stream.unanswered)
+        self._session.in_flight = len(stream.outstanding)
         now = self._runtime.now()
         self.report(sent.request, response, sent.at, now)
-        stream.answers.append(Answer(sent, response, now))
-        if not self.is_patient or not self.is_routine(response):
-            self._inbox.put(Answered())
+        stream.responses.append(ReceivedResponse(sent, response, now))
+        if not self.defers_wakeup or not self.is_routine(response):
+            self._inbox.put(ResponseReady())
 
-    def on_error(self, stream: Stream, error: RaftError) -> None:
+    def on_error(self, stream: PipelineState, error: RaftError) -> None:
         """Notify the replicator that the pipeline has failed."""
-        self._inbox.put(Broke(stream, error))
+        self._inbox.put(PipelineFailed(stream, error))
 
     def report(
         self, request: AppendEntriesRequest, response: AppendEntriesResponse, sent_at: float, now: float
@@ -208,17 +218,17 @@ class Answers:
         """Report to the main thread the outcome of a request whose response arrived at ``now``."""
         session = self._session
         term = session.leadership.term
-        if response.foreign or self.is_of_another_log(response):
+        if response.foreign or self.is_foreign_log(response):
             self._to_main(ForeignLogFound(session))
         elif response.term > term:
             self._to_main(HigherTermSeen(session, response.term))
         elif response.term == term:
-            asked = session.heard(sent_at)
+            is_awaited = session.record_response(sent_at)
             if response.success:
                 took = now - sent_at if request.entries else None
                 self._to_main(PeerMatched(session, request.prev_log_entry + len(request.entries), took))
-            elif asked:
-                self._to_main(PeerHeard(session))
+            elif is_awaited:
+                self._to_main(PeerResponded(session))
         # A response from an older term is ignored, because it says nothing about the peer's state in this
         # term.
 
@@ -226,7 +236,7 @@ class Answers:
         """Return whether ``response`` is a plain acknowledgment in the current term."""
         return response.success and response.term == self._session.leadership.term
 
-    def is_of_another_log(self, response: AppendEntriesResponse) -> bool:
+    def is_foreign_log(self, response: AppendEntriesResponse) -> bool:
         """Return whether the peer's snapshot covers entries of this term that this leader never wrote."""
         return (
             not response.success

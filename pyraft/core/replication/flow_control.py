@@ -14,38 +14,38 @@ from typing import Any, NamedTuple
 from ...messages import AppendEntriesRequest, AppendEntriesResponse
 from ...runtime.threads import Inbox, Runtime
 from ...transport.base import AppendPipeline
-from ..state.leadership import Session
+from ..state.leadership import PeerReplication
 
 # A message costs far more than an entry. While a request is in flight, another one is sent immediately only
 # if it reaches one of these sizes.
-WORTH_A_MESSAGE_ENTRIES = 64
-WORTH_A_MESSAGE_BYTES = 32 * 1024
+LARGE_BATCH_ENTRIES = 64
+LARGE_BATCH_BYTES = 32 * 1024
 
-_SLOWEST = 256
+_MAX_SLOWNESS = 256
 """The maximum timeout multiplier for a peer that responds to heartbeats but not to entries."""
-_SLOW_FOR = 16
+_SLOWNESS_DECAY_TIMEOUTS = 16
 """The number of base timeouts without a slow response after which the multiplier is reduced."""
 
-MOST_ENTRIES = 512
-MOST_BYTES = 256 * 1024
+MAX_READ_ENTRIES = 512
+MAX_READ_BYTES = 256 * 1024
 """The limits for one read from the log store, which then holds the GIL for about a millisecond."""
-_REST_TIMES = 2.0
+_DELAY_FACTOR = 2.0
 """The delay after a read from the log store, as a multiple of the read's duration.
 
 A new command acquires the GIL about five times, and with this delay it nearly always finds the GIL free.
 """
-_LONGEST_REST = 0.02  # seconds; caps the delay when the read was slow because of the disk
-_BESIDE_COMMANDS_ENTRIES = 160
-_BESIDE_COMMANDS_REST = 0.008  # minimum, in seconds
+_MAX_DELAY = 0.02  # seconds; caps the delay when the read was slow because of the disk
+_BUSY_READ_ENTRIES = 160
+_BUSY_DELAY = 0.008  # minimum, in seconds
 """The read size and delay while commands are arriving.
 
 The peer also processes entries in bursts. If servers share a machine or a disk, a command that arrives during
 a burst has to wait for it to end.
 """
-_COMMANDS_COME = 1.0  # seconds after the latest command during which the leader counts as busy
+_BUSY_PERIOD = 1.0  # seconds after the latest command during which the leader counts as busy
 
 
-class Sent(NamedTuple):
+class SentRequest(NamedTuple):
     """A request in flight."""
 
     request: AppendEntriesRequest
@@ -53,28 +53,28 @@ class Sent(NamedTuple):
     size: int  # total size of its entries, in bytes
 
 
-class Answer(NamedTuple):
-    sent: Sent
+class ReceivedResponse(NamedTuple):
+    sent: SentRequest
     response: AppendEntriesResponse
     at: float
 
 
-class Stream:
+class PipelineState:
     """A pipeline with its outstanding requests and unprocessed responses, both oldest first.
 
     The transport thread pops from ``outstanding`` and appends to ``responses``. The holder of the send token
     uses the opposite ends of the two queues.
     """
 
-    __slots__ = ("answers", "pipeline", "unanswered")
+    __slots__ = ("outstanding", "pipeline", "responses")
 
     def __init__(self) -> None:
         self.pipeline: AppendPipeline | None = None
-        self.unanswered: deque[Sent] = deque()
-        self.answers: deque[Answer] = deque()
+        self.outstanding: deque[SentRequest] = deque()
+        self.responses: deque[ReceivedResponse] = deque()
 
 
-class Window:
+class SendWindow:
     """The requests in flight to one peer, and the timeout for their responses.
 
     Attributes:
@@ -83,34 +83,34 @@ class Window:
         slowness: A power of two that multiplies the timeout and divides the request size on a slow link.
     """
 
-    def __init__(self, session: Session, runtime: Runtime) -> None:
+    def __init__(self, session: PeerReplication, runtime: Runtime) -> None:
         self._session = session
         self._runtime = runtime
-        self.in_flight: deque[Sent] = deque()
+        self.in_flight: deque[SentRequest] = deque()
         self._bytes = 0
         self._round_trip = 0.001  # seconds; a moving average
-        self.heard_at = 0.0
+        self.last_response_at = 0.0
         self.slowness = 1
         self._slow_at = -inf  # when a response last needed the longer timeout
-        session.carries = lambda: self._bytes
+        session.in_flight_bytes = lambda: self._bytes
 
-    def add(self, stream: Stream, request: AppendEntriesRequest, now: float, size: int) -> None:
+    def add(self, stream: PipelineState, request: AppendEntriesRequest, now: float, size: int) -> None:
         """Record that ``request``, with ``size`` bytes of entries, is about to be sent on ``stream``."""
-        sent = Sent(request, now, size)
-        stream.unanswered.append(sent)  # before sending: the response may arrive before send() returns
+        sent = SentRequest(request, now, size)
+        stream.outstanding.append(sent)  # before sending: the response may arrive before send() returns
         self.in_flight.append(sent)
-        self._session.in_flight = len(stream.unanswered)
+        self._session.in_flight = len(stream.outstanding)
         self._bytes += size
 
-    def remove(self, answer: Answer) -> None:
+    def remove(self, received: ReceivedResponse) -> None:
         """Remove the oldest request from the window now that its response is being processed."""
         if self.slowness > 1:
-            self._review_slowness(answer.at)
+            self._decay_slowness(received.at)
         self._bytes -= self.in_flight.popleft().size
-        self.heard_at = answer.at
-        self._round_trip += (answer.at - answer.sent.at - self._round_trip) / 8
+        self.last_response_at = received.at
+        self._round_trip += (received.at - received.sent.at - self._round_trip) / 8
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Discard all requests in flight, because their responses no longer matter."""
         self.in_flight.clear()
         self._bytes = 0
@@ -125,7 +125,7 @@ class Window:
         # one round trip.
         return waiting >= 2 or now - self.in_flight[0].at >= self._round_trip
 
-    def may_follow(self, entries: int) -> bool:
+    def may_send_inline(self, entries: int) -> bool:
         """Return whether a small request with ``entries`` entries may be sent inline.
 
         If a request is in flight, this allows only a single command after a single command. That is the
@@ -136,18 +136,18 @@ class Window:
             return True
         return entries == 1 == len(self.in_flight) == len(self.in_flight[0].request.entries)
 
-    def hold_back(self, entries: int, size: int, now: float) -> float | None:
+    def delay_until(self, entries: int, size: int, now: float) -> float | None:
         """Return the time until which to delay a small request, or None to send it now."""
-        if not self.in_flight or entries >= WORTH_A_MESSAGE_ENTRIES or size >= WORTH_A_MESSAGE_BYTES:
+        if not self.in_flight or entries >= LARGE_BATCH_ENTRIES or size >= LARGE_BATCH_BYTES:
             return None
         oldest = self.in_flight[0].at
         return oldest + self._round_trip if now - oldest < self._round_trip else None
 
-    def look_again_at(self, now: float) -> float:
+    def next_check_at(self, now: float) -> float:
         """Return when to call ``may_send_more`` again, or to time out, if no response arrives."""
         oldest = self.in_flight[0].at
         if self._is_full() or now - oldest >= self._round_trip:
-            return self.silent_since() + self.patience
+            return self.silent_since() + self.timeout
         return oldest + self._round_trip
 
     def _is_full(self) -> bool:
@@ -163,36 +163,36 @@ class Window:
 
         Requests queue behind each other, so the age of the oldest request alone would overstate the delay.
         """
-        return max(self.in_flight[0].at, self.heard_at)
+        return max(self.in_flight[0].at, self.last_response_at)
 
     @property
-    def patience(self) -> float:
+    def timeout(self) -> float:
         """Seconds without any response after which the pipeline is abandoned."""
         return 2 * self._session.leadership.config.election_timeout * self.slowness
 
-    def was_given_up(self) -> None:
+    def on_pipeline_failed(self) -> None:
         """Double the timeout after a failed pipeline if the peer responded to heartbeats in the meantime.
 
         A peer responds only after it has received the last byte of a request, and a retry starts again at the
         first byte. With a fixed timeout, a link that is too slow would retransmit the same request forever.
         """
         if self.in_flight and self._session.contact > self.silent_since():
-            self.slowness = min(2 * self.slowness, _SLOWEST)
+            self.slowness = min(2 * self.slowness, _MAX_SLOWNESS)
 
-    def _review_slowness(self, answered_at: float) -> None:
+    def _decay_slowness(self, received_at: float) -> None:
         """Halve the timeout if no response has needed it for a long time.
 
         A response needs the timeout if it takes at least a quarter of it: with half the timeout and requests
         twice as large, it would have been too late. The timeout has to recover because a dead connection is
         indistinguishable from a slow link until its replacement responds promptly.
         """
-        if 4 * (answered_at - self.silent_since()) >= self.patience:
-            self._slow_at = answered_at
-        elif answered_at - self._slow_at > _SLOW_FOR * self.patience / self.slowness:
+        if 4 * (received_at - self.silent_since()) >= self.timeout:
+            self._slow_at = received_at
+        elif received_at - self._slow_at > _SLOWNESS_DECAY_TIMEOUTS * self.timeout / self.slowness:
             self.slowness //= 2
 
 
-class CatchUpPace:
+class CatchUpThrottle:
     """The throttle on reads from the log store for a peer that is far behind.
 
     Decoding entries holds the GIL, which every new command also needs. The log store is therefore read in
@@ -210,39 +210,39 @@ class CatchUpPace:
         self._runtime = runtime
         self._end = end  # the last log index at the latest check
         self._end_when_read = end  # the last log index at the latest read
-        self._grew_at = -_COMMANDS_COME  # when the log was last seen to grow
-        self._is_beside_commands = False  # whether the latest read competed with commands
-        self.read_count = _BESIDE_COMMANDS_ENTRIES
-        self.rest_until = 0.0
+        self._grew_at = -_BUSY_PERIOD  # when the log was last seen to grow
+        self._is_busy = False  # whether the latest read competed with commands
+        self.read_count = _BUSY_READ_ENTRIES
+        self.resume_at = 0.0
 
-    def saw_end(self, end: int, now: float) -> None:
+    def record_last_index(self, end: int, now: float) -> None:
         """Record that the last index of the log is ``end``."""
         if end != self._end:
             self._end, self._grew_at = end, now
 
-    def begin_reading(self) -> int:
+    def start_read(self) -> int:
         """Return the maximum number of entries for the next read. ``MAX_READ_BYTES`` also applies."""
-        self._is_beside_commands = self._do_commands_come()
-        return _BESIDE_COMMANDS_ENTRIES if self._is_beside_commands else MOST_ENTRIES
+        self._is_busy = self._check_busy()
+        return _BUSY_READ_ENTRIES if self._is_busy else MAX_READ_ENTRIES
 
-    def rest(self, began: float) -> None:
+    def finish_read(self, started_at: float) -> None:
         """Schedule a delay that leaves the GIL to other threads, after a read that started at the given time."""
         now = self._runtime.now()
-        shortest = _BESIDE_COMMANDS_REST if self._is_beside_commands else 0.0
-        self.rest_until = now + min(max((now - began) * _REST_TIMES, shortest), _LONGEST_REST)
+        min_delay = _BUSY_DELAY if self._is_busy else 0.0
+        self.resume_at = now + min(max((now - started_at) * _DELAY_FACTOR, min_delay), _MAX_DELAY)
 
-    def _do_commands_come(self) -> bool:
+    def _check_busy(self) -> bool:
         """Return whether commands are arriving, but slowly enough to catch up in small chunks."""
         grown, self._end_when_read = self._end - self._end_when_read, self._end
-        is_quiet = self._runtime.now() - self._grew_at >= _COMMANDS_COME
+        is_quiet = self._runtime.now() - self._grew_at >= _BUSY_PERIOD
         return not is_quiet and 2 * grown < self.read_count
 
 
-class _TurnIsBack(NamedTuple):
+class _TokenReleased(NamedTuple):
     """A wake-up for the replicator: the main thread has released the send token."""
 
 
-class Turn:
+class SendToken:
     """The exclusive right to use a peer's pipeline. The replicator thread holds it except while it is parked.
 
     A single command typically finds the peer up to date and the replicator thread asleep. Waking that thread
@@ -257,7 +257,7 @@ class Turn:
         self._free: list[None] = []  # holds one item while the token is free
         self._is_wanted = False
 
-    def take(self) -> bool:
+    def try_acquire(self) -> bool:
         """Take the token if it is free, and return whether it was taken."""
         try:
             self._free.pop()
@@ -265,13 +265,13 @@ class Turn:
             return False
         return True
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         """Release the token. Main thread only."""
         self._free.append(None)
         # No wake-up is lost: the replicator sets the flag and then retries the token, whereas this thread
         # releases the token and then reads the flag. Whichever runs second sees the other's write.
         if self._is_wanted:
-            self._inbox.put(_TurnIsBack())
+            self._inbox.put(_TokenReleased())
 
     def park(self, wake_at: float) -> list[Any]:
         """Release the token, wait for an event or until ``wake_at``, and reacquire the token.
@@ -281,9 +281,9 @@ class Turn:
         """
         self._free.append(None)
         events = [self._inbox.take(wake_at)]
-        if not self.take():
+        if not self.try_acquire():
             self._is_wanted = True
-            while not self.take():
+            while not self.try_acquire():
                 events.append(self._inbox.take())
             self._is_wanted = False
         return events

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from ..._addresses import is_number_for_name
+from ..._addresses import is_ip_for_hostname
 from ...config import Config
 from ...errors import RaftError
 from ...messages import (
@@ -28,14 +28,14 @@ from ...observers import FailedHeartbeatObservation, Observation, ResumedHeartbe
 from ...runtime.threads import Inbox, NotifyChannel, Runtime
 from ...transport.base import Transport, ask_peer
 from ..rules.read_lease import lease_seconds
-from ..rules.timing import back_off, heartbeat_interval
-from ..state.events import ForeignLogFound, HigherTermSeen, PeerHeard
-from ..state.leadership import Session
+from ..rules.timing import backoff_delay, heartbeat_interval
+from ..state.events import ForeignLogFound, HigherTermSeen, PeerResponded
+from ..state.leadership import PeerReplication
 
 _log = logging.getLogger(__name__)
 
 
-_MANY_REFUSALS = 10
+_MAX_LEASE_DENIALS = 10
 """Consecutive denied lease requests after which a voter is reported as not granting leases.
 
 An occasional denial is normal while the voter takes part in an election.
@@ -59,14 +59,14 @@ class Heartbeat:
         runtime: Runtime,
         header: RpcHeader,
         transport: Transport,
-        session: Session,
+        session: PeerReplication,
         to_main: Callable[[Any], None],
         on_reachable: Callable[[], None],
         observe: Callable[[Observation], None],
-        note: Callable[[RaftError | None], None] = lambda error: None,
+        on_result: Callable[[RaftError | None], None] = lambda error: None,
         lineage: bytes = b"",
-        calls_itself: Callable[[str], None] = lambda address: None,
-        note_promises: Callable[[bool], None] = lambda has_some: None,
+        on_address: Callable[[str], None] = lambda address: None,
+        on_lease_grants: Callable[[bool], None] = lambda has_some: None,
     ) -> None:
         """Initialize the sender.
 
@@ -87,14 +87,14 @@ class Heartbeat:
         self._to_main = to_main
         self._on_reachable = on_reachable
         self._observe = observe
-        self._note = note
-        self._calls_itself = calls_itself
-        self._note_promises = note_promises
-        self._refusals = 0  # consecutive denied lease requests
+        self._on_result = on_result
+        self._on_address = on_address
+        self._on_lease_grants = on_lease_grants
+        self._denials = 0  # consecutive denied lease requests
         self._peer_address = session.peer.address
         self._rng = runtime.random(f"heartbeat:{header.id}:{session.peer.id}")
         self._inbox: Inbox = runtime.inbox(f"{header.id}-beat-{session.peer.id}")
-        self._question = NotifyChannel(self._inbox, _BeatNow())
+        self._wakeup = NotifyChannel(self._inbox, _BeatNow())
         self._failures = 0
 
     @property
@@ -103,7 +103,7 @@ class Heartbeat:
 
     def beat_now(self) -> None:
         """Send a heartbeat without waiting for the next interval. May be called from any thread."""
-        self._question.poke()
+        self._wakeup.poke()
 
     def stop(self) -> None:
         """Wake the thread so that it exits. ``PeerReplication`` must have been ended first."""
@@ -112,29 +112,29 @@ class Heartbeat:
     def run(self) -> None:
         """Send heartbeats until replication to the peer ends."""
         try:
-            self._beat_on()
+            self._loop()
         finally:
-            self._end_refusals()
+            self._reset_denials()
 
-    def _beat_on(self) -> None:
+    def _loop(self) -> None:
         while self._session.alive:
-            self._question.clear()  # clear first: this heartbeat serves only the requests made so far
+            self._wakeup.clear()  # clear first: this heartbeat serves only the requests made so far
             if self._session.may_send(self._runtime.now(), self._config.election_timeout):
                 self._beat()
-            if isinstance(self._inbox.take(self._runtime.now() + self._pause()), _Stop):
+            if isinstance(self._inbox.take(self._runtime.now() + self._next_delay()), _Stop):
                 return
 
     def _beat(self) -> None:
         session = self._session
         # Read these before sending. A peer that has lost nothing then reports at least these values, whatever
         # the replicator sends concurrently.
-        holds, knows = session.holds, session.knows_committed
-        request, asked_at = self._with_lease()
+        acknowledged, known_commit = session.acked_index, session.acked_commit
+        request, requested_at = self._with_lease()
         sent_at = self._runtime.now()
         try:
             response = ask_peer(self._transport, session.peer, request, self._config.heartbeat_timeout)
         except RaftError as error:
-            self._note(error)
+            self._on_result(error)
             self._failures += 1
             if not session.is_leaving:
                 silence = self._runtime.now() - session.contact
@@ -142,18 +142,18 @@ class Heartbeat:
             return
         if not isinstance(response, AppendEntriesResponse):
             return
-        self._note(None)
+        self._on_result(None)
         if response.header.addr not in ("", self._peer_address) and session.alive:
-            self._peer_address = own = response.header.addr
-            if not response.hint_index and is_number_for_name(own, session.peer.address):
+            self._peer_address = advertised = response.header.addr
+            if not response.hint_index and is_ip_for_hostname(advertised, session.peer.address):
                 # hashicorp/raft's transport reports an IP address instead of its host name
-                own = session.peer.address
-            self._calls_itself(own)
+                advertised = session.peer.address
+            self._on_address(advertised)
         if response.foreign:
             self._to_main(ForeignLogFound(session))
             return
-        has_started_anew = response.last_log < holds or 0 < response.hint_index <= knows
-        if self._failures or has_started_anew:
+        has_restarted = response.last_log < acknowledged or 0 < response.hint_index <= known_commit
+        if self._failures or has_restarted:
             if self._failures:
                 self._observe(ResumedHeartbeatObservation(session.peer.id))
             self._failures = 0
@@ -161,19 +161,19 @@ class Heartbeat:
         if response.term > session.leadership.term:
             self._to_main(HigherTermSeen(session, response.term))
         elif response.term == session.leadership.term:
-            is_released = request.lease and self._note_promise(request, asked_at, response)
-            if session.heard(sent_at) or is_released:
-                self._to_main(PeerHeard(session))
+            is_released = request.lease and self._record_grant(request, requested_at, response)
+            if session.record_response(sent_at) or is_released:
+                self._to_main(PeerResponded(session))
 
     def _with_lease(self) -> tuple[AppendEntriesRequest, float]:
         """Return the heartbeat with its lease flag set, and the current time on the suspend-aware clock."""
         if not self._config.lease_reads:
             return self._request, 0.0
-        lease = GIVES_LEASE_BACK if self._session.leadership.is_lease_over else ASKS_FOR_LEASE
+        lease = GIVES_LEASE_BACK if self._session.leadership.is_lease_revoked else ASKS_FOR_LEASE
         return replace(self._request, lease=lease), self._runtime.through_sleep()
 
-    def _note_promise(
-        self, request: AppendEntriesRequest, asked_at: float, response: AppendEntriesResponse
+    def _record_grant(
+        self, request: AppendEntriesRequest, requested_at: float, response: AppendEntriesResponse
     ) -> bool:
         """Record the peer's lease grant, measured from the time of the request.
 
@@ -186,19 +186,19 @@ class Heartbeat:
             return not was_released
         if response.promised_ms:
             seconds = lease_seconds(response.promised_ms / 1000, self._config.leader_lease_timeout)
-            session.promised_until = asked_at + seconds
-            self._end_refusals()
+            session.lease_granted_until = requested_at + seconds
+            self._reset_denials()
         else:
-            self._refusals += 1
-            if self._refusals == _MANY_REFUSALS:
-                self._note_promises(False)
+            self._denials += 1
+            if self._denials == _MAX_LEASE_DENIALS:
+                self._on_lease_grants(False)
         return False
 
-    def _end_refusals(self) -> None:
-        if self._refusals >= _MANY_REFUSALS:
-            self._note_promises(True)
-        self._refusals = 0
+    def _reset_denials(self) -> None:
+        if self._denials >= _MAX_LEASE_DENIALS:
+            self._on_lease_grants(True)
+        self._denials = 0
 
-    def _pause(self) -> float:
+    def _next_delay(self) -> float:
         interval = heartbeat_interval(self._config.heartbeat_timeout, self._rng)
-        return max(interval, back_off(self._failures, self._config.heartbeat_timeout / 2))
+        return max(interval, backoff_delay(self._failures, self._config.heartbeat_timeout / 2))

@@ -15,16 +15,16 @@ from ...errors import RaftError
 from ...messages import AppendEntriesRequest, AppendEntriesResponse
 from ...runtime.threads import Runtime
 from ..rules.replication import agreement_bound, next_index_after_hint, next_index_after_rejection
-from ..rules.timing import back_off
-from ..state.leadership import Session
+from ..rules.timing import backoff_delay
+from ..state.leadership import PeerReplication
 from ..state.node_log import NodeLog
 
 _log = logging.getLogger(__name__)
 
-_SOON_AGAIN = 5.0  # seconds
+_REPEAT_FAILURE_WINDOW = 5.0  # seconds
 
 
-class Progress:
+class PeerProgress:
     """The position at which a peer's log matches the leader's, and the search for that position.
 
     Attributes:
@@ -32,7 +32,7 @@ class Progress:
         commit_sent: The highest commit index that the peer has acknowledged.
     """
 
-    def __init__(self, session: Session, log: NodeLog) -> None:
+    def __init__(self, session: PeerReplication, log: NodeLog) -> None:
         self._session = session
         self._entries = log
         self.next = self._first = session.next_index
@@ -41,10 +41,10 @@ class Progress:
         self._has_skipped = False
         # The lowest index that a hashicorp/raft peer has rejected. Finding it can take many probes, so it
         # survives a reset.
-        self._refused_from: float = inf
+        self._rejected_from: float = inf
         self._after_snapshot = 0  # the first index after the latest snapshot sent
 
-    def begin_anew(self) -> None:
+    def reset(self) -> None:
         """Restart probing at the commit index, as at the start of replication.
 
         The peer's disk may have been wiped in the meantime. Such a peer derives its catch-up target from the
@@ -60,48 +60,48 @@ class Progress:
         Returns:
             Whether the index moved, in which case another probe is needed.
         """
-        end = min(response.last_log, self._entries.last.index, self._refused_from - 1)
+        end = min(response.last_log, self._entries.last.index, self._rejected_from - 1)
         if self._has_skipped or end < self.next:
             return False
         self._has_skipped = True
         self.next = self._session.next_index = int(end) + 1
         return True
 
-    def accepted(self, request: AppendEntriesRequest) -> None:
+    def on_accepted(self, request: AppendEntriesRequest) -> None:
         """Record that the peer accepted ``request``."""
         if request.entries:
-            self._refused_from = inf
-        holds = request.prev_log_entry + len(request.entries)
-        self.next = self._session.next_index = max(self.next, holds + 1)
+            self._rejected_from = inf
+        last_index = request.prev_log_entry + len(request.entries)
+        self.next = self._session.next_index = max(self.next, last_index + 1)
         self.commit_sent = max(self.commit_sent, request.leader_commit_index)
-        self._session.holds = holds
-        self._session.knows_committed = max(self._session.knows_committed, request.leader_commit_index)
+        self._session.acked_index = last_index
+        self._session.acked_commit = max(self._session.acked_commit, request.leader_commit_index)
 
-    def has_snapshot(self, index: int) -> None:
+    def on_snapshot_installed(self, index: int) -> None:
         """Record that the peer has installed a snapshot that ends at ``index``."""
-        self._refused_from = inf
+        self._rejected_from = inf
         self.next = self._session.next_index = self._after_snapshot = max(self.next, index + 1)
         self.commit_sent = min(self.commit_sent, index)
-        self._session.holds = index
+        self._session.acked_index = index
 
     def is_after_snapshot(self, request: AppendEntriesRequest) -> bool:
         """Return whether ``request`` directly follows the latest snapshot that the peer installed."""
         return request.prev_log_entry + 1 == self._after_snapshot
 
-    def refused(self, request: AppendEntriesRequest, response: AppendEntriesResponse) -> bool:
+    def on_rejected(self, request: AppendEntriesRequest, response: AppendEntriesResponse) -> bool:
         """Choose the next index after a rejection, and return whether it differs from the rejected one."""
         self.next = self._next_to_try(request, response)
-        is_elsewhere = self.next != request.prev_log_entry + 1
+        has_moved = self.next != request.prev_log_entry + 1
         oldest = self._entries.oldest_known()
         if self.next <= oldest < request.prev_log_entry:
             self.next = oldest + 1  # try the oldest known entry before resorting to a snapshot
         self.commit_sent = min(self.commit_sent, self.next - 1)
-        self._session.holds = min(self._session.holds, self.next - 1)
+        self._session.acked_index = min(self._session.acked_index, self.next - 1)
         self._session.next_index = self.next
-        return is_elsewhere
+        return has_moved
 
     def _next_to_try(self, request: AppendEntriesRequest, response: AppendEntriesResponse) -> int:
-        refused = request.prev_log_entry + 1
+        rejected = request.prev_log_entry + 1
         log = self._entries
         if request.prev_log_entry < response.hint_index and log.term_at(response.hint_index) is not None:
             # The peer's snapshot ends beyond the probed index, so probe at the snapshot. If the logs differ
@@ -116,28 +116,28 @@ class Progress:
         if not response.hint_index:
             if request.entries and not response.no_retry_backoff:
                 # A hashicorp/raft peer whose log matches but which failed to store the entries.
-                return refused
+                return rejected
             return self._next_without_hint(request.prev_log_entry, response.last_log)
         agreement = min(response.hint_index, request.prev_log_entry - 1)
         if agreement > log.oldest_known():
             bound = agreement_bound(log.term_at, log.oldest_known(), agreement, response.hint_term)
             agreement = bound.index
-        return next_index_after_hint(refused, agreement)
+        return next_index_after_hint(rejected, agreement)
 
-    def _next_without_hint(self, refused: int, last_log: int) -> int:
+    def _next_without_hint(self, rejected: int, last_log: int) -> int:
         """Return the next index to try for a hashicorp/raft peer, which reports only its last index."""
         end = min(last_log, self._entries.last.index)
         has_skipped, self._has_skipped = self._has_skipped, True
-        if refused < end and not has_skipped:
+        if rejected < end and not has_skipped:
             # The peer may have a snapshot beyond the probed index and cannot report that. Probe the end of
             # its log before backing up so far that an older snapshot is sent: the peer would install it and
             # roll back its state.
-            return int(min(end + 1, self._refused_from))
-        self._refused_from = min(self._refused_from, refused)
-        return int(min(next_index_after_rejection(refused + 1, last_log), self._refused_from))
+            return int(min(end + 1, self._rejected_from))
+        self._rejected_from = min(self._rejected_from, rejected)
+        return int(min(next_index_after_rejection(rejected + 1, last_log), self._rejected_from))
 
 
-class Failures:
+class PeerBackoff:
     """The failure counts and the retry backoff for one peer.
 
     Attributes:
@@ -145,7 +145,11 @@ class Failures:
     """
 
     def __init__(
-        self, runtime: Runtime, session: Session, own_id: str, note: Callable[[RaftError | None], None]
+        self,
+        runtime: Runtime,
+        session: PeerReplication,
+        own_id: str,
+        on_result: Callable[[RaftError | None], None],
     ) -> None:
         """Initialize the backoff.
 
@@ -156,55 +160,57 @@ class Failures:
         self._runtime = runtime
         self._session = session
         self._own_id = own_id
-        self._note = note
-        self.in_a_row = 0
+        self._on_result = on_result
+        self.consecutive_failures = 0
         self._since_entries = 0  # failures since entries last got through, even if probes succeeded
-        self._stuck = 0  # consecutive failures to send entries or a snapshot, ignoring probes
-        self._stuck_at = -inf
+        self._send_failures = 0  # consecutive failures to send entries or a snapshot, ignoring probes
+        self._send_failed_at = -inf
         self._unreachable_since: float | None = None
 
-    def pause(self) -> float:
+    def delay(self) -> float:
         """Return the number of seconds to wait before the next attempt."""
-        return back_off(self.in_a_row, self._session.leadership.config.heartbeat_timeout / 2)
+        return backoff_delay(self.consecutive_failures, self._session.leadership.config.heartbeat_timeout / 2)
 
-    def count(self) -> None:
+    def count_failure(self) -> None:
         """Count a failed attempt. Only the delivery of entries resets this count for the following failures."""
         self._since_entries += 1
-        self.in_a_row = max(self.in_a_row + 1, self._since_entries)
+        self.consecutive_failures = max(self.consecutive_failures + 1, self._since_entries)
 
-    def failed(self, error: RaftError, of_probe: bool) -> None:
+    def on_failure(self, error: RaftError, is_probe: bool) -> None:
         """Record that the peer is unreachable or did not accept a request."""
-        if not of_probe:
+        if not is_probe:
             now = self._runtime.now()
-            self._stuck = self._stuck + 1 if now - self._stuck_at < _SOON_AGAIN else 1
-            self._stuck_at = now
-        self.count()
-        self._note(error)
+            self._send_failures = (
+                self._send_failures + 1 if now - self._send_failed_at < _REPEAT_FAILURE_WINDOW else 1
+            )
+            self._send_failed_at = now
+        self.count_failure()
+        self._on_result(error)
         if self._unreachable_since is None and self._session.alive and not self._session.is_leaving:
             self._unreachable_since = self._runtime.now()
             _log.info("failed to reach peer=%s error=%s [id=%s]", self._session.peer.id, error, self._own_id)
 
-    def entries_taken(self) -> None:
+    def on_entries_accepted(self) -> None:
         """Reset the backoff because the peer accepted a pipelined request."""
-        self.in_a_row = self._since_entries = 0
-        if self._stuck:
-            self.stream_held()
+        self.consecutive_failures = self._since_entries = 0
+        if self._send_failures:
+            self.on_stream_healthy()
 
-    def stream_held(self) -> None:
+    def on_stream_healthy(self) -> None:
         """Clear the recorded problem because the pipeline works again."""
-        if self._stuck:
-            self._stuck = 0
-            self._note(None)
+        if self._send_failures:
+            self._send_failures = 0
+            self._on_result(None)
 
-    def snapshot_taken(self) -> None:
+    def on_snapshot_sent(self) -> None:
         """Record that a snapshot was delivered to the peer."""
-        self._stuck = 0
-        self.reached()
+        self._send_failures = 0
+        self.on_reached()
 
-    def reached(self) -> None:
+    def on_reached(self) -> None:
         """Record that the peer responded."""
-        if self._stuck < 2:  # otherwise only probes get through, and the problem remains
-            self._note(None)
+        if self._send_failures < 2:  # otherwise only probes get through, and the problem remains
+            self._on_result(None)
         since = self._unreachable_since
         if since is not None:
             for_s = self._runtime.now() - since

@@ -27,26 +27,26 @@ from ...transport.base import Transport, ask_peer, check_answer, of_network, tra
 from ..rules.election import LogPosition
 from ..rules.timing import randomized
 from ..state.events import ForeignLogFound, HigherTermSeen, PeerMatched
-from ..state.leadership import Session
+from ..state.leadership import PeerReplication
 from ..state.node_log import NodeLog
-from .append_entries import Answers, Broke, Requests
+from .append_entries import PipelineFailed, RequestBuilder, ResponseHandler
 from .flow_control import (
-    WORTH_A_MESSAGE_BYTES,
-    WORTH_A_MESSAGE_ENTRIES,
-    Answer,
-    CatchUpPace,
-    Stream,
-    Turn,
-    Window,
+    LARGE_BATCH_BYTES,
+    LARGE_BATCH_ENTRIES,
+    CatchUpThrottle,
+    PipelineState,
+    ReceivedResponse,
+    SendToken,
+    SendWindow,
 )
-from .progress import Failures, Progress
-from .snapshot_sender import Snapshots, SnapshotSender
+from .progress import PeerBackoff, PeerProgress
+from .snapshot_sender import PeerSnapshotSender, SnapshotProvider
 
-_POKED_BACK_OFF = 0.05  # seconds to back off from a failing peer even if there are new entries
-_IDLE = 60.0  # seconds between checks when there is nothing to do until a notification
+_NOTIFIED_BACKOFF = 0.05  # seconds to back off from a failing peer even if there are new entries
+_IDLE_INTERVAL = 60.0  # seconds between checks when there is nothing to do until a notification
 
 
-class _Poked(NamedTuple):
+class _Notified(NamedTuple):
     """A wake-up: the log or the commit index has advanced."""
 
 
@@ -58,7 +58,7 @@ class _Stop(NamedTuple):
     """A wake-up: replication to the peer has ended."""
 
 
-_EMPTY = 1
+_BOOTSTRAP_INDEX = 1
 """The last index after a bootstrap on an empty disk. Such a server reports the data loss itself."""
 
 
@@ -72,11 +72,11 @@ class Replicator:
         header: RpcHeader,
         log: NodeLog,
         transport: Transport,
-        session: Session,
+        session: PeerReplication,
         to_main: Callable[[Any], None],
-        snapshots: Snapshots,
-        note: Callable[[RaftError | None], None] = lambda error: None,
-        tell_loss: Callable[[int, int], None] = lambda had, has: None,
+        snapshots: SnapshotProvider,
+        on_result: Callable[[RaftError | None], None] = lambda error: None,
+        on_lost_entries: Callable[[int, int], None] = lambda had, has: None,
     ) -> None:
         """Initialize the replicator.
 
@@ -94,30 +94,30 @@ class Replicator:
         self._to_main = to_main
         self._rng = runtime.random(f"replicator:{header.id}:{session.peer.id}")
         self._inbox: Inbox = runtime.inbox(f"{header.id}-repl-{session.peer.id}")
-        self._news = NotifyChannel(self._inbox, _Poked())
+        self._wakeup = NotifyChannel(self._inbox, _Notified())
         self._commit_due: float | None = None  # when to send the commit index if no other request carries it
-        self._turn = Turn(self._inbox)
+        self._token = SendToken(self._inbox)
         self._wakes_at = 0.0
-        self._looked_at = 0.0
-        self._stream: Stream | None = None
-        self._snapshots = SnapshotSender(runtime, header, transport, session, snapshots, log)
-        self._is_back = False  # set until the replicator thread has handled the reconnect
-        self._back_at = 0.0  # when the heartbeat thread last saw the peer reconnect
-        self._pace = CatchUpPace(runtime, log.last.index)
-        self._requests = Requests(runtime, header, session, log, self._pace)
-        self._window = Window(session, runtime)
-        self._progress = Progress(session, log)
-        self._tell_loss = tell_loss
-        self._failures = Failures(runtime, session, header.id, note)
-        self._answers = Answers(runtime, session, log, to_main, self._inbox)
+        self._checked_at = 0.0
+        self._stream: PipelineState | None = None
+        self._snapshots = PeerSnapshotSender(runtime, header, transport, session, snapshots, log)
+        self._has_reconnected = False  # set until the replicator thread has handled the reconnect
+        self._reconnected_at = 0.0  # when the heartbeat thread last saw the peer reconnect
+        self._throttle = CatchUpThrottle(runtime, log.last.index)
+        self._requests = RequestBuilder(runtime, header, session, log, self._throttle)
+        self._window = SendWindow(session, runtime)
+        self._progress = PeerProgress(session, log)
+        self._on_lost_entries = on_lost_entries
+        self._backoff = PeerBackoff(runtime, session, header.id, on_result)
+        self._responses = ResponseHandler(runtime, session, log, to_main, self._inbox)
 
     # -- called from other threads --
 
-    def poke(self) -> None:
+    def notify(self) -> None:
         """Notify the replicator of new entries or a new commit index."""
-        self._news.poke()
+        self._wakeup.poke()
 
-    def offer(self, logs: Sequence[Log], size: int, before: LogPosition, now: float) -> bool:
+    def try_send_inline(self, logs: Sequence[Log], size: int, before: LogPosition, now: float) -> bool:
         """Send newly staged entries from the main thread if the batch is small and the replicator is idle.
 
         Otherwise notify the replicator thread, which sends them. Main thread only; never blocks.
@@ -130,24 +130,24 @@ class Replicator:
             Whether the caller must call ``notify`` later, because the replicator thread would otherwise sleep
             too long to follow up on the request.
         """
-        if len(logs) >= WORTH_A_MESSAGE_ENTRIES or size >= WORTH_A_MESSAGE_BYTES or not self._turn.take():
-            self._news.poke()
+        if len(logs) >= LARGE_BATCH_ENTRIES or size >= LARGE_BATCH_BYTES or not self._token.try_acquire():
+            self._wakeup.poke()
             return False
         try:
-            is_sent = self._send_parked(logs, size, before, now)
+            is_sent = self._send_inline(logs, size, before, now)
         finally:
-            self._turn.give_back()
+            self._token.release()
         if not is_sent:
-            self._news.poke()
+            self._wakeup.poke()
         commit_timeout = self._session.leadership.config.commit_timeout
-        return is_sent and self._wakes_at > now + min(commit_timeout, self._window.patience / 4)
+        return is_sent and self._wakes_at > now + min(commit_timeout, self._window.timeout / 4)
 
     def peer_is_reachable(self) -> None:
         """Report that the peer has reconnected, which ends the backoff and closes an idle pipeline."""
-        self._back_at = self._runtime.now()
+        self._reconnected_at = self._runtime.now()
         # Set this before waking the thread. The main thread must not use the old pipeline until the
         # replicator has handled the event.
-        self._is_back = True
+        self._has_reconnected = True
         self._inbox.put(_Reachable())
 
     def stop(self) -> None:
@@ -161,7 +161,7 @@ class Replicator:
         try:
             while self._session.alive:
                 if self._probe():
-                    self._keep_up()
+                    self._stream_entries()
         finally:
             self._close_stream()
             self._inbox.close(lambda event: None)
@@ -170,163 +170,170 @@ class Replicator:
 
     def _probe(self) -> bool:
         """Send one probe and wait for the response. Return whether streaming can start."""
-        if self._failures.in_a_row and not self._wait_out(self._failures.pause()):
+        if self._backoff.consecutive_failures and not self._wait_before_retry(self._backoff.delay()):
             return False
         config = self._session.leadership.config
-        self._news.clear()
+        self._wakeup.clear()
         request = self._requests.build(self._progress.next, probe=True)
         if self._requests.needs_snapshot:
             self._send_snapshot()
             return False
         if request is None:
-            self._wait_out(config.heartbeat_timeout / 10)
+            self._wait_before_retry(config.heartbeat_timeout / 10)
             return False
         sent_at = self._runtime.now()
         try:
             response = ask_peer(self._transport, self._session.peer, request, config.election_timeout)
         except RaftError as error:
-            self._failed(error, of_probe=True)
+            self._on_failure(error, is_probe=True)
             return False
         if not isinstance(response, AppendEntriesResponse):
             return False
         if response.success:
-            self._failures.reached()
-        self._answers.report(request, response, sent_at, self._runtime.now())
-        return self._go_on_after(request, response) and not self._progress.skip_ahead(response)
+            self._backoff.on_reached()
+        self._responses.report(request, response, sent_at, self._runtime.now())
+        return self._update_progress(request, response) and not self._progress.skip_ahead(response)
 
-    def _wait_out(self, seconds: float) -> bool:
+    def _wait_before_retry(self, seconds: float) -> bool:
         """Wait before retrying a failing peer. Return False if replication ended in the meantime."""
-        began = self._runtime.now()
-        deadline = began + seconds
+        started_at = self._runtime.now()
+        deadline = started_at + seconds
         while True:
             event = self._inbox.take(deadline)
             if event is None or isinstance(event, _Reachable):
                 return self._session.alive
             if isinstance(event, _Stop) or not self._session.alive:
                 return False
-            if isinstance(event, _Poked):
+            if isinstance(event, _Notified):
                 # New entries shorten the backoff but do not end it. Otherwise a dead peer would be retried
                 # for every command.
-                self._news.clear()
-                deadline = min(deadline, began + _POKED_BACK_OFF)
+                self._wakeup.clear()
+                deadline = min(deadline, started_at + _NOTIFIED_BACKOFF)
 
     # streaming
 
-    def _keep_up(self) -> None:
+    def _stream_entries(self) -> None:
         """Stream entries to the peer until replication ends, a request is rejected or the pipeline fails."""
         if not self._open_stream():
             return
-        while self._session.alive and self._streams():
-            self._news.clear()
-            self._take_answers()
-            wake_at = self._send_what_is_due()
-            if wake_at is None or not self._streams():
+        while self._session.alive and self._is_streaming():
+            self._wakeup.clear()
+            self._process_responses()
+            wake_at = self._send_pending()
+            if wake_at is None or not self._is_streaming():
                 return  # the pipeline failed during a send
             for event in self._park(wake_at):
-                if isinstance(event, Broke):
-                    self._on_broken(event)
+                if isinstance(event, PipelineFailed):
+                    self._on_pipeline_failed(event)
                 elif isinstance(event, _Reachable):
                     # If requests are in flight, let their responses or the timeout decide. Closing the
                     # pipeline would resend them from the first byte, and on a slow link they would never
                     # complete.
-                    self._is_back = False
-                    self._take_answers(until=self._back_at)
+                    self._has_reconnected = False
+                    self._process_responses(until=self._reconnected_at)
                     if not self._window.in_flight:
                         self._back_to_probing()
                 elif isinstance(event, _Stop):
                     return
                 elif event is None:
-                    self._take_answers()
+                    self._process_responses()
                     self._check_progress()
 
-    def _streams(self) -> bool:
+    def _is_streaming(self) -> bool:
         return self._stream is not None
 
     def _park(self, wake_at: float) -> list[Any]:
         """Release the send token and wait for events. Return them once the token has been reacquired."""
         stream = self._stream
         assert stream is not None
-        is_patient = self._entries.last.index < self._progress.next
+        defers_wakeup = self._entries.last.index < self._progress.next
         if self._window.in_flight:
-            look_at = self._window.in_flight[-1].at + self._session.leadership.config.commit_timeout / 4
-            is_patient = is_patient and look_at > self._looked_at  # already overdue: wake on the response
-            if is_patient:
-                wake_at = min(wake_at, look_at)
-        self._answers.is_patient = is_patient
+            check_at = self._window.in_flight[-1].at + self._session.leadership.config.commit_timeout / 4
+            defers_wakeup = (
+                defers_wakeup and check_at > self._checked_at
+            )  # already overdue: wake on the response
+            if defers_wakeup:
+                wake_at = min(wake_at, check_at)
+        self._responses.defers_wakeup = defers_wakeup
         # Check for responses only after setting the flag. A response that arrives later sees the flag and
         # wakes this thread if necessary, so none is missed.
-        if stream.answers:
+        if stream.responses:
             return []
         self._wakes_at = wake_at
-        return self._turn.park(wake_at)
+        return self._token.park(wake_at)
 
-    def _send_parked(self, logs: Sequence[Log], size: int, before: LogPosition, now: float) -> bool:
+    def _send_inline(self, logs: Sequence[Log], size: int, before: LogPosition, now: float) -> bool:
         """Send ``logs`` unless the replicator has other work to do first. Return False if it has.
 
         Runs on the main thread, which must hold the send token.
         """
         stream, session = self._stream, self._session
-        if stream is None or stream.pipeline is None or self._is_back:
+        if stream is None or stream.pipeline is None or self._has_reconnected:
             return False
-        while stream.answers:
-            if not self._answers.is_routine(stream.answers[0].response):
+        while stream.responses:
+            if not self._responses.is_routine(stream.responses[0].response):
                 return False
-            self._on_reply(stream.answers.popleft())
-        if self._progress.next != before.index + 1 or not self._window.may_follow(len(logs)):
+            self._on_response(stream.responses.popleft())
+        if self._progress.next != before.index + 1 or not self._window.may_send_inline(len(logs)):
             return False
         if not session.alive:
             return False
-        error = self._send(self._requests.of_staged(logs, before), now, size)
+        error = self._send(self._requests.build_staged(logs, before), now, size)
         if error is not None:
-            self._inbox.put(Broke(stream, error))
+            self._inbox.put(PipelineFailed(stream, error))
         return True
 
-    def _take_answers(self, until: float = inf) -> None:
+    def _process_responses(self, until: float = inf) -> None:
         """Process the responses that arrived at or before ``until``."""
         stream = self._stream
         while (
-            stream is not None and stream is self._stream and stream.answers and stream.answers[0].at <= until
+            stream is not None
+            and stream is self._stream
+            and stream.responses
+            and stream.responses[0].at <= until
         ):
-            self._on_reply(stream.answers.popleft())
+            self._on_response(stream.responses.popleft())
 
-    def _on_broken(self, event: Broke) -> None:
+    def _on_pipeline_failed(self, event: PipelineFailed) -> None:
         if event.stream is self._stream:
-            self._take_answers()  # these arrived before the failure
+            self._process_responses()  # these arrived before the failure
         if event.stream is self._stream:
-            self._give_up_stream(event.error)
-        if event.answer is not None:
+            self._abandon_stream(event.error)
+        if event.response is not None:
             with suppress(RaftError):  # drops a connection that leads to the wrong server
-                check_answer(self._transport, self._session.peer, event.answer)
+                check_answer(self._transport, self._session.peer, event.response)
 
     def _check_progress(self) -> None:
         """Abandon the pipeline if its responses have timed out: the peer is paused or the connection is dead."""
         if not self._window.in_flight:
-            self._failures.stream_held()  # an idle pipeline counts as healthy
+            self._backoff.on_stream_healthy()  # an idle pipeline counts as healthy
             return
         silent_s = self._runtime.now() - self._window.silent_since()
-        if silent_s >= self._window.patience:
-            self._give_up_stream(TransportError(f"no response to AppendEntries for {silent_s:.1f} s"))
+        if silent_s >= self._window.timeout:
+            self._abandon_stream(TransportError(f"no response to AppendEntries for {silent_s:.1f} s"))
 
-    def _give_up_stream(self, error: RaftError) -> None:
-        self._window.was_given_up()
-        self._failed(error)
+    def _abandon_stream(self, error: RaftError) -> None:
+        self._window.on_pipeline_failed()
+        self._on_failure(error)
 
     def _open_stream(self) -> bool:
-        stream, answers = Stream(), self._answers
+        stream, handler = PipelineState(), self._responses
         try:
             with transport_errors(self._transport):
                 stream.pipeline = self._transport.pipeline(
-                    self._session.peer, partial(answers.on_reply, stream), partial(answers.on_error, stream)
+                    self._session.peer,
+                    partial(handler.on_response, stream),
+                    partial(handler.on_error, stream),
                 )
         except RaftError as error:
-            self._failed(error)
+            self._on_failure(error)
             return False
         self._stream = stream
-        self._is_back = False
+        self._has_reconnected = False
         self._session.state = "replicate"
         return True
 
-    def _send_what_is_due(self) -> float | None:
+    def _send_pending(self) -> float | None:
         """Send as many of the pending entries as flow control allows.
 
         Returns:
@@ -334,16 +341,16 @@ class Replicator:
         """
         window = self._window
         while self._stream is not None:
-            now = self._looked_at = self._runtime.now()
+            now = self._checked_at = self._runtime.now()
             end = self._entries.last.index
-            self._pace.saw_end(end, now)
+            self._throttle.record_last_index(end, now)
             waiting = end - self._progress.next + 1
             if waiting <= 0:
-                return self._tell_commit(now)
+                return self._send_commit_index(now)
             if not window.may_send_more(waiting, now):
-                return window.look_again_at(now)
-            if now < self._pace.rest_until:
-                return self._pace.rest_until
+                return window.next_check_at(now)
+            if now < self._throttle.resume_at:
+                return self._throttle.resume_at
             request = self._requests.build(self._progress.next, window.slowness)
             if self._requests.needs_snapshot:
                 self._back_to_probing()
@@ -351,17 +358,17 @@ class Replicator:
             if request is None:
                 return now + self._session.leadership.config.heartbeat_timeout / 10
             size = sum([len(entry.encoded) for entry in request.entries])
-            later = window.hold_back(len(request.entries), size, now)
+            later = window.delay_until(len(request.entries), size, now)
             if later is not None:
                 return later
             error = self._send(request, now, size)
             if error is not None:
-                self._failed(error)
+                self._on_failure(error)
             if self._requests.read_store:
-                self._pace.rest(now)
+                self._throttle.finish_read(now)
         return None
 
-    def _tell_commit(self, now: float) -> float:
+    def _send_commit_index(self, now: float) -> float:
         """Send the commit index on its own if that is due, and return when to check again.
 
         Called when there are no entries to send. The timer stops once the peer knows that all its entries are
@@ -370,22 +377,24 @@ class Replicator:
         window, progress, leadership = self._window, self._progress, self._session.leadership
         if window.in_flight:
             self._commit_due = None
-            return window.silent_since() + window.patience
+            return window.silent_since() + window.timeout
         if progress.commit_sent >= progress.next - 1:
             self._commit_due = None
-            return now + _IDLE
+            return now + _IDLE_INTERVAL
         due = self._commit_due
         if due is None:
             # Measure from the arrival of the response, which may have been processed later.
-            due = self._commit_due = window.heard_at + randomized(leadership.config.commit_timeout, self._rng)
+            due = self._commit_due = window.last_response_at + randomized(
+                leadership.config.commit_timeout, self._rng
+            )
         if now >= due:
             due = self._commit_due = now + randomized(leadership.config.commit_timeout, self._rng)
             if leadership.commit_index > progress.commit_sent:
                 request = self._requests.build(progress.next, window.slowness)
                 error = None if request is None else self._send(request, now)
                 if error is not None:
-                    self._failed(error)
-                return now + window.patience
+                    self._on_failure(error)
+                return now + window.timeout
         return due
 
     def _send(self, request: AppendEntriesRequest, now: float, size: int = 0) -> RaftError | None:
@@ -399,13 +408,13 @@ class Replicator:
             stream.pipeline.send(request)
         except RaftError as error:  # must come first: some RaftErrors are also OSErrors
             return error
-        except OSError as trouble:
-            return of_network(self._transport, trouble)
+        except OSError as os_error:
+            return of_network(self._transport, os_error)
         return None
 
-    def _on_reply(self, answer: Answer) -> None:
-        self._window.remove(answer)
-        if not self._go_on_after(answer.sent.request, answer.response):
+    def _on_response(self, received: ReceivedResponse) -> None:
+        self._window.remove(received)
+        if not self._update_progress(received.sent.request, received.response):
             self._back_to_probing()
 
     def _back_to_probing(self) -> None:
@@ -417,42 +426,42 @@ class Replicator:
 
     def _close_stream(self) -> None:
         stream, self._stream = self._stream, None
-        self._window.forget()
+        self._window.clear()
         self._session.in_flight = 0
-        self._session.knows_committed = 0
+        self._session.acked_commit = 0
         self._session.state = "probe"
         if stream is not None and stream.pipeline is not None:
             stream.pipeline.close()
 
     # probing and streaming
 
-    def _go_on_after(self, request: AppendEntriesRequest, response: AppendEntriesResponse) -> bool:
+    def _update_progress(self, request: AppendEntriesRequest, response: AppendEntriesResponse) -> bool:
         """Update the next index and the backoff, and return whether the peer accepted the request."""
-        failures = self._failures
-        is_of_no_use = response.term != self._session.leadership.term or response.foreign
-        if is_of_no_use or self._answers.is_of_another_log(response):
+        backoff = self._backoff
+        is_unusable = response.term != self._session.leadership.term or response.foreign
+        if is_unusable or self._responses.is_foreign_log(response):
             # Either leadership is about to end or an operator must intervene. Back off until then.
-            failures.in_a_row += 1
+            backoff.consecutive_failures += 1
             return False
         if response.success:
             # A probe carries no entries, so it does not show that entries get through.
             if self._stream is None:
-                failures.in_a_row = 0
+                backoff.consecutive_failures = 0
             else:
-                failures.entries_taken()
-            self._progress.accepted(request)
+                backoff.on_entries_accepted()
+            self._progress.on_accepted(request)
             return True
         # Back off if the peer rejects the entries that follow a snapshot it has just installed. Otherwise the
         # snapshot would be resent in a tight loop.
         if response.no_retry_backoff and not self._progress.is_after_snapshot(request):
-            failures.in_a_row = 0
+            backoff.consecutive_failures = 0
         else:
-            failures.count()
-        if _EMPTY < response.last_log < self._session.holds:
-            self._tell_loss(self._session.holds, response.last_log)
-        if not self._progress.refused(request, response):
-            failures.in_a_row += 1  # no other index to try: back off before repeating this one
-        self._window.forget()  # every later request depends on the rejected one
+            backoff.count_failure()
+        if _BOOTSTRAP_INDEX < response.last_log < self._session.acked_index:
+            self._on_lost_entries(self._session.acked_index, response.last_log)
+        if not self._progress.on_rejected(request, response):
+            backoff.consecutive_failures += 1  # no other index to try: back off before repeating this one
+        self._window.clear()  # every later request depends on the rejected one
         return False
 
     # snapshots
@@ -462,23 +471,23 @@ class Replicator:
         session = self._session
         self._requests.needs_snapshot = False
         try:
-            meta, response = self._snapshots.send_newest(lambda: self._back_at)
+            meta, response = self._snapshots.send_newest(lambda: self._reconnected_at)
         except RaftError as error:
-            self._failed(error)
+            self._on_failure(error)
             return
-        self._failures.snapshot_taken()
+        self._backoff.on_snapshot_sent()
         if response.foreign:
             self._to_main(ForeignLogFound(session))
         elif response.term > session.leadership.term:
             self._to_main(HigherTermSeen(session, response.term))
         if response.term != session.leadership.term or not response.success:
-            self._failures.count()
+            self._backoff.count_failure()
             return
-        self._progress.has_snapshot(meta.index)
+        self._progress.on_snapshot_installed(meta.index)
         self._to_main(PeerMatched(session, meta.index))
 
-    def _failed(self, error: RaftError, of_probe: bool = False) -> None:
+    def _on_failure(self, error: RaftError, is_probe: bool = False) -> None:
         """Record a failure and return to probing, with a backoff that grows until entries get through."""
-        self._failures.failed(error, of_probe)
+        self._backoff.on_failure(error, is_probe)
         self._back_to_probing()
-        self._progress.begin_anew()
+        self._progress.reset()

@@ -16,18 +16,18 @@ from ...runtime.threads import Runtime
 from ...snapshots.base import SnapshotMeta
 from ...transport.base import Transport, check_answer, transport_errors
 from ..rules.election import LogPosition
-from ..state.leadership import Session
+from ..state.leadership import PeerReplication
 from ..state.node_log import NodeLog
 
 _log = logging.getLogger(__name__)
 
 _PROGRESS_TIMEOUTS = 10
 """Election timeouts without progress after which a transfer is aborted."""
-_FORGOTTEN_TIMEOUTS = 4
+_RECONNECT_TIMEOUTS = 4
 """Election timeouts without progress after which a reconnected peer is assumed to have lost the transfer."""
 
 
-class Snapshots(Protocol):
+class SnapshotProvider(Protocol):
     """The source of the snapshots that are sent to peers."""
 
     def open_newest(self) -> tuple[SnapshotMeta, BinaryIO]:
@@ -38,7 +38,7 @@ class Snapshots(Protocol):
         """
 
 
-class _Progress(io.RawIOBase):
+class _ProgressReader(io.RawIOBase):
     """A snapshot reader that records when it was last read.
 
     Attributes:
@@ -49,14 +49,14 @@ class _Progress(io.RawIOBase):
     def __init__(self, source: BinaryIO, runtime: Runtime) -> None:
         self._source = source
         self._runtime = runtime
-        self.began = self.at = runtime.now()
+        self.started_at = self.last_read_at = runtime.now()
 
     def read(self, size: int = -1) -> bytes:
-        self.at = self._runtime.now()
+        self.last_read_at = self._runtime.now()
         return self._source.read(size)
 
 
-class SnapshotSender:
+class PeerSnapshotSender:
     """The sender of snapshots to one peer. Replicator thread only."""
 
     def __init__(
@@ -64,8 +64,8 @@ class SnapshotSender:
         runtime: Runtime,
         header: RpcHeader,
         transport: Transport,
-        session: Session,
-        snapshots: Snapshots,
+        session: PeerReplication,
+        snapshots: SnapshotProvider,
         log: NodeLog,
     ) -> None:
         self._runtime = runtime
@@ -75,7 +75,9 @@ class SnapshotSender:
         self._snapshots = snapshots
         self._entries = log
 
-    def send_newest(self, back_at: Callable[[], float]) -> tuple[SnapshotMeta, InstallSnapshotResponse]:
+    def send_newest(
+        self, reconnected_at: Callable[[], float]
+    ) -> tuple[SnapshotMeta, InstallSnapshotResponse]:
         """Send the newest snapshot, and return its metadata and the peer's response.
 
         Args:
@@ -86,15 +88,15 @@ class SnapshotSender:
         """
         try:
             meta, source = self._snapshots.open_newest()
-            lineage = meta.lineage or self._entries.checksum.upto(LogPosition(meta.term, meta.index))
+            lineage = meta.lineage or self._entries.checksum.encode_prefix(LogPosition(meta.term, meta.index))
             meta = replace(meta, lineage=lineage)  # snapshots written by older versions have no checksum
             with source:
-                return meta, self._send(meta, source, back_at)
+                return meta, self._send(meta, source, reconnected_at)
         finally:
             self._session.state = "probe"
 
     def _send(
-        self, meta: SnapshotMeta, source: BinaryIO, back_at: Callable[[], float]
+        self, meta: SnapshotMeta, source: BinaryIO, reconnected_at: Callable[[], float]
     ) -> InstallSnapshotResponse:
         session, config = self._session, self._session.leadership.config
         _log.info(
@@ -105,16 +107,16 @@ class SnapshotSender:
             self._header.id,
         )
         session.state = "snapshot"
-        progress = _Progress(source, self._runtime)
+        progress = _ProgressReader(source, self._runtime)
 
         def is_over() -> bool:
             # If the peer reconnected during the transfer and there has been no progress since, it has lost
             # the partial snapshot.
-            now, came_back = self._runtime.now(), back_at()
-            silent_s = now - max(progress.at, came_back)
+            now, came_back = self._runtime.now(), reconnected_at()
+            silent_s = now - max(progress.last_read_at, came_back)
             is_forgotten = (
-                came_back > progress.began
-                and silent_s > _FORGOTTEN_TIMEOUTS * session.leadership.config.election_timeout
+                came_back > progress.started_at
+                and silent_s > _RECONNECT_TIMEOUTS * session.leadership.config.election_timeout
             )
             # Tolerate a longer disk stall than usual. A sole voter remains leader while its disk stalls, and
             # could otherwise never complete a transfer.

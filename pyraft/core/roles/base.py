@@ -18,8 +18,8 @@ from ...messages import (
 from ...transport.base import IncomingRpc, ask_peer
 from .. import rpc_handlers
 from ..context import NodeContext
-from ..install_snapshot import SnapshotStep, answer_snapshot
-from ..state.events import BootstrapRequested, LeaderQuestion, LeaderRequest, NodeFailed
+from ..install_snapshot import SnapshotStep, on_install_snapshot
+from ..state.events import BootstrapRequested, LeaderQuery, LeaderRequest, NodeFailed
 from ..state.proposals import futures_of
 
 
@@ -34,11 +34,11 @@ class RoleName(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Next:
+class Transition:
     """The next role, and optionally an RPC that the previous role left for it to handle."""
 
     role: RoleName
-    carry: IncomingRpc | None = None
+    pending_rpc: IncomingRpc | None = None
     drain: bool = False
     """With ``STOP``, whether to apply the committed entries first, because callers are waiting for them."""
 
@@ -46,11 +46,11 @@ class Next:
 class Role(Protocol):
     """A role object, created when the server enters the role and discarded when it leaves."""
 
-    def run(self) -> Next:
+    def run(self) -> Transition:
         """Handle events on the main thread until the role changes, and return the transition."""
 
 
-def answer(node: NodeContext, rpc: IncomingRpc) -> None:
+def handle_rpc(node: NodeContext, rpc: IncomingRpc) -> None:
     """Handle ``rpc`` and respond, unless its sender has already given up.
 
     Raises:
@@ -58,18 +58,18 @@ def answer(node: NodeContext, rpc: IncomingRpc) -> None:
     """
     if isinstance(rpc, SnapshotStep):
         try:
-            verdict = answer_snapshot(node, rpc.snapshot, rpc.stored)
+            verdict = on_install_snapshot(node, rpc.snapshot, rpc.stored)
         except BaseException:
-            rpc.go_on(TransportError(f"{node.id} cannot install the snapshot: the server is stopping"))
+            rpc.decide(TransportError(f"{node.id} cannot install the snapshot: the server is stopping"))
             raise  # a transport thread is blocked until it gets a result
-        rpc.go_on(verdict)
+        rpc.decide(verdict)
     elif not rpc.abandoned:
         committed = node.state.commit_index
-        rpc.respond(rpc_handlers.answer_request(node, rpc.request))
+        rpc.respond(rpc_handlers.handle_request(node, rpc.request))
         rpc_handlers.apply_committed(node, committed)
 
 
-def leaders_term(rpc: IncomingRpc) -> int | None:
+def leader_term(rpc: IncomingRpc) -> int | None:
     """Return the sender's term if ``rpc`` is a request that only leaders send, or None otherwise.
 
     A server that receives such a request for its current term or a later one becomes a follower.
@@ -79,7 +79,7 @@ def leaders_term(rpc: IncomingRpc) -> int | None:
     return rpc.request.term if isinstance(rpc.request, AppendEntriesRequest) else None
 
 
-def refuse_proposals(node: NodeContext) -> None:
+def reject_proposals(node: NodeContext) -> None:
     """Fail all queued proposals with ``NotLeaderError``."""
     node.proposals.channel.clear()
     waiting = node.proposals.take(node.config.max_proposals, node.config.max_proposal_bytes)
@@ -92,12 +92,12 @@ def refuse_proposals(node: NodeContext) -> None:
         node.proposals.channel.poke()
 
 
-def refuse_bootstrap(node: NodeContext, event: BootstrapRequested, why: str) -> None:
+def reject_bootstrap(node: NodeContext, event: BootstrapRequested, reason: str) -> None:
     """Fail a bootstrap request. Only a follower with no state can be bootstrapped."""
-    node.notifier.fail([event.future], lambda: CantBootstrapError(why))
+    node.notifier.fail([event.future], lambda: CantBootstrapError(reason))
 
 
-def refuse_request(node: NodeContext, event: LeaderRequest | LeaderQuestion) -> None:
+def reject_request(node: NodeContext, event: LeaderRequest | LeaderQuery) -> None:
     """Fail a request that only the leader can serve with ``NotLeaderError``."""
     leader_id, address = node.state.leader or (None, None)
 
@@ -107,7 +107,7 @@ def refuse_request(node: NodeContext, event: LeaderRequest | LeaderQuestion) -> 
     if isinstance(event, LeaderRequest):
         node.notifier.fail([event.future], not_leader)
     else:
-        event.answer(not_leader())
+        event.respond(not_leader())
 
 
 def raise_failure(event: NodeFailed) -> None:
@@ -116,7 +116,7 @@ def raise_failure(event: NodeFailed) -> None:
     raise error
 
 
-def ask_without_pre_vote(node: NodeContext, peer: Server) -> RequestVoteResponse:
+def probe_without_pre_vote(node: NodeContext, peer: Server) -> RequestVoteResponse:
     """Check that ``peer``, which does not support pre-vote, is a Raft server, and return its response.
 
     This sends a RequestVote for term 0. Every Raft implementation understands it, and it has no effect
@@ -125,14 +125,14 @@ def ask_without_pre_vote(node: NodeContext, peer: Server) -> RequestVoteResponse
     Raises:
         RaftError: If no Raft server responds at the peer's address.
     """
-    question = RequestVoteRequest(node.header, 0, 0, 0, False)
-    answer = ask_peer(node.transport, peer, question, node.config.election_timeout)
-    if not isinstance(answer, RequestVoteResponse):
+    request = RequestVoteRequest(node.header, 0, 0, 0, False)
+    response = ask_peer(node.transport, peer, request, node.config.election_timeout)
+    if not isinstance(response, RequestVoteResponse):
         raise TransportError(f"{peer.id} at {peer.address} sent an unexpected response")
-    return answer
+    return response
 
 
-def accept_timeout_now(node: NodeContext, rpc: IncomingRpc) -> Next | None:
+def handle_timeout_now(node: NodeContext, rpc: IncomingRpc) -> Transition | None:
     """Handle a TimeoutNow request: return the transition to candidate, or None if the request is rejected.
 
     hashicorp/raft accepts the request from any sender. Here it is accepted only from the current leader, and
@@ -142,8 +142,8 @@ def accept_timeout_now(node: NodeContext, rpc: IncomingRpc) -> Next | None:
     """
     assert isinstance(rpc.request, TimeoutNowRequest)
     request = rpc.request
-    may_vote = node.state.is_voter and node.state.ballot.newborn is None
-    is_current = request.term in (0, node.state.ballot.term)  # hashicorp/raft sends no term
+    may_vote = node.state.is_voter and node.state.hard_state.catch_up is None
+    is_current = request.term in (0, node.state.hard_state.term)  # hashicorp/raft sends no term
     if node.current_leader() != request.header.id or not is_current or not may_vote:
         node.log.warning(
             "ignored TimeoutNow from=%s: the sender is not the current leader, or this server cannot vote",
@@ -156,7 +156,7 @@ def accept_timeout_now(node: NodeContext, rpc: IncomingRpc) -> Next | None:
         )
         return None
     # The leader of this term has given up its read lease, so the grant to it can be released.
-    if node.promise is not None and request.term:
-        node.promise.give_back(request.term)
+    if node.lease_grant is not None and request.term:
+        node.lease_grant.release(request.term)
     rpc.respond(TimeoutNowResponse(node.header))
-    return Next(RoleName.TRANSFER_CANDIDATE)
+    return Transition(RoleName.TRANSFER_CANDIDATE)

@@ -17,44 +17,44 @@ from ...messages import (
 )
 from ...transport.base import IncomingRpc, ask_peer
 from ..context import NodeContext
-from ..read_lease import begin_electing, end_electing, without_promise
-from ..rpc_handlers import UNEXPECTED_TEXT, object_to_stray_leader
+from ..read_lease import begin_vote, end_vote, with_current_max_lease
+from ..rpc_handlers import UNEXPECTED_TEXT, check_leader_membership
 from ..rules.election import LogPosition, is_elected
 from ..rules.timing import randomized
 from ..state.events import (
-    AddressLookedAt,
+    AddressProbed,
     BootstrapRequested,
     CampaignRequested,
     ConfigReloaded,
-    DoubleLookedFor,
+    DuplicateIdChecked,
     ForeignLogFound,
     HigherTermSeen,
-    LeaderQuestion,
+    LeaderQuery,
     LeaderRequest,
     NodeFailed,
-    PeerHeard,
+    PeerInfoReceived,
     PeerMatched,
+    PeerResponded,
     ProposalsWaiting,
-    RestoreEnded,
-    StandingHeard,
+    RestoreFailed,
     StopRequested,
-    TransferAnswered,
+    TransferResponded,
     VoteReceived,
 )
 from ..state.node_state import RaftState
 from .base import (
-    Next,
     RoleName,
-    accept_timeout_now,
-    answer,
-    ask_without_pre_vote,
-    leaders_term,
+    Transition,
+    handle_rpc,
+    handle_timeout_now,
+    leader_term,
+    probe_without_pre_vote,
     raise_failure,
-    refuse_bootstrap,
-    refuse_proposals,
-    refuse_request,
+    reject_bootstrap,
+    reject_proposals,
+    reject_request,
 )
-from .probes import Doubles, look_around
+from .probes import DuplicateIdCheck, probe_peers
 
 VoteRequest = RequestVoteRequest | RequestPreVoteRequest
 
@@ -76,80 +76,80 @@ class Candidate:
         self._is_pre_vote = node.config.pre_vote and not is_transfer
         self._term = 0
         self._deadline = 0.0
-        self._doubles = Doubles(node)
+        self._duplicate_check = DuplicateIdCheck(node)
 
-    def run(self) -> Next:
+    def run(self) -> Transition:
         """Handle events until the role changes, and return the transition.
 
         Source: Figure 2, Rules for Servers, Candidates; dissertation §9.6 (pre-vote).
         """
         node = self._node
         node.enter(RaftState.CANDIDATE)
-        refuse_proposals(node)  # an earlier role may have consumed their notification
-        self._doubles.look()
-        transition = self._ask()
+        reject_proposals(node)  # an earlier role may have consumed their notification
+        self._duplicate_check.poll()
+        transition = self._start_round()
         while transition is None:
-            event = node.take(self._deadline)
+            event = node.next_event(self._deadline)
             match event:
                 case None:
-                    look_around(node)
-                    return Next(RoleName.CANDIDATE)
+                    probe_peers(node)
+                    return Transition(RoleName.CANDIDATE)
                 case VoteReceived(election=self._election):
                     transition = self._on_vote(event)
-                case DoubleLookedFor():
-                    transition = None if self._doubles.has_one(event) else self._elected()
+                case DuplicateIdChecked():
+                    transition = None if self._duplicate_check.on_result(event) else self._check_result()
                 case IncomingRpc():
                     transition = self._on_rpc(event)
                 case ProposalsWaiting():
-                    refuse_proposals(node)
+                    reject_proposals(node)
                 case CampaignRequested():
                     node.notifier.resolve(event.future)  # already campaigning
                 case BootstrapRequested():
-                    refuse_bootstrap(
+                    reject_bootstrap(
                         node, event, f"cannot bootstrap {node.id}: it is a candidate in an existing cluster"
                     )
-                case LeaderRequest() | LeaderQuestion():
-                    refuse_request(node, event)
+                case LeaderRequest() | LeaderQuery():
+                    reject_request(node, event)
                 case NodeFailed():
                     raise_failure(event)
                 case StopRequested():
-                    return Next(RoleName.STOP)
+                    return Transition(RoleName.STOP)
                 case (
-                    RestoreEnded()
+                    RestoreFailed()
                     | PeerMatched()
-                    | PeerHeard()
+                    | PeerResponded()
                     | ForeignLogFound()
                     | ConfigReloaded()
                     | HigherTermSeen()
-                    | TransferAnswered()
+                    | TransferResponded()
                 ):
                     pass  # left over from this server's time as leader
-                case VoteReceived() | StandingHeard() | AddressLookedAt():
+                case VoteReceived() | PeerInfoReceived() | AddressProbed():
                     pass  # left over from an earlier role or election
         return transition
 
-    def _ask(self) -> Next | None:
+    def _start_round(self) -> Transition | None:
         """Start the pre-vote or the election: vote for this server first, then request the other votes."""
         node, state = self._node, self._node.state
         self._deadline = node.runtime.now() + randomized(node.config.election_timeout, node.rng)
         last = state.log.last
         request: VoteRequest
         committed = LogPosition(state.log.term_at(state.commit_index) or 0, state.commit_index)
-        lineage = state.log.checksum.lineage(committed, last)
+        lineage = state.log.checksum.encode(committed, last)
         if self._is_pre_vote:
-            self._term = state.ballot.term + 1
+            self._term = state.hard_state.term + 1
             request = RequestPreVoteRequest(node.header, self._term, last.index, last.term, lineage)
-        elif not state.is_alone and not begin_electing(node, node.id):
-            assert node.promise is not None
+        elif not state.is_sole_voter and not begin_vote(node, node.id):
+            assert node.lease_grant is not None
             # A lease grant bars this server from voting for itself. Start over when it expires.
-            self._deadline = node.promise.until
+            self._deadline = node.lease_grant.until
             self._election = object()  # late pre-vote responses must not count as votes
             return None
         else:
-            before = without_promise(node, state.ballot)
-            state.save_ballot(before.at_term(before.term + 1).voting_for(node.id))
-            end_electing(node)
-            self._term = state.ballot.term
+            before = with_current_max_lease(node, state.hard_state)
+            state.save_hard_state(before.at_term(before.term + 1).with_vote(node.id))
+            end_vote(node)
+            self._term = state.hard_state.term
             node.metrics.elections_total += 1
             node.log.info("requesting votes last=%d", last.index)
             request = RequestVoteRequest(
@@ -159,10 +159,10 @@ class Candidate:
         self._votes = {node.id}
         for voter in state.configuration.voters:
             if voter.id != node.id:
-                self._ask_voter(voter, request)
-        return self._elected()
+                self._request_vote(voter, request)
+        return self._check_result()
 
-    def _ask_voter(self, voter: Server, request: VoteRequest) -> None:
+    def _request_vote(self, voter: Server, request: VoteRequest) -> None:
         """Request a vote on a separate thread, so that an unreachable voter does not delay the others."""
         node, election = self._node, self._election
 
@@ -172,56 +172,56 @@ class Candidate:
                 got = ask_peer(node.transport, voter, request, node.config.election_timeout)
                 if isinstance(got, RequestVoteResponse | RequestPreVoteResponse):
                     response = got
-                node.problems.reached(voter.id)
+                node.problems.record_success(voter.id)
             except RaftError as error:
-                node.problems.missed(voter, error)
-                response = _pre_vote_of_an_older_version(node, voter, request, error)
+                node.problems.record_failure(voter, error)
+                response = _pre_vote_fallback(node, voter, request, error)
                 if response is None:
                     node.log.info("failed to request a vote from peer=%s error=%s", voter.id, error)
             node.inbox.put(VoteReceived(election, voter.id, response))
 
         node.spawn(f"vote-{voter.id}", run)
 
-    def _on_vote(self, event: VoteReceived) -> Next | None:
+    def _on_vote(self, event: VoteReceived) -> Transition | None:
         state, response = self._node.state, event.response
         if response is None:
             return None
         if not response.granted:
             if response.term > self._term:  # not >=: a rejected pre-vote may echo the proposed term
                 state.adopt_term(response.term)
-                return Next(RoleName.FOLLOWER)
+                return Transition(RoleName.FOLLOWER)
             return None
         if response.term == self._term:
             self._votes.add(event.voter)
-        return self._elected()
+        return self._check_result()
 
-    def _elected(self) -> Next | None:
+    def _check_result(self) -> Transition | None:
         if not is_elected(self._node.state.configuration, self._votes):
             return None
-        if not self._doubles.may_lead:
+        if not self._duplicate_check.may_lead:
             return None  # the duplicate ID check is pending or has found a duplicate
         if not self._is_pre_vote:
-            return Next(RoleName.LEADER)
+            return Transition(RoleName.LEADER)
         self._is_pre_vote = False
-        return self._ask()
+        return self._start_round()
 
-    def _on_rpc(self, rpc: IncomingRpc) -> Next | None:
+    def _on_rpc(self, rpc: IncomingRpc) -> Transition | None:
         node, request = self._node, rpc.request
-        before = node.state.ballot.term
-        leader = leaders_term(rpc)
-        if leader is not None and leader >= before:
-            refusal = object_to_stray_leader(node, request)
-            if refusal is not None:
-                rpc.respond(refusal)
+        term_before = node.state.hard_state.term
+        leader = leader_term(rpc)
+        if leader is not None and leader >= term_before:
+            rejection = check_leader_membership(node, request)
+            if rejection is not None:
+                rpc.respond(rejection)
                 return None
-            return Next(RoleName.FOLLOWER, carry=rpc)  # another server won (§5.2)
+            return Transition(RoleName.FOLLOWER, pending_rpc=rpc)  # another server won (§5.2)
         if isinstance(request, TimeoutNowRequest):
-            return accept_timeout_now(node, rpc)
-        answer(node, rpc)
-        return Next(RoleName.FOLLOWER) if node.state.ballot.term > before else None
+            return handle_timeout_now(node, rpc)
+        handle_rpc(node, rpc)
+        return Transition(RoleName.FOLLOWER) if node.state.hard_state.term > term_before else None
 
 
-def _pre_vote_of_an_older_version(
+def _pre_vote_fallback(
     node: NodeContext, voter: Server, request: VoteRequest, error: RaftError
 ) -> RequestPreVoteResponse | None:
     """Return a granted pre-vote if ``error`` shows that the voter does not support pre-vote, else None.
@@ -238,9 +238,9 @@ def _pre_vote_of_an_older_version(
         if not isinstance(error, UnsupportedProtocolError):
             return None
         try:
-            ask_without_pre_vote(node, voter)
-        except RaftError as silence:
-            node.problems.missed(voter, silence)
+            probe_without_pre_vote(node, voter)
+        except RaftError as probe_error:
+            node.problems.record_failure(voter, probe_error)
             return None
-    node.problems.reached(voter.id)
+    node.problems.record_success(voter.id)
     return RequestPreVoteResponse(request.header, request.term, True)

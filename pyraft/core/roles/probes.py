@@ -10,17 +10,17 @@ from ...errors import RaftError, UnsupportedProtocolError
 from ...messages import StandingRequest, StandingResponse
 from ...transport.base import ask_peer, transport_errors
 from ..context import NodeContext
-from ..state.events import DoubleLookedFor
+from ..state.events import DuplicateIdChecked
 
 # Seconds between checks if the configuration lists a different address for this server. Such a server rarely
 # leads for long.
 _DUPLICATE_CHECK_INTERVAL = 1.0
-_SELDOM = 10.0  # seconds, if the listed address is this server's own
+_SLOW_CHECK_INTERVAL = 10.0  # seconds, if the listed address is this server's own
 
 _PROBE_INTERVAL = 10.0  # seconds
 
 
-class Doubles:
+class DuplicateIdCheck:
     """A candidate's or leader's check that no other server with its ID runs at its configured address.
 
     A duplicate means that a data directory was copied. The two servers can cast two votes per term under one
@@ -36,53 +36,53 @@ class Doubles:
     def __init__(self, node: NodeContext) -> None:
         self._node = node
         self._next_at = 0.0
-        self.may_lead = not self._is_elsewhere() and not node.has_double
+        self.may_lead = not self._has_moved() and not node.has_duplicate_id
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Start a check if a duplicate could be running. The result arrives as an event."""
         node = self._node
-        place, is_elsewhere = node.state.configuration.find(node.id), self._is_elsewhere()
-        if not is_elsewhere and (node.transport.listens_there or node.state.is_alone):
+        member, has_moved = node.state.configuration.find(node.id), self._has_moved()
+        if not has_moved and (node.transport.listens_there or node.state.is_sole_voter):
             self.may_lead = True
-        elif place is not None and (now := node.runtime.now()) >= self._next_at:
-            self._next_at = now + (_DUPLICATE_CHECK_INTERVAL if is_elsewhere else _SELDOM)
-            node.spawn("double", lambda: self._ask(place))
+        elif member is not None and (now := node.runtime.now()) >= self._next_at:
+            self._next_at = now + (_DUPLICATE_CHECK_INTERVAL if has_moved else _SLOW_CHECK_INTERVAL)
+            node.spawn("double", lambda: self._query(member))
 
-    def has_one(self, event: DoubleLookedFor) -> bool:
+    def on_result(self, event: DuplicateIdChecked) -> bool:
         """Record the result of a check, and return whether another server has this server's ID."""
-        if event.asked_by is not self:
+        if event.requester is not self:
             return False
-        self._node.has_double = event.text is not None
-        self.may_lead = not self._node.has_double
-        self._node.problems.note("double", event.text)
+        self._node.has_duplicate_id = event.text is not None
+        self.may_lead = not self._node.has_duplicate_id
+        self._node.problems.set_problem("double", event.text)
         return not self.may_lead
 
-    def _is_elsewhere(self) -> bool:
+    def _has_moved(self) -> bool:
         node = self._node
         own = node.state.configuration.find(node.id)
-        return own is not None and own.address != node.header.addr and not node.state.is_alone
+        return own is not None and own.address != node.header.addr and not node.state.is_sole_voter
 
-    def _ask(self, place: Server) -> None:
+    def _query(self, member: Server) -> None:
         node, text = self._node, None
-        before = node.heard_itself
+        before = node.own_probes_received
         try:
             with transport_errors(node.transport):
-                answer = node.transport.call(
-                    place, StandingRequest(node.header), node.config.election_timeout / 2
+                response = node.transport.call(
+                    member, StandingRequest(node.header), node.config.election_timeout / 2
                 )
                 # Drop the connection, because the host name may soon resolve to a different server.
-                node.transport.forget(place)
+                node.transport.forget(member)
             # This server did not receive the request itself, so the response came from another one.
-            if answer.header.id == node.id and node.heard_itself == before:
-                text = _describe(node, place)
+            if response.header.id == node.id and node.own_probes_received == before:
+                text = _describe_duplicate(node, member)
         except RaftError:
             pass  # no pyraft server is reachable at that address
-        node.inbox.put(DoubleLookedFor(self, text))
+        node.inbox.put(DuplicateIdChecked(self, text))
 
 
-def _describe(node: NodeContext, place: Server) -> str:
-    own = "" if place.address == node.header.addr else f" at {node.header.addr!r}"
-    id, address = node.id, place.address
+def _describe_duplicate(node: NodeContext, member: Server) -> str:
+    own = "" if member.address == node.header.addr else f" at {node.header.addr!r}"
+    id, address = node.id, member.address
     return (
         f"duplicate server ID: another server with ID {id!r} is running at the configured address "
         f"{address!r}, and this server{own} has a copy of its data directory. This server will not lead, "
@@ -91,7 +91,7 @@ def _describe(node: NodeContext, place: Server) -> str:
     )
 
 
-def look_around(node: NodeContext) -> None:
+def probe_peers(node: NodeContext) -> None:
     """Query the other voters if there has been no leader for an election timeout. Rate limited.
 
     The responses are used only to explain the missing leader in the log and the status. They affect no
@@ -100,16 +100,16 @@ def look_around(node: NodeContext) -> None:
     now = node.runtime.now()
     if (
         node.problems.leaderless_s(now) < node.config.election_timeout
-        or now < node.looked_around_at + _PROBE_INTERVAL
+        or now < node.peers_probed_at + _PROBE_INTERVAL
     ):
         return
-    node.looked_around_at = now
+    node.peers_probed_at = now
     for voter in node.state.configuration.voters:
         if voter.id != node.id:
-            _ask(node, voter)
+            _probe_voter(node, voter)
 
 
-def _ask(node: NodeContext, voter: Server) -> None:
+def _probe_voter(node: NodeContext, voter: Server) -> None:
     def run() -> None:
         try:
             answer = ask_peer(
@@ -118,10 +118,10 @@ def _ask(node: NodeContext, voter: Server) -> None:
         except UnsupportedProtocolError:
             return  # a hashicorp/raft server: keep the result of the last vote request
         except RaftError as error:
-            node.problems.missed(voter, error)
+            node.problems.record_failure(voter, error)
             return
-        node.problems.reached(voter.id)
+        node.problems.record_success(voter.id)
         if isinstance(answer, StandingResponse):
-            node.problems.heard_of_cluster(voter.id, answer.configuration)
+            node.problems.record_peer_configuration(voter.id, answer.configuration)
 
     node.spawn(f"ask-{voter.id}", run)

@@ -14,15 +14,15 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 
-from ..._addresses import shown
+from ..._addresses import display_name
 from ...configuration import Configuration, Server
-from .election import START_OF_LOG, Ballot, LogPosition, Newborn
+from .election import START_OF_LOG, CatchUpTarget, HardState, LogPosition
 
 _LOOPBACK = ("localhost", "127.0.0.1", "[::1]")
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class PeerInfo:
     """The persistent state that a peer reported during discovery.
 
     ``last_log`` is None for a hashicorp/raft peer, which reports only its term.
@@ -32,7 +32,7 @@ class Standing:
     last_log: int | None
     configuration: Configuration = Configuration()
     """The latest configuration in the peer's log, or an empty one if it did not report any."""
-    first_members: Configuration = Configuration()
+    initial_configuration: Configuration = Configuration()
     """The initial configuration that the peer would bootstrap with, or an empty one if it did not report any."""
 
 
@@ -40,7 +40,9 @@ UNKNOWN_TARGET = 2**62
 """The catch-up index used when a peer does not report the length of its log."""
 
 
-def voters_to_hear(own_id: str, listed: Configuration, heard: Collection[Standing]) -> dict[str, set[str]]:
+def voters_to_query(
+    own_id: str, initial: Configuration, responses: Collection[PeerInfo]
+) -> dict[str, set[str]]:
     """Return the voters that must respond before a server with an empty disk may proceed.
 
     These are *all* other voters; a quorum is not enough. A vote or acknowledgment sent before the disk was
@@ -52,15 +54,17 @@ def voters_to_hear(own_id: str, listed: Configuration, heard: Collection[Standin
     Returns:
         The known addresses of each voter, by server ID.
     """
-    where: dict[str, set[str]] = {}
-    for configuration in (listed, *(standing.configuration for standing in heard)):
+    addresses: dict[str, set[str]] = {}
+    for configuration in (initial, *(info.configuration for info in responses)):
         for voter in configuration.voters:
             if voter.id != own_id:
-                where.setdefault(voter.id, set()).add(voter.address)
-    return where
+                addresses.setdefault(voter.id, set()).add(voter.address)
+    return addresses
 
 
-def ballot_on_arrival(own: Ballot, own_id: str, heard: Mapping[str, Standing]) -> tuple[Ballot, bool]:
+def state_after_discovery(
+    own: HardState, own_id: str, responses: Mapping[str, PeerInfo]
+) -> tuple[HardState, bool]:
     """Decide whether a server with an empty disk bootstraps or catches up.
 
     The disk may have been wiped. Every server that received a vote or acknowledgment from this one is among
@@ -75,23 +79,23 @@ def ballot_on_arrival(own: Ballot, own_id: str, heard: Mapping[str, Standing]) -
     Returns:
         The state to persist, and whether to bootstrap.
     """
-    term = max([own.term, 1, *(s.term for s in heard.values())])
-    last = max([0, *(_last_log(s) for s in heard.values())])
+    term = max([own.term, 1, *(s.term for s in responses.values())])
+    last = max([0, *(_last_log(s) for s in responses.values())])
     if last > 1:
         # Record a vote here too, or the server could vote twice in this term once it has caught up.
-        return Ballot(term, own_id, Newborn(term, last)), False
-    return Ballot(term, own_id), True
+        return HardState(term, own_id, CatchUpTarget(term, last)), False
+    return HardState(term, own_id), True
 
 
-def _last_log(standing: Standing) -> int:
-    if standing.last_log is not None:
-        return standing.last_log
-    return UNKNOWN_TARGET if standing.term > 1 else 0  # A term above 1 means that an election took place.
+def _last_log(info: PeerInfo) -> int:
+    if info.last_log is not None:
+        return info.last_log
+    return UNKNOWN_TARGET if info.term > 1 else 0  # A term above 1 means that an election took place.
 
 
-def ballot_on_refusal(
-    ballot: Ballot, is_empty: bool, leader_term: int, leader_commit: int, prev: LogPosition
-) -> Ballot:
+def state_after_rejection(
+    hard_state: HardState, is_empty: bool, leader_term: int, leader_commit: int, prev: LogPosition
+) -> HardState:
     """Return the state to persist when a server rejects a request because it lacks the previous entry.
 
     A server with an empty log may be a removed member that rejoins under the same ID. As it catches up, it
@@ -112,17 +116,17 @@ def ballot_on_refusal(
         leader_commit: The commit index in the request.
         prev: The position of the entry that precedes the request's entries.
     """
-    newborn = ballot.newborn or Newborn(0, 0, START_OF_LOG if is_empty else None)
+    catch_up = hard_state.catch_up or CatchUpTarget(0, 0, START_OF_LOG if is_empty else None)
     # In a cluster this new, no server can have been removed and added again: that takes two changes.
-    begins = not leader_commit and prev.index <= 1
-    if newborn.votes_for is None or begins:
-        return ballot
-    reach = max(newborn.votes_for, min(prev, LogPosition(leader_term, leader_commit)))
-    term, target = max(newborn.term, leader_term), max(newborn.target, leader_commit)
-    return replace(ballot, newborn=Newborn(term, target, reach))
+    is_new_cluster = not leader_commit and prev.index <= 1
+    if catch_up.min_candidate_log is None or is_new_cluster:
+        return hard_state
+    reach = max(catch_up.min_candidate_log, min(prev, LogPosition(leader_term, leader_commit)))
+    term, target = max(catch_up.term, leader_term), max(catch_up.index, leader_commit)
+    return replace(hard_state, catch_up=CatchUpTarget(term, target, reach))
 
 
-def is_grown_up(newborn: Newborn, committed: LogPosition, last: LogPosition) -> bool:
+def is_caught_up(catch_up: CatchUpTarget, committed: LogPosition, last: LogPosition) -> bool:
     """Return whether a server has reached its catch-up target and may vote and campaign without restriction.
 
     A joining server must have the entry that removed it, if there is one. That entry is committed, so every
@@ -143,25 +147,25 @@ def is_grown_up(newborn: Newborn, committed: LogPosition, last: LogPosition) -> 
         committed: The last position that is both durable here and confirmed as committed by a leader.
         last: The position of the last entry in the log.
     """
-    if newborn.votes_for is not None:
-        return last >= newborn.votes_for
-    if committed.term == newborn.term:
-        return committed.index >= newborn.target
-    return committed.term > newborn.term
+    if catch_up.min_candidate_log is not None:
+        return last >= catch_up.min_candidate_log
+    if committed.term == catch_up.term:
+        return committed.index >= catch_up.index
+    return committed.term > catch_up.term
 
 
-def waits_for_an_index(ballot: Ballot, committed: LogPosition) -> bool:
+def waits_for_target_index(hard_state: HardState, committed: LogPosition) -> bool:
     """Return whether a wiped server has reached its target term and waits only for the target index.
 
     That index may no longer exist in any log, in which case ``bounded_by_leader`` must lower it.
     """
-    newborn = ballot.newborn
-    if newborn is None or newborn.has_joined or newborn.target == UNKNOWN_TARGET:
+    catch_up = hard_state.catch_up
+    if catch_up is None or catch_up.is_joining or catch_up.index == UNKNOWN_TARGET:
         return False
-    return ballot.term == committed.term == newborn.term
+    return hard_state.term == committed.term == catch_up.term
 
 
-def bounded_by_leader(newborn: Newborn, committed: LogPosition, leader: Standing) -> Newborn:
+def bounded_by_leader(catch_up: CatchUpTarget, committed: LogPosition, leader: PeerInfo) -> CatchUpTarget:
     """Return a wiped server's target, lowered to the last index reported by the leader of the target term.
 
     Entries committed in earlier terms precede that term's first entry, so only this leader can still count
@@ -169,69 +173,69 @@ def bounded_by_leader(newborn: Newborn, committed: LogPosition, leader: Standing
     it never truncates its log during its term, so its last index is a safe bound. A reported index below
     ``committed`` is ignored: either the response is stale or the leader has also lost its disk.
     """
-    if leader.term != newborn.term or _last_log(leader) < committed.index:
-        return newborn
-    return replace(newborn, target=min(newborn.target, _last_log(leader)))
+    if leader.term != catch_up.term or _last_log(leader) < committed.index:
+        return catch_up
+    return replace(catch_up, index=min(catch_up.index, _last_log(leader)))
 
 
-def in_order(members: Configuration) -> Configuration:
+def sorted_by_id(members: Configuration) -> Configuration:
     """Return ``members`` sorted by ID, so that all servers write an identical first log entry."""
     return Configuration(sorted(members.servers, key=lambda server: server.id))
 
 
-def cluster_exists(heard: Collection[Standing]) -> bool:
+def cluster_exists(responses: Collection[PeerInfo]) -> bool:
     """Return whether any peer is past the bootstrap entry, which makes initial configurations irrelevant."""
-    return any(_is_past_first_entry(standing) for standing in heard)
+    return any(_is_past_first_entry(info) for info in responses)
 
 
-def is_outsider(own_id: str, heard: Collection[Standing]) -> bool:
+def is_non_member(own_id: str, responses: Collection[PeerInfo]) -> bool:
     """Return whether a cluster exists and every configuration that its servers reported excludes this server."""
-    known = [s.configuration for s in heard if _is_past_first_entry(s) and s.configuration.servers]
+    known = [s.configuration for s in responses if _is_past_first_entry(s) and s.configuration.servers]
     return bool(known) and all(configuration.find(own_id) is None for configuration in known)
 
 
-def disagreement(ours: Configuration, peer: str, standing: Standing) -> str | None:
+def describe_peer_mismatch(ours: Configuration, peer: str, info: PeerInfo) -> str | None:
     """Describe how an initial configuration reported during discovery differs from ``ours``.
 
     Returns None if they match, if the peer did not report one, or if the peer is past the bootstrap entry.
     """
-    if _is_past_first_entry(standing):
+    if _is_past_first_entry(info):
         return None
-    return difference(ours, peer, standing.configuration if standing.last_log else standing.first_members)
+    return describe_mismatch(ours, peer, info.configuration if info.last_log else info.initial_configuration)
 
 
-def difference(ours: Configuration, peer: str, theirs: Configuration) -> str | None:
+def describe_mismatch(ours: Configuration, peer: str, theirs: Configuration) -> str | None:
     """Describe how two initial configurations differ, or return None if they match or ``theirs`` is empty."""
-    if not theirs.servers or in_order(ours) == in_order(theirs):
+    if not theirs.servers or sorted_by_id(ours) == sorted_by_id(theirs):
         return None
     differences = []
-    for server in in_order(Configuration({*ours.servers, *theirs.servers})).servers:
+    for server in sorted_by_id(Configuration({*ours.servers, *theirs.servers})).servers:
         here, there = ours.find(server.id), theirs.find(server.id)
-        text = _difference(server.id, peer, here, there)
+        text = _describe_server_mismatch(server.id, peer, here, there)
         if text not in differences and here != there:
             differences.append(text)
     return (
-        f"{peer!r} was started with a different initial configuration: it has {_listed(theirs)}, but this "
-        f"server has {_listed(ours)}. Differences: {'; '.join(differences)}"
+        f"{peer!r} was started with a different initial configuration: it has {_format_members(theirs)}, but this "
+        f"server has {_format_members(ours)}. Differences: {'; '.join(differences)}"
     )
 
 
-def text_for_outsider(
-    own_id: str, own_address: str, ours: Configuration, heard: Mapping[str, Standing]
+def describe_non_member(
+    own_id: str, own_address: str, ours: Configuration, responses: Mapping[str, PeerInfo]
 ) -> str:
     """Return the message for an empty server whose peers already belong to a cluster that excludes it."""
-    peer, standing = next((peer, s) for peer, s in sorted(heard.items()) if is_outsider(own_id, [s]))
-    there = standing.configuration
-    names = ", ".join(shown(member.id) for member in there.servers)
+    peer, info = next((peer, s) for peer, s in sorted(responses.items()) if is_non_member(own_id, [s]))
+    there = info.configuration
+    names = ", ".join(display_name(member.id) for member in there.servers)
     return (
-        f"{shown(peer)} belongs to a cluster ({names}) that does not include {shown(own_id)}: call "
+        f"{display_name(peer)} belongs to a cluster ({names}) that does not include {display_name(own_id)}: call "
         f"add_voter({own_id!r}, {own_address!r}) on its leader. If that cluster was created with "
-        f"{_listed(there)} by mistake, stop it, move its data directories away, and restart it with this "
-        f"server's initial configuration: {_listed(ours)}"
+        f"{_format_members(there)} by mistake, stop it, move its data directories away, and restart it with this "
+        f"server's initial configuration: {_format_members(ours)}"
     )
 
 
-def _difference(id: str, peer: str, here: Server | None, there: Server | None) -> str:
+def _describe_server_mismatch(id: str, peer: str, here: Server | None, there: Server | None) -> str:
     if there is None:
         return f"{id!r} is missing there"
     if here is None:
@@ -244,11 +248,11 @@ def _difference(id: str, peer: str, here: Server | None, there: Server | None) -
     return text
 
 
-def _listed(members: Configuration) -> str:
-    return "{" + ", ".join(f"{s.id!r}: {s.address!r}" for s in in_order(members).servers) + "}"
+def _format_members(members: Configuration) -> str:
+    return "{" + ", ".join(f"{s.id!r}: {s.address!r}" for s in sorted_by_id(members).servers) + "}"
 
 
-def _is_past_first_entry(standing: Standing) -> bool:
-    if standing.last_log is None:
-        return standing.term > 1
-    return standing.last_log > 1
+def _is_past_first_entry(info: PeerInfo) -> bool:
+    if info.last_log is None:
+        return info.term > 1
+    return info.last_log > 1

@@ -27,7 +27,7 @@ def leader_commit_index(current: int, matched: Collection[int], first_of_term: i
     return max(current, on_a_majority)
 
 
-def follower_commit_index(current: int, leader_commit: int, last_proven: int) -> int:
+def follower_commit_index(current: int, leader_commit: int, last_verified: int) -> int:
     """Return a follower's new commit index after it accepts an AppendEntries request.
 
     Source: Raft paper, Figure 2 (AppendEntries RPC, receiver step 5).
@@ -38,4 +38,4 @@ def follower_commit_index(current: int, leader_commit: int, last_proven: int) ->
         last_verified: The highest index at which *this request* shows that the two logs match. Beyond it, the
             follower's log may contain stale entries from an earlier leader, which must not be applied.
     """
-    return max(current, min(leader_commit, last_proven))
+    return max(current, min(leader_commit, last_verified))

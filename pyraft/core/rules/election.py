@@ -25,14 +25,14 @@ class LogPosition:
 
 START_OF_LOG = LogPosition(0, 0)
 
-LAST_TERM = 2**62
+MAX_TERM = 2**62
 """The highest valid term. No cluster reaches it, so a higher term indicates corruption. Adopting such a term
 could leave no room for further elections.
 """
 
 
 @dataclass(frozen=True, slots=True)
-class Newborn:
+class CatchUpTarget:
     """The log position that a server which started with an empty disk must reach before it may campaign.
 
     See rules/bootstrap.py for how the target is chosen and when it counts as reached.
@@ -40,9 +40,9 @@ class Newborn:
 
     term: int
     """The highest term that the server's peers reported when it started."""
-    target: int
+    index: int
     """The highest log index that the peers reported, lowered to the leader's last index if that is smaller."""
-    votes_for: LogPosition | None = None
+    min_candidate_log: LogPosition | None = None
     """For a joining server, the position that a candidate's log must reach to get this server's vote.
 
     A joining server started without an initial configuration and waits to be added. It may already be a voter
@@ -51,16 +51,16 @@ class Newborn:
     """
 
     @property
-    def has_joined(self) -> bool:
-        return self.votes_for is not None
+    def is_joining(self) -> bool:
+        return self.min_candidate_log is not None
 
     def may_vote_for(self, candidate_last: LogPosition) -> bool:
         """Return whether this server may vote for a candidate whose log ends at ``candidate_last``."""
-        return self.votes_for is not None and candidate_last >= self.votes_for
+        return self.min_candidate_log is not None and candidate_last >= self.min_candidate_log
 
 
 @dataclass(frozen=True, slots=True)
-class Ballot:
+class HardState:
     """A server's persistent election state: its current term, its vote, and the limits on its voting.
 
     The state is written to disk before it takes effect in memory. A server that forgets its vote in a crash
@@ -69,30 +69,30 @@ class Ballot:
 
     term: int = 0
     voted_for: str | None = None
-    newborn: Newborn | None = None
-    bound_for: float = 0.0
+    catch_up: CatchUpTarget | None = None
+    max_lease_s: float = 0.0
     """The maximum duration in seconds of a read lease grant that may still be active after a restart.
 
     See rules/read_lease.py.
     """
 
-    def at_term(self, term: int) -> Ballot:
+    def at_term(self, term: int) -> HardState:
         """Return the state after observing ``term``. A higher term clears the vote."""
-        return self if term <= self.term else Ballot(term, None, self.newborn, self.bound_for)
+        return self if term <= self.term else HardState(term, None, self.catch_up, self.max_lease_s)
 
-    def voting_for(self, candidate: str) -> Ballot:
-        return Ballot(self.term, candidate, self.newborn, self.bound_for)
+    def with_vote(self, candidate: str) -> HardState:
+        return HardState(self.term, candidate, self.catch_up, self.max_lease_s)
 
 
-def has_promised(ballot: Ballot) -> bool:
+def may_have_participated(hard_state: HardState) -> bool:
     """Return whether a server with this state may have voted or acknowledged entries.
 
     Term 1 without a vote does not count, because bootstrap writes that state before the first entry.
     """
-    return ballot.term > 1 or ballot.voted_for is not None or ballot.newborn is not None
+    return hard_state.term > 1 or hard_state.voted_for is not None or hard_state.catch_up is not None
 
 
-def may_be_heard(
+def should_consider_candidate(
     configuration: Configuration, current_leader: str | None, candidate: str, is_transfer: bool
 ) -> bool:
     """Return whether to process a vote request at all. If not, its term is not adopted either.
@@ -110,7 +110,7 @@ def may_be_heard(
     return is_transfer or current_leader is None or current_leader == candidate
 
 
-def is_stray_leader(current_leader: str | None, sender: str) -> bool:
+def is_competing_leader(current_leader: str | None, sender: str) -> bool:
     """Return whether to reject a leader that is not a member, without adopting its term.
 
     The sender is rejected if a different leader is active, which means that two clusters were given this
@@ -155,13 +155,13 @@ def is_only_other_voter(configuration: Configuration, candidate: str, own_id: st
 
 
 def decide_vote(
-    ballot: Ballot,
+    hard_state: HardState,
     last: LogPosition,
     configuration: Configuration,
     candidate: str,
     candidate_term: int,
     candidate_last: LogPosition,
-) -> Ballot:
+) -> HardState:
     """Return the state to persist before responding to a RequestVote request.
 
     The vote is granted if the returned state names the candidate in the candidate's term. A request that is
@@ -174,28 +174,28 @@ def decide_vote(
         last: The position of this server's last entry.
         configuration: The latest configuration in this server's log.
     """
-    if candidate_term < ballot.term:
-        return ballot
-    ballot = ballot.at_term(candidate_term)
+    if candidate_term < hard_state.term:
+        return hard_state
+    hard_state = hard_state.at_term(candidate_term)
     if configuration.servers and not configuration.is_voter(candidate):
         # Adopt a non-voter's term anyway. Otherwise it would reject every leader as stale (§4.2.3).
-        return ballot
-    if ballot.newborn is not None and not ballot.newborn.may_vote_for(candidate_last):
-        return ballot  # This server may have lost earlier votes and acknowledgments along with its disk.
+        return hard_state
+    if hard_state.catch_up is not None and not hard_state.catch_up.may_vote_for(candidate_last):
+        return hard_state  # This server may have lost earlier votes and acknowledgments along with its disk.
     if last > candidate_last:
-        return ballot
-    if ballot.voted_for is None:
-        return ballot.voting_for(candidate)
-    return ballot
+        return hard_state
+    if hard_state.voted_for is None:
+        return hard_state.with_vote(candidate)
+    return hard_state
 
 
-def grants(ballot: Ballot, candidate: str, candidate_term: int) -> bool:
+def grants_vote(hard_state: HardState, candidate: str, candidate_term: int) -> bool:
     """Return whether ``hard_state`` records a vote for ``candidate`` in ``candidate_term``."""
-    return ballot.term == candidate_term and ballot.voted_for == candidate
+    return hard_state.term == candidate_term and hard_state.voted_for == candidate
 
 
 def would_vote(
-    ballot: Ballot,
+    hard_state: HardState,
     last: LogPosition,
     configuration: Configuration,
     candidate: str,
@@ -206,9 +206,9 @@ def would_vote(
 
     Source: dissertation §9.6.
     """
-    if candidate_term < ballot.term:
+    if candidate_term < hard_state.term:
         return False
-    if ballot.newborn is not None and not ballot.newborn.may_vote_for(candidate_last):
+    if hard_state.catch_up is not None and not hard_state.catch_up.may_vote_for(candidate_last):
         return False
     if configuration.servers and not configuration.is_voter(candidate):
         return False

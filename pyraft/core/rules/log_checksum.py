@@ -28,18 +28,18 @@ from ...errors import RaftError
 from ...log import COMMAND, Log, LogType
 
 _SINCE = struct.Struct(">Q")
-_MARK = struct.Struct(">QQI")
+_CHECKPOINT = struct.Struct(">QQI")
 _TERM = struct.Struct(">Q")
 _SPECIAL = struct.Struct(">BQQ")
 
-_PIECE_BYTES = 5 * 1024
+_MAX_CRC_BYTES = 5 * 1024
 """The maximum input size of one ``crc32`` call.
 
 For larger inputs ``crc32`` releases the GIL, which is slow to reacquire while another thread is CPU-bound.
 """
 
 
-class Mark(NamedTuple):
+class Checkpoint(NamedTuple):
     """The checksum of a log up to and including the entry with index ``entry`` and term ``term``."""
 
     entry: int
@@ -47,7 +47,7 @@ class Mark(NamedTuple):
     value: int
 
 
-class Lineage(NamedTuple):
+class LogChecksums(NamedTuple):
     """A compact summary of a log's contents.
 
     Attributes:
@@ -59,7 +59,7 @@ class Lineage(NamedTuple):
     """
 
     since: int
-    marks: tuple[Mark, ...]
+    checkpoints: tuple[Checkpoint, ...]
 
 
 def add_to_checksum(value: int, logs: Sequence[Log]) -> int:
@@ -68,7 +68,7 @@ def add_to_checksum(value: int, logs: Sequence[Log]) -> int:
         return value
     if len(logs) == 1:  # Fast path for a single command, the common case when latency matters.
         log = logs[0]
-        if log.type is COMMAND and not log.extensions and len(log.data) < _PIECE_BYTES:
+        if log.type is COMMAND and not log.extensions and len(log.data) < _MAX_CRC_BYTES:
             return crc32(log.data + _TERM.pack(log.term), value)
     if logs[0].term == logs[-1].term:  # Terms never decrease, so all entries have the same term.
         return _add_run(value, logs)
@@ -79,27 +79,27 @@ def add_to_checksum(value: int, logs: Sequence[Log]) -> int:
 
 def _add_run(value: int, logs: Sequence[Log]) -> int:
     term = _TERM.pack(logs[0].term)
-    parts = [log.data if log.type is COMMAND and not log.extensions else _special(log) for log in logs]
+    parts = [log.data if log.type is COMMAND and not log.extensions else _encode_entry(log) for log in logs]
     parts.append(b"")  # Makes join() put the term after the last entry too.
     data = term.join(parts)
-    if len(data) <= _PIECE_BYTES:
+    if len(data) <= _MAX_CRC_BYTES:
         return crc32(data, value)
     view = memoryview(data)
-    for start in range(0, len(data), _PIECE_BYTES):
-        value = crc32(view[start : start + _PIECE_BYTES], value)
+    for start in range(0, len(data), _MAX_CRC_BYTES):
+        value = crc32(view[start : start + _MAX_CRC_BYTES], value)
     return value
 
 
-def _special(log: Log) -> bytes:
+def _encode_entry(log: Log) -> bytes:
     data = log.data
     if not log.type and not log.extensions:  # A custom log store may return the type as a plain int.
         return data
     if log.index == 1 and log.type is LogType.CONFIGURATION:
-        data = _first_members(data)
+        data = _sorted_server_ids(data)
     return b"".join((data, log.extensions, _SPECIAL.pack(log.type, len(data), len(log.extensions))))
 
 
-def _first_members(data: bytes) -> bytes:
+def _sorted_server_ids(data: bytes) -> bytes:
     try:
         servers = decode_configuration(data).servers
     except RaftError:
@@ -107,7 +107,7 @@ def _first_members(data: bytes) -> bytes:
     return b"\n".join(sorted(server.id.encode() for server in servers))
 
 
-def data_of_its_own(now: int) -> bytes:
+def unique_noop_data(now: int) -> bytes:
     """Return data that makes a no-op entry unique to the server that writes it.
 
     Args:
@@ -116,26 +116,28 @@ def data_of_its_own(now: int) -> bytes:
     return (now % (1 << 64)).to_bytes(8, "big")
 
 
-def encode_lineage(lineage: Lineage) -> bytes:
+def encode_checksums(checksums: LogChecksums) -> bytes:
     """Encode the checksums for a message or for snapshot metadata."""
-    return _SINCE.pack(lineage.since) + b"".join([_MARK.pack(*mark) for mark in lineage.marks])
+    return _SINCE.pack(checksums.since) + b"".join(
+        [_CHECKPOINT.pack(*mark) for mark in checksums.checkpoints]
+    )
 
 
-encode_one = struct.Struct(">QQQI").pack
+encode_single_checkpoint = struct.Struct(">QQQI").pack
 """Encode checksums that have a single checkpoint, given ``since`` and the checkpoint's index, term and value."""
 
 
-def decode_lineage(data: bytes) -> Lineage | None:
+def decode_checksums(data: bytes) -> LogChecksums | None:
     """Decode the checksums, or return None if ``data`` is empty or has an unknown format."""
-    if len(data) < _SINCE.size or (len(data) - _SINCE.size) % _MARK.size:
+    if len(data) < _SINCE.size or (len(data) - _SINCE.size) % _CHECKPOINT.size:
         return None
-    marks = tuple(Mark(*numbers) for numbers in _MARK.iter_unpack(data[_SINCE.size :]))
-    return Lineage(_SINCE.unpack_from(data)[0], marks)
+    marks = tuple(Checkpoint(*numbers) for numbers in _CHECKPOINT.iter_unpack(data[_SINCE.size :]))
+    return LogChecksums(_SINCE.unpack_from(data)[0], marks)
 
 
-def contradiction(
-    own_since: int, own_mark: Callable[[Mark], Mark | None], theirs: Lineage | None
-) -> Mark | None:
+def find_mismatch(
+    own_since: int, own_checkpoint: Callable[[Checkpoint], Checkpoint | None], theirs: LogChecksums | None
+) -> Checkpoint | None:
     """Return the first of the peer's checkpoints that proves that the logs differ, or None.
 
     Args:
@@ -147,8 +149,8 @@ def contradiction(
     """
     if theirs is None or theirs.since != own_since:
         return None
-    for mark in theirs.marks:
-        own = own_mark(mark)
-        if own is not None and own.term == mark.term and own.value != mark.value:
-            return mark
+    for checkpoint in theirs.checkpoints:
+        own = own_checkpoint(checkpoint)
+        if own is not None and own.term == checkpoint.term and own.value != checkpoint.value:
+            return checkpoint
     return None

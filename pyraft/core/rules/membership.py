@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from ..._addresses import shown
+from ..._addresses import display_name
 from ...configuration import Configuration, Server, Suffrage, check_configuration
 from ...errors import ConfigError, QuorumLossError
 
@@ -42,14 +42,14 @@ class Configurations:
         return self
 
     @classmethod
-    def of_snapshot(cls, configuration: Configuration, index: int) -> Configurations:
+    def from_snapshot(cls, configuration: Configuration, index: int) -> Configurations:
         """Return the state for a snapshot's configuration, which is always committed."""
         return cls(configuration, index, configuration, index)
 
     def with_snapshot(self, configuration: Configuration, index: int) -> Configurations:
         """Return the state after a snapshot replaces a prefix of the log and later entries are kept."""
         if self.latest_index <= index:
-            return Configurations.of_snapshot(configuration, index)
+            return Configurations.from_snapshot(configuration, index)
         if self.committed_index <= index:
             return Configurations(self.latest, self.latest_index, configuration, index)
         return self
@@ -111,7 +111,7 @@ def next_configuration(current: Configuration, index: int, change: MembershipCha
             f"{change}: configuration changed since {change.prev_index} (latest is {index}). Read it again "
             "with get_configuration(), and retry with its index if the change is still needed"
         )
-    servers = _changed(current, change)
+    servers = _apply_change(current, change)
     try:
         after = Configuration(servers)
         check_configuration(after)
@@ -130,32 +130,32 @@ def quorum_loss(
 ) -> QuorumLossError:
     """Return the error for a change that needs the ``unreachable`` voters for a quorum of ``after``."""
     verb = "remove" if change.kind is Change.REMOVE_SERVER else "demote"
-    remaining = ", ".join([shown(voter.id) for voter in after.voters])
-    missing = ", ".join([shown(id) for id in unreachable])
+    remaining = ", ".join([display_name(voter.id) for voter in after.voters])
+    missing = ", ".join([display_name(id) for id in unreachable])
     return QuorumLossError(
-        f"cannot {verb} voter {shown(change.id)}: the cluster would lose quorum (remaining voters: {remaining}; "
+        f"cannot {verb} voter {display_name(change.id)}: the cluster would lose quorum (remaining voters: {remaining}; "
         f"unreachable: {missing}). Nothing was changed. Restart {missing}, or call "
         f"remove_server({unreachable[0]!r}) first"
     )
 
 
-def _changed(current: Configuration, change: MembershipChange) -> tuple[Server, ...]:
+def _apply_change(current: Configuration, change: MembershipChange) -> tuple[Server, ...]:
     known = current.find(change.id)
     if change.kind is Change.ADD_VOTER:
-        return _with(current, Server(change.id, change.address))
+        return _with_server(current, Server(change.id, change.address))
     if change.kind is Change.ADD_NONVOTER:
         # An existing voter stays a voter; the call then only changes its address.
         suffrage = known.suffrage if known is not None else Suffrage.NONVOTER
-        return _with(current, Server(change.id, change.address, suffrage))
+        return _with_server(current, Server(change.id, change.address, suffrage))
     if known is None:
         members = ", ".join(server.id for server in current.servers)
         raise ConfigError(f"{change}: there is no server {change.id!r}; the members are {members}")
     if change.kind is Change.DEMOTE_VOTER:
-        return _with(current, Server(change.id, change.address or known.address, Suffrage.NONVOTER))
+        return _with_server(current, Server(change.id, change.address or known.address, Suffrage.NONVOTER))
     return tuple(server for server in current.servers if server.id != change.id)
 
 
-def _with(current: Configuration, changed: Server) -> tuple[Server, ...]:
+def _with_server(current: Configuration, changed: Server) -> tuple[Server, ...]:
     """Return the servers with ``changed`` replacing the one that has its ID, or appended if there is none."""
     if current.find(changed.id) is None:
         return (*current.servers, changed)

@@ -14,26 +14,26 @@ from collections.abc import Mapping
 from math import inf
 
 from .membership import Configurations
-from .timing import majority_contact
+from .timing import quorum_contact
 
-SLOWEST_CLOCK = 0.8
+CLOCK_DRIFT_FACTOR = 0.8
 """The fraction of a grant that the leader relies on.
 
 ``adjtimex`` can slew each clock by 10% in either direction, so the worst rate ratio is 0.9 / 1.1 = 0.82.
 """
 
 
-def lease_seconds(promised: float, longest: float) -> float:
+def lease_seconds(granted: float, limit: float) -> float:
     """Return how many seconds the leader may rely on a grant, measured from when it sent the request.
 
     Args:
         granted: The duration of the grant in seconds.
         limit: The number of seconds without a response after which the leader steps down.
     """
-    return min(promised * SLOWEST_CLOCK, longest)
+    return min(granted * CLOCK_DRIFT_FACTOR, limit)
 
 
-def lease_ends(configurations: Configurations, leader: str, promises: Mapping[str, float]) -> float:
+def read_lease_expiry(configurations: Configurations, leader: str, grants: Mapping[str, float]) -> float:
     """Return the time until which no other leader can be elected, or ``-inf`` if there is no lease.
 
     Any new leader needs a quorum of votes, and that quorum intersects the quorum that granted the lease,
@@ -49,4 +49,4 @@ def lease_ends(configurations: Configurations, leader: str, promises: Mapping[st
         return -inf
     if all(voter.id != leader for voter in voters):
         return -inf
-    return majority_contact([inf if voter.id == leader else promises.get(voter.id, -inf) for voter in voters])
+    return quorum_contact([inf if voter.id == leader else grants.get(voter.id, -inf) for voter in voters])

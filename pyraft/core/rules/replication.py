@@ -47,7 +47,7 @@ def count_already_stored(
     return len(entries)
 
 
-def went_another_way(snapshot: LogPosition, index: int, term: int) -> bool:
+def has_diverged(snapshot: LogPosition, index: int, term: int) -> bool:
     """Return whether a log with an entry of ``term`` at ``index`` has diverged from ``snapshot``.
 
     Terms never decrease along a log (§5.3), so an earlier entry with a higher term also proves divergence. A

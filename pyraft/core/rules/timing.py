@@ -10,16 +10,16 @@ from .election import majority
 if TYPE_CHECKING:
     import random
 
-SHORTEST_BACK_OFF = 0.01
+MIN_BACKOFF = 0.01
 """The delay in seconds before the first retry of a failed request."""
 
 
-def randomized(shortest: float, rng: random.Random) -> float:
+def randomized(minimum: float, rng: random.Random) -> float:
     """Return a random duration in ``[minimum, 2 * minimum)``.
 
     Randomized timeouts make split votes rare and quick to resolve (§5.2).
     """
-    return shortest * (1.0 + rng.random())
+    return minimum * (1.0 + rng.random())
 
 
 def heartbeat_interval(heartbeat_timeout: float, rng: random.Random) -> float:
@@ -27,14 +27,14 @@ def heartbeat_interval(heartbeat_timeout: float, rng: random.Random) -> float:
     return randomized(heartbeat_timeout / 10, rng)
 
 
-def back_off(failures: int, longest: float) -> float:
+def backoff_delay(failures: int, maximum: float) -> float:
     """Return the retry delay in seconds after consecutive ``failures``, doubling each time up to a maximum."""
     if failures <= 0:
         return 0.0
-    return float(min(longest, SHORTEST_BACK_OFF * 2 ** min(failures - 1, 16)))
+    return float(min(maximum, MIN_BACKOFF * 2 ** min(failures - 1, 16)))
 
 
-def majority_contact(contacts: Collection[float]) -> float:
+def quorum_contact(contacts: Collection[float]) -> float:
     """Return the latest time that a quorum of ``contacts`` is at or after.
 
     Args:
@@ -46,7 +46,7 @@ def majority_contact(contacts: Collection[float]) -> float:
     return ordered[majority(len(ordered)) - 1]
 
 
-def lease_ends_at(contacts: Collection[float], lease: float) -> float:
+def check_quorum_deadline(contacts: Collection[float], lease: float) -> float:
     """Return the time at which the leader must step down unless more voters respond.
 
     Source: dissertation §6.2 (a leader that cannot reach a quorum steps down) and §6.4.1 (time is measured
@@ -57,4 +57,4 @@ def lease_ends_at(contacts: Collection[float], lease: float) -> float:
             responded to. The leader passes the current time for itself.
         lease: The number of seconds for which a response counts as recent.
     """
-    return majority_contact(contacts) + lease
+    return quorum_contact(contacts) + lease

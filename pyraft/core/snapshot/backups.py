@@ -14,7 +14,7 @@ from ...errors import RaftError, SnapshotFailedError
 from ...futures import SnapshotFuture
 from ...runtime.threads import Task
 from ...snapshots.base import SnapshotMeta
-from ..services import Parts
+from ..services import NodeServices
 
 if TYPE_CHECKING:
     from .snapshotter import Snapshotter
@@ -23,21 +23,21 @@ if TYPE_CHECKING:
 class Backups:
     """The backups that one server is writing. ``start`` and ``stop`` never block."""
 
-    def __init__(self, node: Parts, snapshotter: Snapshotter) -> None:
+    def __init__(self, node: NodeServices, snapshotter: Snapshotter) -> None:
         self._node = node
         self._snapshotter = snapshotter
-        self._under_way: dict[SnapshotFuture, Task | None] = {}  # the thread of each backup, by future
-        self._is_ending = False
+        self._in_progress: dict[SnapshotFuture, Task | None] = {}  # the thread of each backup, by future
+        self._is_stopping = False
 
-    def begin(self, target: str | BinaryIO, future: SnapshotFuture) -> None:
+    def start(self, target: str | BinaryIO, future: SnapshotFuture) -> None:
         """Start a backup to the path or file ``target``. ``future`` resolves to the snapshot metadata."""
         taken = SnapshotFuture(self._node.runtime)
-        taken.add_done_callback(partial(self._copy, target, future, taken))
-        self._snapshotter.ask(taken)
+        taken.add_done_callback(partial(self._on_snapshot_taken, target, future, taken))
+        self._snapshotter.request(taken)
 
     def stop(self) -> None:
         """Abort the backups that are in progress."""
-        self._is_ending = True
+        self._is_stopping = True
 
     def join(self, deadline: float) -> Task | None:
         """Wait for the backup threads until ``deadline``, and fail the future of each one that is stuck.
@@ -46,26 +46,26 @@ class Backups:
             One of the threads that are stuck writing to the user's file, or None.
         """
         stuck = None
-        for future, task in list(self._under_way.items()):
+        for future, task in list(self._in_progress.items()):
             if task is not None and not task.join(max(deadline - self._node.runtime.now(), 0.1)):
                 stuck = task
                 self._node.notifier.fail([future], self._node.shut_down_error)
         return stuck
 
-    def _copy(
+    def _on_snapshot_taken(
         self, target: str | BinaryIO, future: SnapshotFuture, taken: SnapshotFuture, _: Future[SnapshotMeta]
     ) -> None:
         """Start the backup thread once the snapshot is taken, or fail ``future`` if taking it failed.
 
         Runs on the thread that completes ``taken``, which must not be blocked.
         """
-        error = self._node.shut_down_error() if self._is_ending else taken.exception()
+        error = self._node.shut_down_error() if self._is_stopping else taken.exception()
         if error is not None:
             future.try_set_exception(error)
             return
-        self._under_way[future] = None
+        self._in_progress[future] = None
         run = partial(self._run, target, future, taken)
-        self._under_way[future] = self._node.runtime.spawn(f"pyraft-{self._node.id}-backup", run)
+        self._in_progress[future] = self._node.runtime.spawn(f"pyraft-{self._node.id}-backup", run)
 
     def _run(self, target: str | BinaryIO, future: SnapshotFuture, taken: SnapshotFuture) -> None:
         """Copy the snapshot to ``target`` and complete ``future``. Runs on the backup thread."""
@@ -76,9 +76,9 @@ class Backups:
         try:
             with taken.open() as state:
                 if isinstance(target, str):
-                    save_backup(meta, state, target, self._check)
+                    save_backup(meta, state, target, self._raise_if_stopping)
                 else:
-                    write_backup(meta, state, target, self._check)
+                    write_backup(meta, state, target, self._raise_if_stopping)
         except RaftError as error:
             self._node.notifier.fail_one(future, error)
         except BaseException as raised:  # a user-provided file may raise anything
@@ -89,9 +89,9 @@ class Backups:
             self._node.log.info("backup written index=%d bytes=%d", meta.index, meta.size)
             future.opener = taken.opener
             self._node.notifier.resolve(future, meta)
-        self._under_way.pop(future, None)
+        self._in_progress.pop(future, None)
 
-    def _check(self) -> None:
+    def _raise_if_stopping(self) -> None:
         """Raise ``RaftError`` if the server is stopping."""
-        if self._is_ending:
+        if self._is_stopping:
             raise self._node.shut_down_error()

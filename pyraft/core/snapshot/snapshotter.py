@@ -25,23 +25,23 @@ from ...errors import (
 from ...futures import RaftFuture, SnapshotFuture
 from ...runtime.threads import Inbox
 from ...snapshots.base import SnapshotMeta, SnapshotStore
-from ..apply.events import Captured
+from ..apply.events import CapturedState
 from ..apply.persist import release, write_snapshot
 from ..rules.election import LogPosition
-from ..services import Parts
-from ..state.events import RestoreEnded, SnapshotTaken
+from ..services import NodeServices
+from ..state.events import RestoreFailed, SnapshotTaken
 from .schedule import SnapshotSchedule
-from .startup import OTHER_MEMBERS, position_of
-from .user_restore import OutsideSnapshots, Restoring
+from .startup import OTHER_MEMBERS, snapshot_position
+from .user_restore import UserRestoreRequest, UserRestoreWriter
 
 _T = TypeVar("_T")
 
 
-class _Asked(NamedTuple):
+class _Requested(NamedTuple):
     """A wake-up: a snapshot or a user restore has been requested."""
 
 
-class _Answer(NamedTuple):
+class _Result(NamedTuple):
     result: Any
 
 
@@ -49,7 +49,7 @@ class _Grown(NamedTuple):
     """A wake-up: the log has crossed the byte threshold."""
 
 
-class _Wanted(NamedTuple):
+class _NeededByPeer(NamedTuple):
     """A wake-up: a peer needs a snapshot, and none is readable."""
 
 
@@ -68,70 +68,70 @@ class Snapshotter:
     ``request_for_peer`` and ``stop`` never block.
     """
 
-    def __init__(self, node: Parts, store: SnapshotStore, log_directory: object) -> None:
+    def __init__(self, node: NodeServices, store: SnapshotStore, log_directory: object) -> None:
         self._node = node
         self._store = store
         self._schedule = SnapshotSchedule(node, store, log_directory)
         self._inbox: Inbox = node.runtime.inbox(f"{node.id}-snap")
-        self._asked: deque[SnapshotFuture] = deque()  # accessed from any thread
-        self._restores: deque[Restoring] = deque()  # accessed from any thread
+        self._requests: deque[SnapshotFuture] = deque()  # accessed from any thread
+        self._restores: deque[UserRestoreRequest] = deque()  # accessed from any thread
         self._served: list[SnapshotFuture] = []  # the futures for the snapshot in progress
         self._stopping = False
         self._taken = 0  # the index of the newest snapshot taken here
-        self._is_ending = False  # set by any thread
+        self._stop_requested = False  # set by any thread
         self._is_persisting = False  # whether user code is running, which may never return
-        self._outside = OutsideSnapshots(
+        self._restore_writer = UserRestoreWriter(
             node,
             store,
-            answer=lambda result: self._inbox.put(_Answer(result)),
-            wait=self._wait_for_answer,
-            is_ending=lambda: self._is_ending,
+            post_result=lambda result: self._inbox.put(_Result(result)),
+            wait=self._wait_for_result,
+            is_stopping=lambda: self._stop_requested,
         )
         self._restoring: RaftFuture[None] | None = None  # the active restore; its reader may never return
-        self._given_up: RaftFuture[None] | None = None  # a restore that the leader has aborted
-        self._keeps = True  # False if the store turns out to discard snapshots
+        self._aborted: RaftFuture[None] | None = None  # a restore that the leader has aborted
+        self._store_retains = True  # False if the store turns out to discard snapshots
 
     # -- called from other threads --
 
-    def ask(self, future: SnapshotFuture) -> None:
+    def request(self, future: SnapshotFuture) -> None:
         """Request a snapshot. ``future`` resolves to its metadata."""
-        self._asked.append(future)
-        self._inbox.put(_Asked())
+        self._requests.append(future)
+        self._inbox.put(_Requested())
         if self._is_stuck:
-            self._refuse_asked(_still_reading)
+            self._fail_queued(_reader_blocked_error)
 
-    def restore(self, restoring: Restoring) -> None:
+    def restore(self, restoring: UserRestoreRequest) -> None:
         """Request a user restore, which succeeds only if this server is the leader."""
         self._restores.append(restoring)
-        self._inbox.put(_Asked())
+        self._inbox.put(_Requested())
         if self._is_stuck:
-            self._refuse_asked(_still_reading)
+            self._fail_queued(_reader_blocked_error)
 
-    def give_up_reading(self) -> None:
+    def abort_restore(self) -> None:
         """Mark the active restore as aborted, and fail the requests that its reader may block forever."""
-        self._given_up = self._restoring
+        self._aborted = self._restoring
         if self._is_stuck:
-            self._refuse_asked(_still_reading)
+            self._fail_queued(_reader_blocked_error)
 
     @property
-    def is_writing(self) -> bool:
+    def is_in_user_code(self) -> bool:
         """Whether the thread is running user code, which may never return."""
-        return self._is_persisting or self._outside.is_reading
+        return self._is_persisting or self._restore_writer.is_reading
 
     @property
-    def calls(self) -> str:
+    def current_call(self) -> str:
         """A description of the user code that runs while ``is_in_user_code`` is true, for error messages."""
         return "FSMSnapshot.persist" if self._restoring is None else "the reader passed to Raft.restore"
 
     @property
     def _is_stuck(self) -> bool:
-        return self._restoring is not None and self._restoring is self._given_up
+        return self._restoring is not None and self._restoring is self._aborted
 
-    def want(self) -> None:
+    def request_for_peer(self) -> None:
         """Request a new snapshot because a peer needs one and none is readable."""
-        self._inbox.put(_Wanted())
+        self._inbox.put(_NeededByPeer())
 
-    def has_applied(self) -> None:
+    def on_applied(self) -> None:
         """Wake the thread if the log has crossed the byte threshold. Called when the FSM has made progress."""
         if self._schedule.has_grown():
             self._inbox.put(_Grown())
@@ -142,7 +142,7 @@ class Snapshotter:
 
     def stop(self) -> None:
         """Stop the thread after the snapshot that it is writing. An active user restore is aborted."""
-        self._is_ending = True
+        self._stop_requested = True
         self._inbox.put(_Stop())
 
     def opener(self, meta: SnapshotMeta) -> Callable[[], BinaryIO]:
@@ -156,7 +156,7 @@ class Snapshotter:
             # A leader that gets no response sends the snapshot again, and if few snapshots are retained, the
             # second copy displaces the first. Snapshots at the same position have the same content.
             for other in self._store.list():
-                if other.id != meta.id and position_of(other) == position_of(meta):
+                if other.id != meta.id and snapshot_position(other) == snapshot_position(meta):
                     return self._store.open(other.id)[1]
             raise
 
@@ -194,65 +194,65 @@ class Snapshotter:
             raise
         except Exception as error:
             raise StorageError(f"failed to read the snapshot store: {error!r}") from error
-        self.want()
+        self.request_for_peer()
         raise StorageError("no snapshot is available to send; a new one has been requested")
 
     def abandon(self) -> None:
         """Fail all pending futures on behalf of a snapshot thread that is stuck in user code."""
         self._stopping = True
         self._inbox.close(self._dispose)
-        self._refuse_everybody()
+        self._fail_all()
 
     # -- snapshot thread --
 
     def run(self) -> None:
         """Process events until the snapshotter is stopped."""
         try:
-            look_at = self._schedule.begin(self._newest)
+            check_at = self._schedule.start(self._newest)
             while not self._stopping:
-                event = self._inbox.take(look_at)
+                event = self._inbox.take(check_at)
                 if isinstance(event, _Stop):
                     return
-                if isinstance(event, _Wanted):
+                if isinstance(event, _NeededByPeer):
                     self._take_for_all(newer_than=0)  # the existing snapshot is unusable
                 elif event is None or isinstance(event, _Grown):
-                    self._look()
-                self._serve_asked()
+                    self._check_schedule()
+                self._serve_requests()
                 if isinstance(event, _Reconfigured):
-                    self._schedule.set_alarm(self._newest)
+                    self._schedule.reset_threshold(self._newest)
                 if event is None or isinstance(event, _Reconfigured):
-                    look_at = self._schedule.next_look()
+                    check_at = self._schedule.next_check()
         finally:
             self._inbox.close(self._dispose)
-            self._refuse_everybody()
+            self._fail_all()
 
-    def _look(self) -> None:
-        self._schedule.look_at_disks()
-        if not self._keeps:
+    def _check_schedule(self) -> None:
+        self._schedule.check_disks()
+        if not self._store_retains:
             return
         if self._schedule.is_due(self._newest):
             self._take_for_all(self._newest)
-            self.has_applied()  # the log may have grown in the meantime
+            self.on_applied()  # the log may have grown in the meantime
         else:
-            self._schedule.set_alarm(self._newest)
+            self._schedule.reset_threshold(self._newest)
 
-    def _serve_asked(self) -> None:
+    def _serve_requests(self) -> None:
         """Serve all queued requests, including those that arrived while this thread was busy."""
-        while (self._restores or self._asked) and not self._stopping:
-            for restore in _taken_from(self._restores):
+        while (self._restores or self._requests) and not self._stopping:
+            for restore in _drain(self._restores):
                 self._restore(restore)
-            if self._asked and not self._stopping:
+            if self._requests and not self._stopping:
                 self._take_for_all(self._newest)
 
-    def _everybody(self) -> list[SnapshotFuture]:
-        return list(_taken_from(self._asked))
+    def _drain_requests(self) -> list[SnapshotFuture]:
+        return list(_drain(self._requests))
 
-    def _refuse_asked(self, why: Callable[[], RaftError]) -> None:
-        restores = [restore.future for restore in _taken_from(self._restores)]
-        self._node.notifier.fail([*restores, *self._everybody()], why)
+    def _fail_queued(self, make_error: Callable[[], RaftError]) -> None:
+        restores = [restore.future for restore in _drain(self._restores)]
+        self._node.notifier.fail([*restores, *self._drain_requests()], make_error)
 
-    def _refuse_everybody(self) -> None:
-        self._refuse_asked(self._node.shut_down_error)
+    def _fail_all(self) -> None:
+        self._fail_queued(self._node.shut_down_error)
         self._node.notifier.fail(self._served, self._node.shut_down_error)
         if self._restoring is not None:
             self._node.notifier.fail([self._restoring], self._node.shut_down_error)
@@ -271,19 +271,19 @@ class Snapshotter:
             try:
                 self._take(newer_than)
             except NothingNewToSnapshotError:
-                if self._served and not self._give_newest(newer_than):
+                if self._served and not self._resolve_with_newest(newer_than):
                     self._take(0)
         except RaftError as error:
             if isinstance(error, SnapshotFailedError):
-                self._node.problems.note("snapshot", f"failed to take a snapshot: {error}")
+                self._node.problems.set_problem("snapshot", f"failed to take a snapshot: {error}")
             served, self._served = self._served, []
             for future in served:
                 self._node.notifier.fail_one(future, error)
             if not served and not isinstance(error, NothingNewToSnapshotError | RaftShutdownError):
                 self._node.log.error("failed to take a snapshot: %s", error)
-        self._schedule.tried(self._newest, self._newest > before)
+        self._schedule.record_attempt(self._newest, self._newest > before)
 
-    def _give_newest(self, newest: int) -> bool:
+    def _resolve_with_newest(self, newest: int) -> bool:
         """Resolve the waiting futures with the snapshot at ``newest``, or return False if unreadable."""
         for meta in self._store.list():
             if meta.index == newest:
@@ -303,7 +303,7 @@ class Snapshotter:
         """
         # Collect the requests before the capture. A later request may follow a write that this snapshot does
         # not contain.
-        self._served += self._everybody()
+        self._served += self._drain_requests()
         captured = self._capture(newer_than)
         began = self._node.runtime.now()
         self._is_persisting = True
@@ -312,11 +312,11 @@ class Snapshotter:
                 self._store,
                 captured,
                 self._node.transport,
-                self._node.state.log.checksum.upto(LogPosition(captured.term, captured.index)),
+                self._node.state.log.checksum.encode_prefix(LogPosition(captured.term, captured.index)),
             )
         finally:
             self._is_persisting = False
-        self._node.problems.note("snapshot", None)
+        self._node.problems.set_problem("snapshot", None)
         took = self._node.runtime.now() - began
         self._node.metrics.snapshot_seconds.add(took)
         self._node.log.info(
@@ -333,25 +333,25 @@ class Snapshotter:
 
     def _finisher(self, meta: SnapshotMeta) -> Callable[[], None]:
         """Take over the waiting futures, and return a function that resolves them with ``meta``."""
-        asked, self._served = self._served, []
+        futures, self._served = self._served, []
 
         def finish() -> None:
-            for future in asked:
+            for future in futures:
                 future.opener = self.opener(meta)
                 self._node.notifier.resolve(future, meta)
 
         return finish
 
-    def _capture(self, newer_than: int) -> Captured:
+    def _capture(self, newer_than: int) -> CapturedState:
         node = self._node
-        node.fsm.capture(newer_than, lambda result: self._inbox.put(_Answer(result)))
-        captured: Captured = self._wait_for_answer()
+        node.fsm.capture(newer_than, lambda result: self._inbox.put(_Result(result)))
+        captured: CapturedState = self._wait_for_result()
         return captured
 
-    def _wait_for_answer(self) -> Any:
+    def _wait_for_result(self) -> Any:
         while True:
             event = self._inbox.take(None)
-            if isinstance(event, _Answer):
+            if isinstance(event, _Result):
                 if isinstance(event.result, RaftError):
                     raise event.result
                 return event.result
@@ -369,39 +369,39 @@ class Snapshotter:
             raise StorageError(f"the snapshot store failed to list its snapshots: {error!r}") from error
         # A newer snapshot from a leader may have displaced it, which does not mean that the store discards
         # snapshots.
-        self._keeps = any(other.index >= meta.index for other in kept)
+        self._store_retains = any(other.index >= meta.index for other in kept)
         return any(other.id == meta.id for other in kept)
 
     # -- user restore --
 
-    def _restore(self, event: Restoring) -> None:
+    def _restore(self, event: UserRestoreRequest) -> None:
         """Run a user restore. If it fails, notify the leader and fail its future."""
         self._restoring = event.future
         try:
-            self._outside.restore(event)
+            self._restore_writer.restore(event)
         except Exception as raised:
             error = raised
             if not isinstance(raised, RaftError):  # a user-provided store may raise anything
                 error = StorageError(f"the snapshot store failed to store the snapshot: {raised!r}")
-            self._node.inbox.put(RestoreEnded(event.future))
+            self._node.inbox.put(RestoreFailed(event.future))
             self._node.notifier.fail_one(event.future, error)
         self._restoring = None
 
     def _dispose(self, event: Any) -> None:
-        if isinstance(event, _Asked):
-            self._refuse_asked(self._node.shut_down_error)
-        elif isinstance(event, _Answer) and isinstance(event.result, Captured):
+        if isinstance(event, _Requested):
+            self._fail_queued(self._node.shut_down_error)
+        elif isinstance(event, _Result) and isinstance(event.result, CapturedState):
             release(event.result)  # it will never be written
 
 
-def _taken_from(queue: deque[_T]) -> Iterator[_T]:
+def _drain(queue: deque[_T]) -> Iterator[_T]:
     """Pop and yield the items of ``queue``. Each item goes to exactly one thread."""
     with suppress(IndexError):
         while True:
             yield queue.popleft()
 
 
-def _still_reading() -> EnqueueTimeoutError:
+def _reader_blocked_error() -> EnqueueTimeoutError:
     return EnqueueTimeoutError(
         "the reader of an earlier Raft.restore call is still blocked; wait for it to return, or unblock it"
     )

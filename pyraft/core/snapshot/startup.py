@@ -65,35 +65,35 @@ def restore_newest(
     except Exception as error:
         raise StorageError(f"the snapshot store failed to list its snapshots: {error!r}") from error
     reasons = []
-    damaged: list[SnapshotMeta] = []
+    unusable: list[SnapshotMeta] = []
     is_touched = False  # whether the FSM may have loaded part of a snapshot
-    passed_over: dict[LogPosition, Configuration] = {}
-    refused: tuple[LogPosition, FSMFailedError] | None = None  # the newest snapshot that the FSM rejected
+    skipped: dict[LogPosition, Configuration] = {}
+    rejected: tuple[LogPosition, FSMFailedError] | None = None  # the newest snapshot that the FSM rejected
     for meta in metas:
-        if _is_overtaken(meta, log_store):
+        if _is_superseded(meta, log_store):
             _log.warning("skipping snapshot=%s: the cluster continued without it [id=%s]", meta.id, server_id)
             continue
         try:
-            members = passed_over.get(position_of(meta), meta.configuration)
+            members = skipped.get(snapshot_position(meta), meta.configuration)
             if members != meta.configuration and not with_any_members:
                 raise CorruptStoreError(OTHER_MEMBERS)
             _restore(store, fsm, meta)
         except RaftError as error:
             _log.error("failed to restore snapshot=%s: %s [id=%s]", meta.id, error, server_id)
             reasons.append(f"{meta.id}: {error}")
-            damaged.append(meta)
+            unusable.append(meta)
             is_touched = is_touched or isinstance(error, FSMFailedError)
-            passed_over.setdefault(position_of(meta), meta.configuration)
-            if refused is None and isinstance(error, FSMFailedError) and not _could_not_read(error):
-                refused = position_of(meta), error
+            skipped.setdefault(snapshot_position(meta), meta.configuration)
+            if rejected is None and isinstance(error, FSMFailedError) and not _is_read_error(error):
+                rejected = snapshot_position(meta), error
             continue
-        if refused is not None and not _leads_on(log_store, meta, refused[0]):
-            raise refused[1]
+        if rejected is not None and not _log_reaches(log_store, meta, rejected[0]):
+            raise rejected[1]
         _log.info("restored snapshot=%s index=%d [id=%s]", meta.id, meta.index, server_id)
         return meta
-    if refused is not None:  # no data is lost, so do not advise clearing the directory
-        raise refused[1]
-    if reasons and (is_touched or not _is_whole(log_store, () if with_any_members else damaged)):
+    if rejected is not None:  # no data is lost, so do not advise clearing the directory
+        raise rejected[1]
+    if reasons and (is_touched or not _is_log_complete(log_store, () if with_any_members else unusable)):
         why = "; ".join(reasons)
         advice = "" if REJOIN in why else f". {REJOIN}"
         raise CorruptStoreError(
@@ -103,7 +103,7 @@ def restore_newest(
     return None
 
 
-def _could_not_read(failure: FSMFailedError) -> bool:
+def _is_read_error(failure: FSMFailedError) -> bool:
     """Return whether the FSM failed only because the snapshot reader detected corrupt data."""
     cause = failure.__cause__
     while cause is not None and not isinstance(cause, RaftError):
@@ -111,7 +111,7 @@ def _could_not_read(failure: FSMFailedError) -> bool:
     return cause is not None
 
 
-def _is_whole(log_store: LogStore, snapshots: Sequence[SnapshotMeta]) -> bool:
+def _is_log_complete(log_store: LogStore, snapshots: Sequence[SnapshotMeta]) -> bool:
     """Return whether the log is uncompacted and contains the configuration of each of ``snapshots``.
 
     A configuration written by a recovery is not in the log. ``check_reaches`` verifies later that the log is
@@ -130,12 +130,12 @@ def _is_whole(log_store: LogStore, snapshots: Sequence[SnapshotMeta]) -> bool:
     )
 
 
-def _leads_on(log_store: LogStore, meta: SnapshotMeta, beyond: LogPosition) -> bool:
+def _log_reaches(log_store: LogStore, meta: SnapshotMeta, beyond: LogPosition) -> bool:
     """Return whether the snapshot ``meta`` and the log that follows it together reach ``beyond``."""
     with _log_errors():
         first, last = log_store.first_index(), log_store.last_index()
         if not last or first > meta.index + 1:
-            return position_of(meta) >= beyond
+            return snapshot_position(meta) >= beyond
         return LogPosition(log_store.get_log(last).term, last) >= beyond
 
 
@@ -149,7 +149,7 @@ def _log_errors() -> Iterator[None]:
         raise StorageError(f"failed to read the log store: {error!r}") from error
 
 
-def position_of(meta: SnapshotMeta) -> LogPosition:
+def snapshot_position(meta: SnapshotMeta) -> LogPosition:
     """Return the position of the last entry that the snapshot covers."""
     return LogPosition(meta.term, meta.index)
 
@@ -172,24 +172,26 @@ def check_reaches(
         CorruptStoreError: If state after the restored snapshot is lost.
     """
     for meta in store.list():
-        if position_of(meta) > last and not _is_overtaken(meta, log_store):
-            raise _lost(f"snapshot {meta.id} (entry {meta.index}) cannot be restored", last)
+        if snapshot_position(meta) > last and not _is_superseded(meta, log_store):
+            raise _lost_state_error(f"snapshot {meta.id} (entry {meta.index}) cannot be restored", last)
     for term, index in store.unreadable():
         position = LogPosition(term, index)
         if position > last:
-            raise _lost(f"the snapshot at entry {index}, term {term}, cannot be read", last)
-        if restored is not None and position == position_of(restored):
-            raise _lost(f"snapshot {restored.id} is not the newest at its index: {OTHER_MEMBERS}", last)
+            raise _lost_state_error(f"the snapshot at entry {index}, term {term}, cannot be read", last)
+        if restored is not None and position == snapshot_position(restored):
+            raise _lost_state_error(
+                f"snapshot {restored.id} is not the newest at its index: {OTHER_MEMBERS}", last
+            )
 
 
-def _lost(what: str, last: LogPosition) -> CorruptStoreError:
+def _lost_state_error(what: str, last: LogPosition) -> CorruptStoreError:
     return CorruptStoreError(
         f"{what}, and the usable snapshot and log end at entry {last.index}, so the state after that is "
         f"lost. Restore the snapshot from a backup. {REJOIN}"
     )
 
 
-def _is_overtaken(meta: SnapshotMeta, log_store: LogStore) -> bool:
+def _is_superseded(meta: SnapshotMeta, log_store: LogStore) -> bool:
     """Return whether the log has continued in a later term without the snapshot ``meta``.
 
     Usually such a snapshot is from ``Raft.restore`` and became durable here only after this server had

@@ -11,19 +11,19 @@ from ...fsm import FSMSnapshot
 from ...futures import RaftFuture
 from ...snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
 from ..apply.persist import cancel, copy_all, persist
-from ..apply.staged_restore import Draft, Trial
-from ..services import Parts
-from ..state.events import LeaderQuestion, RestoreAsked, RestorePlace, RestoreRead, RestoreWritten
+from ..apply.staged_restore import StagedRestore, StagedSnapshot
+from ..services import NodeServices
+from ..state.events import LeaderQuery, RestorePosition, RestoreReceived, RestoreRequested, RestoreWritten
 
 if TYPE_CHECKING:
     from ...snapshots.backup_file import Source
 
-LARGEST_INDEX = 1 << 62
+MAX_RESTORE_INDEX = 1 << 62
 """The highest index that a restored snapshot may have. It leaves enough indexes for the entries that follow."""
 
 
 @dataclass(frozen=True, slots=True)
-class Restoring:
+class UserRestoreRequest:
     """A request to replace the state of the cluster with a user-provided snapshot.
 
     Attributes:
@@ -37,16 +37,16 @@ class Restoring:
     deadline: float | None
 
 
-class OutsideSnapshots:
+class UserRestoreWriter:
     """The writer of user-provided snapshots to the snapshot store. Snapshot thread only."""
 
     def __init__(
         self,
-        node: Parts,
+        node: NodeServices,
         store: SnapshotStore,
-        answer: Callable[[Any], None],
+        post_result: Callable[[Any], None],
         wait: Callable[[], Any],
-        is_ending: Callable[[], bool],
+        is_stopping: Callable[[], bool],
     ) -> None:
         """Initialize the writer.
 
@@ -58,12 +58,12 @@ class OutsideSnapshots:
         """
         self._node = node
         self._store = store
-        self._answer = answer
+        self._post_result = post_result
         self._wait = wait
-        self._is_ending = is_ending
+        self._is_stopping = is_stopping
         self.is_reading = False  # whether the user's reader is running, which may never return
 
-    def restore(self, event: Restoring) -> None:
+    def restore(self, event: UserRestoreRequest) -> None:
         """Restore the cluster from the requested snapshot.
 
         Raises:
@@ -78,77 +78,86 @@ class OutsideSnapshots:
                 self._restore(event, event.meta, cast(BinaryIO, event.source))
                 return
             with opened(event.source) as file:
-                self._check_first(file, event.future)
+                self._verify_backup(file, event.future)
                 meta, state = read_backup(file)
-                if meta.index > LARGEST_INDEX:
+                if meta.index > MAX_RESTORE_INDEX:
                     raise SnapshotFailedError(f"the backup's index {meta.index} is too large for a log index")
                 self._restore(event, meta, state)
         finally:
             self.is_reading = False
 
-    def _check_first(self, file: BinaryIO, future: RaftFuture[None]) -> None:
+    def _verify_backup(self, file: BinaryIO, future: RaftFuture[None]) -> None:
         """Verify the entire backup, if the file is seekable, before the restore starts to hold back commands."""
         from ...snapshots.backup_file import check_backup
 
         try:
-            place = file.tell() if file.seekable() else None
+            offset = file.tell() if file.seekable() else None
         except Exception:  # a user-provided file may raise anything
-            place = None
-        if place is not None:
-            check_backup(file, lambda: self._check_wanted(future))
-            file.seek(place)
+            offset = None
+        if offset is not None:
+            check_backup(file, lambda: self._raise_if_aborted(future))
+            file.seek(offset)
 
-    def _restore(self, event: Restoring, meta: SnapshotMeta, source: BinaryIO) -> None:
-        place = self._ask_main(lambda answer: RestoreAsked(answer, meta, event.future, event.deadline))
-        sink = Draft(self._begin(place))
+    def _restore(self, event: UserRestoreRequest, meta: SnapshotMeta, source: BinaryIO) -> None:
+        position = self._call_leader(
+            lambda answer: RestoreRequested(answer, meta, event.future, event.deadline)
+        )
+        sink = StagedSnapshot(self._create_sink(position))
         try:
-            size = copy_all(source, sink, meta.size, lambda: self._check_wanted(event.future))
-            sink.lineage = place.lineage
+            size = copy_all(source, sink, meta.size, lambda: self._raise_if_aborted(event.future))
+            sink.lineage = position.lineage
             # Flush here, so that the main thread, which finalizes the snapshot, is not blocked for long.
             sink.flush()
             self.is_reading = False
             meta = SnapshotMeta(
                 sink.id,
-                place.index,
-                place.term,
-                place.configuration,
-                place.configuration_index,
+                position.index,
+                position.term,
+                position.configuration,
+                position.configuration_index,
                 size,
-                lineage=place.lineage,
+                lineage=position.lineage,
             )
             if event.deadline is not None and self._node.runtime.now() >= event.deadline:
                 raise EnqueueTimeoutError("timed out reading the snapshot. Nothing was changed")
-            self._try_out(event, place, meta, sink)
+            self._stage(event, position, meta, sink)
         except BaseException:
             cancel(sink)
             raise
 
-    def _begin(self, place: RestorePlace) -> SnapshotSink:
+    def _create_sink(self, position: RestorePosition) -> SnapshotSink:
         return self._store.create(
-            1, place.index, place.term, place.configuration, place.configuration_index, self._node.transport
+            1,
+            position.index,
+            position.term,
+            position.configuration,
+            position.configuration_index,
+            self._node.transport,
         )
 
-    def _try_out(self, event: Restoring, place: RestorePlace, meta: SnapshotMeta, draft: Draft) -> None:
+    def _stage(
+        self, event: UserRestoreRequest, position: RestorePosition, meta: SnapshotMeta, staged: StagedSnapshot
+    ) -> None:
         """Load the snapshot into the FSM and pass it to the leader. Roll back the FSM if either step fails."""
-        self._ask_main(lambda answer: RestoreRead(answer, event.future))
-        trial = Trial(self._node.runtime, meta, draft, self._answer)
-        self._node.fsm.try_out(trial)
-        sink: SnapshotSink = draft
+        self._call_leader(lambda answer: RestoreReceived(answer, event.future))
+        restore = StagedRestore(self._node.runtime, meta, staged, self._post_result)
+        self._node.fsm.stage(restore)
+        sink: SnapshotSink = staged
         try:
             self._wait()
-            if trial.rewritten is not None:
-                cancel(draft)
-                sink, size = self._write_rewritten(place, trial.rewritten)
+            if restore.rewritten is not None:
+                cancel(staged)
+                sink, size = self._write_rewritten(position, restore.rewritten)
                 meta = replace(meta, id=sink.id, size=size)
-            self._ask_main(lambda answer: RestoreWritten(answer, meta, sink, event.future))
-            trial.keep()
+            self._call_leader(lambda answer: RestoreWritten(answer, meta, sink, event.future))
+            restore.keep()
         except RaftError as error:
-            if sink is not draft:  # the caller cancels the staged snapshot
+            if sink is not staged:  # the caller cancels the staged snapshot
                 cancel(sink)
-            if self._is_ending():
+            if self._is_stopping():
                 raise
-            stands_at = replace(place, index=self._node.fsm.applied_index)
-            old = trial.take_back(lambda: self._begin(stands_at))
+            current = replace(position, index=self._node.fsm.applied_index)
+            old = restore.reject(lambda: self._create_sink(current))
             try:
                 self._wait()
             except RaftShutdownError:
@@ -158,9 +167,11 @@ class OutsideSnapshots:
                     cancel(old)
             raise
         finally:
-            trial.end()
+            restore.close()
 
-    def _write_rewritten(self, place: RestorePlace, state: FSMSnapshot | bytes) -> tuple[SnapshotSink, int]:
+    def _write_rewritten(
+        self, position: RestorePosition, state: FSMSnapshot | bytes
+    ) -> tuple[SnapshotSink, int]:
         """Write the state that replaces the backup, and return the flushed, still open sink and its size.
 
         Raises:
@@ -168,9 +179,9 @@ class OutsideSnapshots:
         """
         sink = None
         try:
-            sink = self._begin(place)
+            sink = self._create_sink(position)
             size = persist(state, sink)
-            sink.lineage = place.lineage
+            sink.lineage = position.lineage
             sink.flush()
         except BaseException as error:  # includes SystemExit, because persist() runs user code
             if sink is not None:
@@ -182,18 +193,18 @@ class OutsideSnapshots:
             ) from error
         return sink, size
 
-    def _check_wanted(self, restored: RaftFuture[None]) -> None:
+    def _raise_if_aborted(self, restored: RaftFuture[None]) -> None:
         """Raise ``RaftError`` if the restore has been aborted, so that the rest of the snapshot is not read."""
-        if self._is_ending():
+        if self._is_stopping():
             raise self._node.shut_down_error()
         if restored.done():
             raise SnapshotFailedError("the restore was aborted")
 
-    def _ask_main(self, question: Callable[[Callable[[Any], None]], LeaderQuestion]) -> Any:
+    def _call_leader(self, make_request: Callable[[Callable[[Any], None]], LeaderQuery]) -> Any:
         """Send a request to the leader role on the main thread, and wait for the result.
 
         Raises:
             RaftError: If the leader rejects the request or the server stops.
         """
-        self._node.inbox.put(question(self._answer))
+        self._node.inbox.put(make_request(self._post_result))
         return self._wait()

@@ -14,12 +14,12 @@ from ...configuration import Configuration
 from ...errors import ConfigError, NodeFailedError, RaftError
 from ...messages import RequestPreVoteResponse, RequestVoteResponse
 from ...snapshots.base import SnapshotMeta, SnapshotSink
-from ..rules.bootstrap import Standing
+from ..rules.bootstrap import PeerInfo
 from ..rules.membership import MembershipChange
 
 if TYPE_CHECKING:
     from ...futures import RaftFuture
-    from .leadership import Session
+    from .leadership import PeerReplication
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,9 +31,9 @@ class ProposalsWaiting:
 class PeerMatched:
     """A peer has durably stored the leader's log up to ``index``."""
 
-    session: Session
+    replication: PeerReplication
     index: int
-    took: float | None = None
+    round_trip_s: float | None = None
     """The round-trip time in seconds, or None if the request carried no entries."""
 
 
@@ -41,7 +41,7 @@ class PeerMatched:
 class HigherTermSeen:
     """A peer responded to the leader with a higher term."""
 
-    session: Session
+    replication: PeerReplication
     term: int
 
 
@@ -55,22 +55,22 @@ class VoteReceived:
 
 
 @dataclass(frozen=True, slots=True)
-class DoubleLookedFor:
+class DuplicateIdChecked:
     """The check for another server with this server's ID has finished.
 
     ``text`` describes the duplicate found at the configured address, or is None if there is none.
     """
 
-    asked_by: object
+    requester: object
     text: str | None
 
 
 @dataclass(frozen=True, slots=True)
-class StandingHeard:
+class PeerInfoReceived:
     """A peer reported its persistent state."""
 
     peer: str
-    standing: Standing
+    info: PeerInfo
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,11 +93,11 @@ class MembershipRequested(LeaderRequest):
 
 
 @dataclass(frozen=True, slots=True)
-class AddressLookedAt:
+class AddressProbed:
     """A member's new address has been probed. ``rejection`` is the reason to reject the change, or None."""
 
     request: MembershipRequested
-    refusal: ConfigError | None
+    rejection: ConfigError | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +112,7 @@ class TransferRequested(LeaderRequest):
 
 
 @dataclass(frozen=True, slots=True)
-class TransferAnswered:
+class TransferResponded:
     """The transfer target responded, or the request failed with ``error``. ``future`` identifies the
     transfer.
     """
@@ -127,22 +127,22 @@ class VerifyRequested(LeaderRequest):
 
 
 @dataclass(frozen=True, slots=True)
-class LeaderQuestion:
+class LeaderQuery:
     """A request from another thread of this server that only the leader can serve.
 
     Other roles respond with an error.
     """
 
-    answer: Callable[[Any], None]
+    respond: Callable[[Any], None]
 
 
 @dataclass(frozen=True, slots=True)
-class ReadIndexAsked(LeaderQuestion):
+class ReadIndexRequested(LeaderQuery):
     """The read thread requests a read index. The response is an ``int`` or a ``RaftError``."""
 
 
 @dataclass(frozen=True, slots=True)
-class RestorePlace:
+class RestorePosition:
     """The log position and configuration that the leader assigns to a user restore."""
 
     index: int
@@ -154,7 +154,7 @@ class RestorePlace:
 
 
 @dataclass(frozen=True, slots=True)
-class RestoreAsked(LeaderQuestion):
+class RestoreRequested(LeaderQuery):
     """The snapshot thread requests a position for a user restore.
 
     The response is a ``RestorePosition`` or a ``RaftError``.
@@ -167,7 +167,7 @@ class RestoreAsked(LeaderQuestion):
 
 
 @dataclass(frozen=True, slots=True)
-class RestoreRead(LeaderQuestion):
+class RestoreReceived(LeaderQuery):
     """The user's snapshot has been received in full, and the FSM is about to restore it.
 
     Once the leader responds with None, reads are held back until the restore finishes.
@@ -177,7 +177,7 @@ class RestoreRead(LeaderQuestion):
 
 
 @dataclass(frozen=True, slots=True)
-class RestoreWritten(LeaderQuestion):
+class RestoreWritten(LeaderQuery):
     """The FSM has restored the user's snapshot, and only ``sink.close()`` remains to make it durable.
 
     The response is None on success, or a ``RaftError`` if the snapshot must be canceled.
@@ -189,24 +189,24 @@ class RestoreWritten(LeaderQuestion):
 
 
 @dataclass(frozen=True, slots=True)
-class RestoreEnded:
+class RestoreFailed:
     """The snapshot thread failed to write the user's snapshot."""
 
     future: RaftFuture[None]
 
 
 @dataclass(frozen=True, slots=True)
-class PeerHeard:
+class PeerResponded:
     """A peer responded to a request that was sent after a pending read round or quorum probe started."""
 
-    session: Session
+    replication: PeerReplication
 
 
 @dataclass(frozen=True, slots=True)
 class ForeignLogFound:
     """A peer rejected a request because its log checksums do not match the leader's."""
 
-    session: Session
+    replication: PeerReplication
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,7 +229,7 @@ class ConfigReloaded:
 
 
 @dataclass(frozen=True, slots=True)
-class CompactFurther:
+class CompactionPending:
     """The previous compaction step left more entries to delete."""
 
 

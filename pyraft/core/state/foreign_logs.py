@@ -23,11 +23,11 @@ from ...messages import (
     RpcHeader,
 )
 from ..rules.election import LogPosition
-from ..rules.log_checksum import Lineage, Mark, add_to_checksum, contradiction, decode_lineage
+from ..rules.log_checksum import Checkpoint, LogChecksums, add_to_checksum, decode_checksums, find_mismatch
 from ..rules.replication import count_already_stored, is_contiguous
 from .node_state import NodeState
 
-ADVICE = (
+FOREIGN_LOG_ADVICE = (
     "Stop the server that has the wrong data, move its data directory away, and restart it with an empty "
     "one; it will catch up from the other members"
 )
@@ -43,7 +43,7 @@ def describe_foreign(peer: Server, leader: str) -> str:
     )
 
 
-class ForeignLogs:
+class ForeignLogFilter:
     """A filter that compares the log checksums in incoming requests with the local log.
 
     Attributes:
@@ -53,10 +53,10 @@ class ForeignLogs:
     def __init__(self, state: NodeState, header: RpcHeader) -> None:
         self._state = state
         self._header = header
-        self._refused: tuple[str, int] | None = None  # The ID and term of the last rejected leader.
-        self.told: dict[str, str] = {}
+        self._rejected: tuple[str, int] | None = None  # The ID and term of the last rejected leader.
+        self.reported: dict[str, str] = {}
 
-    def answer(
+    def check(
         self, request: Request | InstallSnapshotRequest
     ) -> tuple[Response | InstallSnapshotResponse, str] | None:
         """Check whether ``request`` comes from a server with a foreign log.
@@ -65,62 +65,62 @@ class ForeignLogs:
             None if the request may be processed. Otherwise, the rejection to send and the message to log,
             which is empty if this sender was already reported.
         """
-        if self._refused is None and isinstance(request, AppendEntriesRequest) and request.entries:
+        if self._rejected is None and isinstance(request, AppendEntriesRequest) and request.entries:
             last = self._state.log.last
-            if request.prev_log_entry == last.index and request.lineage == self._state.log.checksum.name(
+            if request.prev_log_entry == last.index and request.lineage == self._state.log.checksum.encode_at(
                 last
             ):
                 return None  # Fast path: the request extends the end of the local log.
         match request:
             case AppendEntriesRequest() | InstallSnapshotRequest():
-                why = self._look_at_leader(request)
+                why = self._check_leader(request)
             case RequestVoteRequest() | RequestPreVoteRequest():
-                why = self._difference(request.lineage)
+                why = self._checksum_mismatch(request.lineage)
             case _:
                 return None
         if why is None:
             return None
         sender = request.header.id or request.header.addr
-        if sender in self.told:
-            return self._refusal(request), ""
-        self.told[sender] = self._describe(request.header, why)
-        return self._refusal(request), self.told[sender]
+        if sender in self.reported:
+            return self._rejection(request), ""
+        self.reported[sender] = self._describe(request.header, why)
+        return self._rejection(request), self.reported[sender]
 
-    def _look_at_leader(self, request: AppendEntriesRequest | InstallSnapshotRequest) -> str | None:
+    def _check_leader(self, request: AppendEntriesRequest | InstallSnapshotRequest) -> str | None:
         sender = request.header.id or request.header.addr
-        if self._refused == (sender, request.term):
+        if self._rejected == (sender, request.term):
             # Keep rejecting. Otherwise the leader would back up to where the logs match and resend the rest.
             return "its log was already rejected in this term"
-        why = self._difference(request.lineage)
+        why = self._checksum_mismatch(request.lineage)
         if why is None and isinstance(request, AppendEntriesRequest):
-            why = self._difference_in_entries(request)
+            why = self._entry_mismatch(request)
         # A stale leader may legitimately lack committed entries.
-        if why is None and request.term >= self._state.ballot.term:
-            why = self._difference_in_committed(request)
+        if why is None and request.term >= self._state.hard_state.term:
+            why = self._committed_mismatch(request)
         if why is not None:
-            self._refused = (sender, request.term)
+            self._rejected = (sender, request.term)
             if self._state.leader is not None and self._state.leader[0] == sender:
                 # Otherwise a transport thread would keep acknowledging this leader's heartbeats.
                 self._state.leader = None
         return why
 
-    def _difference(self, lineage: bytes) -> str | None:
+    def _checksum_mismatch(self, lineage: bytes) -> str | None:
         if not lineage:
             return None
         log = self._state.log
-        mark = contradiction(
-            log.checksum.since, lambda mark: log.mark_at(mark.entry), decode_lineage(lineage)
+        mark = find_mismatch(
+            log.checksum.since, lambda mark: log.checkpoint_at(mark.entry), decode_checksums(lineage)
         )
-        return None if mark is None else _at(mark)
+        return None if mark is None else _describe_checkpoint(mark)
 
-    def _difference_in_entries(self, request: AppendEntriesRequest) -> str | None:
+    def _entry_mismatch(self, request: AppendEntriesRequest) -> str | None:
         """Describe a mismatch between the request's entries and stored entries with the same index and term."""
         log, entries = self._state.log, request.entries
         if not entries or entries[0].index > log.last.index:
             return None
         if not is_contiguous(request.prev_log_entry, request.prev_log_term, entries, request.term):
             return None  # The request was corrupted in transit, which proves nothing about the sender's log.
-        value = _value_before(entries[0], decode_lineage(request.lineage), log.checksum.since)
+        value = _value_before(entries[0], decode_checksums(request.lineage), log.checksum.since)
         count = count_already_stored(entries, log.last.index, log.term_at, log.snapshot.index)
         if value is None or not count:
             return None
@@ -128,15 +128,19 @@ class ForeignLogs:
         if log.term_at(last.index) != last.term:
             return None
         own, theirs = log.checksum.at(last.index), add_to_checksum(value, entries[:count])
-        return None if own is None or own == theirs else _at(Mark(last.index, last.term, theirs))
+        return (
+            None
+            if own is None or own == theirs
+            else _describe_checkpoint(Checkpoint(last.index, last.term, theirs))
+        )
 
-    def _difference_in_committed(self, request: AppendEntriesRequest | InstallSnapshotRequest) -> str | None:
+    def _committed_mismatch(self, request: AppendEntriesRequest | InstallSnapshotRequest) -> str | None:
         """Describe a committed local entry that has a different term in the leader's log, if there is one.
 
         Every legitimate leader has all committed entries (§5.4.3), so a mismatch means that one of the two
         servers runs on a diverged copy of the cluster's data.
         """
-        theirs = _marked(request.lineage)
+        theirs = _checkpoint_positions(request.lineage)
         if isinstance(request, AppendEntriesRequest) and not request.is_heartbeat:
             prev, term, entries = request.prev_log_entry, request.prev_log_term, request.entries
             if not is_contiguous(prev, term, entries, request.term):
@@ -144,9 +148,9 @@ class ForeignLogs:
             theirs.append(LogPosition(term, prev))
             if entries and entries[0].index <= self._state.commit_index:
                 theirs += [LogPosition(entry.term, entry.index) for entry in entries]
-        return self._committed_otherwise(theirs)
+        return self._committed_term_mismatch(theirs)
 
-    def _committed_otherwise(self, theirs: list[LogPosition]) -> str | None:
+    def _committed_term_mismatch(self, theirs: list[LogPosition]) -> str | None:
         state, log = self._state, self._state.log
         for position in theirs:
             index = position.index
@@ -156,7 +160,9 @@ class ForeignLogs:
                 continue
             term = log.term_at(index)
             if term is None:  # The entry was compacted.
-                term = next((mark.term for mark in log.checksum.marks if mark.entry == index), position.term)
+                term = next(
+                    (mark.term for mark in log.checksum.checkpoints if mark.entry == index), position.term
+                )
             if term != position.term:
                 return (
                     f"entry {index} has term {position.term} there, but was committed here with term {term}"
@@ -168,9 +174,9 @@ class ForeignLogs:
 
         Such a candidate must not become leader (§5.4.3), however long its log is.
         """
-        return self._committed_otherwise(_marked(request.lineage)) is not None
+        return self._committed_term_mismatch(_checkpoint_positions(request.lineage)) is not None
 
-    def _refusal(self, request: Request | InstallSnapshotRequest) -> Response | InstallSnapshotResponse:
+    def _rejection(self, request: Request | InstallSnapshotRequest) -> Response | InstallSnapshotResponse:
         header, state = self._header, self._state
         if isinstance(request, InstallSnapshotRequest):
             return InstallSnapshotResponse(header, request.term, foreign=True)
@@ -178,8 +184,8 @@ class ForeignLogs:
             # Respond with the sender's term. A term from another cluster must not make it step down.
             return AppendEntriesResponse(header, request.term, state.log.last.index, foreign=True)
         if isinstance(request, RequestVoteRequest):
-            return RequestVoteResponse(header, state.ballot.term)
-        return RequestPreVoteResponse(header, state.ballot.term)
+            return RequestVoteResponse(header, state.hard_state.term)
+        return RequestPreVoteResponse(header, state.hard_state.term)
 
     def _describe(self, sender: RpcHeader, why: str) -> str:
         own = self._state.server_id
@@ -187,26 +193,26 @@ class ForeignLogs:
             f"the log of {sender.id!r} at {sender.addr!r} does not match the log of this server, {own!r}: "
             f"{why}. One of the two data directories belongs to another cluster, comes from a diverged copy "
             f"of this one, or is corrupt. If the other members follow {sender.id!r}, the wrong one is that "
-            f"of {own!r}. No entries were replicated. {ADVICE}"
+            f"of {own!r}. No entries were replicated. {FOREIGN_LOG_ADVICE}"
         )
 
 
-def _marked(lineage: bytes) -> list[LogPosition]:
-    said = decode_lineage(lineage)
-    return [] if said is None else [LogPosition(mark.term, mark.entry) for mark in said.marks]
+def _checkpoint_positions(lineage: bytes) -> list[LogPosition]:
+    checksums = decode_checksums(lineage)
+    return [] if checksums is None else [LogPosition(mark.term, mark.entry) for mark in checksums.checkpoints]
 
 
-def _at(mark: Mark) -> str:
+def _describe_checkpoint(checkpoint: Checkpoint) -> str:
     return (
-        f"both logs have entry {mark.entry} with term {mark.term}, but their checksums up to that entry "
+        f"both logs have entry {checkpoint.entry} with term {checkpoint.term}, but their checksums up to that entry "
         "differ"
     )
 
 
-def _value_before(entry: Log, lineage: Lineage | None, since: int) -> int | None:
+def _value_before(entry: Log, checksums: LogChecksums | None, since: int) -> int | None:
     """Return the leader's checksum just before ``entry``, or None if it is missing or not comparable."""
-    if lineage is None or lineage.since != since:
+    if checksums is None or checksums.since != since:
         return None
     if entry.index == since + 1:
         return 0
-    return next((mark.value for mark in lineage.marks if mark.entry == entry.index - 1), None)
+    return next((mark.value for mark in checksums.checkpoints if mark.entry == entry.index - 1), None)

@@ -46,35 +46,35 @@ class Leadership:
 
     __slots__ = (
         "alive",
-        "asked_at",
         "commit_index",
         "config",
-        "is_lease_over",
+        "is_lease_revoked",
         "is_readable",
         "latest_request",
         "lease",
+        "peers",
         "probed_at",
-        "sessions",
+        "read_requested_at",
         "term",
-        "write_began_at",
+        "write_started_at",
     )
 
     def __init__(self, term: int, commit_index: int, config: Config) -> None:
         self.term = term
         self.config = config
-        self.sessions: Mapping[str, Session] = {}
+        self.peers: Mapping[str, PeerReplication] = {}
         self.alive = True
         self.commit_index = commit_index
-        self.write_began_at: float | None = None
-        self.asked_at = inf
+        self.write_started_at: float | None = None
+        self.read_requested_at = inf
         self.probed_at = inf
         self.is_readable = False
-        self.is_lease_over = False
+        self.is_lease_revoked = False
         self.latest_request: AppendEntriesRequest | None = None
         self.lease: tuple[object, float] = (None, -inf)
 
 
-class Session:
+class PeerReplication:
     """The leader's replication state for one peer.
 
     An instance covers one period of the peer's membership within one term. Events that refer to an outdated
@@ -102,19 +102,19 @@ class Session:
 
     __slots__ = (
         "_alive",
-        "carries",
+        "acked_commit",
+        "acked_index",
         "contact",
-        "holds",
         "in_flight",
+        "in_flight_bytes",
         "is_foreign",
         "is_leaving",
         "is_released",
-        "knows_committed",
         "leadership",
+        "lease_granted_until",
         "match_index",
         "next_index",
         "peer",
-        "promised_until",
         "state",
     )
 
@@ -123,15 +123,15 @@ class Session:
         self.leadership = leadership
         self.match_index = 0
         self.next_index = next_index
-        self.holds = 0
-        self.knows_committed = 0
+        self.acked_index = 0
+        self.acked_commit = 0
         self.state = "probe"
         self.in_flight = 0
-        self.carries: Callable[[], int] = int
+        self.in_flight_bytes: Callable[[], int] = int
         self.is_foreign = False
         self.is_leaving = False
         self.contact = now  # Gives a new leader one leader_lease_timeout to reach the peer.
-        self.promised_until = -inf
+        self.lease_granted_until = -inf
         self.is_released = False
         self._alive = True
 
@@ -139,11 +139,11 @@ class Session:
     def alive(self) -> bool:
         return self._alive and self.leadership.alive
 
-    def end(self) -> None:
+    def invalidate(self) -> None:
         """Invalidate this state, so that no further requests are sent and no responses are counted."""
         self._alive = False
 
-    def heard(self, sent_at: float) -> bool:
+    def record_response(self, sent_at: float) -> bool:
         """Record that the peer responded, in this term, to a request sent at ``sent_at``.
 
         Two threads may race here and store the older time. That is safe: it only makes the contact look one
@@ -154,9 +154,9 @@ class Session:
         """
         if sent_at > self.contact:
             self.contact = sent_at
-        return sent_at > self.leadership.asked_at or sent_at > self.leadership.probed_at
+        return sent_at > self.leadership.read_requested_at or sent_at > self.leadership.probed_at
 
-    def may_send(self, now: float, patience: float) -> bool:
+    def may_send(self, now: float, timeout: float) -> bool:
         """Return False if this state was invalidated or a log write has been stalled for ``timeout`` seconds."""
-        began = self.leadership.write_began_at
-        return self.alive and (began is None or now - began < patience)
+        started_at = self.leadership.write_started_at
+        return self.alive and (started_at is None or now - started_at < timeout)

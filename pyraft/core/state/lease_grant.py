@@ -14,7 +14,7 @@ from ...runtime.threads import Runtime
 from .node_state import NodeState
 
 
-class Promise:
+class LeaseGrant:
     """The most recent lease grant that this server issued."""
 
     def __init__(self, runtime: Runtime, state: NodeState) -> None:
@@ -23,11 +23,11 @@ class Promise:
         self._state = state
         self._lock = runtime.lock()
         self._leader = ""
-        self._is_electing = False
+        self._is_voting = False
         # This clock may stop while the machine is suspended. That is safe, because it only extends the grant.
-        self.until = runtime.now() + state.ballot.bound_for if state.ballot.bound_for else -inf
+        self.until = runtime.now() + state.hard_state.max_lease_s if state.hard_state.max_lease_s else -inf
 
-    def give(self, leader: str, term: int, now: float, patience: float) -> float:
+    def grant(self, leader: str, term: int, now: float, duration: float) -> float:
         """Grant a lease to ``leader``. May be called from any thread.
 
         Args:
@@ -39,21 +39,23 @@ class Promise:
             The granted duration in seconds from ``now``, or 0 if the term is stale or a vote is in progress.
         """
         with self._lock:
-            ballot = self._state.ballot
-            if self._is_electing or ballot.term != term:
+            hard_state = self._state.hard_state
+            if self._is_voting or hard_state.term != term:
                 return 0.0
-            seconds = min(patience, ballot.bound_for)
+            seconds = min(duration, hard_state.max_lease_s)
             self._leader = leader
             self.until = max(self.until, now + seconds)
         return seconds
 
-    def give_back(self, term: int) -> None:
+    def release(self, term: int) -> None:
         """End the grant early because the leader of ``term`` has released it. May be called from any thread."""
         with self._lock:
-            if self._state.ballot.term == term:  # Otherwise the grant may already belong to a later leader.
+            if (
+                self._state.hard_state.term == term
+            ):  # Otherwise the grant may already belong to a later leader.
                 self.until = -inf
 
-    def binds(self, candidate: str) -> bool:
+    def forbids(self, candidate: str) -> bool:
         """Return whether an active grant forbids electing ``candidate``.
 
         The lease holder itself may be elected: if it is campaigning, it has stepped down and no longer uses
@@ -61,15 +63,15 @@ class Promise:
         """
         return candidate != self._leader and self._runtime.now() < self.until
 
-    def begin_electing(self, candidate: str) -> bool:
+    def begin_vote(self, candidate: str) -> bool:
         """Suspend new grants until ``end_vote`` is called. Main thread only.
 
         Returns False, and suspends nothing, if an active grant forbids electing ``candidate``.
         """
         with self._lock:
-            self._is_electing = not self.binds(candidate)
-            return self._is_electing
+            self._is_voting = not self.forbids(candidate)
+            return self._is_voting
 
-    def end_electing(self) -> None:
+    def end_vote(self) -> None:
         """Allow new grants again after the vote has been persisted."""
-        self._is_electing = False
+        self._is_voting = False

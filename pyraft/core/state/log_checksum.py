@@ -18,16 +18,23 @@ from zlib import crc32
 from ...errors import RaftError
 from ...log import Log
 from ..rules.election import LogPosition
-from ..rules.log_checksum import Lineage, Mark, add_to_checksum, decode_lineage, encode_lineage, encode_one
+from ..rules.log_checksum import (
+    Checkpoint,
+    LogChecksums,
+    add_to_checksum,
+    decode_checksums,
+    encode_checksums,
+    encode_single_checkpoint,
+)
 
-APART_ENTRIES = 512
+CACHE_INTERVAL_ENTRIES = 512
 """The target distance, in entries, between cached checksums. It bounds the reads needed for a lookup."""
-_APART_BYTES = 1024 * 1024
-_FEWEST_TO_THIN = 1024
-_MOST_STARTS = 16
+_CACHE_INTERVAL_BYTES = 1024 * 1024
+_MIN_POINTS_TO_THIN = 1024
+_MAX_TERM_CHECKPOINTS = 16
 _READ_BYTES = 1024 * 1024
-_PLACE = struct.Struct(">QQ")
-_NO_MARK = Mark(0, 0, 0)
+_POSITION = struct.Struct(">QQ")
+_NO_CHECKPOINT = Checkpoint(0, 0, 0)
 
 
 class _Point(NamedTuple):
@@ -51,10 +58,10 @@ class RunningChecksum:
         """
         self._read = read
         self.since = 0
-        self.marks: tuple[Mark, ...] = ()
+        self.checkpoints: tuple[Checkpoint, ...] = ()
         self._term = 0  # The term of the last entry.
         self._points = [_Point(0, 0, 0)]  # In ascending order. The last point is the end of the log.
-        self._thin_at = _FEWEST_TO_THIN
+        self._thin_at = _MIN_POINTS_TO_THIN
         self._generation = 0  # A sequence lock: odd while reset() is replacing the state.
 
     # -- Any thread --
@@ -86,22 +93,24 @@ class RunningChecksum:
             return None
         return value
 
-    def lineage(self, *positions: LogPosition) -> bytes:
+    def encode(self, *positions: LogPosition) -> bytes:
         """Encode the checkpoints together with the checksums at those ``positions`` that are known."""
-        since, marks = self.since, self.marks
-        return encode_lineage(Lineage(since, marks + self._at_positions(positions)))
+        since, marks = self.since, self.checkpoints
+        return encode_checksums(LogChecksums(since, marks + self._at_positions(positions)))
 
-    def upto(self, position: LogPosition) -> bytes:
+    def encode_prefix(self, position: LogPosition) -> bytes:
         """Encode the checksums of the log prefix that ends at ``position``, or return ``b""`` if they are
         unknown.
         """
         generation = self._generation
-        since, marks, here = self.since, self.marks, self._at_positions((position,))
+        since, marks, here = self.since, self.checkpoints, self._at_positions((position,))
         # Discard the result if reset() ran concurrently. A mix of old and new state would be stored in a
         # snapshot and make the log look like another cluster's.
         if not here or generation % 2 or generation != self._generation:
             return b""
-        return encode_lineage(Lineage(since, tuple(m for m in marks if m.entry < position.index) + here))
+        return encode_checksums(
+            LogChecksums(since, tuple(m for m in marks if m.entry < position.index) + here)
+        )
 
     def after_restore(self, position: LogPosition, committed: int) -> bytes:
         """Encode the checksums of a log that continues from a user restore at ``position``, past the current
@@ -110,15 +119,17 @@ class RunningChecksum:
         Checkpoints after ``committed`` are omitted, because other servers may overwrite those entries if the
         restore is never committed.
         """
-        value = crc32(_PLACE.pack(position.term, position.index), self._points[-1].value)
-        marks = (mark for mark in self.marks if mark.entry <= committed)
-        return encode_lineage(Lineage(self.since, (*marks, Mark(position.index, position.term, value))))
+        value = crc32(_POSITION.pack(position.term, position.index), self._points[-1].value)
+        marks = (mark for mark in self.checkpoints if mark.entry <= committed)
+        return encode_checksums(
+            LogChecksums(self.since, (*marks, Checkpoint(position.index, position.term, value)))
+        )
 
-    def name(self, position: LogPosition) -> bytes:
+    def encode_at(self, position: LogPosition) -> bytes:
         """Encode only the checksum at ``position``, or return ``b""`` if it is unknown."""
         index = position.index
         value = self.at(index) if index else None
-        return b"" if value is None else encode_one(self.since, index, position.term, value)
+        return b"" if value is None else encode_single_checkpoint(self.since, index, position.term, value)
 
     def history_at(self, index: int) -> int:
         """Return the checksum at the last checkpoint at or before ``index``, or 0 if there is none.
@@ -126,43 +137,45 @@ class RunningChecksum:
         The value distinguishes this log from other logs that reach the same index. Members normally have the
         same checkpoints, although a restart or a truncation occasionally adds or omits one.
         """
-        return max((mark for mark in self.marks if mark.entry <= index), default=_NO_MARK).value
+        return max((mark for mark in self.checkpoints if mark.entry <= index), default=_NO_CHECKPOINT).value
 
-    def _at_positions(self, positions: Sequence[LogPosition]) -> tuple[Mark, ...]:
+    def _at_positions(self, positions: Sequence[LogPosition]) -> tuple[Checkpoint, ...]:
         values = [(position, self.at(position.index)) for position in positions if position.index]
         return tuple(
-            Mark(position.index, position.term, value) for position, value in values if value is not None
+            Checkpoint(position.index, position.term, value)
+            for position, value in values
+            if value is not None
         )
 
     # -- Main thread --
 
-    def begin(self, position: LogPosition, lineage: bytes) -> None:
+    def reset(self, position: LogPosition, lineage: bytes) -> None:
         """Continue after ``position`` from a snapshot's encoded checksums.
 
         If ``lineage`` has no checksum for that position, start a new checksum there.
         """
-        said = decode_lineage(lineage)
+        checksums = decode_checksums(lineage)
         self._generation += 1
-        self._replace_count(position, said)
+        self._replace_state(position, checksums)
         self._generation += 1
 
-    def _replace_count(self, position: LogPosition, said: Lineage | None) -> None:
+    def _replace_state(self, position: LogPosition, checksums: LogChecksums | None) -> None:
         self._term = position.term
-        marks = () if said is None else said.marks
+        marks = () if checksums is None else checksums.checkpoints
         here = [mark for mark in marks if mark.entry == position.index]
-        if said is None or (position.index and not here):
-            self.since, self.marks = position.index, ()
+        if checksums is None or (position.index and not here):
+            self.since, self.checkpoints = position.index, ()
             self._points = [_Point(position.index, 0, 0)]
             return
-        self.since = said.since
-        self.marks = tuple(
+        self.since = checksums.since
+        self.checkpoints = tuple(
             mark
             for mark in marks
-            if mark.entry < position.index or (mark.entry == position.index and _is_power(mark.entry))
+            if mark.entry < position.index or (mark.entry == position.index and _is_power_of_two(mark.entry))
         )
         self._points = [_Point(position.index, here[0].value if here else 0, 0)]
 
-    def take_over(self, position: LogPosition, lineage: bytes) -> None:
+    def adopt(self, position: LogPosition, lineage: bytes) -> None:
         """Adopt the leader's checksums at ``position``, where both logs match, unless the local ones cover
         the full log.
 
@@ -170,37 +183,41 @@ class RunningChecksum:
         """
         if not self.since or position.index != self.end:
             return
-        said = decode_lineage(lineage)
-        if said is not None and said.since != self.since and position.index in [m.entry for m in said.marks]:
-            self.begin(position, lineage)
+        checksums = decode_checksums(lineage)
+        if (
+            checksums is not None
+            and checksums.since != self.since
+            and position.index in [m.entry for m in checksums.checkpoints]
+        ):
+            self.reset(position, lineage)
 
     def append(self, logs: Sequence[Log], size: int) -> None:
         """Extend the checksum with ``logs``, whose encoded size is ``size`` bytes."""
         end = self._points[-1]
         first, last = logs[0].index, logs[-1].index
         if first != end.entry + 1:  # A log store may have gaps, but a checksum cannot span one.
-            self.begin(LogPosition(0, first - 1), b"")
+            self.reset(LogPosition(0, first - 1), b"")
             end = self._points[-1]
         value = end.value
         if 1 << last.bit_length() - 1 >= first or logs[-1].term != self._term:
-            value, logs = self._mark(value, logs)
+            value, logs = self._add_checkpoints(value, logs)
         self._points.append(_Point(last, add_to_checksum(value, logs), end.size + size))
         if len(self._points) >= self._thin_at:
             self._thin_out()
 
-    def cut(self, last: int) -> None:
+    def truncate(self, last: int) -> None:
         """Roll the checksum back to index ``last``. Call this before the later entries are deleted."""
         value = self.at(last)
         if value is None:
-            self.begin(LogPosition(0, last), b"")
+            self.reset(LogPosition(0, last), b"")
             return
         kept = [point for point in self._points if point.entry < last]
         self._points = [*kept, _Point(last, value, kept[-1].size if kept else 0)]
-        self.marks = tuple(mark for mark in self.marks if mark.entry <= last)
+        self.checkpoints = tuple(mark for mark in self.checkpoints if mark.entry <= last)
         # Forces a checkpoint at the next entry, which may be the first of a new leader's term.
         self._term = 0
 
-    def forget(self, upto: int) -> None:
+    def compact(self, upto: int) -> None:
         """Drop the cached values before index ``upto``. Call this before the entries are compacted."""
         value = self.at(upto)
         if value is None:  # The checksum starts after this index.
@@ -209,25 +226,27 @@ class RunningChecksum:
         size = max(point.size for point in self._points if point.entry <= upto)
         self._points = [_Point(upto, value, size), *kept]
 
-    def _mark(self, value: int, logs: Sequence[Log]) -> tuple[int, Sequence[Log]]:
+    def _add_checkpoints(self, value: int, logs: Sequence[Log]) -> tuple[int, Sequence[Log]]:
         """Add the checkpoints that fall within ``logs``.
 
         Returns:
             The checksum at the last new checkpoint, and the entries after it.
         """
         done = 0
-        for count in self._places_of_marks(logs):
+        for count in self._checkpoint_offsets(logs):
             log = logs[count - 1]
             value = add_to_checksum(value, logs[done:count])
-            self.marks = (*self.marks, Mark(log.index, log.term, value))
+            self.checkpoints = (*self.checkpoints, Checkpoint(log.index, log.term, value))
             done = count
-        starts = [mark for mark in self.marks if not _is_power(mark.entry)]
-        if len(starts) > _MOST_STARTS:
-            old = starts[-_MOST_STARTS].entry
-            self.marks = tuple(mark for mark in self.marks if mark.entry >= old or _is_power(mark.entry))
+        starts = [mark for mark in self.checkpoints if not _is_power_of_two(mark.entry)]
+        if len(starts) > _MAX_TERM_CHECKPOINTS:
+            old = starts[-_MAX_TERM_CHECKPOINTS].entry
+            self.checkpoints = tuple(
+                mark for mark in self.checkpoints if mark.entry >= old or _is_power_of_two(mark.entry)
+            )
         return value, logs[done:]
 
-    def _places_of_marks(self, logs: Sequence[Log]) -> list[int]:
+    def _checkpoint_offsets(self, logs: Sequence[Log]) -> list[int]:
         """Return, in ascending order, how many of ``logs`` each new checkpoint covers."""
         before, self._term = self._term, logs[-1].term
         if before == self._term:  # No new term starts in this batch, so only powers of two get checkpoints.
@@ -236,7 +255,9 @@ class RunningChecksum:
             return [power - first + 1 for power in powers]
         terms = [before, *[log.term for log in logs]]
         return [
-            count for count, log in enumerate(logs, 1) if log.term != terms[count - 1] or _is_power(log.index)
+            count
+            for count, log in enumerate(logs, 1)
+            if log.term != terms[count - 1] or _is_power_of_two(log.index)
         ]
 
     def _thin_out(self) -> None:
@@ -244,12 +265,15 @@ class RunningChecksum:
         kept = [points[0]]
         for point, following in pairwise(points[1:]):
             last = kept[-1]
-            if following.entry - last.entry > APART_ENTRIES or following.size - last.size > _APART_BYTES:
+            if (
+                following.entry - last.entry > CACHE_INTERVAL_ENTRIES
+                or following.size - last.size > _CACHE_INTERVAL_BYTES
+            ):
                 kept.append(point)
         kept.append(points[-1])
         self._points = kept
-        self._thin_at = 2 * len(kept) + _FEWEST_TO_THIN
+        self._thin_at = 2 * len(kept) + _MIN_POINTS_TO_THIN
 
 
-def _is_power(index: int) -> bool:
+def _is_power_of_two(index: int) -> bool:
     return index > 0 and index & (index - 1) == 0

@@ -12,13 +12,13 @@ from typing import NamedTuple
 
 from ...log import Log
 
-_MARK_BYTES = 64 * 1024
+_SAMPLE_BYTES = 64 * 1024
 _LARGE_BYTES = 4096
-_PIECE_BYTES = 1024 * 1024
-_MOST_AT_ONCE = 4096
+_READ_BYTES = 1024 * 1024
+_MAX_BATCH_ENTRIES = 4096
 
 
-class _Mark(NamedTuple):
+class _Sample(NamedTuple):
     """The cumulative size ``upto`` of the entries through index ``last``.
 
     Sizes are relative to the end of the log at startup, so they are negative for older entries.
@@ -38,14 +38,14 @@ class LogSizes:
     def __init__(self, last: int) -> None:
         """Create the index for a log whose last entry has index ``last``."""
         self.total = 0
-        self._marks = [_Mark(0, last)]  # Only appended to or replaced, so readers need no lock.
+        self._samples = [_Sample(0, last)]  # Only appended to or replaced, so readers need no lock.
         # Samples of the entries that existed at startup, as far as scanned.
-        self._older: Sequence[_Mark] = ()
-        self._next_mark = _MARK_BYTES
+        self._older: Sequence[_Sample] = ()
+        self._next_sample = _SAMPLE_BYTES
 
     def grow(self, logs: Sequence[Log], size: int) -> None:
         """Record that ``logs``, with a total of ``size`` bytes, were appended."""
-        if self.total + size < self._next_mark:
+        if self.total + size < self._next_sample:
             self.total += size
         elif size > len(logs) * _LARGE_BYTES:
             for log in logs:  # Sample large entries individually: one batch may be most of the retained log.
@@ -55,70 +55,72 @@ class LogSizes:
 
     def _grow(self, last: int, size: int) -> None:
         self.total += size
-        if self.total >= self._next_mark:
-            self._marks.append(_Mark(self.total, last))
-            self._next_mark = self.total + _MARK_BYTES
+        if self.total >= self._next_sample:
+            self._samples.append(_Sample(self.total, last))
+            self._next_sample = self.total + _SAMPLE_BYTES
 
-    def cut(self, first: int) -> None:
+    def truncate(self, first: int) -> None:
         """Record that the entries from index ``first`` on were truncated."""
-        if self._marks[-1].last < first:
+        if self._samples[-1].last < first:
             return
-        kept = [mark for mark in (*self._older, *self._marks) if mark.last < first]
+        kept = [mark for mark in (*self._older, *self._samples) if mark.last < first]
         gone = self.total - kept[-1].upto if kept else 0
-        self._marks = [_Mark(mark.upto + gone, mark.last) for mark in kept] or [_Mark(self.total, first - 1)]
+        self._samples = [_Sample(mark.upto + gone, mark.last) for mark in kept] or [
+            _Sample(self.total, first - 1)
+        ]
         self._older = ()
 
-    def forget(self, last: int) -> None:
+    def compact(self, last: int) -> None:
         """Record that the entries up to index ``last`` were compacted."""
-        gone = bisect_right(self._marks, last, key=_last_of) - 1
+        gone = bisect_right(self._samples, last, key=_by_index) - 1
         if gone > 0:
-            self._marks = self._marks[gone:]
+            self._samples = self._samples[gone:]
             self._older = ()
 
-    def behind(self, index: int) -> int:
+    def bytes_after(self, index: int) -> int:
         """Return a lower estimate of the size in bytes of the entries after ``index``."""
-        marks = self._marks
+        marks = self._samples
         if marks[0].last > index:
             marks = [*self._older, marks[0]]
-        place = bisect_right(marks, index, key=_last_of)
+        place = bisect_right(marks, index, key=_by_index)
         if place and marks[place - 1].last == index:
             place -= 1
         return self.total - marks[place].upto if place < len(marks) else 0
 
-    def begins(self, size: int) -> int:
+    def suffix_start(self, size: int) -> int:
         """Return the first index of a log suffix of at least ``size`` bytes, or 0 if the log is smaller."""
-        marks, wanted = self._marks, self.total - size
+        marks, wanted = self._samples, self.total - size
         if marks[0].upto > wanted:
             marks = [*self._older, marks[0]]
-        place = bisect_right(marks, wanted, key=_upto_of)
+        place = bisect_right(marks, wanted, key=_by_size)
         return marks[place - 1].last + 1 if place else 0
 
-    def look_back(self, size: int, first: int, read: Callable[[int, int, int], Sequence[Log]]) -> None:
+    def scan_existing(self, size: int, first: int, read: Callable[[int, int, int], Sequence[Log]]) -> None:
         """Sample about ``size`` bytes of the entries that existed at startup, going back no further than
         ``first``.
 
         Call this once, from a single thread. ``read`` is ``NodeLog.read``, and its exceptions propagate.
         """
-        end = self._marks[0].last
-        older: list[_Mark] = []
+        end = self._samples[0].last
+        older: list[_Sample] = []
         found, at_once = 0, 1
         while end >= max(first, 1) and found <= size:
             next = start = max(first, end - at_once + 1)
             before = found
             while next <= end:
-                logs = read(next, end, _PIECE_BYTES)
+                logs = read(next, end, _READ_BYTES)
                 found += sum([len(log.encoded) for log in logs])
                 next = logs[-1].index + 1
             end = start - 1
-            older.insert(0, _Mark(-found, end))
-            if found - before < _MARK_BYTES:
-                at_once = min(2 * at_once, _MOST_AT_ONCE)
+            older.insert(0, _Sample(-found, end))
+            if found - before < _SAMPLE_BYTES:
+                at_once = min(2 * at_once, _MAX_BATCH_ENTRIES)
         self._older = older
 
 
-def _last_of(mark: _Mark) -> int:
+def _by_index(mark: _Sample) -> int:
     return mark.last
 
 
-def _upto_of(mark: _Mark) -> int:
+def _by_size(mark: _Sample) -> int:
     return mark.upto

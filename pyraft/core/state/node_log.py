@@ -25,14 +25,14 @@ from ...log import Log
 from ...logstore.base import LogStore
 from ...runtime.limits import Limits
 from ..rules.election import START_OF_LOG, LogPosition
-from ..rules.log_checksum import Lineage, Mark, add_to_checksum, decode_lineage
-from .log_checksum import APART_ENTRIES, RunningChecksum
+from ..rules.log_checksum import Checkpoint, LogChecksums, add_to_checksum, decode_checksums
+from .log_checksum import CACHE_INTERVAL_ENTRIES, RunningChecksum
 from .log_sizes import LogSizes
 
 _SMALL_CHUNK_BYTES = 64 * 1024
 _READ_BYTES = 1024 * 1024
 
-REMEMBER_EVERY = 65_536
+CHECKSUM_SAVE_INTERVAL = 65_536
 """The number of entries between saves of the log checksum, which bounds the entries reread at startup."""
 
 
@@ -65,7 +65,7 @@ class NodeLog:
         store: LogStore,
         snapshot: LogPosition = START_OF_LOG,
         lineage: bytes = b"",
-        remembered: Callable[[], bytes] = bytes,
+        load_checksums: Callable[[], bytes] = bytes,
     ) -> None:
         """Open the log, and discard its entries if they end before ``snapshot`` or conflict with it.
 
@@ -85,7 +85,7 @@ class NodeLog:
         self._recent_size = 0
         self._unwritten: Sequence[Log] = ()
         self.checksum = RunningChecksum(self.read)
-        self.first_index, last_index = self._ends()
+        self.first_index, last_index = self._read_bounds()
         if last_index and not 0 < self.first_index <= last_index:
             raise CorruptStoreError(
                 f"the log store is corrupt: it reports first index {self.first_index} and last index "
@@ -95,11 +95,11 @@ class NodeLog:
         self.sizes = LogSizes(last_index or snapshot.index)
         if last_index:
             self.last = LogPosition(self.stored(last_index).term, last_index)
-            self._refuse_another_logs(lineage)
-            self._fit_to_snapshot()
-        self._sum_up(lineage, remembered)
+            self._check_snapshot_matches(lineage)
+            self._reconcile_with_snapshot()
+        self._compute_checksum(lineage, load_checksums)
 
-    def _ends(self) -> tuple[int, int]:
+    def _read_bounds(self) -> tuple[int, int]:
         try:
             return self._store.first_index(), self._store.last_index()
         except NodeFailedError:
@@ -109,13 +109,13 @@ class NodeLog:
                 f"failed to read the first and last index from the log store: {error}"
             ) from error
 
-    def _refuse_another_logs(self, lineage: bytes) -> None:
+    def _check_snapshot_matches(self, lineage: bytes) -> None:
         """Raise ``CorruptStoreError`` if the snapshot belongs to a different log.
 
         This must run before the log is discarded in favor of the snapshot.
         """
-        said = decode_lineage(lineage)
-        mark = None if said is None else self._difference(said)
+        checksums = decode_checksums(lineage)
+        mark = None if checksums is None else self._find_mismatch(checksums)
         if mark is not None:
             raise CorruptStoreError(
                 f"the snapshot at index {self.snapshot.index} and the log belong to different clusters: "
@@ -124,10 +124,10 @@ class NodeLog:
                 f"restore the correct snapshot directory. {REJOIN}"
             )
 
-    def _difference(self, said: Lineage) -> Mark | None:
+    def _find_mismatch(self, checksums: LogChecksums) -> Checkpoint | None:
         """Return the first of the snapshot's checkpoints that the retained entries contradict, or None."""
-        oldest = max(self.first_index - 1, self.snapshot.index - REMEMBER_EVERY)
-        marks = sorted({Mark(said.since, 0, 0), *said.marks})
+        oldest = max(self.first_index - 1, self.snapshot.index - CHECKSUM_SAVE_INTERVAL)
+        marks = sorted({Checkpoint(checksums.since, 0, 0), *checksums.checkpoints})
         try:
             for before, mark in pairwise(one for one in marks if oldest <= one.entry <= self.last.index):
                 if before.entry >= self.first_index and self.stored(before.entry).term != before.term:
@@ -142,7 +142,7 @@ class NodeLog:
             pass
         return None
 
-    def _fit_to_snapshot(self) -> None:
+    def _reconcile_with_snapshot(self) -> None:
         """Finish a snapshot installation that crashed before the old log was discarded."""
         snapshot = self.snapshot
         if self.first_index > snapshot.index + 1:
@@ -157,31 +157,31 @@ class NodeLog:
         ):
             self.reset(snapshot)
 
-    def _sum_up(self, lineage: bytes, remembered: Callable[[], bytes]) -> None:
+    def _compute_checksum(self, lineage: bytes, load_checksums: Callable[[], bytes]) -> None:
         """Compute the log's checksum, starting from the snapshot's checksum if it has one."""
         checksum = self.checksum
-        checksum.begin(self.snapshot, lineage)
+        checksum.reset(self.snapshot, lineage)
         if self.first_index == 1 and checksum.since:
-            checksum.begin(START_OF_LOG, b"")
+            checksum.reset(START_OF_LOG, b"")
         try:
-            if self.last.index - checksum.end > REMEMBER_EVERY:
-                self._go_on_from(remembered())
+            if self.last.index - checksum.end > CHECKSUM_SAVE_INTERVAL:
+                self._resume_checksum(load_checksums())
             # Read in batches, because the checksum is cached at the end of each one.
             while (first := checksum.end + 1) <= self.last.index:
-                last = min(checksum.end + APART_ENTRIES, self.last.index)
+                last = min(checksum.end + CACHE_INTERVAL_ENTRIES, self.last.index)
                 logs = self.read(first, last, _READ_BYTES)
                 checksum.append(logs, sum([len(log.encoded) for log in logs]))
         except RaftError:  # Code that needs the unreadable entry reports the error.
-            checksum.begin(self.last, b"")
+            checksum.reset(self.last, b"")
 
-    def _go_on_from(self, remembered: bytes) -> None:
-        said = decode_lineage(remembered)
-        if said is None or not said.marks:
+    def _resume_checksum(self, saved: bytes) -> None:
+        checksums = decode_checksums(saved)
+        if checksums is None or not checksums.checkpoints:
             return
-        mark = said.marks[-1]
+        mark = checksums.checkpoints[-1]
         # If the term differs, the entry was overwritten after the checksum was saved.
         if mark.entry > self.checksum.end and self.term_at(mark.entry) == mark.term:
-            self.checksum.begin(LogPosition(mark.term, mark.entry), remembered)
+            self.checksum.reset(LogPosition(mark.term, mark.entry), saved)
 
     # -- Any thread --
 
@@ -240,7 +240,7 @@ class NodeLog:
         except Exception as error:
             raise StorageError(f"failed to read the commit index from the log store: {error}") from error
 
-    def check_holds_commit(self, server_id: str) -> None:
+    def check_reaches_commit(self, server_id: str) -> None:
         """Verify that the log reaches the saved commit index.
 
         Raises:
@@ -254,14 +254,14 @@ class NodeLog:
                 "clear its data directory, and add it again"
             )
 
-    def mark_at(self, index: int) -> Mark | None:
+    def checkpoint_at(self, index: int) -> Checkpoint | None:
         """Return the term and checksum at ``index``, or None if either is unknown."""
-        known = next((mark for mark in self.checksum.marks if mark.entry == index), None)
+        known = next((mark for mark in self.checksum.checkpoints if mark.entry == index), None)
         # Checkpoints at powers of two survive compaction, so there is no need to read the log.
         if known is not None or index & (index - 1) == 0:
             return known
         term, value = self.term_at(index), self.checksum.at(index)
-        return None if term is None or value is None else Mark(index, term, value)
+        return None if term is None or value is None else Checkpoint(index, term, value)
 
     def is_in_memory(self, index: int) -> bool:
         """Return whether all entries from ``index`` on are in memory."""
@@ -282,7 +282,7 @@ class NodeLog:
 
     # -- Main thread --
 
-    def drop_prefix(self, upto: int, at_most: int) -> bool:
+    def drop_prefix(self, upto: int, max_entries: int) -> bool:
         """Delete at most ``max_entries`` of the oldest entries, up to index ``upto`` and never past the
         snapshot.
 
@@ -296,12 +296,12 @@ class NodeLog:
         first = self.first_index
         if not first or first > upto:
             return False
-        last = min(upto, first + at_most - 1)
+        last = min(upto, first + max_entries - 1)
         # Publish the new first index before deleting, so that no thread starts to read these entries.
         self.first_index = last + 1 if last < self.last.index else 0
-        self.checksum.forget(last)  # Can be slow, because it may read many entries.
+        self.checksum.compact(last)  # Can be slow, because it may read many entries.
         self._store_call("delete old entries", self._store.delete_range, first, last)
-        self.sizes.forget(last)
+        self.sizes.compact(last)
         return last < upto
 
     def reset(self, snapshot: LogPosition, lineage: bytes = b"") -> None:
@@ -318,8 +318,8 @@ class NodeLog:
         self._recent, self._recent_count, self._recent_size = (), 0, 0
         self.last = snapshot
         self.first_index = 0
-        self.sizes.cut(0)
-        self.checksum.begin(snapshot, lineage)
+        self.sizes.truncate(0)
+        self.checksum.reset(snapshot, lineage)
         if first:
             self._store_call("delete all entries", self._store.delete_range, first, last)
 
@@ -355,16 +355,18 @@ class NodeLog:
         """
         first = logs[0].index
         if first <= self.last.index:
-            self.checksum.cut(first - 1)
+            self.checksum.truncate(first - 1)
         self._store.stage_commit_index(commit_index)
         if first > self.last.index:
             self._store_call("append entries", self._store.store_logs, logs)
         else:
             self._store_call("replace entries", self._store.replace_suffix, logs)
-            self.sizes.cut(first)
+            self.sizes.truncate(first)
         if not self.first_index or first < self.first_index:
             self.first_index = first
-        self._publish(_cut(self._recent, first) if first <= self.last.index else self._recent, logs)
+        self._publish(
+            _truncate_chunks(self._recent, first) if first <= self.last.index else self._recent, logs
+        )
         self._evict()
 
     def _publish(self, before: tuple[_Chunk, ...], logs: Sequence[Log]) -> int:
@@ -458,17 +460,17 @@ def _read_chunks(chunks: tuple[_Chunk, ...], first: int, last: int, max_bytes: i
     return logs
 
 
-def _fitting(logs: Sequence[Log], room: int, at_least_one: bool) -> Sequence[Log]:
+def _fitting(logs: Sequence[Log], remaining: int, at_least_one: bool) -> Sequence[Log]:
     count = 0
     for log in logs:
-        room -= len(log.encoded)
-        if room < 0 and not (at_least_one and count == 0):
+        remaining -= len(log.encoded)
+        if remaining < 0 and not (at_least_one and count == 0):
             break
         count += 1
     return logs[:count]
 
 
-def _cut(chunks: tuple[_Chunk, ...], first_dropped: int) -> tuple[_Chunk, ...]:
+def _truncate_chunks(chunks: tuple[_Chunk, ...], first_dropped: int) -> tuple[_Chunk, ...]:
     """Return ``chunks`` without the entries from index ``first_dropped`` on."""
     kept = []
     for chunk in chunks:

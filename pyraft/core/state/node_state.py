@@ -14,11 +14,11 @@ from ...log import Log, LogType
 from ...logstore.base import LogStore, StableStore
 from ...snapshots.base import SnapshotMeta, SnapshotStore
 from ...status import RaftState as RaftState
-from ..rules.election import LAST_TERM, START_OF_LOG, Ballot, LogPosition, Newborn
+from ..rules.election import MAX_TERM, START_OF_LOG, CatchUpTarget, HardState, LogPosition
 from ..rules.membership import Configurations
-from .node_log import REMEMBER_EVERY, NodeLog
+from .node_log import CHECKSUM_SAVE_INTERVAL, NodeLog
 
-BALLOT_KEY = b"Ballot"
+HARD_STATE_KEY = b"Ballot"
 _CHECKSUM_KEY = b"LogChecksum"
 
 
@@ -57,14 +57,14 @@ class NodeState:
         position = START_OF_LOG if snapshot is None else LogPosition(snapshot.term, snapshot.index)
         self.commit_index = position.index
         self._stable = stable_store
-        self.ballot = load_ballot(stable_store)
+        self.hard_state = load_hard_state(stable_store)
         lineage = b"" if snapshot is None else snapshot.lineage
         self.log = NodeLog(log_store, position, lineage, lambda: stable_store.get(_CHECKSUM_KEY) or b"")
-        self.remembers_at = position.index + REMEMBER_EVERY
-        self.log.check_holds_commit(server_id)
+        self.next_checksum_save = position.index + CHECKSUM_SAVE_INTERVAL
+        self.log.check_reaches_commit(server_id)
         self.configurations = _read_configurations(log_store, self.log, snapshot)
 
-    def check_ballot(self) -> None:
+    def check_hard_state(self) -> None:
         """Verify that the persisted term is not older than the last log entry.
 
         A server always persists a term before it stores entries of that term.
@@ -73,10 +73,10 @@ class NodeState:
             CorruptStoreError: If the term is older, which means that the latest term and possibly a vote were
                 lost.
         """
-        if self.ballot.term < self.log.last.term:
+        if self.hard_state.term < self.log.last.term:
             raise CorruptStoreError(
                 f"the log or snapshot of {self.server_id} ends in term {self.log.last.term}, but its "
-                f"persisted term is {self.ballot.term}: the latest term, and possibly a vote, was lost. "
+                f"persisted term is {self.hard_state.term}: the latest term, and possibly a vote, was lost. "
                 f"{REJOIN}"
             )
 
@@ -86,7 +86,7 @@ class NodeState:
         return self.configurations.latest
 
     @property
-    def has_just_come(self) -> bool:
+    def is_pristine(self) -> bool:
         """Whether this server has neither log entries nor a configuration."""
         return self.log.last.index == 0 and not self.configuration.servers
 
@@ -95,7 +95,7 @@ class NodeState:
         return self.configurations.latest.is_voter(self.server_id)
 
     @property
-    def may_be_needed(self) -> bool:
+    def may_campaign(self) -> bool:
         """Whether this server is a voter, or lost its vote in a change that may not be committed yet.
 
         Servers that lack that entry may be unable to elect anyone else, so this server must keep campaigning
@@ -106,7 +106,7 @@ class NodeState:
         return self.is_voter or was_voter
 
     @property
-    def is_alone(self) -> bool:
+    def is_sole_voter(self) -> bool:
         """Whether this server is the only voter in both the latest and the committed configuration.
 
         If so, no other server can become leader.
@@ -115,37 +115,39 @@ class NodeState:
         voters = (*known.latest.voters, *known.committed.voters)
         return self.is_voter and all(voter.id == self.server_id for voter in voters)
 
-    def save_ballot(self, ballot: Ballot) -> None:
+    def save_hard_state(self, hard_state: HardState) -> None:
         """Persist ``hard_state``, and then make it current.
 
         Raises:
             StorageError: If the write fails. The state may or may not be stored, so the server must stop.
         """
-        if ballot == self.ballot:
+        if hard_state == self.hard_state:
             return
-        if ballot.term < self.ballot.term:
+        if hard_state.term < self.hard_state.term:
             raise CorruptStoreError(
-                f"{self.server_id} tried to lower its term from {self.ballot.term} to {ballot.term}. Keep "
+                f"{self.server_id} tried to lower its term from {self.hard_state.term} to {hard_state.term}. Keep "
                 "its data directory and report a bug: Raft forbids this (§5.1)."
             )
         try:
-            self._stable.set(BALLOT_KEY, encode_ballot(ballot))
+            self._stable.set(HARD_STATE_KEY, encode_hard_state(hard_state))
         except NodeFailedError:
             raise
         except Exception as error:
-            raise StorageError(f"failed to save term {ballot.term} to the stable store: {error}") from error
-        if ballot.term > self.ballot.term:
+            raise StorageError(
+                f"failed to save term {hard_state.term} to the stable store: {error}"
+            ) from error
+        if hard_state.term > self.hard_state.term:
             self.leader = None  # The leader of the new term is not known yet.
-        self.ballot = ballot
+        self.hard_state = hard_state
 
     def adopt_term(self, term: int) -> None:
         """Advance to ``term`` and clear the vote, if ``term`` is valid and higher than the current term
         (§5.1).
         """
-        if self.ballot.term < term <= LAST_TERM:
-            self.save_ballot(self.ballot.at_term(term))
+        if self.hard_state.term < term <= MAX_TERM:
+            self.save_hard_state(self.hard_state.at_term(term))
 
-    def take_configurations(self, logs: list[Log]) -> None:
+    def activate_configurations(self, logs: list[Log]) -> None:
         """Activate the configuration entries among the newly appended ``logs``.
 
         Raises:
@@ -157,7 +159,7 @@ class NodeState:
                     decode_configuration(log.data), log.index
                 )
 
-    def take_snapshot_position(self, meta: SnapshotMeta) -> None:
+    def install_snapshot(self, meta: SnapshotMeta) -> None:
         """Replace a prefix of the log with a durable snapshot received from the leader.
 
         Later entries are kept only if the log matches the snapshot's last index and term (Figure 13, steps 6
@@ -175,7 +177,7 @@ class NodeState:
             )
         else:
             log.reset(position, meta.lineage)
-            self.configurations = Configurations.of_snapshot(meta.configuration, meta.configuration_index)
+            self.configurations = Configurations.from_snapshot(meta.configuration, meta.configuration_index)
         self.commit_index = meta.index
 
     def advance_commit(self, index: int) -> None:
@@ -189,20 +191,20 @@ class NodeState:
             )
         self.commit_index = index
         self.configurations = self.configurations.with_commit(index)
-        if index >= self.remembers_at:
-            self.remembers_at = index + REMEMBER_EVERY
-            self._remember_checksum(LogPosition(self.log.term_at(index) or 0, index))
+        if index >= self.next_checksum_save:
+            self.next_checksum_save = index + CHECKSUM_SAVE_INTERVAL
+            self._save_checksum(LogPosition(self.log.term_at(index) or 0, index))
 
-    def _remember_checksum(self, committed: LogPosition) -> None:
+    def _save_checksum(self, committed: LogPosition) -> None:
         try:
-            self._stable.set(_CHECKSUM_KEY, self.log.checksum.upto(committed))
+            self._stable.set(_CHECKSUM_KEY, self.log.checksum.encode_prefix(committed))
         except NodeFailedError:
             raise
         except Exception as error:
             raise StorageError(f"failed to save the log checksum to the stable store: {error}") from error
 
 
-def encode_ballot(ballot: Ballot) -> bytes:
+def encode_hard_state(hard_state: HardState) -> bytes:
     """Encode the term, vote and catch-up target as a single record, so that they are saved atomically.
 
     Version 1 is a fixed-size header followed by the vote. Version 2 inserts
@@ -210,64 +212,64 @@ def encode_ballot(ballot: Ballot) -> bytes:
     ``max_lease_s`` before the vote. Older releases reject those two versions, which is intended: they would
     not honor the lease grant.
     """
-    newborn = ballot.newborn
-    vote = b"" if ballot.voted_for is None else ballot.voted_for.encode()
-    joined = None if newborn is None else newborn.votes_for
-    version = (1 if joined is None else 2) + (2 if ballot.bound_for else 0)
+    catch_up = hard_state.catch_up
+    vote = b"" if hard_state.voted_for is None else hard_state.voted_for.encode()
+    joined = None if catch_up is None else catch_up.min_candidate_log
+    version = (1 if joined is None else 2) + (2 if hard_state.max_lease_s else 0)
     return (
-        _BALLOT.pack(
+        _HARD_STATE.pack(
             version,
-            ballot.term,
-            ballot.voted_for is not None,
-            newborn is not None,
-            newborn.term if newborn else 0,
-            newborn.target if newborn else 0,
+            hard_state.term,
+            hard_state.voted_for is not None,
+            catch_up is not None,
+            catch_up.term if catch_up else 0,
+            catch_up.index if catch_up else 0,
         )
         + (b"" if joined is None else _POSITION.pack(joined.term, joined.index))
-        + (_SECONDS.pack(ballot.bound_for) if ballot.bound_for else b"")
+        + (_SECONDS.pack(hard_state.max_lease_s) if hard_state.max_lease_s else b"")
         + vote
     )
 
 
-_BALLOT = struct.Struct(">BQ??QQ")
+_HARD_STATE = struct.Struct(">BQ??QQ")
 _POSITION = struct.Struct(">QQ")
 _SECONDS = struct.Struct(">d")
 _NEWEST_VERSION = 4
 
 
-def load_ballot(stable_store: StableStore) -> Ballot:
+def load_hard_state(stable_store: StableStore) -> HardState:
     """Load the hard state from ``stable_store``, or return the initial state (term 0) if there is none.
 
     Raises:
         StorageError: If the record cannot be read or decoded.
     """
     try:
-        record = stable_store.get(BALLOT_KEY)
+        record = stable_store.get(HARD_STATE_KEY)
     except NodeFailedError:
         raise
     except Exception as error:
         raise StorageError(f"failed to read the term and vote from the stable store: {error}") from error
     if record is None:
-        return Ballot()
+        return HardState()
     if record and not 1 <= record[0] <= _NEWEST_VERSION:
         raise CorruptStoreError(
             f"the term and vote record has version {record[0]}, but this release supports versions 1 to "
             f"{_NEWEST_VERSION}. Use the pyraft release that wrote it, or a newer one"
         )
     try:
-        version, term, has_vote, is_newborn, born_term, target = _BALLOT.unpack_from(record)
-        at, joined, bound_for = _BALLOT.size, None, 0.0
+        version, term, has_vote, has_target, target_term, target = _HARD_STATE.unpack_from(record)
+        at, joined, max_lease_s = _HARD_STATE.size, None, 0.0
         if version in (2, 4):
             joined = LogPosition(*_POSITION.unpack_from(record, at))
             at += _POSITION.size
         if version in (3, 4):
-            (bound_for,) = _SECONDS.unpack_from(record, at)
+            (max_lease_s,) = _SECONDS.unpack_from(record, at)
             at += _SECONDS.size
         vote = record[at:].decode()
     except (struct.error, UnicodeDecodeError) as found:
         raise CorruptStoreError(f"failed to decode the term and vote record: {found}") from found
-    newborn = Newborn(born_term, target, joined) if is_newborn else None
-    return Ballot(term, vote if has_vote else None, newborn, bound_for)
+    catch_up = CatchUpTarget(target_term, target, joined) if has_target else None
+    return HardState(term, vote if has_vote else None, catch_up, max_lease_s)
 
 
 def is_empty(log_store: LogStore, stable_store: StableStore, snapshot_store: SnapshotStore) -> bool:
@@ -280,7 +282,7 @@ def is_empty(log_store: LogStore, stable_store: StableStore, snapshot_store: Sna
     """
     if log_store.last_index() > 0 or len(snapshot_store.list()) > 0:
         return False
-    return load_ballot(stable_store).newborn is None
+    return load_hard_state(stable_store).catch_up is None
 
 
 def _read_configurations(store: LogStore, log: NodeLog, snapshot: SnapshotMeta | None) -> Configurations:
@@ -290,7 +292,7 @@ def _read_configurations(store: LogStore, log: NodeLog, snapshot: SnapshotMeta |
     """
     found = Configurations()
     if snapshot is not None:
-        found = Configurations.of_snapshot(snapshot.configuration, snapshot.configuration_index)
+        found = Configurations.from_snapshot(snapshot.configuration, snapshot.configuration_index)
     if not log.first_index:
         return found
     indexes = getattr(store, "configuration_indexes", None)

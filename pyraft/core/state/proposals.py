@@ -16,7 +16,7 @@ from ...log import LogType
 from ...runtime.threads import NotifyChannel, Runtime, Signal
 
 _OVERHEAD_BYTES = 64  # The approximate memory overhead of the objects that wrap a command.
-_EACH_MEASURED = 63  # Queue time is sampled for one in 64 commands. Must be a power of two minus one.
+_SAMPLE_MASK = 63  # Queue time is sampled for one in 64 commands. Must be a power of two minus one.
 
 
 Proposal = tuple[LogType, bytes, bytes, IndexFuture[Any]]
@@ -48,17 +48,17 @@ class ProposalQueue:
         self._bytes = 0
         self._taken = 0  # The total number of proposals dequeued so far.
         # The sequence number and enqueue time of each sampled proposal.
-        self._instants: deque[tuple[int, float]] = deque()
+        self._samples: deque[tuple[int, float]] = deque()
         self._oldest_put_at: float | None = None  # The oldest sample in the last batch.
         self._waiting: list[Signal] = []
         # Whether the leader loop was told, since the last batch, that the queue is full.
-        self._is_told_full = False
+        self._reported_full = False
         self._closed: Callable[[], RaftError] | None = None
 
     def __len__(self) -> int:
         return len(self._items)
 
-    def has(self, count: int, size: int) -> bool:
+    def has_at_least(self, count: int, size: int) -> bool:
         """Return whether at least ``count`` commands or ``size`` bytes are queued."""
         return len(self._items) >= count or self._bytes >= size
 
@@ -76,8 +76,8 @@ class ProposalQueue:
             EnqueueTimeoutError: If the queue stayed full. The command was not appended to any log.
             RaftError: If the queue is closed. The error is the one given to ``close``.
         """
-        if not self._offer(proposal):
-            self._put_when_there_is_room(proposal, timeout)
+        if not self._try_put(proposal):
+            self._put_blocking(proposal, timeout)
         # poke() checks this too, but checking here saves a call for most commands.
         if not self.channel.is_marked:
             self.channel.poke()
@@ -93,10 +93,10 @@ class ProposalQueue:
             if len(items) <= max_count and self._bytes <= max_bytes:
                 self._items, self._bytes = [], 0
             else:
-                items = self._cut(max_count, max_bytes)
+                items = self._take_prefix(max_count, max_bytes)
             first = self._taken
             self._taken += len(items)
-            self._is_told_full = False
+            self._reported_full = False
             self._find_oldest(first)
             waiting, self._waiting = self._waiting, []
         for signal in waiting:
@@ -118,7 +118,7 @@ class ProposalQueue:
             signal.set()
         return items
 
-    def _offer(self, proposal: Proposal, room: Signal | None = None) -> bool:
+    def _try_put(self, proposal: Proposal, not_full: Signal | None = None) -> bool:
         """Enqueue ``proposal`` if it fits. Otherwise return False and set ``not_full`` after the next
         dequeue.
         """
@@ -134,8 +134,8 @@ class ProposalQueue:
                 pass
             # An empty queue accepts any command. Otherwise a command near the size limit might never fit.
             elif count and (count >= self._max_count or size > self._max_bytes):
-                if room is not None:
-                    self._waiting.append(room)
+                if not_full is not None:
+                    self._waiting.append(not_full)
                 return False
             else:
                 items.append(proposal)
@@ -143,46 +143,46 @@ class ProposalQueue:
                 number = self._taken + count
         if closed is not None:
             raise closed()
-        if not count & _EACH_MEASURED:
-            self._instants.append((number, self._runtime.measured()))
+        if not count & _SAMPLE_MASK:
+            self._samples.append((number, self._runtime.measured()))
         return True
 
-    def _put_when_there_is_room(self, proposal: Proposal, timeout: float | None) -> None:
+    def _put_blocking(self, proposal: Proposal, timeout: float | None) -> None:
         reason = self._runtime.must_not_wait()
         if reason is not None:
-            self._ask_for_room()
+            self._report_full()
             raise EnqueueTimeoutError(
                 f"the proposal queue is full ({len(self._items)} commands), and apply() cannot block here "
                 f"because {reason}. Retry later or from another thread"
             )
         deadline = None if timeout is None else self._runtime.now() + timeout
         while True:
-            room = self._runtime.signal()
-            if self._offer(proposal, room):
+            not_full = self._runtime.signal()
+            if self._try_put(proposal, not_full):
                 return
-            self._ask_for_room()
+            self._report_full()
             left = None if deadline is None else deadline - self._runtime.now()
-            if (left is not None and left <= 0) or not room.wait(left):
+            if (left is not None and left <= 0) or not not_full.wait(left):
                 with self._lock:
-                    if room in self._waiting:
-                        self._waiting.remove(room)
+                    if not_full in self._waiting:
+                        self._waiting.remove(not_full)
                 raise EnqueueTimeoutError(
                     f"the proposal queue stayed full for {timeout:g} s ({len(self._items)} commands, "
                     f"{self._bytes} bytes): commands arrive faster than the cluster commits them. Retry "
                     "later, or increase the timeout, max_proposals or max_proposal_bytes"
                 )
 
-    def _ask_for_room(self) -> None:
+    def _report_full(self) -> None:
         """Wake the leader loop, which may be delaying a batch to collect more. One urgent wakeup per batch is
         enough.
         """
-        if self._is_told_full:
+        if self._reported_full:
             self.channel.poke()
             return
-        self._is_told_full = True
+        self._reported_full = True
         self.channel.insist()
 
-    def _cut(self, max_count: int, max_bytes: int) -> list[Proposal]:
+    def _take_prefix(self, max_count: int, max_bytes: int) -> list[Proposal]:
         size = count = 0
         for proposal in self._items:
             more = _size_of(proposal)
@@ -197,8 +197,8 @@ class ProposalQueue:
     def _find_oldest(self, first: int) -> None:
         """Record the enqueue time of the oldest sample in the batch that starts at sequence number ``first``."""
         self._oldest_put_at = None
-        while self._instants and self._instants[0][0] < self._taken:
-            number, put_at = self._instants.popleft()
+        while self._samples and self._samples[0][0] < self._taken:
+            number, put_at = self._samples.popleft()
             # A lower number was dequeued before its sample was recorded.
             if self._oldest_put_at is None and number >= first:
                 self._oldest_put_at = put_at

@@ -1,7 +1,7 @@
 """The two LMDB databases of a store: ``logs`` for entries and ``stable`` for other values.
 
 ``Database`` reads and writes them within a transaction that the caller provides, in the format defined by
-``records``. ``Content`` is an immutable description of the entire log, including the tail that exists only in
+``records``. ``LogContent`` is an immutable description of the entire log, including the tail that exists only in
 the journal. A reader takes it once and is unaffected by later writes.
 """
 
@@ -14,11 +14,11 @@ from typing import NamedTuple
 from ...errors import CorruptStoreError, LogNotFoundError
 from ...log import Log
 from .environment import Environment, Transaction
-from .journal import JournalDamage
+from .journal import JournalCorruptError
 from .records import (
     Append,
-    Batch,
     Block,
+    EncodedBatch,
     decode_append,
     encode_block,
     log_key,
@@ -48,7 +48,7 @@ class Database:
         return not any(txn.stat(db)["entries"] for db in (self._logs, self._stable))
 
     def scan(
-        self, content: Content, first: int, last: int, max_bytes: int, txn: Transaction
+        self, content: LogContent, first: int, last: int, max_bytes: int, txn: Transaction
     ) -> list[Log] | None:
         """Return the entries, or None if ``content`` is stale because its tail has since moved into the
         database.
@@ -97,14 +97,14 @@ class Database:
         if count != expected:
             raise CorruptStoreError(f"found {count} stable values, but {expected} were stored")
 
-    def read_content(self, txn: Transaction) -> Content:
+    def read_content(self, txn: Transaction) -> LogContent:
         """Return the content of the database alone, with no tail. The caller must fill in the epoch."""
-        first, last = self._read_ends(txn)
-        return Content(
+        first, last = self._read_bounds(txn)
+        return LogContent(
             first, last, self._read_configurations(txn), self._read_committed(txn), (), last + 1, 0
         )
 
-    def _read_ends(self, txn: Transaction) -> tuple[int, int]:
+    def _read_bounds(self, txn: Transaction) -> tuple[int, int]:
         with txn.cursor(self._logs) as cursor:
             if not cursor.first():
                 return 0, 0
@@ -127,12 +127,12 @@ class Database:
     def put_journal(self, txn: Transaction, identity: int, epoch: int) -> None:
         txn.put(_JOURNAL, stable_record(_JOURNAL, pack_indexes((identity, epoch))), db=self._stable)
 
-    def remember(self, txn: Transaction, before: Content, content: Content, journal: int) -> None:
+    def put_metadata(self, txn: Transaction, before: LogContent, content: LogContent, journal: int) -> None:
         """Store the log's metadata if it has changed, or if it was previously stored only in the journal."""
-        for key, value in _to_remember(before, content, journal):
+        for key, value in _changed_metadata(before, content, journal):
             txn.put(key, stable_record(key, value), db=self._stable)
 
-    def put(self, txn: Transaction, content: Content, batch: Batch, committed: int) -> Content:
+    def put(self, txn: Transaction, content: LogContent, batch: EncodedBatch, committed: int) -> LogContent:
         """Store the tail and then ``batch``, whose indexes must be unused. Return the new content."""
         first, last = batch.runs[0][0], batch.runs[-1][1]
         append = first > content.last
@@ -149,7 +149,7 @@ class Database:
             committed=max(content.committed, committed),
         ).without_tail()
 
-    def put_tail(self, txn: Transaction, content: Content) -> Content:
+    def put_tail(self, txn: Transaction, content: LogContent) -> LogContent:
         self._put_blocks(txn, content.tail, append=True)
         return content.without_tail()
 
@@ -159,7 +159,7 @@ class Database:
         if not consumed == added == len(items):
             raise CorruptStoreError(f"LMDB stored only {added} of {len(items)} blocks of log entries")
 
-    def cut(self, txn: Transaction, content: Content, runs: Sequence[tuple[int, int]]) -> Content:
+    def delete(self, txn: Transaction, content: LogContent, runs: Sequence[tuple[int, int]]) -> LogContent:
         """Delete the entries in ``runs``, and return the new content.
 
         If the deletion affects the tail, the rest of the tail is written to the database from memory.
@@ -180,26 +180,26 @@ class Database:
                 block = read_block(key, cursor.value())
                 if block.first > last:
                     break
-                kept.extend(left_of(block, runs))
+                kept.extend(remaining_blocks(block, runs))
                 cursor.delete()  # Also advances the cursor.
             # A deletion that ends just before the tail but leaves earlier entries creates a gap. On the next
             # open, a gap before the journal's first record would look like data loss, so move the tail too.
             reaches_tail = last == content.tail_from - 1 and first > content.first
             if last >= content.tail_from or reaches_tail:
                 for item in content.tail:
-                    kept.extend(left_of(read_block(*item), runs))
+                    kept.extend(remaining_blocks(read_block(*item), runs))
                 content = content.without_tail()
             cursor.putmulti(kept)
         configurations = tuple(
             index for index in content.configurations if not any(a <= index <= b for a, b in runs)
         )
-        first, last = self._read_ends(txn)
+        first, last = self._read_bounds(txn)
         if content.tail:
             return content._replace(first=first or content.tail_from, configurations=configurations)
         return content._replace(first=first, last=last, configurations=configurations).without_tail()
 
 
-def _to_remember(before: Content, content: Content, journal: int) -> Iterator[tuple[bytes, bytes]]:
+def _changed_metadata(before: LogContent, content: LogContent, journal: int) -> Iterator[tuple[bytes, bytes]]:
     """Yield the metadata keys and values to write. After the tail has moved, that is all of them."""
     takes_over = content.epoch != before.epoch
     if takes_over:
@@ -210,7 +210,7 @@ def _to_remember(before: Content, content: Content, journal: int) -> Iterator[tu
         yield _COMMITTED, content.committed.to_bytes(8, "big")
 
 
-class Content(NamedTuple):
+class LogContent(NamedTuple):
     """The content of the log as of the last write. It is replaced as a unit once a write is durable.
 
     Attributes:
@@ -228,13 +228,13 @@ class Content(NamedTuple):
     tail_from: int
     epoch: int
 
-    def is_followed_by(self, batch: Batch) -> bool:
+    def is_followed_by(self, batch: EncodedBatch) -> bool:
         """Return whether ``batch`` has no gaps and starts right after the last entry."""
         return len(batch.runs) == 1 and (not self.last or batch.runs[0][0] == self.last + 1)
 
-    def with_appended(self, append: Append) -> Content:
+    def with_appended(self, append: Append) -> LogContent:
         """Return the content after ``append`` is added to the tail."""
-        return Content(
+        return LogContent(
             self.first or append.first,
             append.last,
             (*self.configurations, *append.configurations),
@@ -244,12 +244,12 @@ class Content(NamedTuple):
             self.epoch,
         )
 
-    def without_tail(self) -> Content:
+    def without_tail(self) -> LogContent:
         """Return the content after the tail has moved into the database."""
         return self._replace(tail=(), tail_from=self.last + 1)
 
 
-def with_tail(stored: Content, records: Sequence[bytes]) -> Content:
+def with_tail(stored: LogContent, records: Sequence[bytes]) -> LogContent:
     """Combine the content of the database with the journal's ``records``.
 
     Raises:
@@ -260,15 +260,15 @@ def with_tail(stored: Content, records: Sequence[bytes]) -> Content:
         try:
             append = decode_append(record)
         except CorruptStoreError as error:
-            raise JournalDamage(str(error)) from error
+            raise JournalCorruptError(str(error)) from error
         if content.last and append.first != content.last + 1:
-            raise JournalDamage(f"it continues with entry {append.first} after entry {content.last}")
+            raise JournalCorruptError(f"it continues with entry {append.first} after entry {content.last}")
         content = content.with_appended(append)
     configurations = tuple(sorted(set(content.configurations)))
     return content._replace(configurations=configurations, committed=max(stored.committed, content.committed))
 
 
-def tail_blocks(content: Content, first: int) -> Iterator[Block]:
+def tail_blocks(content: LogContent, first: int) -> Iterator[Block]:
     """Yield the blocks of the tail that end at or after ``first``, in ascending order."""
     for key, value in content.tail:
         if int.from_bytes(key, "big") >= first:
@@ -300,7 +300,7 @@ def read_entries(blocks: Iterable[Block], first: int, last: int, max_bytes: int)
     raise LogNotFoundError(first + len(logs))
 
 
-def left_of(block: Block, runs: Sequence[tuple[int, int]]) -> Iterator[tuple[bytes, bytes]]:
+def remaining_blocks(block: Block, runs: Sequence[tuple[int, int]]) -> Iterator[tuple[bytes, bytes]]:
     """Yield the encoded blocks that remain of ``block`` after deleting the ascending ``runs``."""
     for first, last in _outside(block.first, block.last, runs):
         yield encode_block(last, list(block.encoded(first, last)))

@@ -80,9 +80,9 @@ class StoreDirectory:
             self._lock = _FileLock(path / LOCK, os.O_CREAT)
             self._journal_lock: _FileLock | None = None
             try:
-                self._lock.take()
+                self._lock.acquire()
                 self._lock_journal()
-                self._lock.sign(server_id)
+                self._lock.write_owner(server_id)
                 self._inspect(server_id)
             except BaseException:
                 self.release()
@@ -130,7 +130,7 @@ class StoreDirectory:
             self._journal_lock.release()
         with suppress(FileNotFoundError):
             self._journal_lock = _FileLock(self.journal_file)
-            self._journal_lock.take()
+            self._journal_lock.acquire()
 
     def _inspect(self, server_id: str | None) -> None:
         identity = _read_identity(self.path)
@@ -142,7 +142,7 @@ class StoreDirectory:
                 "created_at": datetime.now(UTC).isoformat(timespec="seconds"),
                 "server_id": server_id,
             }
-            self._clear_what_was_never_completed()
+            self._discard_incomplete_store()
         else:
             self._identity = self._check_identity(identity, server_id)
             # A killed process may have written the identity file without making its directory entry durable.
@@ -158,7 +158,7 @@ class StoreDirectory:
                 f"{(identity or {}).get('created_at')}. Its log and votes are lost. {REJOIN}."
             )
 
-    def _clear_what_was_never_completed(self) -> None:
+    def _discard_incomplete_store(self) -> None:
         creating = self.path / CREATING
         if self.journal_file.exists() and not creating.exists():
             raise CorruptStoreError(
@@ -218,7 +218,7 @@ class StoppedDirectory:
                     with suppress(FileNotFoundError):
                         lock = _FileLock(path / name, is_reader=True)
                         self._locks.append(lock)
-                        lock.take()
+                        lock.acquire()
                 self._inspect()
             except BaseException:
                 self.release()
@@ -244,7 +244,7 @@ class StoppedDirectory:
             raise CorruptStoreError(
                 f"{self.data_file} is missing or empty: the log and the votes are lost. {REJOIN}."
             )
-        check_data_file(self.data_file, may_mend=False)
+        check_data_file(self.data_file, may_repair=False)
 
     def release(self) -> None:
         """Unlock the directory, which allows its server to start. Idempotent."""
@@ -252,7 +252,7 @@ class StoppedDirectory:
             lock.release()
 
 
-def is_made(path: str | os.PathLike[str]) -> bool:
+def store_exists(path: str | os.PathLike[str]) -> bool:
     """Return whether any version of pyraft has created a store in ``path``."""
     return os.path.lexists(os.path.join(path, IDENTITY))
 
@@ -293,13 +293,17 @@ class _FileLock:
         mode = os.O_RDONLY if is_reader else os.O_RDWR
         self._fd = os.open(path, mode | os.O_CLOEXEC | flags, 0o600)
 
-    def take(self) -> None:
+    def acquire(self) -> None:
         """Acquire the lock without blocking. Raise StorageError if it is already held."""
         assert self._fd is not None
         try:
             fcntl.flock(self._fd, (fcntl.LOCK_SH if self._is_reader else fcntl.LOCK_EX) | fcntl.LOCK_NB)
         except BlockingIOError as error:
-            holder = _holder(self._fd) if self._path.name == LOCK else f"a process whose {LOCK} was removed"
+            holder = (
+                _describe_holder(self._fd)
+                if self._path.name == LOCK
+                else f"a process whose {LOCK} was removed"
+            )
             advice = (
                 "stop the server first"
                 if self._is_reader
@@ -308,7 +312,7 @@ class _FileLock:
             raise StorageError(f"{self._path.parent} is in use by {holder}: {advice}") from error
         _held.add(self)
 
-    def sign(self, server_id: str | None) -> None:
+    def write_owner(self, server_id: str | None) -> None:
         """Write the process ID and server ID to the lock file."""
         assert self._fd is not None
         os.ftruncate(self._fd, 0)
@@ -329,16 +333,16 @@ class _FileLock:
 _held: weakref.WeakSet[_FileLock] = weakref.WeakSet()
 
 
-def _let_go_in_child() -> None:
+def _release_in_child() -> None:
     for lock in list(_held):
         lock.release()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_let_go_in_child)
+    os.register_at_fork(after_in_child=_release_in_child)
 
 
-def _holder(fd: int) -> str:
+def _describe_holder(fd: int) -> str:
     pid, _, name = os.pread(fd, 1000, 0).decode(errors="replace").strip().partition(" ")
     if not pid:
         return "a process that is still opening it"
@@ -353,7 +357,7 @@ def _size(path: Path) -> int:
         return 0
 
 
-class Place:
+class FileMonitor:
     """Detects whether the files of an open store have been deleted, moved or replaced."""
 
     def __init__(self, directory: Path, files: Sequence[Path]) -> None:
@@ -365,22 +369,22 @@ class Place:
         self._directory = directory
         self._files = {file: os.stat(file) for file in files}
 
-    def what_happened(self) -> str | None:
+    def find_problem(self) -> str | None:
         """Return an error message if a restart would not find the open files, or None if it would."""
         for file, before in self._files.items():
             try:
                 found = os.stat(file)
             except OSError as error:
                 if error.errno in _GONE:
-                    return self._gone(file)
+                    return self._missing_message(file)
                 continue
             # The store's files never shrink, but copying over a file truncates it first.
             if not os.path.samestat(found, before) or found.st_size < before.st_size:
-                return self.replaced(file)
+                return self.replaced_message(file)
             self._files[file] = found
         return None
 
-    def replaced(self, file: Path) -> str:
+    def replaced_message(self, file: Path) -> str:
         """Return the error message for a ``file`` that was replaced or overwritten."""
         return (
             f"{file} was replaced while this server was running, possibly by restoring a copy of "
@@ -388,7 +392,7 @@ class Place:
             f"since it was made. Always stop a server before changing its directory. {REJOIN}"
         )
 
-    def _gone(self, file: Path) -> str:
+    def _missing_message(self, file: Path) -> str:
         is_directory_gone = not self._directory.exists()
         return (
             f"{self._directory if is_directory_gone else file} was deleted or moved while this server was running. "

@@ -29,15 +29,15 @@ from .directory import StoreDirectory
 from .errors import corrupt, read_error, write_error
 from .verify import CORRUPT
 
-SMALLEST_MAP_SIZE = 16 * mmap.PAGESIZE
+MIN_MAP_SIZE = 16 * mmap.PAGESIZE
 
 # The size of LMDB's reader table, which limits the concurrent replicator, FSM and application threads.
-_READERS = 1022
+_MAX_READERS = 1022
 
 _PAGES_FOR_TAIL = 16
 """The extra pages, such as branch pages, that moving the tail may need beyond twice its size."""
 
-_LOOKS_FOR_DEAD_READERS_EVERY = 64
+_DEAD_READER_CHECK_INTERVAL = 64
 """The number of transactions between checks for dead readers. A check is cheap, but may wait 5 ms for the
 GIL.
 """
@@ -75,10 +75,10 @@ class Environment:
         self._file = directory.data_file
         self._max_map_size = max_map_size
         # LMDB writes the meta page of a commit with O_DSYNC, which on macOS does not flush the disk's cache.
-        self._flushes_again = sync and sys.platform == "darwin"
+        self._needs_extra_sync = sync and sys.platform == "darwin"
         self._fork_guard = ForkGuard()
         self.writing = threading.Lock()
-        self._gate = Gate()
+        self._map_lock = ReadWriteLock()
         # The allocated size of the data file. Kept current only if there is a size limit.
         self._end_of_file = 0
         self._transactions = 0  # The count since the last check for dead readers.
@@ -93,7 +93,7 @@ class Environment:
             map_size=map_size,
             sync=sync,
             mode=0o700,
-            max_readers=_READERS,
+            max_readers=_MAX_READERS,
             max_dbs=2,
             # A forked child would free a spare transaction's reader slot, which the parent still uses.
             max_spare_txns=0,
@@ -103,20 +103,20 @@ class Environment:
             self._page_bytes = self.env.stat()["psize"]
             self.logs = self.env.open_db(b"logs", create=directory.is_new)
             self.stable = self.env.open_db(b"stable", create=directory.is_new)
-            self._closed_in_children = ClosedInChildren(self.env)
-            self._closed_in_children.nobody_uses_it()  # This must happen before the first transaction.
+            self._closed_in_children = CloseAfterFork(self.env)
+            self._closed_in_children.record_idle_refcount()  # This must happen before the first transaction.
         except BaseException:
             self.env.close()
             raise
 
-    def is_ours(self) -> None:
+    def record_baseline(self) -> None:
         """Record the current size and last transaction ID of the file as the baseline for later checks."""
-        self._look_at_size()
+        self._update_file_size()
         self._committed = self.env.info()["last_txnid"]
 
     def close(self) -> None:
         """Wait for the active readers to finish, and close the file."""
-        with self._gate.alone():
+        with self._map_lock.exclusive():
             if self.unreadable is None:
                 self.unreadable = f"the store {self._path} is closed. Reopen it to use it"
             self.env.close()
@@ -147,11 +147,11 @@ class Environment:
         Raises:
             StorageError: The environment no longer accepts writes.
         """
-        why = self.unreadable or self.unwritable
-        if why is not None:
-            raise StorageError(why)
+        reason = self.unreadable or self.unwritable
+        if reason is not None:
+            raise StorageError(reason)
 
-    def latch(self, error: BaseException, file: Path | None = None) -> None:
+    def disable_writes(self, error: BaseException, file: Path | None = None) -> None:
         """Reject all further writes, after a write that may or may not have reached the disk."""
         self.unwritable = (
             f"an earlier write to {file or self._file} failed ({error}), so the state on disk is unknown. "
@@ -160,12 +160,12 @@ class Environment:
 
     def has_lost_commits(self) -> bool:
         """Return whether an older copy was written over the data file, which keeps its inode."""
-        self._gate.enter()
+        self._map_lock.acquire_shared()
         try:
             before = self._committed
             found: int = before if self.unreadable is not None else self.env.info()["last_txnid"]
         finally:
-            self._gate.leave()
+            self._map_lock.release_shared()
         return found < before
 
     # Transactions
@@ -177,7 +177,7 @@ class Environment:
         ends.
         """
         self.check_usable()
-        self._gate.enter()
+        self._map_lock.acquire_shared()
         try:
             if self.unreadable is not None:  # Closed since the check above.
                 raise StorageError(self.unreadable)
@@ -188,7 +188,7 @@ class Environment:
         except lmdb.Error as error:
             raise read_error(self._file, error) from error
         finally:
-            self._gate.leave()
+            self._map_lock.release_shared()
 
     def write(self, change: Callable[[Transaction], T], publish: Callable[[T], None]) -> None:
         """Run ``change`` in one transaction and commit it, growing the map as often as necessary.
@@ -201,7 +201,7 @@ class Environment:
             publish: Called with the result of ``change`` once the commit is durable.
         """
         self._transactions += 1
-        if self._transactions >= _LOOKS_FOR_DEAD_READERS_EVERY:
+        if self._transactions >= _DEAD_READER_CHECK_INTERVAL:
             self._clear_dead_readers()
         while True:
             self.check_writable()
@@ -221,7 +221,7 @@ class Environment:
             self._commit(txn)
             publish(changed)
             if self._max_map_size is not None:
-                self._look_at_size()
+                self._update_file_size()
         except lmdb.MapFullError:
             self._abort(txn)  # Nothing was written. The caller grows the map and retries.
             raise
@@ -230,22 +230,22 @@ class Environment:
             SystemError,
         ) as error:  # py-lmdb raises SystemError for a corrupt page.
             self._abort(txn)
-            self.latch(error)
+            self.disable_writes(error)
             raise corrupt(self._file, error) from error
         except (lmdb.Error, OSError) as error:
             self._abort(txn)
-            self.latch(error)
+            self.disable_writes(error)
             raise write_error(self._file, error, self._file) from error
         except BaseException as error:
             self._abort(txn)
             if committing:  # A signal may have arrived between the commit and its publication.
-                self.latch(error)
+                self.disable_writes(error)
             raise
 
     def _commit(self, txn: Transaction) -> None:
         self._committed = txn.id() - 1  # Not this transaction's own ID: if it is empty, LMDB reuses the ID.
         txn.commit()
-        if self._flushes_again:
+        if self._needs_extra_sync:
             self.env.sync(True)
 
     def _abort(self, txn: Transaction | None) -> None:
@@ -253,7 +253,7 @@ class Environment:
         # few busy readers with overlapping calls can delay it for minutes.
         if txn is not None:
             # A transaction that failed to commit has already ended.
-            with self._gate.alone(), suppress(lmdb.Error):
+            with self._map_lock.exclusive(), suppress(lmdb.Error):
                 txn.abort()
 
     def _clear_dead_readers(self) -> int:
@@ -268,15 +268,15 @@ class Environment:
 
     # Capacity
 
-    def has_room_for_tail(self, size: int) -> bool:
+    def can_fit_tail(self, size: int) -> bool:
         """Return whether a tail of ``size`` bytes could be moved into the database without exceeding the size
         limit.
         """
         if self._max_map_size is None:
             return True
-        return self._end_of_file + room_for_tail(size, self._page_bytes) <= self._max_map_size
+        return self._end_of_file + space_for_tail(size, self._page_bytes) <= self._max_map_size
 
-    def figures(self, txn: Transaction) -> dict[str, int]:
+    def stats(self, txn: Transaction) -> dict[str, int]:
         """Return the size of the map, the high-water mark of the file and the bytes currently in use."""
         info = self.env.info()
         databases = [txn.stat(self.logs), txn.stat(self.stable)]
@@ -290,14 +290,14 @@ class Environment:
     def grow(self, full: lmdb.MapFullError) -> None:
         """Double the map, up to the limit. Raise StoreFullError if it cannot grow."""
         size, limit = self.env.info()["map_size"], self._max_map_size
-        larger = size * 2 if limit is None else min(size * 2, _whole_pages(limit))
+        larger = size * 2 if limit is None else min(size * 2, _round_down_to_pages(limit))
         if larger <= size:
             raise StoreFullError(
                 f"{self._file} would exceed max_map_size={limit} bytes. Raise the limit, or take snapshots "
                 "more often to keep the log shorter"
             ) from full
         self._check_address_space(larger)
-        with self._gate.alone():
+        with self._map_lock.exclusive():
             try:
                 self.env.set_mapsize(larger)
             except (lmdb.Error, OSError, MemoryError) as error:
@@ -314,11 +314,11 @@ class Environment:
                 f"{self._file} is full, and this process cannot map {size} bytes: {error}"
             ) from error
 
-    def _look_at_size(self) -> None:
+    def _update_file_size(self) -> None:
         self._end_of_file = (self.env.info()["last_pgno"] + 1) * self._page_bytes
 
 
-def room_for_tail(tail_bytes: int, page_bytes: int) -> int:
+def space_for_tail(tail_bytes: int, page_bytes: int) -> int:
     """Return the number of bytes that a transaction may need to move a tail of ``tail_bytes`` into the
     database.
     """
@@ -332,67 +332,67 @@ def checked_map_size(map_size: int, limit: int | None) -> int:
         ConfigError: A size is too small.
     """
     for name, size in (("map_size", map_size), ("max_map_size", limit)):
-        if size is not None and size < SMALLEST_MAP_SIZE:
-            raise ConfigError(f"{name} must be at least {SMALLEST_MAP_SIZE} bytes, got {size}")
-    return _whole_pages(map_size if limit is None else min(map_size, limit))
+        if size is not None and size < MIN_MAP_SIZE:
+            raise ConfigError(f"{name} must be at least {MIN_MAP_SIZE} bytes, got {size}")
+    return _round_down_to_pages(map_size if limit is None else min(map_size, limit))
 
 
-def _whole_pages(size: int) -> int:
+def _round_down_to_pages(size: int) -> int:
     return size // mmap.PAGESIZE * mmap.PAGESIZE
 
 
-class Gate:
+class ReadWriteLock:
     """A readers-writer lock that favors the writer. An uncontended reader takes a mutex twice."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition(threading.Lock())
-        self._inside = 0
-        self._closed = False
+        self._readers = 0
+        self._has_writer = False
 
-    def enter(self) -> None:
+    def acquire_shared(self) -> None:
         """Acquire shared access. Not reentrant: a nested call would deadlock with a waiting writer."""
         with self._changed:
-            while self._closed:
+            while self._has_writer:
                 self._changed.wait()
-            self._inside += 1
+            self._readers += 1
 
-    def leave(self) -> None:
+    def release_shared(self) -> None:
         with self._changed:
-            self._inside -= 1
-            if self._closed:
+            self._readers -= 1
+            if self._has_writer:
                 self._changed.notify_all()
 
     @contextmanager
-    def alone(self) -> Iterator[None]:
+    def exclusive(self) -> Iterator[None]:
         """Wait for all readers to leave, and hold exclusive access. Only one thread may call this at a time."""
         with self._changed:
-            self._closed = True
-            while self._inside:
+            self._has_writer = True
+            while self._readers:
                 self._changed.wait()
         try:
             yield
         finally:
             with self._changed:
-                self._closed = False
+                self._has_writer = False
                 self._changed.notify_all()
 
 
-class ClosedInChildren:
+class CloseAfterFork:
     """Closes an environment in every forked child, for as long as this object is alive."""
 
     def __init__(self, environment: lmdb.Environment) -> None:
         self._environment = environment
-        self._unused = 0
+        self._idle_refcount = 0
         _all.add(self)
 
-    def nobody_uses_it(self) -> None:
+    def record_idle_refcount(self) -> None:
         """Record the reference count of the idle environment, when only the store refers to it.
 
         This cannot be done in ``__init__``, because the constructor's caller holds an additional reference.
         """
-        self._unused = self._count()
+        self._idle_refcount = self._refcount()
 
-    def _count(self) -> int:
+    def _refcount(self) -> int:
         """Return the environment's reference count. Each transaction and each call in progress adds one."""
         return sys.getrefcount(self._environment)
 
@@ -403,11 +403,11 @@ class ClosedInChildren:
         In that case, closing would either wait forever for a thread that does not exist in the child, or free
         the parent's slot in the reader table.
         """
-        if self._count() <= self._unused:
+        if self._refcount() <= self._idle_refcount:
             self._environment.close()
 
 
-_all: WeakSet[ClosedInChildren] = WeakSet()
+_all: WeakSet[CloseAfterFork] = WeakSet()
 
 
 def _close_in_child() -> None:

@@ -14,12 +14,12 @@ from pathlib import Path
 import lmdb
 
 from ...errors import REJOIN, CorruptStoreError, StorageError, StoreFullError
-from ...runtime.fs import DISK_FULL, disk_errors, what_now
+from ...runtime.fs import DISK_FULL, disk_errors, errno_advice
 from .directory import StoreDirectory
-from .journal import JournalDamage
+from .journal import JournalCorruptError
 from .verify import CORRUPT
 
-_LITTLE_ROOM = 16 * mmap.PAGESIZE
+_DISK_FULL_THRESHOLD = 16 * mmap.PAGESIZE
 """If a write fails with EIO and the disk has fewer free bytes than this, the disk is considered full."""
 
 
@@ -30,7 +30,7 @@ def corrupt(file: Path, finding: object) -> CorruptStoreError:
 
 def read_error(file: Path, error: lmdb.Error) -> StorageError:
     """Return the error for a failed read transaction."""
-    return StorageError(f"cannot read {file}: {error}{what_now(_code(error))}")
+    return StorageError(f"cannot read {file}: {error}{errno_advice(_code(error))}")
 
 
 def write_error(file: Path, error: lmdb.Error | OSError, data_file: Path) -> StorageError:
@@ -38,8 +38,8 @@ def write_error(file: Path, error: lmdb.Error | OSError, data_file: Path) -> Sto
     if isinstance(error, CORRUPT):
         return corrupt(data_file, error)
     if _is_disk_full(error, file.parent):
-        return StoreFullError(f"not enough disk space for {file}: {error}{what_now(errno.ENOSPC)}")
-    return StorageError(f"cannot write to {file}: {error}{what_now(_code(error))}")
+        return StoreFullError(f"not enough disk space for {file}: {error}{errno_advice(errno.ENOSPC)}")
+    return StorageError(f"cannot write to {file}: {error}{errno_advice(_code(error))}")
 
 
 @contextmanager
@@ -53,7 +53,7 @@ def open_errors(directory: StoreDirectory, map_size: int) -> Iterator[None]:
     try:
         with disk_errors(f"cannot open {file}"):
             yield
-    except JournalDamage as error:
+    except JournalCorruptError as error:
         raise corrupt(directory.journal_file, error) from error
     except (*CORRUPT, lmdb.NotFoundError, CorruptStoreError, SystemError) as error:
         raise corrupt(file, error) from error
@@ -65,7 +65,7 @@ def open_errors(directory: StoreDirectory, map_size: int) -> Iterator[None]:
     except lmdb.Error as error:
         full = isinstance(error, lmdb.MapFullError) or _is_disk_full(error, directory.path)
         kind = StoreFullError if full else StorageError
-        raise kind(f"cannot open {file} or its lock.mdb: {error}{what_now(_code(error))}") from error
+        raise kind(f"cannot open {file} or its lock.mdb: {error}{errno_advice(_code(error))}") from error
 
 
 def _code(error: lmdb.Error | OSError) -> int | None:
@@ -79,5 +79,5 @@ def _is_disk_full(error: lmdb.Error | OSError, path: Path) -> bool:
     if code == errno.EIO:  # LMDB also reports a short write as EIO.
         with suppress(OSError):
             disk = os.statvfs(path)
-            return disk.f_bavail * disk.f_frsize < _LITTLE_ROOM
+            return disk.f_bavail * disk.f_frsize < _DISK_FULL_THRESHOLD
     return code in DISK_FULL or isinstance(error, lmdb.DiskError)

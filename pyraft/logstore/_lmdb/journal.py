@@ -42,13 +42,13 @@ from ...runtime.fs import sync_file, write_durably
 BLOCK = 4096
 SECTOR = 512
 FILE_BYTES = 512 * 1024
-LARGEST_RECORD = 64 * 1024
+MAX_RECORD_BYTES = 64 * 1024
 """The maximum record size in bytes. A larger batch is cheaper to commit directly than to write twice."""
 
 _MAGIC = b"pyraft journal 2"
-_MAGIC_OF_ZEROS = b"pyraft journal 1"
+_LEGACY_MAGIC = b"pyraft journal 1"
 """The magic of the first journal format, in which blank sectors were all zeros."""
-_TITLE = struct.Struct("<16sQQI")  # Magic, identity, file size, and the CRC-32 of these.
+_HEADER = struct.Struct("<16sQQI")  # Magic, identity, file size, and the CRC-32 of these.
 _CRC = struct.Struct("<I")
 _TAG = struct.Struct("<Q")
 _CONTENT = SECTOR - _CRC.size - _TAG.size  # The content bytes per sector.
@@ -58,11 +58,11 @@ _TAGS = struct.Struct(f"<{SECTOR - _TAG.size}xQ")
 _ZEROS = bytes(SECTOR)
 
 
-class JournalDamage(CorruptStoreError):
+class JournalCorruptError(CorruptStoreError):
     """The journal is invalid, or lacks acknowledged records."""
 
 
-class _Found(NamedTuple):
+class _ScanResult(NamedTuple):
     """The records of one epoch that were found in the file."""
 
     records: list[bytes]
@@ -103,13 +103,13 @@ class Journal:
         try:
             self._fd = os.open(path, flags)
         except FileNotFoundError:
-            raise JournalDamage(
+            raise JournalCorruptError(
                 "the file is missing although the database refers to it, so acknowledged entries may be "
                 "lost; the directory may have been copied incompletely"
             ) from None
         try:
             content = os.pread(self._fd, FILE_BYTES + 1, 0)
-            _check_title(content, identity)
+            _check_header(content, identity)
             found = _read(content, identity, epoch)
             self._blank = _blank(identity)
             self.records = found.records
@@ -126,9 +126,9 @@ class Journal:
             self.close()
             raise
 
-    def has_room(self, size: int) -> bool:
+    def can_fit(self, size: int) -> bool:
         """Return whether a record of ``size`` bytes can be appended."""
-        return size <= LARGEST_RECORD and BLOCK + self.used + _size_on_disk(size) <= FILE_BYTES
+        return size <= MAX_RECORD_BYTES and BLOCK + self.used + _size_on_disk(size) <= FILE_BYTES
 
     def append(self, pieces: Sequence[bytes], size: int) -> None:
         """Append a record made of ``pieces``, which total ``size`` bytes. It is durable when the call
@@ -140,14 +140,14 @@ class Journal:
             OSError: The record may or may not be stored. The caller must not write again.
         """
         record = b"".join((_LENGTH.pack(size), *pieces))
-        record = _in_sectors(record, self.identity, _tag(self._epoch, self._number))
+        record = _encode_sectors(record, self.identity, _tag(self._epoch, self._number))
         record += self._blank * (-len(record) % BLOCK // SECTOR)
         self._write(record, BLOCK + self.used)
         self._written.append((BLOCK + self.used, _tag(self._epoch, self._number)))
         self.used += len(record)
         self._number += 1
 
-    def begin(self, epoch: int) -> None:
+    def start_epoch(self, epoch: int) -> None:
         """Start a new ``epoch``, which the database must already have stored. This discards the current
         records.
         """
@@ -194,8 +194,8 @@ def create(path: Path, identity: int) -> None:
     Raises:
         OSError: The file cannot be written.
     """
-    title = _TITLE.pack(_MAGIC, identity, FILE_BYTES, 0)[:-4]
-    first = (title + crc32(title).to_bytes(4, "little")).ljust(BLOCK, b"\0")
+    header = _HEADER.pack(_MAGIC, identity, FILE_BYTES, 0)[:-4]
+    first = (header + crc32(header).to_bytes(4, "little")).ljust(BLOCK, b"\0")
     write_durably(path, first + _blank(identity) * ((FILE_BYTES - BLOCK) // SECTOR))
 
 
@@ -208,23 +208,25 @@ def read_records(path: Path, identity: int, epoch: int) -> list[bytes]:
     """
     with path.open("rb") as file:
         content = file.read(FILE_BYTES + 1)
-    _check_title(content, identity)
+    _check_header(content, identity)
     return _read(content, identity, epoch).records
 
 
-def _check_title(content: bytes, identity: int) -> None:
-    if len(content) < _TITLE.size:
-        raise JournalDamage(f"it was truncated to {len(content)} of {FILE_BYTES} bytes")
-    magic, found, size, checksum = _TITLE.unpack_from(content)
-    if magic not in (_MAGIC, _MAGIC_OF_ZEROS) or checksum != crc32(content[: _TITLE.size - 4]):
-        raise JournalDamage("it does not start with a valid journal header")
+def _check_header(content: bytes, identity: int) -> None:
+    if len(content) < _HEADER.size:
+        raise JournalCorruptError(f"it was truncated to {len(content)} of {FILE_BYTES} bytes")
+    magic, found, size, checksum = _HEADER.unpack_from(content)
+    if magic not in (_MAGIC, _LEGACY_MAGIC) or checksum != crc32(content[: _HEADER.size - 4]):
+        raise JournalCorruptError("it does not start with a valid journal header")
     if found != identity:
-        raise JournalDamage("it belongs to a different store; files from two servers may have been mixed")
+        raise JournalCorruptError(
+            "it belongs to a different store; files from two servers may have been mixed"
+        )
     if size != FILE_BYTES or len(content) != size:
-        raise JournalDamage(f"it has {len(content)} bytes instead of {size}")
+        raise JournalCorruptError(f"it has {len(content)} bytes instead of {size}")
 
 
-def _read(content: bytes, identity: int, epoch: int) -> _Found:
+def _read(content: bytes, identity: int, epoch: int) -> _ScanResult:
     """Parse the records of ``epoch``.
 
     Raises:
@@ -241,16 +243,16 @@ def _read(content: bytes, identity: int, epoch: int) -> _Found:
         last, at = at, at + _size_on_disk(len(record))
     expected, next_epoch = _tag(epoch, len(records)), _tag(epoch + 1, 0)
     behind = range(at // SECTOR, len(content) // SECTOR)
-    if any(file.is_whole(sector) for sector in behind if file.tags[sector] > expected):
-        if any(file.is_whole(sector) for sector in behind if file.tags[sector] >= next_epoch):
-            raise JournalDamage(
+    if any(file.is_intact(sector) for sector in behind if file.tags[sector] > expected):
+        if any(file.is_intact(sector) for sector in behind if file.tags[sector] >= next_epoch):
+            raise JournalCorruptError(
                 "it is ahead of the database; a commit may have been lost, or the database replaced with "
                 "an older copy"
             )
-        raise JournalDamage(f"record {len(records)} is corrupt, but later records exist")
+        raise JournalCorruptError(f"record {len(records)} is corrupt, but later records exist")
     touched = [sector for sector in behind if file.tags[sector] == expected]
     torn = -(-(touched[-1] + 1) * SECTOR // BLOCK) * BLOCK - at if touched else 0
-    return _Found(records, last, at, torn)
+    return _ScanResult(records, last, at, torn)
 
 
 class _Sectors:
@@ -262,30 +264,30 @@ class _Sectors:
 
     def __init__(self, content: bytes, identity: int) -> None:
         self._content = content
-        self._may_be_zeros = content.startswith(_MAGIC_OF_ZEROS)
+        self._may_be_zeros = content.startswith(_LEGACY_MAGIC)
         self._seed = crc32(identity.to_bytes(8, "little"))
         self.tags: list[int] = [tag for (tag,) in _TAGS.iter_unpack(content)]
 
     def content(self, sector: int) -> bytes:
         return self._content[sector * SECTOR : sector * SECTOR + _CONTENT]
 
-    def is_whole(self, sector: int) -> bool:
+    def is_intact(self, sector: int) -> bool:
         """Return whether the sector matches its checksum."""
         checksum = crc32(_TAG.pack(self.tags[sector]), crc32(self.content(sector), self._seed))
         found: int = _CRC.unpack_from(self._content, sector * SECTOR + _CONTENT)[0]
         return found == checksum
 
-    def is_of(self, sector: int, tag: int) -> bool:
+    def belongs_to(self, sector: int, tag: int) -> bool:
         """Return whether the sector belongs to the record with ``tag``, rather than being blank or older.
 
         Raises:
             JournalCorruptError: The sector is corrupt.
         """
-        if self.is_whole(sector):
+        if self.is_intact(sector):
             return self.tags[sector] == tag
         if self._may_be_zeros and self._content.startswith(_ZEROS, sector * SECTOR):
             return False
-        raise JournalDamage(
+        raise JournalCorruptError(
             f"sector {sector} belongs neither to record {tag & 0xFFFF} nor to an older record"
         )
 
@@ -296,13 +298,13 @@ def _read_record(file: _Sectors, first: int, tag: int) -> bytes | None:
     Raises:
         JournalCorruptError: The record is corrupt.
     """
-    if not file.is_of(first, tag):
+    if not file.belongs_to(first, tag):
         return None
     (length,) = _LENGTH.unpack_from(file.content(first))
     sectors = range(first, first + -(-(_LENGTH.size + length) // _CONTENT))
     if sectors.stop > len(file.tags):
-        raise JournalDamage(f"record {tag & 0xFFFF} is longer than the file")
-    if not all([file.is_of(sector, tag) for sector in sectors]):
+        raise JournalCorruptError(f"record {tag & 0xFFFF} is longer than the file")
+    if not all([file.belongs_to(sector, tag) for sector in sectors]):
         return None
     return b"".join(map(file.content, sectors))[_LENGTH.size : _LENGTH.size + length]
 
@@ -311,7 +313,7 @@ def _tag(epoch: int, number: int) -> int:
     return epoch << _NUMBER_BITS | number
 
 
-def _in_sectors(record: bytes, identity: int, tag: int) -> bytes:
+def _encode_sectors(record: bytes, identity: int, tag: int) -> bytes:
     """Split ``record`` into checksummed sectors, without padding it to a block boundary."""
     seed, end = crc32(identity.to_bytes(8, "little")), _TAG.pack(tag)
     record = record.ljust(-(-len(record) // _CONTENT) * _CONTENT, b"\0")
@@ -323,7 +325,7 @@ def _in_sectors(record: bytes, identity: int, tag: int) -> bytes:
 
 
 def _blank(identity: int) -> bytes:
-    return _in_sectors(b"\0", identity, 0)
+    return _encode_sectors(b"\0", identity, 0)
 
 
 def _size_on_disk(size: int) -> int:

@@ -34,13 +34,13 @@ PROTOBUF_TAG = 1
 BLOCK_BYTES = 64 * 1024
 """The size at which a block is closed. Reading any entry verifies the checksum of its entire block."""
 
-LARGEST_INDEX = 2**64 - 1
+MAX_INDEX = 2**64 - 1
 
 _CONFIGURATION = LogType.CONFIGURATION  # Cached for speed; see log.COMMAND.
 _INDEX = struct.Struct(">Q")
 _CRC = struct.Struct("<I")
 _TAG_AND_COUNT = struct.Struct("<BI")
-_THREE = struct.Struct("<QQQ")
+_APPEND_HEADER = struct.Struct("<QQQ")
 _LENGTH = struct.Struct("<I")
 _BLOCK_HEADER = _CRC.size + _TAG_AND_COUNT.size
 
@@ -80,7 +80,7 @@ class Block(NamedTuple):
             yield log
 
 
-class Batch(NamedTuple):
+class EncodedBatch(NamedTuple):
     """A batch of entries, encoded as blocks.
 
     Attributes:
@@ -94,20 +94,20 @@ class Batch(NamedTuple):
     configurations: list[int]
 
 
-def encode_batch(logs: Sequence[Log]) -> Batch:
+def encode_batch(logs: Sequence[Log]) -> EncodedBatch:
     """Encode ``logs`` as blocks.
 
     Raises:
         ConfigError: The indexes do not ascend from 1.
     """
-    batch = Batch([], [], [])
+    batch = EncodedBatch([], [], [])
     block: list[bytes] = []
     size = previous = 0
     run_from = logs[0].index if logs else 0
     for log in logs:
         index, encoded = log.index, log.encoded
         if index != previous + 1 or size >= BLOCK_BYTES:
-            if not previous < index <= LARGEST_INDEX:
+            if not previous < index <= MAX_INDEX:
                 raise ConfigError(f"entry {index} cannot follow entry {previous}: indexes must ascend from 1")
             if block:
                 batch.items.append(encode_block(previous, block))
@@ -190,9 +190,9 @@ def decode_append(record: bytes) -> Append:
         CorruptStoreError: The record is malformed.
     """
     try:
-        committed, first, count = _THREE.unpack_from(record)
-        configurations = struct.unpack_from(f"<{count}Q", record, _THREE.size)
-        at = _THREE.size + 8 * count
+        committed, first, count = _APPEND_HEADER.unpack_from(record)
+        configurations = struct.unpack_from(f"<{count}Q", record, _APPEND_HEADER.size)
+        at = _APPEND_HEADER.size + 8 * count
         items: list[tuple[bytes, bytes]] = []
         while at < len(record):
             key = record[at : at + _INDEX.size]

@@ -51,7 +51,7 @@ class _Meta(NamedTuple):
     transaction: int
 
 
-def check_data_file(path: Path, may_mend: bool = True) -> None:
+def check_data_file(path: Path, may_repair: bool = True) -> None:
     """Raise CorruptStoreError unless the file at ``path`` is complete and its pages are consistent.
 
     This takes about 1 s for 600 MB of log, or 0.4 s for 100,000 commands that were appended individually.
@@ -67,16 +67,16 @@ def check_data_file(path: Path, may_mend: bool = True) -> None:
     _check_pair(path, first, second)
     newest = second if first.transaction < second.transaction else first
     needed = (newest.last_page + 1) * first.page_bytes
-    findings = _look_at_pages(path)
+    findings = _verify_pages(path)
     if findings and size < needed:
         raise CorruptStoreError(f"{path} was truncated: it has {size} bytes but needs {needed}. {REJOIN}.")
     if findings:
         raise CorruptStoreError(f"{path} is corrupt: {findings[0]}. {REJOIN}.")
-    if size < needed and may_mend:
+    if size < needed and may_repair:
         os.truncate(path, needed)
 
 
-def _look_at_pages(path: Path) -> list[str]:
+def _verify_pages(path: Path) -> list[str]:
     """Return the problems found in the pages that are in use. Reads the file without mapping it."""
     try:
         # A leaked page, which is neither in use nor free, wastes space but loses no data.

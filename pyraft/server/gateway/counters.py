@@ -23,7 +23,7 @@ WATCHES_RESTARTED = Metric(
 )
 
 
-class Requests:
+class RequestCounters:
     """Request counts and latencies by route.
 
     ``add`` is thread-safe, because in-process clients run their own event loops.

@@ -21,55 +21,63 @@ from ...futures import RaftFuture
 from ...raft import Raft
 from ...runtime import Inbox, Runtime, Task
 from ...store.codec import pack, unpack
-from .proposals import MOVED, UNKNOWN, VERSION, ChangeMembers, Job, Outcome, kind_of
+from .proposals import (
+    NOT_LEADER,
+    UNKNOWN,
+    VERSION,
+    ChangeMembers,
+    PendingProposal,
+    ProposalOutcome,
+    classify_error,
+)
 
-_PAUSE_SECONDS = 0.02
+_BACKOFF_SECONDS = 0.02
 """Seconds between attempts to find a leader."""
 _PROBE_SECONDS = 1.0
-_MOST_UNDER_WAY = 4
+_MAX_IN_FLIGHT = 4
 """RPCs in flight per queue. Membership changes can take minutes, so they have a queue of their own."""
-_MOST_ORDERS = 512
-_MOST_BYTES = 2 * 1024 * 1024
+_MAX_BATCH_PROPOSALS = 512
+_MAX_BATCH_BYTES = 2 * 1024 * 1024
 """Limit on the total size of the proposals in one RPC. A single proposal may be larger."""
-_MOST_WAITING_BYTES = 64 * 1024 * 1024
+_MAX_QUEUED_BYTES = 64 * 1024 * 1024
 
 
-class _Lane:
+class _Queue:
     """A queue of proposals, which may wait for each other but never for those of another queue."""
 
-    __slots__ = ("most_together", "under_way", "waiting")
+    __slots__ = ("in_flight", "max_batch", "waiting")
 
     def __init__(self, most_together: int) -> None:
-        self.most_together = most_together
-        self.waiting: list[Job] = []
-        self.under_way: list[list[Job]] = []
+        self.max_batch = most_together
+        self.waiting: list[PendingProposal] = []
+        self.in_flight: list[list[PendingProposal]] = []
 
     @property
     def may_send(self) -> bool:
-        return bool(self.waiting) and len(self.under_way) < _MOST_UNDER_WAY
+        return bool(self.waiting) and len(self.in_flight) < _MAX_IN_FLIGHT
 
-    def next_batch(self) -> list[Job]:
+    def next_batch(self) -> list[PendingProposal]:
         """Remove a batch of the oldest waiting proposals, mark it as in flight, and return it."""
         count, size = 0, 0
-        for job in self.waiting[: self.most_together]:
+        for job in self.waiting[: self.max_batch]:
             size += job.size
-            if count and size > _MOST_BYTES:
+            if count and size > _MAX_BATCH_BYTES:
                 break
             count += 1
         jobs, self.waiting = self.waiting[:count], self.waiting[count:]
-        self.under_way.append(jobs)
+        self.in_flight.append(jobs)
         return jobs
 
 
-class _Answered(NamedTuple):
-    lane: _Lane
-    jobs: list[Job]
-    answer: RaftFuture[bytes]
+class _BatchCompleted(NamedTuple):
+    queue: _Queue
+    jobs: list[PendingProposal]
+    response: RaftFuture[bytes]
 
 
-class _Probed(NamedTuple):
+class _ProbeCompleted(NamedTuple):
     leader: str
-    answer: RaftFuture[bytes]
+    response: RaftFuture[bytes]
 
 
 class _Stop:
@@ -79,7 +87,9 @@ class _Stop:
 class Forwarder:
     """The forwarding thread. ``put`` may be called from any thread and never blocks."""
 
-    def __init__(self, raft: Raft, runtime: Runtime, name: str, do_here: Callable[[Job], None]) -> None:
+    def __init__(
+        self, raft: Raft, runtime: Runtime, name: str, execute_locally: Callable[[PendingProposal], None]
+    ) -> None:
         """Start the thread.
 
         Args:
@@ -88,25 +98,25 @@ class Forwarder:
         """
         self._raft = raft
         self._runtime = runtime
-        self._do_here = do_here
+        self._execute_locally = execute_locally
         self._id = raft.status().id
         self._inbox: Inbox = runtime.inbox(name)
-        self._commands, self._changes = self._lanes = _Lane(_MOST_ORDERS), _Lane(1)
+        self._commands, self._changes = self._queues = _Queue(_MAX_BATCH_PROPOSALS), _Queue(1)
         self._lock = runtime.lock()
         self._bytes = 0
         self._is_stopping = False
         self._not_before = 0.0
         # The leader that is known to accept forwarded proposals. A hashicorp/raft server does not.
-        self._known = ""
+        self._probed_leader = ""
         self._is_probing = False
         self._task: Task = runtime.spawn(name, self._run)
 
-    def put(self, job: Job) -> None:
+    def put(self, job: PendingProposal) -> None:
         """Queue a proposal for the leader, or fail it if the queue is full."""
         with self._lock:
-            has_room = self._bytes + job.size <= _MOST_WAITING_BYTES
-            self._bytes += job.size if has_room else 0
-        if has_room:
+            fits = self._bytes + job.size <= _MAX_QUEUED_BYTES
+            self._bytes += job.size if fits else 0
+        if fits:
             self._inbox.put(job)
         else:
             job.future.try_set_exception(
@@ -126,52 +136,52 @@ class Forwarder:
     def _run(self) -> None:
         try:
             while not self._is_stopping:
-                self._take(self._wake_at())
+                self._process_events(self._wake_at())
                 self._expire()
                 self._send()
         finally:
             self._inbox.close(self._dispose)
             for job in self._all_waiting():
-                job.future.try_set_exception(_stopped())
-            for job in self._all_under_way():
-                job.future.try_set_exception(_unknown())
+                job.future.try_set_exception(_shutdown_error())
+            for job in self._all_in_flight():
+                job.future.try_set_exception(_timeout_error())
 
-    def _all_waiting(self) -> list[Job]:
-        return [job for lane in self._lanes for job in lane.waiting]
+    def _all_waiting(self) -> list[PendingProposal]:
+        return [job for lane in self._queues for job in lane.waiting]
 
-    def _all_under_way(self) -> list[Job]:
-        return [job for lane in self._lanes for jobs in lane.under_way for job in jobs]
+    def _all_in_flight(self) -> list[PendingProposal]:
+        return [job for lane in self._queues for jobs in lane.in_flight for job in jobs]
 
     def _wake_at(self) -> float | None:
-        jobs = [*self._all_waiting(), *(job for job in self._all_under_way() if not job.future.done())]
+        jobs = [*self._all_waiting(), *(job for job in self._all_in_flight() if not job.future.done())]
         soonest = min((job.deadline for job in jobs), default=None)
-        may_send = any(lane.may_send for lane in self._lanes) and not self._is_probing
+        may_send = any(lane.may_send for lane in self._queues) and not self._is_probing
         if soonest is not None and may_send:
             soonest = min(soonest, max(self._not_before, self._runtime.now()))
         return soonest
 
-    def _take(self, until: float | None) -> None:
+    def _process_events(self, until: float | None) -> None:
         """Process all queued events, waiting for the first one no later than ``until``."""
         event = self._inbox.take(until)
         now = self._runtime.now()
         while event is not None:
-            if isinstance(event, Job):
+            if isinstance(event, PendingProposal):
                 lane = self._changes if isinstance(event.proposal, ChangeMembers) else self._commands
                 lane.waiting.append(event)
-            elif isinstance(event, _Answered):
-                self._take_answer(event)
-            elif isinstance(event, _Probed):
-                self._take_probe(event)
+            elif isinstance(event, _BatchCompleted):
+                self._on_batch_completed(event)
+            elif isinstance(event, _ProbeCompleted):
+                self._on_probe_completed(event)
             else:
                 self._is_stopping = True
                 return
             event = self._inbox.take(now)
 
     def _dispose(self, event: Any) -> None:
-        if isinstance(event, Job):
-            event.future.try_set_exception(_stopped())
-        elif isinstance(event, _Answered):
-            self._take_answer(event)
+        if isinstance(event, PendingProposal):
+            event.future.try_set_exception(_shutdown_error())
+        elif isinstance(event, _BatchCompleted):
+            self._on_batch_completed(event)
 
     def _expire(self) -> None:
         now = self._runtime.now()
@@ -179,17 +189,17 @@ class Forwarder:
         if late:
             why = "; ".join(self._raft.status().problems) or "retry the request"
             for job in late:
-                self._forget(job)
+                self._release(job)
                 job.future.try_set_exception(
                     NotAppliedError(f"no leader accepted the request in time, and nothing was changed: {why}")
                 )
-            for lane in self._lanes:
+            for lane in self._queues:
                 lane.waiting = [job for job in lane.waiting if job.deadline > now]
-        for job in self._all_under_way():
+        for job in self._all_in_flight():
             if job.deadline <= now:
-                job.future.try_set_exception(_unknown())
+                job.future.try_set_exception(_timeout_error())
 
-    def _forget(self, job: Job) -> None:
+    def _release(self, job: PendingProposal) -> None:
         with self._lock:
             self._bytes -= job.size
 
@@ -197,106 +207,110 @@ class Forwarder:
         """Send one batch from each queue to the leader, if a leader is known."""
         if self._is_stopping or self._runtime.now() < self._not_before:
             return
-        lanes = [lane for lane in self._lanes if lane.waiting]
+        lanes = [lane for lane in self._queues if lane.waiting]
         if not lanes:
             return
         leader = self._raft.leader_id
         if leader is None:
-            self._not_before = self._runtime.now() + _PAUSE_SECONDS
+            self._not_before = self._runtime.now() + _BACKOFF_SECONDS
         elif leader == self._id:
             # Back off in case the proposals are queued again.
-            self._not_before = self._runtime.now() + _PAUSE_SECONDS
-            for job in self._take_all_waiting():
-                self._do_here(job)
-        elif leader != self._known:
+            self._not_before = self._runtime.now() + _BACKOFF_SECONDS
+            for job in self._drain_waiting():
+                self._execute_locally(job)
+        elif leader != self._probed_leader:
             self._probe(leader)
         else:
             for lane in lanes:
                 if lane.may_send:
-                    self._ask(leader, lane)
+                    self._send_batch(leader, lane)
 
-    def _take_all_waiting(self) -> list[Job]:
+    def _drain_waiting(self) -> list[PendingProposal]:
         jobs = self._all_waiting()
-        for lane in self._lanes:
+        for lane in self._queues:
             lane.waiting = []
         for job in jobs:
-            self._forget(job)
+            self._release(job)
         return jobs
 
-    def _ask(self, leader: str, lane: _Lane) -> None:
+    def _send_batch(self, leader: str, lane: _Queue) -> None:
         jobs = lane.next_batch()
-        patience = max(job.deadline for job in jobs) - self._runtime.now()
+        timeout = max(job.deadline for job in jobs) - self._runtime.now()
         try:
-            question = pack([VERSION, "do", [job.fields for job in jobs]])
-            answer = self._raft.ask(leader, question, max(patience, 0.001))
+            request = pack([VERSION, "do", [job.fields for job in jobs]])
+            response = self._raft.ask(leader, request, max(timeout, 0.001))
         except RaftError as error:  # The server is shut down, or a proposal cannot be encoded or sent.
-            answer = RaftFuture(self._runtime)
-            answer.try_set_exception(error)
-        answer.add_done_callback(lambda _: self._inbox.put(_Answered(lane, jobs, answer)))
+            response = RaftFuture(self._runtime)
+            response.try_set_exception(error)
+        response.add_done_callback(lambda _: self._inbox.put(_BatchCompleted(lane, jobs, response)))
 
     def _probe(self, leader: str) -> None:
         """Check that ``leader`` supports application RPCs before sending one that changes state."""
         if not self._is_probing:
             self._is_probing = True
-            answer = self._raft.ask(leader, b"", _PROBE_SECONDS)
-            answer.add_done_callback(lambda _: self._inbox.put(_Probed(leader, answer)))
+            response = self._raft.ask(leader, b"", _PROBE_SECONDS)
+            response.add_done_callback(lambda _: self._inbox.put(_ProbeCompleted(leader, response)))
 
-    def _take_probe(self, event: _Probed) -> None:
+    def _on_probe_completed(self, event: _ProbeCompleted) -> None:
         self._is_probing = False
-        error = event.answer.exception()
+        error = event.response.exception()
         if error is None:
-            self._known = event.leader
+            self._probed_leader = event.leader
         elif isinstance(error, UnsupportedProtocolError):
             text = (
                 f"the leader {event.leader} does not accept client commands forwarded by other members: "
                 f"{error}"
             )
-            for job in self._take_all_waiting():
+            for job in self._drain_waiting():
                 job.future.try_set_exception(UnsupportedProtocolError(text))
         else:
-            self._not_before = self._runtime.now() + _PAUSE_SECONDS
+            self._not_before = self._runtime.now() + _BACKOFF_SECONDS
 
-    def _take_answer(self, event: _Answered) -> None:
-        lane = event.lane
-        lane.under_way = [jobs for jobs in lane.under_way if jobs is not event.jobs]
+    def _on_batch_completed(self, event: _BatchCompleted) -> None:
+        lane = event.queue
+        lane.in_flight = [jobs for jobs in lane.in_flight if jobs is not event.jobs]
         outcomes = self._outcomes(event)
-        again = []
+        retries = []
         for job, outcome in zip(event.jobs, outcomes, strict=True):
-            if outcome.kind == MOVED and not self._is_stopping:
-                again.append(job)
+            if outcome.kind == NOT_LEADER and not self._is_stopping:
+                retries.append(job)
             else:
-                self._forget(job)
+                self._release(job)
                 job.finish(outcome)
-        if again:
-            lane.waiting = again + lane.waiting
-            self._not_before = self._runtime.now() + _PAUSE_SECONDS
+        if retries:
+            lane.waiting = retries + lane.waiting
+            self._not_before = self._runtime.now() + _BACKOFF_SECONDS
 
-    def _outcomes(self, event: _Answered) -> list[Outcome]:
+    def _outcomes(self, event: _BatchCompleted) -> list[ProposalOutcome]:
         """Return one outcome per proposal, even if the RPC failed or its response is malformed."""
-        error = event.answer.exception()
+        error = event.response.exception()
         if error is not None:
-            self._known = ""
+            self._probed_leader = ""
         count = len(event.jobs)
         if isinstance(error, NotDeliveredError):
-            return [Outcome(MOVED, str(error))] * count
+            return [ProposalOutcome(NOT_LEADER, str(error))] * count
         if isinstance(error, TransportError | UnsupportedProtocolError):
-            return [Outcome(UNKNOWN, f"the request may have been applied, or may still be: {error}")] * count
+            return [
+                ProposalOutcome(UNKNOWN, f"the request may have been applied, or may still be: {error}")
+            ] * count
         if error is not None:  # The RPC was never sent.
-            return [Outcome(kind_of(error), str(error))] * count
+            return [ProposalOutcome(classify_error(error), str(error))] * count
         try:
-            outcomes = [Outcome(int(kind), data) for kind, data, *_ in unpack(event.answer.result())]
+            outcomes = [
+                ProposalOutcome(int(kind), data) for kind, data, *_ in unpack(event.response.result())
+            ]
         except (RaftError, TypeError, ValueError) as error:
-            return [Outcome(UNKNOWN, f"failed to decode the leader's response: {error}")] * count
+            return [ProposalOutcome(UNKNOWN, f"failed to decode the leader's response: {error}")] * count
         if len(outcomes) != count:
-            return [Outcome(UNKNOWN, "the leader's response has the wrong number of results")] * count
+            return [ProposalOutcome(UNKNOWN, "the leader's response has the wrong number of results")] * count
         return outcomes
 
 
-def _stopped() -> RaftError:
+def _shutdown_error() -> RaftError:
     return NotAppliedError("the server is shutting down. Nothing was changed; retry on another member")
 
 
-def _unknown() -> RaftError:
+def _timeout_error() -> RaftError:
     return OutcomeUnknownError(
         "timed out waiting for a response: the request may have been applied, or may still be"
     )

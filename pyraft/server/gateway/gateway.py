@@ -11,7 +11,7 @@ from functools import partial
 from math import inf
 from typing import Any, TypeVar
 
-from ..._advice import in_commands
+from ..._advice import to_cli_advice
 from ...client.tracing import find_tracer
 from ...errors import ConfigError, OutcomeUnknownError, RaftError, ReadTimeoutError, UnsupportedProtocolError
 from ...fsm import FSM
@@ -22,36 +22,36 @@ from ...runtime import Runtime, ThreadRuntime
 from ...store import Sessions, Store, extensions
 from ...store.codec import pack, unpack
 from ...store.dispatch import check_command_limits
-from .counters import Requests
+from .counters import RequestCounters
 from .forwarder import Forwarder
-from .membership import TakingIn, change_members
+from .membership import JoinHandler, change_members
 from .overview import Overview
 from .proposals import (
-    MOVED,
+    NOT_LEADER,
     UNKNOWN_PROPOSAL,
     VERSION,
     ApplyCommand,
     ChangeMembers,
     EndSession,
-    Job,
     OpenSession,
-    Outcome,
+    PendingProposal,
     Proposal,
+    ProposalOutcome,
     SessionBatch,
     WireProposal,
+    classify_error,
     decode_proposal,
     encode_proposal,
-    kind_of,
-    outcome_of,
     pack_outcomes,
+    to_outcome,
 )
-from .reads import answer_reads
-from .sessions import EXTENSION_BYTES, Answers, Opened, SessionOrders, pack_request
+from .reads import run_reads
+from .sessions import EXTENSION_BYTES, EncodedResults, OpenedSession, SessionHandler, pack_request
 from .tracing import Tracing
 
 T = TypeVar("T")
 
-_TOGETHER_SECONDS = 0.1
+_SHARED_RPC_SECONDS = 0.1
 """Seconds during which concurrent ``who`` calls share one RPC, because a member serves few RPCs at a time."""
 CHANGES = ("add", "add-nonvoter", "join", "demote", "remove", "lead")
 """The verbs that ``Gateway.change`` accepts."""
@@ -105,22 +105,24 @@ class Gateway:
         self.upload_directory = directory
         self._about = about
         self._runtime = ThreadRuntime() if runtime is None else runtime
-        self.requests = Requests(self._runtime.lock())
+        self.requests = RequestCounters(self._runtime.lock())
         self._id = raft.status().id
         tracer = find_tracer()
         self.tracing = None if tracer is None else Tracing(tracer, raft, self._runtime)
         # The start time and future of the latest ``who`` RPC to each member.
-        self._who: dict[str, tuple[float, RaftFuture[dict[str, Any]]]] = {}
+        self._describe_rpcs: dict[str, tuple[float, RaftFuture[dict[str, Any]]]] = {}
         # The epoch and the time at which the latest successful read index was requested.
-        self._confirmed = 0, -inf
+        self._last_read_index_at = 0, -inf
         self._sessions = (
-            SessionOrders(raft, fsm, self._runtime, self.index) if isinstance(fsm, Sessions) else None
+            SessionHandler(raft, fsm, self._runtime, self.index) if isinstance(fsm, Sessions) else None
         )
         self._leader_clients: tuple[tuple[str | None, int], str | None] = (None, 0), None
-        self._forwarder = Forwarder(raft, self._runtime, f"pyraft-{self._id}-forward", self._begin)
+        self._forwarder = Forwarder(
+            raft, self._runtime, f"pyraft-{self._id}-forward", self._execute_or_forward
+        )
         self.overview = Overview(self, self._runtime)
-        self._taking_in = TakingIn(raft, self._runtime)
-        raft.answer_with(self._answer)
+        self._join_handler = JoinHandler(raft, self._runtime)
+        raft.answer_with(self._handle_rpc)
 
     def close(self) -> None:
         """Stop serving other members, fail the requests that wait to be forwarded, and stop the threads."""
@@ -153,10 +155,10 @@ class Gateway:
         """
         if ttl:
             self._check_sessions()
-            return self._order(ApplyCommand(command, float(ttl)), timeout)
-        return self._order(ApplyCommand(command), timeout)
+            return self._propose(ApplyCommand(command, float(ttl)), timeout)
+        return self._propose(ApplyCommand(command), timeout)
 
-    def open_session(self, ttl: float, timeout: float = 10.0) -> RaftFuture[Opened]:
+    def open_session(self, ttl: float, timeout: float = 10.0) -> RaftFuture[OpenedSession]:
         """Open a session that expires when its client has sent nothing for ``ttl`` seconds.
 
         Returns:
@@ -164,8 +166,10 @@ class Gateway:
             ``apply``.
         """
         self._check_sessions()
-        most = self.raft.config.max_command_bytes - EXTENSION_BYTES
-        return self._then(self._order(OpenSession(float(ttl)), timeout), lambda id: Opened(id, most))
+        max_bytes = self.raft.config.max_command_bytes - EXTENSION_BYTES
+        return self._map_future(
+            self._propose(OpenSession(float(ttl)), timeout), lambda id: OpenedSession(id, max_bytes)
+        )
 
     def do(
         self,
@@ -174,7 +178,7 @@ class Gateway:
         answered_below: int = 0,
         commands: Sequence[bytes | tuple[bytes, float]] = (),
         timeout: float = 10.0,
-    ) -> RaftFuture[Answers]:
+    ) -> RaftFuture[EncodedResults]:
         """Apply a session's commands exactly once and in order, or send a keepalive if there are none.
 
         Args:
@@ -191,10 +195,12 @@ class Gateway:
         request = pack_request(number, answered_below, commands) if commands else b""
         return self.do_packed(session, request, timeout)
 
-    def do_packed(self, session: int, request: bytes, timeout: float = 10.0) -> RaftFuture[Answers]:
+    def do_packed(self, session: int, request: bytes, timeout: float = 10.0) -> RaftFuture[EncodedResults]:
         """Like ``do``, but take the request as the client encoded it. An empty request is a keepalive."""
         self._check_sessions()
-        return self._then(self._order(SessionBatch(session, request), timeout), lambda found: Answers(*found))
+        return self._map_future(
+            self._propose(SessionBatch(session, request), timeout), lambda found: EncodedResults(*found)
+        )
 
     def end_session(self, session: int, timeout: float = 10.0, ttl: float = 0.0) -> RaftFuture[None]:
         """Close a session on behalf of its client.
@@ -209,7 +215,7 @@ class Gateway:
             SessionEndedError: Through the future, if the session has already ended.
         """
         self._check_sessions()
-        return self._then(self._order(EndSession(session, float(ttl)), timeout), lambda _: None)
+        return self._map_future(self._propose(EndSession(session, float(ttl)), timeout), lambda _: None)
 
     def _check_sessions(self) -> None:
         if self._sessions is None:
@@ -217,7 +223,7 @@ class Gateway:
                 "this server's state machine does not support sessions: wrap it in pyraft.store.Sessions(...)"
             )
 
-    def _then(self, future: RaftFuture[Any], make: Callable[[Any], T]) -> RaftFuture[T]:
+    def _map_future(self, future: RaftFuture[Any], make: Callable[[Any], T]) -> RaftFuture[T]:
         """Return a future for ``make(result)`` that fails if ``future`` fails."""
         made: RaftFuture[T] = RaftFuture(self._runtime)
 
@@ -242,10 +248,12 @@ class Gateway:
         """
         if verb not in CHANGES:
             raise ConfigError(f"unknown membership change {verb!r}: use one of {', '.join(CHANGES)}")
-        future = self._order(ChangeMembers(verb, id, address), timeout)
-        return self._unless_gone(future, id, self._runtime.now() + timeout) if verb == "remove" else future
+        future = self._propose(ChangeMembers(verb, id, address), timeout)
+        return (
+            self._resolve_removal(future, id, self._runtime.now() + timeout) if verb == "remove" else future
+        )
 
-    def _unless_gone(self, removed: RaftFuture[Any], id: str, deadline: float) -> RaftFuture[Any]:
+    def _resolve_removal(self, removed: RaftFuture[Any], id: str, deadline: float) -> RaftFuture[Any]:
         """Return the outcome of a removal, resolving an unknown outcome from the committed configuration.
 
         A leader that removes itself shuts down, often before it has sent its response.
@@ -307,29 +315,29 @@ class Gateway:
         now = self._runtime.through_sleep()  # The other members keep writing while this machine is suspended.
         here = self.raft.applied_index if self.store is None else self.store.index
         epoch = self.epoch
-        if seen <= here and (max_age == inf or self._confirmed >= (epoch, now - max_age)):
+        if seen <= here and (max_age == inf or self._last_read_index_at >= (epoch, now - max_age)):
             future.try_set_result(None)
             return future
 
         def confirmed(done: Any) -> None:
             error = done.exception()
             if error is None:
-                self._confirmed = max(self._confirmed, (epoch, now))
+                self._last_read_index_at = max(self._last_read_index_at, (epoch, now))
             if error is None or max_age == inf:
                 future.try_set_result(None)
             else:
-                future.try_set_exception(self._explained(error))
+                future.try_set_exception(self._with_problems(error))
 
         # A client that accepts any staleness must get its response before its own timeout expires.
         self.raft.read_index(timeout / 2 if max_age == inf else timeout).add_done_callback(confirmed)
         return future
 
-    def _explained(self, error: BaseException) -> BaseException:
+    def _with_problems(self, error: BaseException) -> BaseException:
         """Return ``error``, with this server's known problems appended if it is a read timeout."""
         why = "; ".join(self.raft.status().problems) if isinstance(error, ReadTimeoutError) else ""
         return ReadTimeoutError(f"{str(error).rstrip('.')}. Known problems: {why}") if why else error
 
-    def answer_reads(self, reads: Sequence[Any]) -> Answers:
+    def answer_reads(self, reads: Sequence[Any]) -> EncodedResults:
         """Run reads against the local state machine and return an encoded result for each.
 
         Call this method after ``refresh`` has completed. Queries run on the calling thread and may be slow.
@@ -339,8 +347,10 @@ class Gateway:
             reads: Each read is ``["get", key]``, ``["list", prefix, after, limit]``, ``["query", query]``,
                 ``["holders", semaphore]``, ``["loans", session]`` or ``["loans", session, ttl, tickets]``.
         """
-        answers = answer_reads(self.fsm, reads)
-        return Answers(self.index(), answers)  # Read the index last, so that no result is newer than it.
+        answers = run_reads(self.fsm, reads)
+        return EncodedResults(
+            self.index(), answers
+        )  # Read the index last, so that no result is newer than it.
 
     def who(self, id: str, timeout: float = 1.0) -> RaftFuture[dict[str, Any]]:
         """Return a future for the result of ``describe`` on the member ``id``.
@@ -349,14 +359,14 @@ class Gateway:
         ``Raft.ask``.
         """
         now = self._runtime.now()
-        asked_at, asked = self._who.get(id, (-inf, None))
-        if asked is not None and not asked.done() and now - asked_at < _TOGETHER_SECONDS:
-            return asked
+        sent_at, rpc = self._describe_rpcs.get(id, (-inf, None))
+        if rpc is not None and not rpc.done() and now - sent_at < _SHARED_RPC_SECONDS:
+            return rpc
         future: RaftFuture[dict[str, Any]] = RaftFuture(self._runtime)
         if id == self._id:
             future.try_set_result(self.describe())
             return future
-        self._who[id] = now, future
+        self._describe_rpcs[id] = now, future
 
         def answered(done: Any) -> None:
             try:
@@ -403,22 +413,22 @@ class Gateway:
         if leader is None:
             return None
         if leader == self._id:
-            return _text(self._about().get("clients"))
-        asked, clients = self._leader_clients
-        if asked != (leader, term):
+            return _string_or_none(self._about().get("clients"))
+        cached_for, clients = self._leader_clients
+        if cached_for != (leader, term):
             self._leader_clients = (leader, term), None
-            self.who(leader).add_done_callback(partial(self._take_leader_clients, (leader, term)))
-        return clients if asked == (leader, term) else None
+            self.who(leader).add_done_callback(partial(self._on_leader_described, (leader, term)))
+        return clients if cached_for == (leader, term) else None
 
-    def _take_leader_clients(self, leader: tuple[str, int], answer: Any) -> None:
-        if answer.exception() is None:
-            self._leader_clients = leader, _text(answer.result().get("clients"))
+    def _on_leader_described(self, leader: tuple[str, int], response: Any) -> None:
+        if response.exception() is None:
+            self._leader_clients = leader, _string_or_none(response.result().get("clients"))
         else:
             self._leader_clients = (None, 0), None  # The next call retries.
 
     def describe(self) -> dict[str, Any]:
         """Return this member's current role, term, log indexes and problems as a JSON-compatible dictionary."""
-        status, numbers = self.raft.status(), self.raft.metrics()
+        status, metrics = self.raft.status(), self.raft.metrics()
         unreachable = self.raft._node.context.problems.unreachable()
         about = self._about()
         for name in ("tokens", "joins"):
@@ -434,62 +444,62 @@ class Gateway:
             "applied_index": status.applied_index,
             "heard": None if status.last_contact is None else round(status.last_contact, 3),
             "failure": None if status.failure is None else str(status.failure),
-            "write": round(numbers["log_write_latest_seconds"], 6),
-            "late": round(numbers["main_lateness_seconds"], 6),
+            "write": round(metrics["log_write_latest_seconds"], 6),
+            "late": round(metrics["main_lateness_seconds"], 6),
             "clock_ahead": 0.0,
-            "problems": [in_commands(text) for text in (*status.problems, *about.get("problems", ()))],
-            "unreachable": {id: in_commands(text) for id, text in unreachable.items()},
+            "problems": [to_cli_advice(text) for text in (*status.problems, *about.get("problems", ()))],
+            "unreachable": {id: to_cli_advice(text) for id, text in unreachable.items()},
         }
 
     # -- proposals ---------------------------------------------------------------------------------
 
-    def _order(self, proposal: Proposal, timeout: float) -> RaftFuture[Any]:
+    def _propose(self, proposal: Proposal, timeout: float) -> RaftFuture[Any]:
         fields = encode_proposal(proposal)
         if self.tracing is not None:
             fields = self.tracing.mark(fields)
-        job = Job(proposal, fields, self._runtime.now() + timeout, RaftFuture(self._runtime))
-        if self._leads():
-            self._begin(job)
+        pending = PendingProposal(proposal, fields, self._runtime.now() + timeout, RaftFuture(self._runtime))
+        if self._is_leader():
+            self._execute_or_forward(pending)
         else:
-            self._forwarder.put(job)
-        return job.future
+            self._forwarder.put(pending)
+        return pending.future
 
-    def _leads(self) -> bool:
+    def _is_leader(self) -> bool:
         return self.raft.leader_id == self._id
 
-    def _begin(self, job: Job) -> None:
+    def _execute_or_forward(self, pending: PendingProposal) -> None:
         """Execute a proposal locally, and forward it if this server turns out not to be the leader."""
 
-        def done(outcome: Outcome) -> None:
-            if outcome.kind == MOVED and self._runtime.now() < job.deadline:
-                self._forwarder.put(job)
+        def done(outcome: ProposalOutcome) -> None:
+            if outcome.kind == NOT_LEADER and self._runtime.now() < pending.deadline:
+                self._forwarder.put(pending)
             else:
-                job.finish(outcome)
+                pending.finish(outcome)
 
-        self._do(job.fields, done)
+        self._execute(pending.fields, done)
 
-    def _do(self, fields: WireProposal, done: Callable[[Outcome], None]) -> None:
+    def _execute(self, fields: WireProposal, done: Callable[[ProposalOutcome], None]) -> None:
         """Validate and execute a proposal as the leader, and call ``done`` exactly once with its outcome."""
         try:
             proposal = decode_proposal(fields)
             if isinstance(proposal, ApplyCommand):
                 future = self._apply_command(proposal)
             elif isinstance(proposal, ChangeMembers):
-                future = change_members(self.raft, self._taking_in, proposal)
+                future = change_members(self.raft, self._join_handler, proposal)
             elif self._sessions is None:
                 raise ConfigError(UNKNOWN_PROPOSAL)
             else:
-                futures = self._sessions.begin(proposal, done)
+                futures = self._sessions.execute(proposal, done)
                 if self.tracing is not None:
                     self.tracing.follow(fields, futures)
                 return
         except (RaftError, TypeError) as error:
-            done(Outcome(kind_of(error), str(error)))
+            done(ProposalOutcome(classify_error(error), str(error)))
             return
         if self.tracing is not None:
             self.tracing.follow(fields, [future])
         is_stored_answer = self._sessions is not None and isinstance(proposal, ApplyCommand)
-        future.add_done_callback(lambda _: done(outcome_of(future, is_stored_answer)))
+        future.add_done_callback(lambda _: done(to_outcome(future, is_stored_answer)))
 
     def _apply_command(self, proposal: ApplyCommand) -> RaftFuture[Any]:
         command, ttl = proposal
@@ -504,8 +514,8 @@ class Gateway:
 
     # -- RPCs from other members -------------------------------------------------------------------
 
-    def _answer(self, question: bytes) -> bytes | RaftFuture[bytes]:
-        match unpack(question):
+    def _handle_rpc(self, request: bytes) -> bytes | RaftFuture[bytes]:
+        match unpack(request):
             case [1, "who", *more]:
                 found = self.overview.describe() if more[:1] == ["closely"] else self.describe()
                 about = self._about()
@@ -516,40 +526,40 @@ class Gateway:
                 }
                 return pack({**found, **for_members})
             case [1, "do", list(proposals), *_]:
-                return self._answer_orders(proposals)
+                return self._handle_proposals(proposals)
             case [1, "trace", list(traced), *_]:
                 if self.tracing is not None:
-                    self.tracing.hear(traced)
+                    self.tracing.receive(traced)
                 return pack(None)
             case [1, "join", str(id), str(address), *_]:
-                return self._answer_join(id, address)
+                return self._handle_join(id, address)
         raise ConfigError("this member does not recognize the request; it may be running an older version")
 
-    def _answer_join(self, id: str, address: str) -> RaftFuture[bytes]:
+    def _handle_join(self, id: str, address: str) -> RaftFuture[bytes]:
         """Pass a join request on to the current leader."""
-        answer: RaftFuture[bytes] = RaftFuture(self._runtime)
+        response: RaftFuture[bytes] = RaftFuture(self._runtime)
         future = self.change("join", id, address, timeout=60.0)
-        future.add_done_callback(lambda _: answer.try_set_result(pack(outcome_of(future))))
-        return answer
+        future.add_done_callback(lambda _: response.try_set_result(pack(to_outcome(future))))
+        return response
 
-    def _answer_orders(self, proposals: list[WireProposal]) -> RaftFuture[bytes]:
-        answer: RaftFuture[bytes] = RaftFuture(self._runtime)
-        outcomes: dict[int, Outcome] = {}
+    def _handle_proposals(self, proposals: list[WireProposal]) -> RaftFuture[bytes]:
+        response: RaftFuture[bytes] = RaftFuture(self._runtime)
+        outcomes: dict[int, ProposalOutcome] = {}
         lock = self._runtime.lock()
 
-        def done(number: int, outcome: Outcome) -> None:
+        def done(number: int, outcome: ProposalOutcome) -> None:
             with lock:
                 outcomes[number] = outcome
                 is_last = len(outcomes) == len(proposals)
             if is_last:
-                answer.try_set_result(pack_outcomes([outcomes[one] for one in range(len(proposals))]))
+                response.try_set_result(pack_outcomes([outcomes[one] for one in range(len(proposals))]))
 
         if not proposals:
-            answer.try_set_result(pack([]))
+            response.try_set_result(pack([]))
         for number, fields in enumerate(proposals):
-            self._do(fields, partial(done, number))
-        return answer
+            self._execute(fields, partial(done, number))
+        return response
 
 
-def _text(value: Any) -> str | None:
+def _string_or_none(value: Any) -> str | None:
     return value if isinstance(value, str) else None

@@ -8,31 +8,31 @@ from dataclasses import asdict, dataclass
 from statistics import median_low
 from typing import Any, NamedTuple
 
-from ..._addresses import shown
-from ...core.state.problems import in_plain_words
+from ..._addresses import display_name
+from ...core.state.problems import describe_peer_error
 
-WELL, ILL, DOWN = "well", "ill", "down"
+HEALTHY, DEGRADED, DOWN = "well", "ill", "down"
 """The health states: healthy, degraded but still accepting writes, and unable to accept writes."""
 
-_CLOCKS_DIFFER = 5.0
+_MAX_CLOCK_OFFSET = 5.0
 """The clock offset in seconds that is reported. Responses time out after one second, which bounds the
 measurement error.
 """
-_FAR_BEHIND = 1000
+_MAX_LAG = 1000
 """The lag in entries that is reported, unless two seconds of traffic is more. A healthy follower lags by a
 few batches.
 """
 
-_SLOW = 0.2
+_SLOW_SECONDS = 0.2
 """The log write time or scheduling delay in seconds that counts as slow. Healthy machines need a hundredth of
 this.
 """
 
-Member = Mapping[str, Any]
+MemberReport = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class Health:
     """The health summary of a cluster. The field names are JSON keys."""
 
     state: str
@@ -54,13 +54,13 @@ class _Report(NamedTuple):
     unreachable: str | None
 
 
-def judge(
+def assess(
     asked: str,
-    members: Sequence[Member],
+    members: Sequence[MemberReport],
     own_problems: Sequence[str],
     rate: float = 0.0,
     own_unreachable: Mapping[str, str] | None = None,
-) -> Verdict:
+) -> Health:
     """Assess the health of the cluster as seen from one server.
 
     Args:
@@ -71,89 +71,93 @@ def judge(
         rate: The recent number of commands per second.
         own_unreachable: The ``unreachable`` field of the server ``asked``.
     """
-    answering = [one for one in members if one["answers"]]
+    responding = [one for one in members if one["answers"]]
     voters = [one for one in members if one["suffrage"] == "voter"]
-    there, needed = sum(bool(one["answers"]) for one in voters), len(voters) // 2 + 1
-    unheard = sum(one["answers"] is None for one in voters)
-    leader = _leader(members, answering)
-    term = max((int(one.get("term", 0)) for one in answering), default=0)
+    reachable, needed = sum(bool(one["answers"]) for one in voters), len(voters) // 2 + 1
+    unknown = sum(one["answers"] is None for one in voters)
+    leader = _leader(members, responding)
+    term = max((int(one.get("term", 0)) for one in responding), default=0)
     is_member = any(one["id"] == asked for one in members)
     own = {"id": asked, "problems": own_problems, "unreachable": own_unreachable or {}}
     reports = [
-        *_complaints(None, [] if is_member else [own], members),
-        *_complaints(leader, answering, members),
+        *_reported_problems(None, [] if is_member else [own], members),
+        *_reported_problems(leader, responding, members),
     ]
     unreachable = {report.unreachable for report in reports}
-    max_lag = max(_FAR_BEHIND, 2 * rate)
-    about = {one["id"]: _about(one, leader, one["id"] in unreachable, max_lag) for one in members}
-    for id, text in _wrong_clocks(answering):
+    max_lag = max(_MAX_LAG, 2 * rate)
+    about = {one["id"]: _derived_problems(one, leader, one["id"] in unreachable, max_lag) for one in members}
+    for id, text in _clock_warnings(responding):
         about[id].append(text)
     # A member that responds but is too slow to keep up is not also listed as unreachable.
-    slow = {one["id"] for one in answering if about[one["id"]] and _why_slow(one)}
-    wrong = [report.text for report in reports if report.unreachable not in slow]
-    wrong += [text for texts in about.values() for text in texts]
-    ill = [one["id"] for one in answering if about[one["id"]]]
-    wrong += _different_tokens(asked, answering)
-    wrong += _addresses_of_one_machine(members)
-    is_upgrade_all = not wrong
-    wrong += _different_versions(answering)
+    slow = {one["id"] for one in responding if about[one["id"]] and _why_slow(one)}
+    problems = [report.text for report in reports if report.unreachable not in slow]
+    problems += [text for texts in about.values() for text in texts]
+    degraded = [one["id"] for one in responding if about[one["id"]]]
+    problems += _token_warnings(asked, responding)
+    problems += _loopback_warnings(members)
+    is_only_upgrade = not problems
+    problems += _version_warnings(responding)
     if not members:
-        return Verdict(DOWN, f"{shown(asked)} is not part of a cluster yet", wrong, None, term, ill)
-    if there + unheard < needed:
+        return Health(
+            DOWN, f"{display_name(asked)} is not part of a cluster yet", problems, None, term, degraded
+        )
+    if reachable + unknown < needed:
         headline = (
-            f"No quorum: {there} of {_count(len(voters), 'voter')} {'is' if there == 1 else 'are'} "
-            f"reachable from {shown(asked)}, and {needed} are required. Writes are unavailable"
+            f"No quorum: {reachable} of {_count(len(voters), 'voter')} {'is' if reachable == 1 else 'are'} "
+            f"reachable from {display_name(asked)}, and {needed} are required. Writes are unavailable"
         )
         advice = (
-            f"If another member reports a leader, only {shown(asked)} is partitioned. Otherwise, restart or "
+            f"If another member reports a leader, only {display_name(asked)} is partitioned. Otherwise, restart or "
             "reconnect the unreachable members"
         )
-        return Verdict(DOWN, headline, [advice, *wrong], None, term, ill)
+        return Health(DOWN, headline, [advice, *problems], None, term, degraded)
     if leader is None:
-        return Verdict(DOWN, _why_nobody_leads(answering), wrong, None, term, ill)
-    silent = sum(one["answers"] is False for one in members)
-    headline = f"{shown(leader['id'])} is the leader"
-    if silent:
-        headline += f", and {silent} of {len(members)} members {'is' if silent == 1 else 'are'} unreachable"
-    elif wrong:
-        headline += ", and an upgrade is in progress" if is_upgrade_all else ", and the cluster is degraded"
+        return Health(DOWN, _no_leader_headline(responding), problems, None, term, degraded)
+    unresponsive = sum(one["answers"] is False for one in members)
+    headline = f"{display_name(leader['id'])} is the leader"
+    if unresponsive:
+        headline += f", and {unresponsive} of {len(members)} members {'is' if unresponsive == 1 else 'are'} unreachable"
+    elif problems:
+        headline += ", and an upgrade is in progress" if is_only_upgrade else ", and the cluster is degraded"
     elif any(one["answers"] is None for one in members):
         headline += ", and no problems are reported"
     elif len(members) > 1:
         headline += f", and all {len(members)} members are healthy"
     else:
         headline += " and the only member"
-    return Verdict(ILL if wrong else WELL, headline, wrong, str(leader["id"]), term, ill)
+    return Health(DEGRADED if problems else HEALTHY, headline, problems, str(leader["id"]), term, degraded)
 
 
-def _leader(members: Iterable[Member], answering: Iterable[Member]) -> Member | None:
+def _leader(members: Iterable[MemberReport], answering: Iterable[MemberReport]) -> MemberReport | None:
     """Return the leader of the highest term. A partitioned former leader may still report itself as the
     leader.
     """
     leaders = [one for one in answering if one.get("role") == "leader"]
     latest = max(leaders, key=_term, default=None)
-    told = max((one for one in answering if one.get("leader")), key=_term, default=None)
-    if told is None or (latest is not None and _term(latest) >= _term(told)):
+    latest_report = max((one for one in answering if one.get("leader")), key=_term, default=None)
+    if latest_report is None or (latest is not None and _term(latest) >= _term(latest_report)):
         return latest
-    return next((one for one in members if one["id"] == told["leader"] and one["answers"] is None), latest)
+    return next(
+        (one for one in members if one["id"] == latest_report["leader"] and one["answers"] is None), latest
+    )
 
 
-def _term(member: Member) -> int:
+def _term(member: MemberReport) -> int:
     return int(member.get("term", 0))
 
 
-def _why_nobody_leads(answering: Iterable[Member]) -> str:
+def _no_leader_headline(answering: Iterable[MemberReport]) -> str:
     led = {str(one["leader"]) for one in answering if one.get("leader")}
     if led:
         return (
-            f"The leader {shown(min(led))} is unreachable: commands wait until the other members elect "
+            f"The leader {display_name(min(led))} is unreachable: commands wait until the other members elect "
             "a new leader"
         )
     return "No leader: commands wait until the election completes"
 
 
-def _complaints(
-    leader: Member | None, answering: Sequence[Member], members: Sequence[Member]
+def _reported_problems(
+    leader: MemberReport | None, answering: Sequence[MemberReport], members: Sequence[MemberReport]
 ) -> list[_Report]:
     """Return the members' own problem reports, the leader's first, merging those that several members share."""
     reporters = sorted(answering, key=lambda one: one is not leader)
@@ -161,7 +165,7 @@ def _complaints(
     for reporter in reporters:
         for text in reporter.get("problems", ()):
             report = _Report(text, _unreachable_peer(reporter, text, members))
-            found.setdefault(_without_durations(text), (report, []))[1].append(shown(reporter["id"]))
+            found.setdefault(_without_durations(text), (report, []))[1].append(display_name(reporter["id"]))
     return [report._replace(text=f"{', '.join(ids)}: {report.text}") for report, ids in found.values()]
 
 
@@ -170,7 +174,7 @@ def _without_durations(text: str) -> str:
     return re.sub(r"\d+ s\b", "", text)
 
 
-def _unreachable_peer(reporter: Member, text: str, members: Sequence[Member]) -> str | None:
+def _unreachable_peer(reporter: MemberReport, text: str, members: Sequence[MemberReport]) -> str | None:
     """Return the id of the peer that the problem ``text`` reports as unreachable, or None."""
     if "unreachable" in reporter:
         problem = _without_durations(text)
@@ -179,16 +183,18 @@ def _unreachable_peer(reporter: Member, text: str, members: Sequence[Member]) ->
         ids = (
             one["id"]
             for one in members
-            if f"{shown(one['id'])} at {shown(one['address'])} is missing" in text
+            if f"{display_name(one['id'])} at {display_name(one['address'])} is missing" in text
         )
     return next(ids, None)
 
 
-def _about(member: Member, leader: Member | None, is_reported_unreachable: bool, max_lag: float) -> list[str]:
+def _derived_problems(
+    member: MemberReport, leader: MemberReport | None, is_reported_unreachable: bool, max_lag: float
+) -> list[str]:
     """Return the problems of a member that show only in comparison with the others, or in its metrics."""
-    id, place = shown(member["id"]), _place(member)
+    id, place = display_name(member["id"]), _member_label(member)
     if member["answers"] is False:
-        why = in_plain_words(member.get("error", ""), member["id"], member["address"])
+        why = describe_peer_error(member.get("error", ""), member["id"], member["address"])
         return [] if is_reported_unreachable else [f"{place} is unreachable: {why}"]
     if not member["answers"] or "commit_index" not in member:
         return []
@@ -210,81 +216,81 @@ def _about(member: Member, leader: Member | None, is_reported_unreachable: bool,
     return found
 
 
-def _place(member: Member) -> str:
-    return f"{shown(member['id'])} ({shown(member['address'])})"
+def _member_label(member: MemberReport) -> str:
+    return f"{display_name(member['id'])} ({display_name(member['address'])})"
 
 
-def _why_slow(member: Member) -> str | None:
+def _why_slow(member: MemberReport) -> str | None:
     """Return the reason why the member is slow according to its own metrics, or None."""
     write, late = float(member.get("write") or 0.0), float(member.get("late") or 0.0)
-    if write > _SLOW and write >= late:
+    if write > _SLOW_SECONDS and write >= late:
         return f"its disk is slow (the latest write took {write:.1f} s)"
-    if late > _SLOW:
+    if late > _SLOW_SECONDS:
         return f"it is short of CPU time (its main thread woke up {late:.1f} s late)"
     return None
 
 
-def _wrong_clocks(answering: Iterable[Member]) -> Iterator[tuple[str, str]]:
+def _clock_warnings(answering: Iterable[MemberReport]) -> Iterator[tuple[str, str]]:
     """Yield the id and a warning for each member whose clock differs from the median."""
     ahead = {one["id"]: float(one["clock_ahead"]) for one in answering if "clock_ahead" in one}
     usual = median_low(ahead.values()) if ahead else 0.0
     for id, seconds in ahead.items():
         off = seconds - usual
-        if abs(off) > _CLOCKS_DIFFER:
+        if abs(off) > _MAX_CLOCK_OFFSET:
             how = f"{duration(abs(off))} {'ahead of' if off > 0 else 'behind'}"
             yield (
                 id,
-                f"the clock of {shown(id)} is {how} the other members' clocks. Correct it, because "
+                f"the clock of {display_name(id)} is {how} the other members' clocks. Correct it, because "
                 "certificate validation and log timestamps depend on it",
             )
 
 
-def _addresses_of_one_machine(members: Sequence[Member]) -> Iterator[str]:
+def _loopback_warnings(members: Sequence[MemberReport]) -> Iterator[str]:
     """Yield a warning for each member with a loopback address in a cluster that spans machines.
 
     A cluster that started with one member may still have that member's default address. While that member is
     the leader, it opens all connections, so the mistake goes unnoticed until another member is elected.
     """
-    there = [one for one in members if is_of_this_machine(str(one["address"]).rpartition(":")[0])]
-    for one in there if len(there) < len(members) else ():
+    loopback = [one for one in members if is_loopback(str(one["address"]).rpartition(":")[0])]
+    for one in loopback if len(loopback) < len(members) else ():
         yield (
-            f"{_place(one)} has a loopback address, so a leader on another machine cannot reach it. Restart "
+            f"{_member_label(one)} has a loopback address, so a leader on another machine cannot reach it. Restart "
             "it with an address that all members can reach, and run `pyraft members move "
-            f"{shown(one['id'])} HOST:PORT`"
+            f"{display_name(one['id'])} HOST:PORT`"
         )
 
 
-def is_of_this_machine(host: str) -> bool:
+def is_loopback(host: str) -> bool:
     """Return whether ``host`` is a loopback name or address."""
     return host == "localhost" or host.startswith("127.") or host in ("::1", "[::1]")
 
 
-def _different_tokens(asked: str, answering: Iterable[Member]) -> Iterator[str]:
-    others = [shown(one["id"]) for one in answering if one.get("same_tokens") is False]
-    same = [shown(one["id"]) for one in answering if one.get("same_tokens") or one["id"] == asked]
+def _token_warnings(asked: str, answering: Iterable[MemberReport]) -> Iterator[str]:
+    others = [display_name(one["id"]) for one in answering if one.get("same_tokens") is False]
+    same = [display_name(one["id"]) for one in answering if one.get("same_tokens") or one["id"] == asked]
     if others:
         few, many = sorted((others, same), key=len)
         yield (
-            f"the tokens of {_all_of(few)} differ from those of {_all_of(many)}, so a client may be "
+            f"the tokens of {_join_ids(few)} differ from those of {_join_ids(many)}, so a client may be "
             "accepted by one member and rejected by another. Copy the same token file to all members; they "
             "reload it without a restart"
         )
 
 
-def _different_versions(answering: Iterable[Member]) -> Iterator[str]:
+def _version_warnings(answering: Iterable[MemberReport]) -> Iterator[str]:
     members: dict[str, list[str]] = {}
     for one in answering:
         if one.get("version"):
-            members.setdefault(one["version"], []).append(shown(one["id"]))
+            members.setdefault(one["version"], []).append(display_name(one["id"]))
     if len(members) > 1:
-        runs = "; ".join(f"{_all_of(ids)}: {version}" for version, ids in sorted(members.items()))
+        runs = "; ".join(f"{_join_ids(ids)}: {version}" for version, ids in sorted(members.items()))
         yield (
             f"members run different versions ({runs}). The versions are compatible; upgrade the next "
             "member once all are up"
         )
 
 
-def _all_of(ids: Sequence[str]) -> str:
+def _join_ids(ids: Sequence[str]) -> str:
     """Join ids as in "n1, n2 and n3"."""
     return " and ".join(filter(None, [", ".join(ids[:-1]), ids[-1]]))
 

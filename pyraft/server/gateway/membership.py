@@ -13,12 +13,12 @@ from ...futures import IndexFuture, RaftFuture
 from ...raft import Raft
 from ...runtime import Runtime
 from ...store.codec import pack, unpack
-from .proposals import VERSION, ChangeMembers, no_member
+from .proposals import VERSION, ChangeMembers, unknown_member_error
 
-_ASK_SECONDS = 2.0
+_PROBE_TIMEOUT = 2.0
 
 
-def change_members(raft: Raft, joins: TakingIn, change: ChangeMembers) -> RaftFuture[Any]:
+def change_members(raft: Raft, joins: JoinHandler, change: ChangeMembers) -> RaftFuture[Any]:
     """Start a membership change or a leadership transfer on the leader.
 
     Raises:
@@ -27,13 +27,13 @@ def change_members(raft: Raft, joins: TakingIn, change: ChangeMembers) -> RaftFu
     verb, id, address = change
     member = raft.get_configuration().configuration.find(id)
     if member is None and (verb not in ("add", "add-nonvoter", "join") or not address):
-        raise no_member(id)
+        raise unknown_member_error(id)
     address = address or (member.address if member is not None else "")
     match verb:
         case "add":
             return raft.add_voter(id, address)
         case "join":
-            return joins.begin(id, address)
+            return joins.join(id, address)
         case "add-nonvoter" if member is not None and member.suffrage is Suffrage.VOTER:
             return demote(raft, id, address)
         case "add-nonvoter":
@@ -47,7 +47,7 @@ def change_members(raft: Raft, joins: TakingIn, change: ChangeMembers) -> RaftFu
     return raft.leadership_transfer(id)
 
 
-class TakingIn:
+class JoinHandler:
     """The leader's handler for join requests, which come from servers with an empty data directory.
 
     A member that has lost its disk has forgotten its votes, so it is removed and added again as a new member.
@@ -60,9 +60,9 @@ class TakingIn:
     def __init__(self, raft: Raft, runtime: Runtime) -> None:
         self._raft = raft
         self._runtime = runtime
-        self._refused: set[tuple[str, str]] = set()  # The (id, address) pairs of rejected servers.
+        self._rejected: set[tuple[str, str]] = set()  # The (id, address) pairs of rejected servers.
 
-    def begin(self, id: str, address: str) -> RaftFuture[Any]:
+    def join(self, id: str, address: str) -> RaftFuture[Any]:
         """Add or replace the server, and return a future for the outcome.
 
         The future fails like that of ``Raft.add_voter``, or with ``ConfigError`` if another server is running
@@ -73,22 +73,26 @@ class TakingIn:
         """
         member = self._raft.get_configuration().configuration.find(id)
         if member is None:
-            self._check_free(id, address)
+            self._check_address_unused(id, address)
             return self._raft.add_voter(id, address)
         future: RaftFuture[Any] = RaftFuture(self._runtime)
         if member.address == address and id == self._raft.leader_id:
-            future.try_set_exception(_copied(member))
+            future.try_set_exception(_duplicate_server_error(member))
         elif member.address == address:
-            there = self._raft.ask(id, pack([VERSION, "who"]), _ASK_SECONDS)
-            there.add_done_callback(lambda _: self._heard_there(there, member, future))
-        elif id == self._raft.leader_id or (id, address) in self._refused:
-            self._refuse(member, address, future)
+            same_address_probe = self._raft.ask(id, pack([VERSION, "who"]), _PROBE_TIMEOUT)
+            same_address_probe.add_done_callback(
+                lambda _: self._on_same_address_probed(same_address_probe, member, future)
+            )
+        elif id == self._raft.leader_id or (id, address) in self._rejected:
+            self._reject_duplicate(member, address, future)
         else:
-            asked = self._raft.ask(id, b"", _ASK_SECONDS)
-            asked.add_done_callback(lambda _: self._heard(asked.exception(), member, address, future))
+            old_address_probe = self._raft.ask(id, b"", _PROBE_TIMEOUT)
+            old_address_probe.add_done_callback(
+                lambda _: self._on_old_address_probed(old_address_probe.exception(), member, address, future)
+            )
         return future
 
-    def _check_free(self, id: str, address: str) -> None:
+    def _check_address_unused(self, id: str, address: str) -> None:
         """Reject an address that a member already has. A recreated container often has a new name but its old
         address.
         """
@@ -100,9 +104,11 @@ class TakingIn:
                     f"that member is permanently gone, call remove_server({member.id!r}) first"
                 )
 
-    def _heard_there(self, there: RaftFuture[bytes], member: Server, future: RaftFuture[Any]) -> None:
+    def _on_same_address_probed(
+        self, probe: RaftFuture[bytes], member: Server, future: RaftFuture[Any]
+    ) -> None:
         """Handle the response from the member's address, which the joining server also claims."""
-        error = there.exception()
+        error = probe.exception()
         if error is not None and not isinstance(error, UnsupportedProtocolError):
             future.try_set_exception(
                 NotAppliedError(
@@ -110,17 +116,17 @@ class TakingIn:
                     f"{error}"
                 )
             )
-        elif error is None and _says_no(there.result()):
-            future.try_set_exception(_copied(member))
+        elif error is None and _is_not_joining(probe.result()):
+            future.try_set_exception(_duplicate_server_error(member))
         else:
             self._try_to_replace(member.id, member.address, future)
 
-    def _heard(
+    def _on_old_address_probed(
         self, error: BaseException | None, member: Server, address: str, future: RaftFuture[Any]
     ) -> None:
         # UnsupportedProtocolError comes from an older version, which is also a running member.
         if error is None or isinstance(error, UnsupportedProtocolError):
-            self._refuse(member, address, future)
+            self._reject_duplicate(member, address, future)
             return
         peer = self._raft.status().peers.get(member.id)
         if peer is not None and peer.last_contact <= self._raft.config.election_timeout:
@@ -133,8 +139,8 @@ class TakingIn:
             return
         self._try_to_replace(member.id, address, future)
 
-    def _refuse(self, member: Server, address: str, future: RaftFuture[Any]) -> None:
-        self._refused.add((member.id, address))
+    def _reject_duplicate(self, member: Server, address: str, future: RaftFuture[Any]) -> None:
+        self._rejected.add((member.id, address))
         future.try_set_exception(
             ConfigError(
                 f"{member.id!r} is already a member and is running at {member.address!r}: give the server "
@@ -145,28 +151,30 @@ class TakingIn:
 
     def _try_to_replace(self, id: str, address: str, future: RaftFuture[Any]) -> None:
         try:
-            in_turn(remove(self._raft, id), lambda: self._raft.add_voter(id, address), future)
+            chain_changes(remove(self._raft, id), lambda: self._raft.add_voter(id, address), future)
         except RaftError as error:  # An exception raised in a callback would not reach the caller.
             future.try_set_exception(error)
 
 
-def _says_no(answer: bytes) -> bool:
+def _is_not_joining(response: bytes) -> bool:
     """Return whether a ``who`` response states that its sender is not joining. Older versions omit the field."""
     try:
-        about = unpack(answer)
+        about = unpack(response)
     except ConfigError:
         return False
     return isinstance(about, dict) and about.get("joins") is False
 
 
-def _copied(member: Server) -> ConfigError:
+def _duplicate_server_error(member: Server) -> ConfigError:
     return ConfigError(
         f"{member.id!r} is already a member and is running at {member.address!r}, which the joining server "
         "also claims as its address. If its command line was copied, give it its own id and address"
     )
 
 
-def in_turn(first: RaftFuture[Any], begin: Callable[[], RaftFuture[Any]], both: RaftFuture[Any]) -> None:
+def chain_changes(
+    first: RaftFuture[Any], start_second: Callable[[], RaftFuture[Any]], both: RaftFuture[Any]
+) -> None:
     """Start a second change after ``first`` succeeds, and complete ``both`` with the first error or with
     None.
     """
@@ -180,7 +188,7 @@ def in_turn(first: RaftFuture[Any], begin: Callable[[], RaftFuture[Any]], both: 
             finish(done)
             return
         try:
-            begin().add_done_callback(finish)
+            start_second().add_done_callback(finish)
         except RaftError as error:  # An exception raised in a callback would not reach the caller.
             both.try_set_exception(error)
 
@@ -194,7 +202,7 @@ def in_turn(first: RaftFuture[Any], begin: Callable[[], RaftFuture[Any]], both: 
 
 def remove(raft: Raft, id: str) -> IndexFuture[None]:
     """Remove a member like ``Raft.remove_server``, without waiting for voters that are known to be down."""
-    return raft._change(MembershipChange(Change.REMOVE_SERVER, id, fail_fast=True), None)
+    return raft._change_membership(MembershipChange(Change.REMOVE_SERVER, id, fail_fast=True), None)
 
 
 def demote(raft: Raft, id: str, address: str = "") -> IndexFuture[None]:
@@ -202,4 +210,4 @@ def demote(raft: Raft, id: str, address: str = "") -> IndexFuture[None]:
 
     A new ``address`` is set in the same log entry, so a rejected request changes nothing.
     """
-    return raft._change(MembershipChange(Change.DEMOTE_VOTER, id, address, fail_fast=True), None)
+    return raft._change_membership(MembershipChange(Change.DEMOTE_VOTER, id, address, fail_fast=True), None)

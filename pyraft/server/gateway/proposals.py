@@ -25,12 +25,12 @@ from ...futures import ApplyFuture, RaftFuture
 from ...store.codec import pack, pack_answer, pack_refusal, read_answer
 
 VERSION = 1
-MOST_ANSWER_BYTES = 15 << 20
+MAX_RESPONSE_BYTES = 15 << 20
 """Limit on the total size of the outcomes in one response. The limit of ``Raft.ask`` is slightly higher."""
 
 UNKNOWN_PROPOSAL = "this member does not recognize the proposal; it may be running an older version"
 
-ANSWERED, MOVED, REFUSED, UNKNOWN, WRONG, FAILED, TOO_LARGE, WRONG_COMMAND, NOT_HANDED_OVER = range(9)
+OK, NOT_LEADER, NOT_APPLIED, UNKNOWN, INVALID, FAILED, TOO_LARGE, INVALID_COMMAND, TRANSFER_FAILED = range(9)
 """The kinds of outcome. The numbers are part of the wire format:
 
 0. Success. The data is the state machine's encoded result.
@@ -130,7 +130,7 @@ class NotFoundError(ConfigError):
     """The request names a server that is not a member."""
 
 
-class WrongCommandError(ConfigError):
+class InvalidCommandError(ConfigError):
     """A session command can never be applied, so its entire batch was rejected.
 
     Attributes:
@@ -144,7 +144,7 @@ class WrongCommandError(ConfigError):
         self.is_too_large = is_too_large
 
 
-class Outcome(NamedTuple):
+class ProposalOutcome(NamedTuple):
     """The result of a proposal, in a form that can be sent to another member."""
 
     kind: int
@@ -155,17 +155,17 @@ class Outcome(NamedTuple):
 
         ``NOT_LEADER`` is raised as ``NotAppliedError``, never as ``NotLeaderError``.
         """
-        if self.kind == ANSWERED:
+        if self.kind == OK:
             return read_answer(self.data)
-        if self.kind == WRONG_COMMAND:
-            raise WrongCommandError(*self.data)
+        if self.kind == INVALID_COMMAND:
+            raise InvalidCommandError(*self.data)
         error = _ERRORS.get(self.kind, RaftError)
-        if self.kind == WRONG and str(self.data).startswith(_NO_MEMBER):
+        if self.kind == INVALID and str(self.data).startswith(_NO_MEMBER):
             error = NotFoundError
         raise error(str(self.data))
 
 
-class Job:
+class PendingProposal:
     """A proposal with its wire form, its deadline and the future that receives its outcome."""
 
     __slots__ = ("deadline", "fields", "future", "proposal")
@@ -183,7 +183,7 @@ class Job:
         """The approximate size in bytes."""
         return 64 + sum(len(field) for field in self.fields if isinstance(field, bytes | str))
 
-    def finish(self, outcome: Outcome) -> None:
+    def finish(self, outcome: ProposalOutcome) -> None:
         """Complete the future with the outcome's result or error."""
         try:
             self.future.try_set_result(outcome.result())
@@ -192,17 +192,17 @@ class Job:
 
 
 _ERRORS: dict[int, type[RaftError]] = {
-    MOVED: NotAppliedError,
-    REFUSED: NotAppliedError,
+    NOT_LEADER: NotAppliedError,
+    NOT_APPLIED: NotAppliedError,
     UNKNOWN: OutcomeUnknownError,
-    WRONG: ConfigError,
+    INVALID: ConfigError,
     TOO_LARGE: CommandTooLargeError,
-    NOT_HANDED_OVER: TransferFailedError,
+    TRANSFER_FAILED: TransferFailedError,
 }
 _NO_MEMBER = "there is no member "
 
 
-def no_member(id: str) -> NotFoundError:
+def unknown_member_error(id: str) -> NotFoundError:
     """Return the error for an unknown member.
 
     The text is part of the protocol: the forwarding member recognizes it and responds with 404.
@@ -210,57 +210,57 @@ def no_member(id: str) -> NotFoundError:
     return NotFoundError(f"{_NO_MEMBER}{id!r}")
 
 
-def outcome_of(done: RaftFuture[Any], is_stored_answer: bool = False) -> Outcome:
-    """Convert a completed future to an outcome. ``is_stored_answer`` means that its result is already
+def to_outcome(done: RaftFuture[Any], is_encoded: bool = False) -> ProposalOutcome:
+    """Convert a completed future to an outcome. ``is_encoded`` means that its result is already
     encoded.
     """
     error = done.exception()
-    if error is None and is_stored_answer:
-        return Outcome(ANSWERED, done.result())
+    if error is None and is_encoded:
+        return ProposalOutcome(OK, done.result())
     if error is None:
-        return Outcome(ANSWERED, pack_answer(done.result()))
+        return ProposalOutcome(OK, pack_answer(done.result()))
     if isinstance(done, ApplyFuture) and done.has_raised:
-        return Outcome(ANSWERED, pack_refusal(error))
-    return Outcome(kind_of(error), str(error) or type(error).__name__)
+        return ProposalOutcome(OK, pack_refusal(error))
+    return ProposalOutcome(classify_error(error), str(error) or type(error).__name__)
 
 
-def pack_outcomes(outcomes: Sequence[Outcome]) -> bytes:
+def pack_outcomes(outcomes: Sequence[ProposalOutcome]) -> bytes:
     """Encode outcomes as one response.
 
     A result that exceeds the size limit is replaced by ``UNKNOWN``. A client with a session retries and
     receives the stored result.
     """
-    fitting: list[Outcome] = []
+    fitting: list[ProposalOutcome] = []
     size = 0
     for outcome in outcomes:
-        more = len(outcome.data) if isinstance(outcome.data, bytes | str) else 0
-        if size + more > MOST_ANSWER_BYTES:
-            outcome, more = (
-                Outcome(
+        length = len(outcome.data) if isinstance(outcome.data, bytes | str) else 0
+        if size + length > MAX_RESPONSE_BYTES:
+            outcome, length = (
+                ProposalOutcome(
                     UNKNOWN, "the command was applied, but its result is too large to forward from the leader"
                 ),
                 0,
             )
-        size += more
+        size += length
         fitting.append(outcome)
     return pack(fitting)
 
 
-def kind_of(error: BaseException) -> int:
+def classify_error(error: BaseException) -> int:
     """Return the kind of outcome for an error that a proposal raised on this server."""
     match error:
         case NotLeaderError() | LeadershipTransferInProgressError():
-            return MOVED
+            return NOT_LEADER
         case CommandTooLargeError():
             return TOO_LARGE
         case NotAppliedError():
-            return REFUSED
+            return NOT_APPLIED
         case OutcomeUnknownError():
             return UNKNOWN
         case RaftShutdownError():
-            return UNKNOWN if error.outcome_unknown else MOVED
+            return UNKNOWN if error.outcome_unknown else NOT_LEADER
         case ConfigError():
-            return WRONG
+            return INVALID
         case NotVoterError() | TransferFailedError():
-            return NOT_HANDED_OVER
+            return TRANSFER_FAILED
     return FAILED

@@ -13,11 +13,11 @@ NO_STORE = (
     "the cluster runs a custom state machine, so it has no keys, locks or queues: use Client.call(), "
     "Client.apply() or POST /v1/apply"
 )
-MOST_READS = 1024
-_MOST_BYTES = 4 << 20
+MAX_READS = 1024
+_MAX_RESPONSE_BYTES = 4 << 20
 """Limit on the total size of the results in one response. The client requests the remaining ones again."""
 _PAGE_BYTES = 1 << 20
-_MOST_KEYS = 10_000
+_MAX_PAGE_KEYS = 10_000
 
 
 def check_reads(reads: Any) -> list[Any]:
@@ -29,19 +29,19 @@ def check_reads(reads: Any) -> list[Any]:
     """
     if not isinstance(reads, list) or not reads:
         raise ConfigError("the request must contain a non-empty list of reads")
-    if len(reads) > MOST_READS:
-        raise CommandTooLargeError(f"a request may contain at most {MOST_READS} reads, got {len(reads)}")
+    if len(reads) > MAX_READS:
+        raise CommandTooLargeError(f"a request may contain at most {MAX_READS} reads, got {len(reads)}")
     return reads
 
 
-def answer_reads(fsm: FSM, reads: Sequence[Any]) -> list[bytes]:
+def run_reads(fsm: FSM, reads: Sequence[Any]) -> list[bytes]:
     """Return an encoded result or error for each read, omitting those beyond the size limit."""
     answers: list[bytes] = []
     size = 0
     for read in reads:
-        answer = _answer(fsm, read)
+        answer = _run_read(fsm, read)
         size += len(answer)
-        if answers and size > _MOST_BYTES:
+        if answers and size > _MAX_RESPONSE_BYTES:
             break
         answers.append(answer)
     return answers
@@ -54,21 +54,21 @@ def is_query(read: Any) -> bool:
     )
 
 
-def _answer(fsm: FSM, read: Any) -> bytes:
+def _run_read(fsm: FSM, read: Any) -> bytes:
     inner = fsm.fsm if isinstance(fsm, Sessions) else fsm
     try:
         if is_query(read):
             return answer_query(fsm, read[1])
         if not isinstance(inner, Store):
             raise ConfigError(NO_STORE)
-        if isinstance(fsm, Sessions) and _is_of_another_client(fsm, read):
+        if isinstance(fsm, Sessions) and _targets_foreign_session(fsm, read):
             return pack_answer([])
-        return pack_answer(_from_store(inner, read))
+        return pack_answer(_read_from_store(inner, read))
     except Exception as error:
         return pack_refusal(error)
 
 
-def _is_of_another_client(sessions: Sessions, read: Any) -> bool:
+def _targets_foreign_session(sessions: Sessions, read: Any) -> bool:
     """Return whether ``read`` requests the grants of a session that does not belong to the client.
 
     A recreated cluster reuses session ids, so the TTL must match as well.
@@ -79,12 +79,12 @@ def _is_of_another_client(sessions: Sessions, read: Any) -> bool:
     return False
 
 
-def _from_store(store: Store, read: Any) -> Any:
+def _read_from_store(store: Store, read: Any) -> Any:
     match read:
         case ["get", str(key), *_]:
             entry = store.get(key)
             return None if entry is None else [entry.value, entry.revision]
-        case ["list", str(prefix), str(after), int(limit), *_] if 0 < limit <= _MOST_KEYS:
+        case ["list", str(prefix), str(after), int(limit), *_] if 0 < limit <= _MAX_PAGE_KEYS:
             page = store.page(prefix, after, limit, _PAGE_BYTES)
             return [[[entry.key, entry.value, entry.revision] for entry in page.entries], page.more]
         case ["holders", str(shelf), *_]:

@@ -37,36 +37,36 @@ class ListeningClock:
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._passed = 0.0
-        self._woke = runtime.now()
+        self._elapsed = 0.0
+        self._last_tick = runtime.now()
 
     def now(self) -> float:
         """Return the current time, which is at most one tick interval after the latest tick."""
-        return self._passed + min(self._runtime.now() - self._woke, TICK_SECONDS)
+        return self._elapsed + min(self._runtime.now() - self._last_tick, TICK_SECONDS)
 
     def tick(self) -> float:
         """Start a new tick interval and return the current time."""
-        self._passed = self.now()
-        self._woke = self._runtime.now()
-        return self._passed
+        self._elapsed = self.now()
+        self._last_tick = self._runtime.now()
+        return self._elapsed
 
 
-class _Client:
+class _TrackedSession:
     """The TTL of a session and the time of its client's latest activity."""
 
-    __slots__ = ("heard", "ttl")
+    __slots__ = ("last_active", "ttl")
 
-    def __init__(self, ttl: float, heard: float) -> None:
+    def __init__(self, ttl: float, last_active: float) -> None:
         self.ttl = ttl
-        self.heard = heard
+        self.last_active = last_active
 
     @property
-    def until(self) -> float:
+    def expires_at(self) -> float:
         """The time at which the session expires."""
-        return self.heard + self.ttl
+        return self.last_active + self.ttl
 
 
-class _Ready(NamedTuple):
+class _StateConfirmed(NamedTuple):
     """A completed read index. On success, an entry of ``term`` is applied and the state of ``epoch`` is
     committed.
     """
@@ -76,15 +76,15 @@ class _Ready(NamedTuple):
     future: RaftFuture[int]
 
 
-class _Confirmed(NamedTuple):
+class _LeadershipChecked(NamedTuple):
     """A completed leadership check that started after these sessions had timed out."""
 
     term: int
-    silent: list[int]
+    timed_out: list[int]
     future: RaftFuture[None]
 
 
-class _Ended(NamedTuple):
+class _ExpiryCompleted(NamedTuple):
     """The completed proposal of a session's expiry."""
 
     term: int
@@ -96,7 +96,7 @@ class _Stop:
     pass
 
 
-class Keeper:
+class SessionExpiry:
     """The session expiry thread. ``record_activity`` and ``is_alive`` may be called from any thread."""
 
     def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime) -> None:
@@ -108,8 +108,8 @@ class Keeper:
         self._term = 0  # The term in which this server leads and tracks sessions, or 0.
         self._is_ready = False
         self._epoch = -1  # The latest epoch of the sessions that is known to be committed.
-        self._clients: dict[int, _Client] = {}
-        self._ending: set[int] = set()
+        self._tracked: dict[int, _TrackedSession] = {}
+        self._expiring: set[int] = set()
         self._queue: list[tuple[float, int]] = []  # A heap of (earliest possible expiry, session id).
         self._changes = -1  # The value of Sessions.changes at the latest synchronization.
         self._id = raft.status().id
@@ -124,14 +124,14 @@ class Keeper:
 
     # -- any thread ------------------------------------------------------------------------------
 
-    def hear(self, session: int) -> None:
+    def record_activity(self, session: int) -> None:
         """Record activity from the session's client. Call this before executing the client's request."""
         if not self._sessions.is_open(session, answered_below=1):
             return  # No client keeps this session alive: a command owns it, or a restore closed it.
         with self._lock:
-            client = self._clients.get(session)
+            client = self._tracked.get(session)
             if client is not None:
-                client.heard = self._clock.now()
+                client.last_active = self._clock.now()
 
     def is_alive(self, session: int, answered_below: int = 0, ttl: float = 0.0) -> bool | None:
         """Return whether the session is open, as ``Sessions.is_open`` does, or None if this server cannot
@@ -140,7 +140,7 @@ class Keeper:
         The result is valid only if leadership was confirmed after the client's request arrived.
         """
         with self._lock:  # Without the lock, the expiry could be proposed between two of these checks.
-            if not self._is_ready or self._term != self._raft.term or session in self._ending:
+            if not self._is_ready or self._term != self._raft.term or session in self._expiring:
                 return None
             is_open = self._sessions.is_open(session, answered_below, ttl)
             # Check the epoch last, because a restore may have started in the meantime.
@@ -149,40 +149,40 @@ class Keeper:
     # -- expiry thread ---------------------------------------------------------------------------
 
     def _run(self) -> None:
-        look_at = self._runtime.now()
+        next_tick = self._runtime.now()
         while True:
-            match event := self._inbox.take(look_at):
+            match event := self._inbox.take(next_tick):
                 case _Stop():
                     return
-                case _Ready():
-                    self._begin(event)
-                case _Confirmed():
-                    self._judge(event)
-                case _Ended():
-                    self._forget(event)
+                case _StateConfirmed():
+                    self._on_state_confirmed(event)
+                case _LeadershipChecked():
+                    self._on_leadership_checked(event)
+                case _ExpiryCompleted():
+                    self._on_expiry_completed(event)
             now = self._runtime.now()
-            if now >= look_at:
-                look_at = now + TICK_SECONDS
-                self._look()
+            if now >= next_tick:
+                next_tick = now + TICK_SECONDS
+                self._tick()
 
-    def _look(self) -> None:
+    def _tick(self) -> None:
         with self._lock:
             now = self._clock.tick()
         raft = self._raft
         term = raft.term if raft.leader_id == self._id else 0
         if term != self._term:
-            self._start_over(term)
+            self._reset(term)
         elif self._is_ready:
             if self._sessions.epoch != self._epoch:
                 self._confirm_state()
-            self._take_in()
-            self._ask_about(self._silent(now))
+            self._sync_sessions()
+            self._confirm_leadership(self._pop_timed_out(now))
 
-    def _start_over(self, term: int) -> None:
+    def _reset(self, term: int) -> None:
         """Discard all tracking, because activity recorded in another term cannot justify an expiry."""
         with self._lock:
             self._term, self._is_ready = term, False
-            self._clients, self._ending, self._queue = {}, set(), []
+            self._tracked, self._expiring, self._queue = {}, set(), []
         if term:
             self._confirm_state()
 
@@ -192,101 +192,101 @@ class Keeper:
             future = self._raft.read_index(_READY_SECONDS)
         except RaftError:  # The server is shut down.
             return
-        future.add_done_callback(lambda _: self._inbox.put(_Ready(term, epoch, future)))
+        future.add_done_callback(lambda _: self._inbox.put(_StateConfirmed(term, epoch, future)))
 
-    def _begin(self, event: _Ready) -> None:
+    def _on_state_confirmed(self, event: _StateConfirmed) -> None:
         if event.term != self._term:
             return
         if event.future.exception() is not None or self._raft.term != event.term:
             if not self._is_ready:  # Once ready, expiries may be in flight, and a reset would forget them.
-                self._start_over(0)
+                self._reset(0)
             return  # The next tick retries.
         with self._lock:
             self._epoch = max(self._epoch, event.epoch)
             self._changes = -1
             self._is_ready = True
-        self._take_in()
+        self._sync_sessions()
 
-    def _take_in(self) -> None:
+    def _sync_sessions(self) -> None:
         """Synchronize the tracked sessions with the state machine. A new session gets its full TTL."""
         changes = self._sessions.changes
         if changes == self._changes:
             return
         self._changes = changes  # Record this first, so that the next tick sees any change made from here on.
-        there = self._sessions.open
+        open_sessions = self._sessions.open
         with self._lock:
             now = self._clock.now()
-            for id in [id for id in self._clients if id not in there]:
-                del self._clients[id]
-            for id, ttl in there.items():
+            for id in [id for id in self._tracked if id not in open_sessions]:
+                del self._tracked[id]
+            for id, ttl in open_sessions.items():
                 # A restore can replace a session with another one that has the same id.
-                if id not in self._clients or self._clients[id].ttl != ttl:
-                    client = self._clients[id] = _Client(ttl, now)
-                    heappush(self._queue, (client.until, id))
+                if id not in self._tracked or self._tracked[id].ttl != ttl:
+                    client = self._tracked[id] = _TrackedSession(ttl, now)
+                    heappush(self._queue, (client.expires_at, id))
 
-    def _silent(self, now: float) -> list[int]:
+    def _pop_timed_out(self, now: float) -> list[int]:
         """Pop and return the sessions that have been inactive for their entire TTL."""
-        silent = []
+        timed_out = []
         with self._lock:
             while self._queue and self._queue[0][0] <= now:
                 _, id = heappop(self._queue)
-                client = self._clients.get(id)
+                client = self._tracked.get(id)
                 if client is None:
                     continue
-                if client.until <= now:
-                    silent.append(id)
+                if client.expires_at <= now:
+                    timed_out.append(id)
                 else:
-                    heappush(self._queue, (client.until, id))
-        return silent
+                    heappush(self._queue, (client.expires_at, id))
+        return timed_out
 
-    def _ask_about(self, silent: list[int]) -> None:
+    def _confirm_leadership(self, timed_out: list[int]) -> None:
         """Confirm leadership before expiring sessions.
 
         A leader without a quorum cannot respond to keepalives, so its clients may have moved to another
         member.
         """
-        if not silent:
+        if not timed_out:
             return
         try:
             future = self._raft.verify_leader()
         except RaftError:  # The server is shut down.
             return
         term = self._term
-        future.add_done_callback(lambda _: self._inbox.put(_Confirmed(term, silent, future)))
+        future.add_done_callback(lambda _: self._inbox.put(_LeadershipChecked(term, timed_out, future)))
 
-    def _judge(self, event: _Confirmed) -> None:
+    def _on_leadership_checked(self, event: _LeadershipChecked) -> None:
         if event.term != self._term:
             return
         is_confirmed = event.future.exception() is None
-        for id in event.silent:
+        for id in event.timed_out:
             if not is_confirmed:
-                self._forgive(id)
-            elif (future := self._end(id)) is not None:
-                future.add_done_callback(self._teller(event.term, id, future))
+                self._restart_ttl(id)
+            elif (future := self._propose_expiry(id)) is not None:
+                future.add_done_callback(self._expiry_callback(event.term, id, future))
 
-    def _end(self, id: int) -> RaftFuture[bytes] | None:
+    def _propose_expiry(self, id: int) -> RaftFuture[bytes] | None:
         """Propose the expiry of a session, unless its client has been active in the meantime.
 
         Any command that the client sends afterward follows the expiry in the log.
         """
         log = Log(extensions=extensions.end_session(id, self._term))
         with self._lock:
-            client = self._clients.get(id)
+            client = self._tracked.get(id)
             if client is None:
                 return None
-            if client.until > self._clock.now():
-                heappush(self._queue, (client.until, id))
+            if client.expires_at > self._clock.now():
+                heappush(self._queue, (client.expires_at, id))
                 return None
-            self._ending.add(id)
+            self._expiring.add(id)
             try:
                 return self._raft.apply_log(log, 0)
             except RaftError:  # The server is shut down.
                 return None
 
-    def _teller(self, term: int, id: int, future: RaftFuture[bytes]) -> Callable[[object], None]:
-        return lambda _: self._inbox.put(_Ended(term, id, future))
+    def _expiry_callback(self, term: int, id: int, future: RaftFuture[bytes]) -> Callable[[object], None]:
+        return lambda _: self._inbox.put(_ExpiryCompleted(term, id, future))
 
-    def _forget(self, event: _Ended) -> None:
+    def _on_expiry_completed(self, event: _ExpiryCompleted) -> None:
         """Resume tracking a session once its expiry has been applied or can no longer be applied.
 
         Tracking resumes in both cases, because a backup restored in the meantime may have brought the session
@@ -297,15 +297,15 @@ class Keeper:
         if event.term != self._term or not is_known:
             return  # The outcome is unknown, so the session stays undecided until the next term.
         with self._lock:
-            self._ending.discard(event.session)
-        self._forgive(event.session)
+            self._expiring.discard(event.session)
+        self._restart_ttl(event.session)
         if error is None:
             _log.info("session %d expired: its client sent no keepalive within the TTL", event.session)
 
-    def _forgive(self, id: int) -> None:
+    def _restart_ttl(self, id: int) -> None:
         """Restart the session's TTL, because this server may have been the cause of the inactivity."""
         with self._lock:
-            client = self._clients.get(id)
+            client = self._tracked.get(id)
             if client is not None:
-                client.heard = self._clock.now()
-                heappush(self._queue, (client.until, id))
+                client.last_active = self._clock.now()
+                heappush(self._queue, (client.expires_at, id))

@@ -14,32 +14,32 @@ from ...runtime import Runtime
 from ...store import Sessions, check_command, extensions, pack_answer, pack_refusal
 from ...store.codec import pack, unpack_request, was_not_admitted
 from .proposals import (
-    ANSWERED,
-    MOVED,
-    REFUSED,
+    INVALID_COMMAND,
+    NOT_APPLIED,
+    NOT_LEADER,
+    OK,
     UNKNOWN,
-    WRONG_COMMAND,
     EndSession,
     OpenSession,
-    Outcome,
+    ProposalOutcome,
     SessionBatch,
     SessionProposal,
-    outcome_of,
+    to_outcome,
 )
-from .session_expiry import Keeper
+from .session_expiry import SessionExpiry
 
 VERSION = 1
-SHORTEST_TTL, LONGEST_TTL = 0.1, 86_400.0
-MOST_COMMANDS = 1024
-MOST_BYTES = 1 << 20
+MIN_TTL, MAX_TTL = 0.1, 86_400.0
+MAX_BATCH_COMMANDS = 1024
+MAX_BATCH_BYTES = 1 << 20
 """Limit on the total size of a session's commands in flight. A single command may be larger."""
 EXTENSION_BYTES = 64
 """The maximum number of bytes that a session adds to a command's log entry."""
 
-Done = Callable[[Outcome], None]
+OutcomeCallback = Callable[[ProposalOutcome], None]
 
 
-class Opened(NamedTuple):
+class OpenedSession(NamedTuple):
     """A newly opened session: its id and the maximum size of a command in bytes."""
 
     id: int
@@ -47,14 +47,14 @@ class Opened(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Answers:
+class EncodedResults:
     """Encoded results, to be decoded with ``read_answer``, and an upper bound on the log index they reflect."""
 
     index: int
     answers: list[bytes]
 
 
-class _Request(NamedTuple):
+class _CommandBatch(NamedTuple):
     """Commands numbered consecutively from ``number``, each with the TTL of its own session or 0 for none."""
 
     number: int
@@ -73,7 +73,7 @@ def pack_request(number: int, answered_below: int, commands: Sequence[bytes | tu
     return pack([VERSION, number, answered_below, list(commands)])
 
 
-class SessionOrders:
+class SessionHandler:
     """The executor of session proposals on the leader. Its methods are thread-safe and never block."""
 
     def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime, index: Callable[[], int]) -> None:
@@ -84,16 +84,16 @@ class SessionOrders:
         """
         self._raft = raft
         self._sessions = sessions
-        self._keeper = Keeper(raft, sessions, runtime)
+        self._expiry = SessionExpiry(raft, sessions, runtime)
         self._index = index
         self._lock = runtime.lock()
-        self._under_way: dict[int, tuple[int, int]] = {}
+        self._in_flight: dict[int, tuple[int, int]] = {}
 
     def stop(self) -> None:
         """Stop the session expiry thread."""
-        self._keeper.stop()
+        self._expiry.stop()
 
-    def begin(self, proposal: SessionProposal, done: Done) -> list[RaftFuture[bytes]]:
+    def execute(self, proposal: SessionProposal, done: OutcomeCallback) -> list[RaftFuture[bytes]]:
         """Execute a session proposal, and call ``done`` exactly once with its outcome.
 
         Returns:
@@ -106,56 +106,56 @@ class SessionOrders:
             case OpenSession(ttl):
                 self._open(ttl, done)
             case SessionBatch(session, b""):
-                self._hear(session, _Request(0, 0, []), done)
+                self._keep_alive(session, _CommandBatch(0, 0, []), done)
             case SessionBatch(session, body):
-                request = _read(body)
+                request = _decode_batch(body)
                 if not request.commands:
-                    self._hear(session, request, done)
-                elif self._is_its_own(session, request.session_ttl):
+                    self._keep_alive(session, request, done)
+                elif self._belongs_to_client(session, request.session_ttl):
                     return self._apply(session, request, done)
                 else:
-                    self._refuse(session, request.session_ttl, done)
-            case EndSession(session, ttl) if not self._is_its_own(session, ttl):
-                self._refuse(session, ttl, done)
+                    self._reject(session, request.session_ttl, done)
+            case EndSession(session, ttl) if not self._belongs_to_client(session, ttl):
+                self._reject(session, ttl, done)
             case EndSession(session):
-                self._end(session, done)
+                self._close(session, done)
         return []
 
-    def _open(self, ttl: float, done: Done) -> None:
-        if not SHORTEST_TTL <= ttl <= LONGEST_TTL:
-            raise ConfigError(
-                f"ttl must be between {SHORTEST_TTL:g} and {LONGEST_TTL:g} seconds, got {ttl!r}"
-            )
+    def _open(self, ttl: float, done: OutcomeCallback) -> None:
+        if not MIN_TTL <= ttl <= MAX_TTL:
+            raise ConfigError(f"ttl must be between {MIN_TTL:g} and {MAX_TTL:g} seconds, got {ttl!r}")
         self._propose(extensions.open_session(ttl), done)
 
-    def _end(self, session: int, done: Done) -> None:
-        def ended(outcome: Outcome) -> None:
-            was_open = outcome.kind != ANSWERED or outcome.data != pack_answer(False)
-            done(outcome if was_open else _over(session))
+    def _close(self, session: int, done: OutcomeCallback) -> None:
+        def ended(outcome: ProposalOutcome) -> None:
+            was_open = outcome.kind != OK or outcome.data != pack_answer(False)
+            done(outcome if was_open else _session_ended(session))
 
         self._propose(extensions.end_session(session), ended)
 
-    def _propose(self, extension: bytes, done: Done) -> None:
+    def _propose(self, extension: bytes, done: OutcomeCallback) -> None:
         future = self._raft.apply_log(Log(extensions=extension), 0)
-        future.add_done_callback(lambda _: done(outcome_of(future, is_stored_answer=True)))
+        future.add_done_callback(lambda _: done(to_outcome(future, is_encoded=True)))
 
     # -- keepalives ------------------------------------------------------------------------------
 
-    def _hear(self, session: int, request: _Request, done: Done) -> None:
-        if self._is_its_own(session, request.session_ttl):
-            self._keeper.hear(session)
+    def _keep_alive(self, session: int, request: _CommandBatch, done: OutcomeCallback) -> None:
+        if self._belongs_to_client(session, request.session_ttl):
+            self._expiry.record_activity(session)
 
         def answer(is_alive: bool) -> None:
-            done(Outcome(ANSWERED, pack_answer([self._index(), []])) if is_alive else _over(session))
+            done(
+                ProposalOutcome(OK, pack_answer([self._index(), []])) if is_alive else _session_ended(session)
+            )
 
         # At least 1, so that a session without a client is reported as ended even for an empty keepalive.
-        self._look(session, max(request.answered_below, 1), request.session_ttl, done, answer)
+        self._check_liveness(session, max(request.answered_below, 1), request.session_ttl, done, answer)
 
-    def _is_its_own(self, session: int, ttl: float) -> bool:
+    def _belongs_to_client(self, session: int, ttl: float) -> bool:
         """Return whether the session is open with this TTL, or True if the client sent no TTL."""
         return not ttl or self._sessions.is_open(session, ttl=ttl)
 
-    def _refuse(self, session: int, ttl: float, done: Done) -> None:
+    def _reject(self, session: int, ttl: float, done: OutcomeCallback) -> None:
         """Reject a request for a session that is unknown here or belongs to another client.
 
         The request must not reach the log, because a new session may be assigned this id before the entry is
@@ -164,15 +164,20 @@ class SessionOrders:
 
         def answer(is_alive: bool) -> None:
             done(
-                Outcome(MOVED, "the session was not yet known on this server; retry the request")
+                ProposalOutcome(NOT_LEADER, "the session was not yet known on this server; retry the request")
                 if is_alive
-                else _over(session)
+                else _session_ended(session)
             )
 
-        self._look(session, 0, ttl, done, answer)
+        self._check_liveness(session, 0, ttl, done, answer)
 
-    def _look(
-        self, session: int, answered_below: int, ttl: float, done: Done, answer: Callable[[bool], None]
+    def _check_liveness(
+        self,
+        session: int,
+        answered_below: int,
+        ttl: float,
+        done: OutcomeCallback,
+        answer: Callable[[bool], None],
     ) -> None:
         """Confirm leadership and pass the session's liveness to ``answer``, or request a retry through
         ``done``.
@@ -182,13 +187,13 @@ class SessionOrders:
         def judge(_: Any) -> None:
             error = confirmed.exception()
             if error is not None:  # Nothing was changed, so retrying on the next leader is always safe.
-                done(Outcome(MOVED, str(error)))
+                done(ProposalOutcome(NOT_LEADER, str(error)))
                 return
-            is_alive = self._keeper.is_alive(session, answered_below, ttl)
+            is_alive = self._expiry.is_alive(session, answered_below, ttl)
             if is_alive is None:
                 done(
-                    Outcome(
-                        MOVED,
+                    ProposalOutcome(
+                        NOT_LEADER,
                         "the leader has not yet determined whether the session has expired; retry the request",
                     )
                 )
@@ -199,15 +204,15 @@ class SessionOrders:
 
     # -- commands --------------------------------------------------------------------------------
 
-    def _apply(self, session: int, request: _Request, done: Done) -> list[RaftFuture[bytes]]:
-        wrong = self._wrong_command(session, request)
-        if wrong is not None:
-            done(wrong)
+    def _apply(self, session: int, request: _CommandBatch, done: OutcomeCallback) -> list[RaftFuture[bytes]]:
+        invalid = self._find_invalid_command(session, request)
+        if invalid is not None:
+            done(invalid)
             return []
-        self._take_room(session, request)
+        self._reserve(session, request)
         # Record the activity first: an expiry that was decided earlier then precedes these commands in the
         # log.
-        self._keeper.hear(session)
+        self._expiry.record_activity(session)
         futures: list[RaftFuture[bytes]] = []
         try:
             for number, (command, ttl) in enumerate(request.commands, request.number):
@@ -215,93 +220,95 @@ class SessionOrders:
                 futures.append(self._raft.apply_log(Log(data=command, extensions=extension), 0))
         except RaftError:  # The server is shut down.
             if not futures:
-                self._give_room_back(session, request)
+                self._release(session, request)
                 raise
 
         def finish() -> None:
-            self._give_room_back(session, request)
+            self._release(session, request)
             done(self._outcome(futures))
 
         _when_all_done(futures, finish)
         return futures
 
-    def _outcome(self, futures: list[RaftFuture[bytes]]) -> Outcome:
+    def _outcome(self, futures: list[RaftFuture[bytes]]) -> ProposalOutcome:
         """Return the results up to the first command without one, or the failure if that is the first
         command.
         """
         answers: list[bytes] = []
         size = 0
         for future in futures:
-            outcome = outcome_of(future, is_stored_answer=True)
-            if not _is_answer(outcome):
+            outcome = to_outcome(future, is_encoded=True)
+            if not _has_result(outcome):
                 if not answers:
-                    return _of_all(outcome, futures)
+                    return _batch_failure(outcome, futures)
                 break
             size += len(outcome.data)
-            if answers and size > MOST_BYTES:
+            if answers and size > MAX_BATCH_BYTES:
                 break  # The remaining results are stored, and the client requests them again.
             answers.append(outcome.data)
-        return Outcome(ANSWERED, pack_answer([self._index(), answers]))
+        return ProposalOutcome(OK, pack_answer([self._index(), answers]))
 
-    def _wrong_command(self, session: int, request: _Request) -> Outcome | None:
+    def _find_invalid_command(self, session: int, request: _CommandBatch) -> ProposalOutcome | None:
         """Return the outcome for the first invalid command, or None if all are valid.
 
         The entire batch is validated before any command is submitted, because a numbered command cannot be
         withdrawn from the log.
         """
-        most = self._raft.config.max_command_bytes - EXTENSION_BYTES
+        max_bytes = self._raft.config.max_command_bytes - EXTENSION_BYTES
         for number, (command, _) in enumerate(request.commands, request.number):
             try:
-                if len(command) > most:
-                    raise CommandTooLargeError(f"a command may have at most {most} bytes, got {len(command)}")
+                if len(command) > max_bytes:
+                    raise CommandTooLargeError(
+                        f"a command may have at most {max_bytes} bytes, got {len(command)}"
+                    )
                 check_command(self._sessions, command)
             except (ConfigError, CommandTooLargeError) as error:
-                if len(command) <= most and self._sessions.is_open(session, number + 1):
+                if len(command) <= max_bytes and self._sessions.is_open(session, number + 1):
                     continue  # A retry of a command that an older leader admitted: it gets its stored result.
                 is_too_large = isinstance(error, CommandTooLargeError)
-                return Outcome(WRONG_COMMAND, [number, is_too_large, str(error)])
+                return ProposalOutcome(INVALID_COMMAND, [number, is_too_large, str(error)])
         return None
 
-    def _take_room(self, session: int, request: _Request) -> None:
+    def _reserve(self, session: int, request: _CommandBatch) -> None:
         with self._lock:
-            count, size = self._under_way.get(session, (0, 0))
+            count, size = self._in_flight.get(session, (0, 0))
             new_count, new_size = count + len(request.commands), size + request.size
-            if count and (new_count > MOST_COMMANDS or new_size > MOST_BYTES):
+            if count and (new_count > MAX_BATCH_COMMANDS or new_size > MAX_BATCH_BYTES):
                 raise NotAppliedError(
                     f"the commands were not applied because session {session} already has {count} commands "
                     "in flight; resend them after those have completed"
                 )
-            self._under_way[session] = new_count, new_size
+            self._in_flight[session] = new_count, new_size
 
-    def _give_room_back(self, session: int, request: _Request) -> None:
+    def _release(self, session: int, request: _CommandBatch) -> None:
         with self._lock:
-            count, size = self._under_way[session]
+            count, size = self._in_flight[session]
             if count == len(request.commands):
-                del self._under_way[session]
+                del self._in_flight[session]
             else:
-                self._under_way[session] = count - len(request.commands), size - request.size
+                self._in_flight[session] = count - len(request.commands), size - request.size
 
 
-def _over(session: int) -> Outcome:
-    return Outcome(ANSWERED, pack_refusal(SessionEndedError(session)))
+def _session_ended(session: int) -> ProposalOutcome:
+    return ProposalOutcome(OK, pack_refusal(SessionEndedError(session)))
 
 
-def _is_answer(outcome: Outcome) -> bool:
-    return outcome.kind == ANSWERED and not was_not_admitted(outcome.data)
+def _has_result(outcome: ProposalOutcome) -> bool:
+    return outcome.kind == OK and not was_not_admitted(outcome.data)
 
 
-def _of_all(first: Outcome, futures: list[RaftFuture[bytes]]) -> Outcome:
+def _batch_failure(first: ProposalOutcome, futures: list[RaftFuture[bytes]]) -> ProposalOutcome:
     """Return the outcome of a batch whose first command has no result.
 
     This is normally the first command's failure. However, that command may be a retry that was applied
     earlier and is rejected now, in which case later commands can still be applied. The outcome must then not
     claim that nothing was applied.
     """
-    if first.kind not in (MOVED, REFUSED):
+    if first.kind not in (NOT_LEADER, NOT_APPLIED):
         return first
-    others = [outcome_of(future, is_stored_answer=True) for future in futures[1:]]
-    if any(_is_answer(other) or other.kind == UNKNOWN for other in others):
-        return Outcome(UNKNOWN, "some of the commands may have been applied; resend them")
+    others = [to_outcome(future, is_encoded=True) for future in futures[1:]]
+    if any(_has_result(other) or other.kind == UNKNOWN for other in others):
+        return ProposalOutcome(UNKNOWN, "some of the commands may have been applied; resend them")
     return first
 
 
@@ -318,7 +325,7 @@ def _when_all_done(futures: list[RaftFuture[bytes]], call: Callable[[], None]) -
     look()
 
 
-def _read(body: bytes) -> _Request:
+def _decode_batch(body: bytes) -> _CommandBatch:
     """Decode and validate a client's batch of commands.
 
     Raises:
@@ -336,16 +343,16 @@ def _read(body: bytes) -> _Request:
             )
     if commands and not below:
         raise ConfigError("commands are numbered from 1, so answered_below must be at least 1")
-    request = _Request(number, below, [_command(one) for one in commands], ttl)
-    if len(commands) > 1 and (len(commands) > MOST_COMMANDS or request.size > MOST_BYTES):
+    request = _CommandBatch(number, below, [_decode_command(one) for one in commands], ttl)
+    if len(commands) > 1 and (len(commands) > MAX_BATCH_COMMANDS or request.size > MAX_BATCH_BYTES):
         raise CommandTooLargeError(
-            f"a batch may contain at most {MOST_COMMANDS} commands and {MOST_BYTES} bytes, got "
+            f"a batch may contain at most {MAX_BATCH_COMMANDS} commands and {MAX_BATCH_BYTES} bytes, got "
             f"{len(commands)} commands and {request.size} bytes; send a larger command on its own"
         )
     return request
 
 
-def _command(field: Any) -> tuple[bytes, float]:
+def _decode_command(field: Any) -> tuple[bytes, float]:
     match field:
         case bytes():
             return field, 0.0

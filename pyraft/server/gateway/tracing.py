@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ...client.tracing import headers_of
+from ...client.tracing import trace_headers
 from ...errors import RaftError
 from ...futures import IndexFuture, RaftFuture
 from ...store.codec import pack
@@ -27,18 +27,18 @@ if TYPE_CHECKING:
     from .proposals import WireProposal
 
 _log = logging.getLogger(__name__)
-_MOST_STEPS = 10_000
-_MOST_AWAITED = 1_000
-_TELL_SECONDS = 5.0
+_MAX_STEPS = 10_000
+_MAX_AWAITED = 1_000
+_NOTIFY_TIMEOUT = 5.0
 
 
-class Step(NamedTuple):
+class LogStep(NamedTuple):
     """A range of entries that were written to the log or applied as one batch."""
 
     name: str
     first: int
     last: int
-    began: int
+    started: int
     ended: int
     """Nanoseconds since the Unix epoch, by this member's clock."""
 
@@ -51,15 +51,15 @@ class _Traced(NamedTuple):
     parent: str
 
 
-class _Done(NamedTuple):
+class _Applied(NamedTuple):
     """Traced entries that have been applied on the leader."""
 
     entries: _Traced
-    began: int
+    started: int
     ended: int
 
 
-class _Told(NamedTuple):
+class _Notified(NamedTuple):
     """The completion or failure of a trace RPC to a member."""
 
     member: str
@@ -78,14 +78,14 @@ class Tracing:
         self._raft = raft
         self._runtime = runtime
         self._id = raft.status().id
-        self._steps: deque[Step] = deque(maxlen=_MOST_STEPS)
-        self._awaited: deque[_Traced] = deque(maxlen=_MOST_AWAITED)
+        self._steps: deque[LogStep] = deque(maxlen=_MAX_STEPS)
+        self._awaited: deque[_Traced] = deque(maxlen=_MAX_AWAITED)
         # Entries queued for each member that has a trace RPC in flight.
-        self._to_tell: dict[str, deque[_Traced]] = {}
+        self._pending_notifications: dict[str, deque[_Traced]] = {}
         name = f"pyraft-{self._id}-tracing"
         self._inbox: Inbox = runtime.inbox(name)
         self._task: Task = runtime.spawn(name, self._run)
-        raft.follow_entries(self._note)
+        raft.follow_entries(self._record_step)
 
     def stop(self) -> None:
         """Stop the thread after it has processed the queued events."""
@@ -100,7 +100,7 @@ class Tracing:
         parent = None
         # Otherwise, middleware has already started a span.
         if not trace.get_current_span().get_span_context().is_valid:
-            parent = _context_of(traceparent or "")
+            parent = _parent_context(traceparent or "")
         about = {"pyraft.server": self._id}
         span: AbstractContextManager[Any] = self._tracer.start_as_current_span(
             name, parent, trace.SpanKind.SERVER, about
@@ -117,7 +117,7 @@ class Tracing:
         span = trace.get_current_span().get_span_context()
         if not span.is_valid or not span.trace_flags.sampled:
             return fields
-        return [*fields, headers_of(span)["traceparent"]]
+        return [*fields, trace_headers(span)["traceparent"]]
 
     def follow(self, fields: WireProposal, futures: Sequence[RaftFuture[Any]]) -> None:
         """Trace the commands that the leader submitted for a proposal. ``futures`` must be in log order."""
@@ -126,61 +126,61 @@ class Tracing:
         began = self._runtime.wall_time_ns()
 
         def done(_: object) -> None:
-            indexes = [_index_of(future) for future in futures]
+            indexes = [_log_index(future) for future in futures]
             if all(indexes):
                 entries = _Traced(min(indexes), max(indexes), fields[-1])
-                self._inbox.put(_Done(entries, began, self._runtime.wall_time_ns()))
+                self._inbox.put(_Applied(entries, began, self._runtime.wall_time_ns()))
 
         futures[-1].add_done_callback(done)
 
-    def hear(self, traced: Sequence[Any]) -> None:
+    def receive(self, traced: Sequence[Any]) -> None:
         """Queue the ``[first, last, traceparent]`` ranges received from the leader."""
         for one in traced:
             match one:
                 case [int(first), int(last), str(parent), *_]:
                     self._inbox.put(_Traced(first, last, parent))
 
-    def _note(self, name: str, first: int, last: int, seconds: float) -> None:
+    def _record_step(self, name: str, first: int, last: int, seconds: float) -> None:
         now = self._runtime.wall_time_ns()
-        self._inbox.put(Step(name, first, last, now - int(seconds * 1e9), now))
+        self._inbox.put(LogStep(name, first, last, now - int(seconds * 1e9), now))
 
     # -- tracing thread ----------------------------------------------------------------------------
 
     def _run(self) -> None:
         while not isinstance(event := self._inbox.take(None), _Stop):
             try:
-                self._take(event)
+                self._handle(event)
             # The application's span processors can raise. If the thread exited, the inbox would grow without
             # bound.
             except Exception:
                 _log.exception("failed to create a span")
 
-    def _take(self, event: Any) -> None:
+    def _handle(self, event: Any) -> None:
         match event:
-            case Step():
-                self._take_step(event)
+            case LogStep():
+                self._on_step(event)
             case _Traced():
-                self._take_entries(event)
-            case _Done():
-                self._take_in(event)
-            case _Told():
-                self._tell(event.member, self._to_tell.pop(event.member, ()))
+                self._on_traced(event)
+            case _Applied():
+                self._on_applied(event)
+            case _Notified():
+                self._notify(event.member, self._pending_notifications.pop(event.member, ()))
 
-    def _take_in(self, done: _Done) -> None:
+    def _on_applied(self, done: _Applied) -> None:
         """Create the leader's commit span, and notify every member so that it adds its own spans."""
         first, last, _ = done.entries
-        span = self._make("pyraft commit", done.entries, done.began, done.ended)
+        span = self._create_span("pyraft commit", done.entries, done.started, done.ended)
         if span is None:
             return
         traced = _Traced(first, last, span)
-        self._take_entries(traced)
+        self._on_traced(traced)
         for member in self._raft.status().configuration.servers:
-            if member.id in self._to_tell:
-                self._to_tell[member.id].append(traced)
+            if member.id in self._pending_notifications:
+                self._pending_notifications[member.id].append(traced)
             elif member.id != self._id:
-                self._tell(member.id, [traced])
+                self._notify(member.id, [traced])
 
-    def _tell(self, member: str, traced: Iterable[_Traced]) -> None:
+    def _notify(self, member: str, traced: Iterable[_Traced]) -> None:
         """Send traced ranges to a member.
 
         Only one such RPC per member is in flight, because RPC capacity is limited and forwarded commands need
@@ -190,22 +190,22 @@ class Tracing:
         if not entries:
             return
         try:
-            future = self._raft.ask(member, pack([1, "trace", entries]), _TELL_SECONDS)
+            future = self._raft.ask(member, pack([1, "trace", entries]), _NOTIFY_TIMEOUT)
         except RaftError:  # The server is shut down.
             return
-        self._to_tell[member] = deque(maxlen=_MOST_AWAITED)
+        self._pending_notifications[member] = deque(maxlen=_MAX_AWAITED)
 
         def done(_: object) -> None:
             future.exception()  # Ignore the error: older versions do not support this RPC.
-            self._inbox.put(_Told(member))
+            self._inbox.put(_Notified(member))
 
         future.add_done_callback(done)
 
-    def _take_entries(self, entries: _Traced) -> None:
+    def _on_traced(self, entries: _Traced) -> None:
         earlier = set()
         is_applied = False
         for step in reversed(self._steps):
-            self._add(step, entries)
+            self._export_step(step, entries)
             is_applied |= step.name == "apply" and step.last >= entries.last
             if step.last < entries.first:
                 earlier.add(step.name)
@@ -215,33 +215,33 @@ class Tracing:
         if not is_applied:
             self._awaited.append(entries)  # This member has not applied the entries yet.
 
-    def _take_step(self, step: Step) -> None:
+    def _on_step(self, step: LogStep) -> None:
         self._steps.append(step)
         if not self._awaited:
             return
         for entries in self._awaited:
-            self._add(step, entries)
+            self._export_step(step, entries)
         if step.name == "apply":
             left = [entries for entries in self._awaited if entries.last > step.last]
-            self._awaited = deque(left, _MOST_AWAITED)
+            self._awaited = deque(left, _MAX_AWAITED)
 
-    def _add(self, step: Step, entries: _Traced) -> None:
+    def _export_step(self, step: LogStep, entries: _Traced) -> None:
         if step.first <= entries.last and step.last >= entries.first:
-            self._make(f"pyraft {step.name}", entries, step.began, step.ended)
+            self._create_span(f"pyraft {step.name}", entries, step.started, step.ended)
 
-    def _make(self, name: str, entries: _Traced, began: int, ended: int) -> str | None:
-        context = _context_of(entries.parent)
+    def _create_span(self, name: str, entries: _Traced, started: int, ended: int) -> str | None:
+        context = _parent_context(entries.parent)
         if context is None:
             return None
         about = {"pyraft.server": self._id, "pyraft.index": entries.first}
         if entries.last > entries.first:
             about["pyraft.last_index"] = entries.last
-        span = self._tracer.start_span(name, context, attributes=about, start_time=began)
+        span = self._tracer.start_span(name, context, attributes=about, start_time=started)
         span.end(ended)
-        return headers_of(span.get_span_context())["traceparent"]
+        return trace_headers(span.get_span_context())["traceparent"]
 
 
-def _context_of(traceparent: str) -> Context | None:
+def _parent_context(traceparent: str) -> Context | None:
     """Return a context whose parent is the span in ``traceparent``, or None if the value is invalid."""
     from opentelemetry import trace
 
@@ -256,7 +256,7 @@ def _context_of(traceparent: str) -> Context | None:
     return trace.set_span_in_context(trace.NonRecordingSpan(span))
 
 
-def _index_of(future: RaftFuture[Any]) -> int:
+def _log_index(future: RaftFuture[Any]) -> int:
     try:
         return future.index if isinstance(future, IndexFuture) else 0
     except Exception:  # The command failed before it got an index, or is still pending.

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from typing import Any
 
-from ..._advice import in_commands
+from ..._advice import to_cli_advice
 from ...errors import (
     CommandFailedError,
     CommandTooLargeError,
@@ -25,30 +25,30 @@ from ...errors import (
 from ...fsm import FSM
 from ...raft import Raft
 from ..gateway.gateway import Gateway
-from ..gateway.proposals import NotFoundError, WrongCommandError
+from ..gateway.proposals import InvalidCommandError, NotFoundError
 from ..gateway.reads import NO_STORE
 from .auth import READ, Authorizer
-from .backup import Transfers
+from .backup import BackupStreams
 from .messages import (
-    Answer,
-    Budget,
-    Gone,
+    ClientDisconnected,
+    HttpError,
+    MemoryBudget,
     Receive,
-    Refusal,
     Request,
+    Response,
     Scope,
     Send,
-    in_json,
+    json_response,
     receipt_for,
     write,
 )
-from .routes import find_route, label_of
-from .session_routes import serve_news
+from .routes import find_route, metric_label
+from .session_routes import serve_grants
 from .watch import Watches
 
 _log = logging.getLogger(__name__)
 
-_FOR_PROGRAMS = ("/v1/sessions", "/v1/read", "/v1/members")
+_CLIENT_LIBRARY_PATHS = ("/v1/sessions", "/v1/read", "/v1/members")
 
 
 class App:
@@ -72,9 +72,9 @@ class App:
         """
         self.gateway = Gateway(raft, fsm) if gateway is None else gateway
         if self.gateway.transfers is None:  # Applications that share a gateway also share the transfer limit.
-            self.gateway.transfers = Transfers(self.gateway.upload_directory)
+            self.gateway.transfers = BackupStreams(self.gateway.upload_directory)
         self._guard = Authorizer() if guard is None else guard
-        self._budget = Budget()
+        self._budget = MemoryBudget()
         self._watches: Watches | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -87,7 +87,7 @@ class App:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
-            await _live(receive, send)
+            await _handle_lifespan(receive, send)
         elif scope["type"] == "http":
             await self._serve(scope, receive, send)
         elif scope["type"] == "websocket":
@@ -97,18 +97,18 @@ class App:
         request: Request | None = None
         is_change = False
         label, now = "none", asyncio.get_running_loop().time
-        began = now()
+        started = now()
         query = scope.get("query_string", b"")
         try:
             request = Request(scope, receive, self._budget)
             route, name = find_route(request)
-            label = label_of(route)
+            label = metric_label(route)
             is_change = request.method not in ("GET", "HEAD") and route.right != READ
             self._guard.check(request, route.right)
             route.check(request)
-            if route.is_endless:
+            if route.is_stream:
                 if request.method == "HEAD":
-                    raise Refusal(
+                    raise HttpError(
                         405,
                         "this route is an event stream and does not support HEAD: use GET",
                         {"allow": "GET"},
@@ -118,56 +118,56 @@ class App:
                 await self._stream(request, name, receive, send)
                 return
             tracing = self.gateway.tracing
-            if tracing is None or route.is_endless:
-                answer = await route.serve(self.gateway, request, name)
+            if tracing is None or route.is_stream:
+                response = await route.serve(self.gateway, request, name)
             else:
                 with tracing.request(f"{request.method} {label}", request.header("traceparent")):
-                    answer = await route.serve(self.gateway, request, name)
-        except Gone:
+                    response = await route.serve(self.gateway, request, name)
+        except ClientDisconnected:
             return
         except Exception as error:
-            answer = _answer_to(error, query)
+            response = _error_response(error, query)
         finally:
             if request is not None:
                 request.close()
-        self.gateway.requests.add(label, answer.status, now() - began)
-        if request is not None and request.path.startswith(_FOR_PROGRAMS):
-            self._tell_whereabouts(answer)
+        self.gateway.requests.add(label, response.status, now() - started)
+        if request is not None and request.path.startswith(_CLIENT_LIBRARY_PATHS):
+            self._add_cluster_headers(response)
         try:
-            await write(send, answer, request, self._budget)
-        except Gone:
+            await write(send, response, request, self._budget)
+        except ClientDisconnected:
             return
-        except Refusal as refusal:
+        except HttpError as refusal:
             # A 503 would tell the client to retry a change that has already been applied.
             unknown = OutcomeUnknownError(
                 f"the request may have been applied, but its response could not be sent: {refusal}"
             )
-            await write(send, _answer_to(unknown if is_change else refusal, query), None, self._budget)
+            await write(send, _error_response(unknown if is_change else refusal, query), None, self._budget)
 
     async def _stream(self, request: Request, name: str, receive: Receive, send: Send) -> None:
         """Stream key changes, or the grants of a session if ``name`` is a session id."""
         store = self.gateway.store
         if store is None:
-            raise Refusal(501, NO_STORE)
+            raise HttpError(501, NO_STORE)
         loop = asyncio.get_running_loop()
         # Several event loops may run the same application in succession.
         if self._watches is None or self._loop is not loop:
             self._loop, self._watches = loop, Watches(self.gateway, store)
         if name:
-            await serve_news(self.gateway, self._watches, name, request, receive, send)
+            await serve_grants(self.gateway, self._watches, name, request, receive, send)
         else:
             await self._watches.serve(request, receive, send)
 
-    def _tell_whereabouts(self, answer: Answer) -> None:
+    def _add_cluster_headers(self, response: Response) -> None:
         """Add the headers that let clients send directly to the leader and notice membership changes."""
-        answer.headers["pyraft-members"] = str(self.gateway.members_index())
-        answer.headers["pyraft-receipts"] = "1"  # Lets a client distrust later errors that have no receipt.
+        response.headers["pyraft-members"] = str(self.gateway.members_index())
+        response.headers["pyraft-receipts"] = "1"  # Lets a client distrust later errors that have no receipt.
         leader = self.gateway.leader_clients()
         if leader is not None and leader.isascii() and leader.isprintable():
-            answer.headers["pyraft-leader"] = leader
+            response.headers["pyraft-leader"] = leader
 
 
-async def _live(receive: Receive, send: Send) -> None:
+async def _handle_lifespan(receive: Receive, send: Send) -> None:
     while True:
         message = await receive()
         if message["type"] == "lifespan.startup":
@@ -193,11 +193,11 @@ _STATUS: list[tuple[type[Exception], int]] = [
 ]
 
 
-def _answer_to(error: Exception, query: bytes = b"") -> Answer:
+def _error_response(error: Exception, query: bytes = b"") -> Response:
     """Return the HTTP response for an exception."""
-    if isinstance(error, Refusal):
-        body = {"error": str(error), **error.more, **receipt_for(query, error.status)}
-        return in_json(error.status, body, error.headers)
+    if isinstance(error, HttpError):
+        body = {"error": str(error), **error.fields, **receipt_for(query, error.status)}
+        return json_response(error.status, body, error.headers)
     status = next((status for kind, status in _STATUS if isinstance(error, kind)), 500)
     if isinstance(error, RaftShutdownError):
         status = 504 if error.outcome_unknown else 503
@@ -206,12 +206,12 @@ def _answer_to(error: Exception, query: bytes = b"") -> Answer:
             "failed to handle a request: %r", error, exc_info=None if isinstance(error, RaftError) else error
         )
     more: dict[str, Any] = {"found": error.found} if isinstance(error, ConflictError) else {}
-    if isinstance(error, WrongCommandError):
+    if isinstance(error, InvalidCommandError):
         status, more = 413 if error.is_too_large else 400, {"number": error.number}
     headers = {"retry-after": "1"} if status == 503 else {}
     # These errors contain the client's keys or the state machine's own text, which must not be rewritten.
-    is_theirs = isinstance(error, ConflictError | CommandFailedError)
-    text = str(error) if is_theirs else in_commands(str(error))
-    return in_json(
+    is_user_text = isinstance(error, ConflictError | CommandFailedError)
+    text = str(error) if is_user_text else to_cli_advice(str(error))
+    return json_response(
         status, {"error": text or type(error).__name__, **more, **receipt_for(query, status)}, headers
     )

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from ...errors import ConfigError
-from ...transport.tls import Stamp, as_utf8, stamp_of
-from .messages import Gone, Refusal, Request, Send
+from ...transport.tls import Stamp, as_utf8, file_stamp
+from .messages import ClientDisconnected, HttpError, Request, Send
 
 READ, WRITE, ADMIN = LEVELS = ("read", "write", "admin")
 """The rights in ascending order. Each includes the previous ones."""
@@ -40,10 +40,10 @@ class Authorizer:
                 name. None disables the check and leaves it to a proxy or the mounting application.
             rights: The access list. With None, every client has full access.
         """
-        self._hosts = None if hosts is None else {"localhost", *map(_name_in, checked_hosts(hosts))}
+        self._hosts = None if hosts is None else {"localhost", *map(_host_name, checked_hosts(hosts))}
         self._rights = rights
 
-    def _is_ours(self, name: str) -> bool:
+    def _is_allowed_host(self, name: str) -> bool:
         """Return whether ``name`` is an accepted host name or an IP address, which cannot be rebound."""
         if name in (self._hosts or ()):
             return True
@@ -61,8 +61,8 @@ class Authorizer:
                 a cross-origin write or an insufficient right.
         """
         host = request.header("host") or ""
-        if self._hosts is not None and not self._is_ours(_name_in(host)):
-            raise Refusal(
+        if self._hosts is not None and not self._is_allowed_host(_host_name(host)):
+            raise HttpError(
                 421,
                 f"unknown host {host!r:.200}: use one of this server's own names, or allow the name "
                 "with --host",
@@ -73,11 +73,11 @@ class Authorizer:
             and request.method not in ("GET", "HEAD")
             and _authority(origin) != host.lower()
         ):
-            raise Refusal(403, f"cross-origin requests from {origin!r:.200} may not change data")
+            raise HttpError(403, f"cross-origin requests from {origin!r:.200} may not change data")
         if self._rights is None or right is None:
             return
         kind, _, token = (request.header("authorization") or "").partition(" ")
-        token = _as_sent(token.strip(" \t"))
+        token = _decode_utf8(token.strip(" \t"))
         if kind:
             level = self._rights.level_of(token) if kind.lower() == "bearer" else None
         else:
@@ -99,13 +99,13 @@ class Authorizer:
                     "this member does not recognize the token; it may have been replaced, or this member "
                     "may have a different token file"
                 )
-            raise Refusal(
+            raise HttpError(
                 401,
                 text,
                 {"www-authenticate": 'Bearer realm="pyraft"'},
             )
         if level < LEVELS.index(right):
-            raise Refusal(403, f"the {'token' if kind else 'certificate'} does not grant the {right} right")
+            raise HttpError(403, f"the {'token' if kind else 'certificate'} does not grant the {right} right")
 
     def while_allowed(self, request: Request, right: str | None, send: Send) -> Send:
         """Wrap the ASGI ``send`` function of an event stream so that the stream ends if the client loses
@@ -125,9 +125,9 @@ class Authorizer:
                 version = rights.version
                 try:
                     self.check(request, right)
-                except Refusal as refusal:
+                except HttpError as refusal:
                     await send({"type": "http.response.body", "body": b"", "more_body": False})
-                    raise Gone from refusal
+                    raise ClientDisconnected from refusal
             await send(message)
 
         return send_if_allowed
@@ -146,7 +146,7 @@ def checked_hosts(hosts: object) -> list[str]:
     return texts
 
 
-def _name_in(host: str) -> str:
+def _host_name(host: str) -> str:
     """Return ``host`` in lowercase, without its port and without a trailing dot."""
     name, _, port = host.lower().rpartition(":")
     is_ipv6 = ":" in name and not name.endswith("]")
@@ -154,7 +154,7 @@ def _name_in(host: str) -> str:
     return (name if has_port else host.lower()).removesuffix(".")
 
 
-def _as_sent(token: str) -> str:
+def _decode_utf8(token: str) -> str:
     """Reinterpret a header value, which was decoded as Latin-1, as the UTF-8 that the client sent."""
     return token.encode("latin-1").decode("utf-8", "surrogateescape")
 
@@ -194,7 +194,7 @@ class AccessList:
         self.version = 0
         self._stamp: Stamp = None
         self._seen: Stamp = None
-        self._tokens = [_client(f"client {number}", *one) for number, one in enumerate(tokens, 1)]
+        self._tokens = [_parse_entry(f"client {number}", *one) for number, one in enumerate(tokens, 1)]
 
     @classmethod
     def load(cls, path: str | os.PathLike[str]) -> AccessList:
@@ -206,7 +206,7 @@ class AccessList:
             ConfigError: If the file cannot be read, has an invalid line, or has no entries.
         """
         file = Path(path)
-        stamp = stamp_of(file)  # Take the stamp first, so that a change during the read triggers a reload.
+        stamp = file_stamp(file)  # Take the stamp first, so that a change during the read triggers a reload.
         rights = cls(cls._read(file))
         rights.file, rights._stamp, rights._seen = file, stamp, stamp
         return rights
@@ -225,7 +225,7 @@ class AccessList:
         """
         if self.file is None:
             return False
-        seen, self._seen = self._seen, stamp_of(self.file)
+        seen, self._seen = self._seen, file_stamp(self.file)
         if self._seen == self._stamp or self._seen != seen:
             return False
         self._stamp = self._seen
@@ -252,7 +252,7 @@ class AccessList:
                     "sha256'"
                 )
             if words:
-                _client(f"{str(path)!r}, line {number}", *words)
+                _parse_entry(f"{str(path)!r}, line {number}", *words)
                 tokens.append((words[0], words[1], words[2]))
         if not tokens:
             raise ConfigError(
@@ -311,7 +311,7 @@ def _is_triple(token: object) -> bool:
     return isinstance(token, list | tuple) and len(token) == 3 and all(isinstance(one, str) for one in token)
 
 
-def _client(where: str, name: str, rights: str, sha256: str) -> tuple[str, int, str]:
+def _parse_entry(where: str, name: str, rights: str, sha256: str) -> tuple[str, int, str]:
     """Validate an entry, and return its name, level and hash.
 
     Raises:

@@ -15,7 +15,7 @@ from tempfile import TemporaryFile, gettempdir
 from typing import BinaryIO, cast
 from urllib.parse import quote
 
-from ..._addresses import reachable
+from ..._addresses import client_address
 from ...errors import (
     ConfigError,
     NothingNewToSnapshotError,
@@ -29,16 +29,16 @@ from ...futures import RaftFuture, SnapshotFuture
 from ...snapshots.backup_file import backup_bytes, backup_pieces
 from ...snapshots.base import SnapshotMeta
 from ..gateway.gateway import Gateway
-from .messages import Answer, Refusal, Request, in_json
+from .messages import HttpError, Request, Response, json_response
 
-MOST_TRANSFERS = 4
-_PIECE_BYTES = 512 * 1024
+MAX_TRANSFERS = 4
+_CHUNK_BYTES = 512 * 1024
 _SPARE_BYTES = 256 * 1024 * 1024
 """Disk space that an upload must leave free, so that the log can keep growing."""
-_LONGEST_RESTORE = 3600.0
+_MAX_RESTORE_SECONDS = 3600.0
 
 
-class Transfers:
+class BackupStreams:
     """The backup downloads and uploads of one server. Its methods run on the server's event loop."""
 
     def __init__(self, directory: str | None = None, spare_bytes: int = _SPARE_BYTES) -> None:
@@ -52,24 +52,24 @@ class Transfers:
         self._spare_bytes = spare_bytes
         self._count = 0
 
-    async def snapshot(self, gateway: Gateway, request: Request) -> Answer:
+    async def snapshot(self, gateway: Gateway, request: Request) -> Response:
         """Take a snapshot, and respond with its index, term and size."""
         taken = gateway.raft.snapshot()
-        meta = await _taken(taken)
-        return in_json(200, {"index": meta.index, "term": meta.term, "bytes": meta.size})
+        meta = await _await_snapshot(taken)
+        return json_response(200, {"index": meta.index, "term": meta.term, "bytes": meta.size})
 
-    async def send(self, gateway: Gateway, request: Request) -> Answer:
+    async def send(self, gateway: Gateway, request: Request) -> Response:
         """Respond with a backup that contains every write acknowledged at least ``max_age`` seconds ago."""
         if request.method == "HEAD":
-            raise Refusal(
+            raise HttpError(
                 405,
                 "HEAD is not supported because each request creates a backup: use GET",
                 {"allow": "GET, PUT"},
             )
-        self._check_room()
+        self._check_capacity()
         await gateway.refresh(request.seconds("max_age", 0.0, inf), request.timeout)
         taken = gateway.raft.snapshot()
-        meta = await _taken(taken)
+        meta = await _await_snapshot(taken)
         state = await asyncio.to_thread(taken.open)
         name = f"pyraft-{meta.term}-{meta.index}.backup"
         headers = {
@@ -77,11 +77,11 @@ class Transfers:
             "content-length": str(backup_bytes(meta)),
             "content-disposition": f'attachment; filename="{name}"',
         }
-        return Answer(200, b"", headers, self._pieces(meta, state))
+        return Response(200, b"", headers, self._chunks(meta, state))
 
-    async def _pieces(self, meta: SnapshotMeta, state: BinaryIO) -> AsyncGenerator[bytes, None]:
+    async def _chunks(self, meta: SnapshotMeta, state: BinaryIO) -> AsyncGenerator[bytes, None]:
         with state:
-            self._check_room()  # Other transfers may have started since the first check.
+            self._check_capacity()  # Other transfers may have started since the first check.
             self._count += 1
             try:
                 pieces = backup_pieces(meta, state)
@@ -90,38 +90,38 @@ class Transfers:
             finally:
                 self._count -= 1
 
-    async def take(self, gateway: Gateway, request: Request) -> Answer:
+    async def take(self, gateway: Gateway, request: Request) -> Response:
         """Replace the cluster's state with the backup in the request body. A follower redirects to the
         leader.
         """
-        patience = request.seconds("timeout", _LONGEST_RESTORE, _LONGEST_RESTORE)
-        await _check_leads(gateway, request)
-        self._check_room()
+        timeout = request.seconds("timeout", _MAX_RESTORE_SECONDS, _MAX_RESTORE_SECONDS)
+        await _require_leader(gateway, request)
+        self._check_capacity()
         self._count += 1
         try:
-            await self._restore(gateway, request, patience)
+            await self._restore(gateway, request, timeout)
         finally:
             self._count -= 1
-        return Answer(204)
+        return Response(204)
 
-    async def _restore(self, gateway: Gateway, request: Request, patience: float) -> None:
+    async def _restore(self, gateway: Gateway, request: Request, timeout: float) -> None:
         file = await asyncio.to_thread(self._new_file)
         restored: RaftFuture[None] | None = None
         try:
             await self._receive(request, file)
             file.seek(0)
-            restored = gateway.raft.restore(file, timeout=patience)
+            restored = gateway.raft.restore(file, timeout=timeout)
             await restored
         except NotLeaderError:
-            await _check_leads(gateway, request)
+            await _require_leader(gateway, request)
             raise
         except SnapshotFailedError as error:
-            raise Refusal(422, str(error)) from error
+            raise HttpError(422, str(error)) from error
         except StoreFullError as error:
-            raise Refusal(507, str(error)) from error
+            raise HttpError(507, str(error)) from error
         # Another restore or a membership change is in progress, so the client may retry.
         except ConfigError as error:
-            raise Refusal(503, f"{error}. Nothing was changed", {"retry-after": "1"}) from error
+            raise HttpError(503, f"{error}. Nothing was changed", {"retry-after": "1"}) from error
         finally:
             if restored is None:
                 file.close()
@@ -132,7 +132,7 @@ class Transfers:
         try:
             return cast(BinaryIO, TemporaryFile(dir=self._directory))
         except OSError as error:
-            raise _not_kept(error) from error
+            raise _spool_error(error) from error
 
     async def _receive(self, request: Request, file: BinaryIO) -> None:
         """Write the body to ``file``, checking that the disk can hold it twice: in the file and as a
@@ -142,9 +142,9 @@ class Transfers:
         size = int(announced) if announced.isdecimal() and len(announced) < 20 else 0
         await asyncio.to_thread(self._check_disk, 2 * size)
         gathered, written = bytearray(), 0
-        while not request.is_whole:
-            gathered += await request.next_piece()
-            if len(gathered) >= _PIECE_BYTES or request.is_whole:
+        while not request.is_complete:
+            gathered += await request.next_chunk()
+            if len(gathered) >= _CHUNK_BYTES or request.is_complete:
                 written += len(gathered)
                 await asyncio.to_thread(self._check_disk, len(gathered) + written)
                 await asyncio.to_thread(_write, file, bytes(gathered))
@@ -154,18 +154,18 @@ class Transfers:
         with suppress(FileNotFoundError):  # A missing directory is reported when the file is written.
             free = shutil.disk_usage(self._directory or gettempdir()).free
             if free < wanted + self._spare_bytes:
-                raise Refusal(
+                raise HttpError(
                     507,
                     f"not enough disk space for this backup and the log ({free} bytes free). Nothing was "
                     "changed. Free some space, or transfer leadership to a member that has more",
                     {"connection": "close"},
                 )
 
-    def _check_room(self) -> None:
-        if self._count >= MOST_TRANSFERS:
-            raise Refusal(
+    def _check_capacity(self) -> None:
+        if self._count >= MAX_TRANSFERS:
+            raise HttpError(
                 503,
-                f"this member already has {MOST_TRANSFERS} backup transfers in progress; use another member "
+                f"this member already has {MAX_TRANSFERS} backup transfers in progress; use another member "
                 "or retry later",
                 {"retry-after": "5", "connection": "close"},
             )
@@ -176,41 +176,41 @@ def _write(file: BinaryIO, data: bytes) -> None:
         file.write(data)
         file.flush()
     except OSError as error:
-        raise _not_kept(error) from error
+        raise _spool_error(error) from error
 
 
-def _not_kept(error: OSError) -> Refusal:
-    return Refusal(
+def _spool_error(error: OSError) -> HttpError:
+    return HttpError(
         507, f"failed to store the uploaded backup: {error}. Nothing was changed", {"connection": "close"}
     )
 
 
-async def _taken(taken: SnapshotFuture) -> SnapshotMeta:
+async def _await_snapshot(future: SnapshotFuture) -> SnapshotMeta:
     try:
-        return await taken
+        return await future
     except NothingNewToSnapshotError as error:
-        raise Refusal(409, f"there is nothing to back up yet: {error}") from error
+        raise HttpError(409, f"there is nothing to back up yet: {error}") from error
     except (SnapshotFailedError, StorageError) as error:
-        raise Refusal(503, str(error), {"retry-after": "5"}) from error
+        raise HttpError(503, str(error), {"retry-after": "5"}) from error
 
 
-async def _check_leads(gateway: Gateway, request: Request) -> None:
+async def _require_leader(gateway: Gateway, request: Request) -> None:
     """Raise ``HttpError``, with a redirect to the leader if possible, unless this server is the leader."""
     status = gateway.raft.status()
     if status.leader_id == status.id:
         return
     if status.leader_id is None:
-        raise Refusal(
+        raise HttpError(
             503, "the cluster has no leader. Nothing was changed", {"retry-after": "1", "connection": "close"}
         )
-    headers, place = {"connection": "close"}, None
+    headers, address = {"connection": "close"}, None
     with suppress(RaftError, KeyError):
         about = await gateway.who(status.leader_id)
-        place = reachable(about["clients"], status.leader_address or "")
-        headers["location"] = f"{request.scheme}://{quote(place, safe=':[]')}/v1/backup"
-    where = "" if place is None else f" (client address {place})"
-    raise Refusal(
-        307 if place else 503,
+        address = client_address(about["clients"], status.leader_address or "")
+        headers["location"] = f"{request.scheme}://{quote(address, safe=':[]')}/v1/backup"
+    where = "" if address is None else f" (client address {address})"
+    raise HttpError(
+        307 if address else 503,
         f"the leader is {status.leader_id}{where}: send the backup there. Nothing was changed",
         headers,
         leader=status.leader_id,

@@ -9,20 +9,20 @@ from hashlib import sha256
 from pathlib import Path
 
 from ..gateway.gateway import Gateway
-from ..gateway.overview import MOST_LOOKING
-from .messages import Answer, Refusal, Request
+from ..gateway.overview import MAX_VIEWERS
+from .messages import HttpError, Request, Response
 
 
-async def serve_overview(gateway: Gateway, request: Request, name: str) -> Answer:
+async def serve_overview(gateway: Gateway, request: Request, name: str) -> Response:
     """Stream the cluster overview as server-sent events until the client disconnects."""
     if not gateway.overview.accepts_viewers:
-        text = f"this member already has {MOST_LOOKING} dashboard viewers; use another member"
-        raise Refusal(503, text, {"retry-after": "5"})
+        text = f"this member already has {MAX_VIEWERS} dashboard viewers; use another member"
+        raise HttpError(503, text, {"retry-after": "5"})
     headers = {"content-type": "text/event-stream; charset=utf-8", "x-accel-buffering": "no"}
-    return Answer(200, b"", headers, gateway.overview.events())
+    return Response(200, b"", headers, gateway.overview.events())
 
 
-async def serve_page(gateway: Gateway, request: Request, name: str) -> Answer:
+async def serve_page(gateway: Gateway, request: Request, name: str) -> Response:
     """Return the dashboard page. It contains no cluster data, which its script fetches with the viewer's
     token.
     """
@@ -32,7 +32,7 @@ async def serve_page(gateway: Gateway, request: Request, name: str) -> Answer:
         "content-security-policy": policy,
         "referrer-policy": "no-referrer",
     }
-    return Answer(200, text, headers)
+    return Response(200, text, headers)
 
 
 @cache

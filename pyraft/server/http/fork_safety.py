@@ -15,12 +15,12 @@ _listening: WeakSet[socket.socket] = WeakSet()
 _accepted: set[int] = set()  # File descriptors, because asyncio does not expose a socket that can be closed.
 
 
-def note_listening(one: socket.socket) -> None:
+def register_listener(listener: socket.socket) -> None:
     """Register a listening socket to be closed in forked children."""
-    _listening.add(one)
+    _listening.add(listener)
 
 
-def note_accepted(descriptor: int) -> None:
+def register_connection(descriptor: int) -> None:
     """Register a connection's file descriptor to be closed in forked children.
 
     Unregister it before closing it, because its number may then be reused for another file.
@@ -28,7 +28,7 @@ def note_accepted(descriptor: int) -> None:
     _accepted.add(descriptor)
 
 
-def forget_accepted(descriptor: int) -> None:
+def unregister_connection(descriptor: int) -> None:
     """Unregister a file descriptor that is about to be closed."""
     _accepted.discard(descriptor)
 

@@ -20,10 +20,10 @@ Scope = Mapping[str, Any]
 Receive = Callable[[], Awaitable[Mapping[str, Any]]]
 Send = Callable[[dict[str, Any]], Awaitable[None]]
 
-MOST_BODY_BYTES = 4 * 1024 * 1024
-_MOST_TOGETHER_BYTES = 256 * 1024 * 1024
+MAX_BODY_BYTES = 4 * 1024 * 1024
+_MAX_BUFFERED_BYTES = 256 * 1024 * 1024
 """Limit on the total size of all request and response bodies in progress."""
-_PIECE_BYTES = 64 * 1024
+_CHUNK_BYTES = 64 * 1024
 _BODY_SECONDS = 20.0
 """Seconds that a client may take to send the next chunk of a body."""
 _DRAIN_SECONDS = 2.0
@@ -31,7 +31,7 @@ _DRAIN_BYTES = 64 * 1024 * 1024
 """Bytes to read and discard after an early error response, which a client that is still sending might
 otherwise miss.
 """
-LONGEST_TIMEOUT = 60.0
+MAX_TIMEOUT = 60.0
 _GRACE_SECONDS = 0.5
 """Seconds to wait beyond the request's timeout, so that a more specific error can be reported first."""
 _RECEIPT = re.compile(rb"(?:^|[?&])receipt=([0-9a-f]{16,64})")
@@ -48,69 +48,69 @@ def receipt_for(target: bytes, status: int) -> dict[str, str]:
     return {} if nonce is None else {"receipt": f"{nonce[1].decode()} {status}"}
 
 
-class Refusal(Exception):
+class HttpError(Exception):
     """An error response that ends the handling of a request."""
 
     def __init__(self, status: int, text: str, headers: Mapping[str, str] | None = None, **more: Any) -> None:
         super().__init__(text)
         self.status = status
         self.headers = dict(headers or {})
-        self.more = more
+        self.fields = more
 
 
-class Gone(Exception):
+class ClientDisconnected(Exception):
     """The client disconnected or its stream was ended. A partially received body must not be used."""
 
 
-class Budget:
+class MemoryBudget:
     """The memory limit shared by all requests on one event loop."""
 
-    def __init__(self, most_bytes: int = _MOST_TOGETHER_BYTES) -> None:
-        self._left = most_bytes
+    def __init__(self, max_bytes: int = _MAX_BUFFERED_BYTES) -> None:
+        self._remaining = max_bytes
 
-    def take(self, count: int) -> None:
+    def reserve(self, count: int) -> None:
         """Reserve ``count`` bytes.
 
         Raises:
             HttpError: If not enough of the budget remains.
         """
-        if count > self._left:
-            raise Refusal(
+        if count > self._remaining:
+            raise HttpError(
                 503,
                 "the server is buffering too much request and response data; retry later",
                 {"retry-after": "1"},
             )
-        self._left -= count
+        self._remaining -= count
 
-    def give_back(self, count: int) -> None:
-        self._left += count
+    def release(self, count: int) -> None:
+        self._remaining += count
 
 
 @dataclass(slots=True)
-class Answer:
+class Response:
     """An HTTP response."""
 
     status: int
     body: bytes = b""
     headers: dict[str, str] = field(default_factory=dict)
-    pieces: AsyncGenerator[bytes, None] | None = None
+    chunks: AsyncGenerator[bytes, None] | None = None
     """A streamed body to send instead of ``body``. The caller sets ``content-length`` if the length is known."""
 
 
-def in_json(status: int, value: Any, headers: Mapping[str, str] | None = None) -> Answer:
+def json_response(status: int, value: Any, headers: Mapping[str, str] | None = None) -> Response:
     """Return a response whose body is ``value`` as one line of JSON."""
     text = json.dumps(value) + "\n"
-    return Answer(status, text.encode(), {"content-type": "application/json", **(headers or {})})
+    return Response(status, text.encode(), {"content-type": "application/json", **(headers or {})})
 
 
-NAMES = "pyraft.names"
+CERTIFICATE_NAMES = "pyraft.names"
 """The ASGI scope extension that holds the names in the client's certificate."""
 
 
 class Request:
     """An HTTP request whose body is read on demand."""
 
-    def __init__(self, scope: Scope, receive: Receive, budget: Budget) -> None:
+    def __init__(self, scope: Scope, receive: Receive, budget: MemoryBudget) -> None:
         """Parse the request's headers, path and query.
 
         Raises:
@@ -119,11 +119,11 @@ class Request:
         self.method: str = scope["method"]
         self.headers = {bytes(name).lower(): bytes(value) for name, value in scope["headers"]}
         self.scheme: str = scope.get("scheme", "http")
-        self.names: Sequence[str] = (scope.get("extensions") or {}).get(NAMES, ())
-        self.is_whole = False
+        self.names: Sequence[str] = (scope.get("extensions") or {}).get(CERTIFICATE_NAMES, ())
+        self.is_complete = False
         self._receive = receive
         self._budget = budget
-        self._taken = 0
+        self._reserved = 0
         root = scope.get("root_path", "")
         try:
             raw = scope.get("raw_path")
@@ -134,7 +134,7 @@ class Request:
                 )
             )
         except ValueError as error:
-            raise Refusal(400, f"the URL must be percent-encoded UTF-8: {error}") from error
+            raise HttpError(400, f"the URL must be percent-encoded UTF-8: {error}") from error
         self.path: str = path.removeprefix(root) if root else path
 
     def header(self, name: str) -> str | None:
@@ -142,7 +142,7 @@ class Request:
         value = self.headers.get(name.encode())
         return None if value is None else value.decode("latin-1")
 
-    def seconds(self, name: str, default: float, most: float) -> float:
+    def seconds(self, name: str, default: float, maximum: float) -> float:
         """Return a query parameter as a number of seconds, or raise ``HttpError`` if it is invalid."""
         text = self.query.get(name)
         if text is None:
@@ -151,23 +151,25 @@ class Request:
             value = float(text)
         except ValueError:
             value = -1.0
-        if isnan(value) or not 0 <= value <= most:
-            raise Refusal(400, f"{name} must be between 0 and {most:.10g} seconds, got {text!r:.80}")
+        if isnan(value) or not 0 <= value <= maximum:
+            raise HttpError(400, f"{name} must be between 0 and {maximum:.10g} seconds, got {text!r:.80}")
         return value
 
-    def number(self, name: str, default: int, least: int, most: int) -> int:
+    def number(self, name: str, default: int, minimum: int, maximum: int) -> int:
         """Return a query parameter as an integer, or raise ``HttpError`` if it is invalid."""
         text = self.query.get(name)
         if text is None:
             return default
-        if len(text) > 20 or not text.removeprefix("-").isdecimal() or not least <= int(text) <= most:
-            raise Refusal(400, f"{name} must be an integer between {least} and {most}, got {text!r:.80}")
+        if len(text) > 20 or not text.removeprefix("-").isdecimal() or not minimum <= int(text) <= maximum:
+            raise HttpError(
+                400, f"{name} must be an integer between {minimum} and {maximum}, got {text!r:.80}"
+            )
         return int(text)
 
     @property
     def timeout(self) -> float:
         """The number of seconds that the client is willing to wait."""
-        return self.seconds("timeout", 10.0, LONGEST_TIMEOUT)
+        return self.seconds("timeout", 10.0, MAX_TIMEOUT)
 
     async def body(self) -> bytes:
         """Read and return the entire body.
@@ -177,31 +179,31 @@ class Request:
             ClientDisconnected: If the client disconnected.
         """
         announced = self.headers.get(b"content-length", b"0")
-        if not announced.isdigit() or int(announced) > MOST_BODY_BYTES:
-            raise _too_long()
-        pieces: list[bytes] = []
+        if not announced.isdigit() or int(announced) > MAX_BODY_BYTES:
+            raise _body_too_large()
+        chunks: list[bytes] = []
         size = 0
-        while not self.is_whole:
-            piece = await self.next_piece()
-            size += len(piece)
-            if size > MOST_BODY_BYTES:
-                raise _too_long()
-            self._budget.take(len(piece))
-            self._taken += len(piece)
-            pieces.append(piece)
-        if not size and self._has_lost_its_body(int(announced)):
-            raise Refusal(
+        while not self.is_complete:
+            chunk = await self.next_chunk()
+            size += len(chunk)
+            if size > MAX_BODY_BYTES:
+                raise _body_too_large()
+            self._budget.reserve(len(chunk))
+            self._reserved += len(chunk)
+            chunks.append(chunk)
+        if not size and self._was_body_dropped(int(announced)):
+            raise HttpError(
                 400,
                 "the request body was dropped, which some web servers do when a request offers a protocol "
                 "upgrade such as HTTP/2. Resend the request without the Upgrade header",
             )
-        return b"".join(pieces)
+        return b"".join(chunks)
 
-    def _has_lost_its_body(self, announced: int) -> bool:
+    def _was_body_dropped(self, announced: int) -> bool:
         """Return whether a body that arrived empty was sent with content. A chunked body declares no length."""
         return announced > 0 or (b"upgrade" in self.headers and b"transfer-encoding" in self.headers)
 
-    async def next_piece(self) -> bytes:
+    async def next_chunk(self) -> bytes:
         """Return the next chunk of the body. Nothing is read from the client between calls.
 
         Call this method until ``is_complete`` is true.
@@ -214,16 +216,16 @@ class Request:
             async with asyncio.timeout(_BODY_SECONDS):
                 message = await self._receive()
         except TimeoutError as error:
-            raise Refusal(
+            raise HttpError(
                 408, "timed out waiting for the rest of the request body", {"connection": "close"}
             ) from error
         if message["type"] == "http.disconnect":
-            raise Gone
-        self.is_whole = not message.get("more_body", False)
+            raise ClientDisconnected
+        self.is_complete = not message.get("more_body", False)
         piece: bytes = message.get("body", b"")
         return piece
 
-    async def gone(self) -> None:
+    async def wait_for_disconnect(self) -> None:
         """Wait until the client disconnects. Any unread part of the body is discarded."""
         while (await self._receive())["type"] != "http.disconnect":
             pass
@@ -235,10 +237,10 @@ class Request:
         size = 0
         try:
             async with asyncio.timeout(_DRAIN_SECONDS):
-                while not self.is_whole and size < _DRAIN_BYTES:
+                while not self.is_complete and size < _DRAIN_BYTES:
                     message = await self._receive()
                     size += len(message.get("body", b""))
-                    self.is_whole = message["type"] == "http.disconnect" or not message.get(
+                    self.is_complete = message["type"] == "http.disconnect" or not message.get(
                         "more_body", False
                     )
         except TimeoutError:
@@ -246,45 +248,45 @@ class Request:
 
     def close(self) -> None:
         """Return the request's memory to the budget."""
-        self._budget.give_back(self._taken)
-        self._taken = 0
+        self._budget.release(self._reserved)
+        self._reserved = 0
 
 
-def _too_long() -> Refusal:
-    return Refusal(413, f"the request body must be at most {MOST_BODY_BYTES} bytes", {"connection": "close"})
+def _body_too_large() -> HttpError:
+    return HttpError(413, f"the request body must be at most {MAX_BODY_BYTES} bytes", {"connection": "close"})
 
 
-async def write(send: Send, answer: Answer, request: Request | None, budget: Budget) -> None:
+async def write(send: Send, response: Response, request: Request | None, budget: MemoryBudget) -> None:
     """Send a response, no faster than the client reads it.
 
     Raises:
         HttpError: If the memory budget is exhausted. Nothing has been sent in that case.
     """
-    if answer.pieces is not None and request is not None:
-        await _write_pieces(send, answer, answer.pieces, request)
+    if response.chunks is not None and request is not None:
+        await _write_chunks(send, response, response.chunks, request)
         return
-    body = answer.body
+    body = response.body
     # Small responses are exempt, so that the acknowledgment of a write is never rejected.
-    counted = len(body) if len(body) > _PIECE_BYTES else 0
-    budget.take(counted)
+    counted = len(body) if len(body) > _CHUNK_BYTES else 0
+    budget.reserve(counted)
     try:
-        await _begin(send, answer, None if answer.status in (204, 304) else len(body))
-        last = max(len(body) - 1, 0) // _PIECE_BYTES * _PIECE_BYTES
-        for at in range(0, last, _PIECE_BYTES):
+        await _send_head(send, response, None if response.status in (204, 304) else len(body))
+        last = max(len(body) - 1, 0) // _CHUNK_BYTES * _CHUNK_BYTES
+        for at in range(0, last, _CHUNK_BYTES):
             await send(
-                {"type": "http.response.body", "body": body[at : at + _PIECE_BYTES], "more_body": True}
+                {"type": "http.response.body", "body": body[at : at + _CHUNK_BYTES], "more_body": True}
             )
         body = body[last:]
-        if answer.headers.get("connection") == "close" and request is not None:
+        if response.headers.get("connection") == "close" and request is not None:
             await send({"type": "http.response.body", "body": body, "more_body": True})
             await request.drain()
             body = b""
         await send({"type": "http.response.body", "body": body, "more_body": False})
     finally:
-        budget.give_back(counted)
+        budget.release(counted)
 
 
-async def in_time(future: RaftFuture[T], request: Request, seconds: float | None = None) -> T:
+async def await_result(future: RaftFuture[T], request: Request, seconds: float | None = None) -> T:
     """Wait for a command's future and return its result.
 
     Args:
@@ -302,30 +304,30 @@ async def in_time(future: RaftFuture[T], request: Request, seconds: float | None
         ) from error
 
 
-async def _begin(send: Send, answer: Answer, length: int | None) -> None:
-    headers = {"cache-control": "no-store", "x-content-type-options": "nosniff", **answer.headers}
+async def _send_head(send: Send, response: Response, length: int | None) -> None:
+    headers = {"cache-control": "no-store", "x-content-type-options": "nosniff", **response.headers}
     if length is not None:
         headers["content-length"] = str(length)
     encoded = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in headers.items()]
-    await send({"type": "http.response.start", "status": answer.status, "headers": encoded})
+    await send({"type": "http.response.start", "status": response.status, "headers": encoded})
 
 
-async def _write_pieces(
-    send: Send, answer: Answer, pieces: AsyncGenerator[bytes, None], request: Request
+async def _write_chunks(
+    send: Send, response: Response, chunks: AsyncGenerator[bytes, None], request: Request
 ) -> None:
     """Stream a body until it ends or the client disconnects."""
-    gone = asyncio.ensure_future(request.gone())
+    disconnected = asyncio.ensure_future(request.wait_for_disconnect())
     try:
-        async with aclosing(pieces):
+        async with aclosing(chunks):
             # Fetch the first chunk before sending the headers, because the generator may still reject the
             # request.
-            piece = await anext(pieces, b"")
-            await _begin(send, answer, None)
-            while piece and not gone.done():
-                await send({"type": "http.response.body", "body": piece, "more_body": True})
-                piece = await anext(pieces, b"")
-        if gone.done():
+            chunk = await anext(chunks, b"")
+            await _send_head(send, response, None)
+            while chunk and not disconnected.done():
+                await send({"type": "http.response.body", "body": chunk, "more_body": True})
+                chunk = await anext(chunks, b"")
+        if disconnected.done():
             return
         await send({"type": "http.response.body", "body": b"", "more_body": False})
     finally:
-        gone.cancel()
+        disconnected.cancel()

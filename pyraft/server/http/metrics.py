@@ -17,7 +17,7 @@ from ...metrics import (
 from ...store import Sessions
 from ..gateway.counters import REQUEST_SECONDS, REQUESTS, WATCHERS, WATCHES_RESTARTED, single_value
 from ..gateway.gateway import Gateway
-from .messages import Answer, Refusal
+from .messages import HttpError, Response
 
 STATE = (
     Metric("keys", GAUGE, TIMES, "Keys in the key-value store."),
@@ -49,7 +49,7 @@ SERVER_METRICS = (REQUESTS, REQUEST_SECONDS, WATCHERS, WATCHES_RESTARTED, *STATE
 """The metrics that ``/metrics`` exports in addition to those of ``pyraft.metrics.collector``."""
 
 
-class _Everything:
+class _ServerCollector:
     """A stand-in for a Prometheus registry, so that the application's global registry is not modified."""
 
     def __init__(self, gateway: Gateway) -> None:
@@ -60,7 +60,7 @@ class _Everything:
         server = gateway.raft.status().id
         yield from collector(gateway.raft).collect()
         yield from gateway.requests.families(server)
-        for metric, value in zip(STATE, _state_of(gateway), strict=True):
+        for metric, value in zip(STATE, _state_values(gateway), strict=True):
             if value is not None:
                 yield single_value(metric, server, value)
         if isinstance(gateway.fsm, Sessions):
@@ -70,25 +70,25 @@ class _Everything:
             yield ended
 
 
-def _state_of(gateway: Gateway) -> tuple[int | None, ...]:
+def _state_values(gateway: Gateway) -> tuple[int | None, ...]:
     """Return a value for each metric in ``STATE``, or None where it does not apply to the state machine."""
     store, sessions = gateway.store, gateway.fsm
-    of_store: tuple[int | None, ...] = (None,) * 5
+    store_values: tuple[int | None, ...] = (None,) * 5
     if store is not None:
         sizes, lent = store.sizes(), store.granted()
-        of_store = (*sizes, lent, max(sizes.tickets - lent, 0))
+        store_values = (*sizes, lent, max(sizes.tickets - lent, 0))
     if not isinstance(sessions, Sessions):
-        return (*of_store, None, None)
-    return (*of_store, len(sessions.open), sessions.repeated)
+        return (*store_values, None, None)
+    return (*store_values, len(sessions.open), sessions.repeated)
 
 
-def exposition(gateway: Gateway) -> Answer:
+def exposition(gateway: Gateway) -> Response:
     """Return all metrics in the Prometheus text format."""
     try:
         from prometheus_client import exposition
     except ImportError as error:
-        raise Refusal(
+        raise HttpError(
             501, "metrics require the package prometheus_client: pip install 'pyraft-consensus[server]'"
         ) from error
-    text: bytes = exposition.generate_latest(_Everything(gateway))
-    return Answer(200, text, {"content-type": exposition.CONTENT_TYPE_LATEST})
+    text: bytes = exposition.generate_latest(_ServerCollector(gateway))
+    return Response(200, text, {"content-type": exposition.CONTENT_TYPE_LATEST})

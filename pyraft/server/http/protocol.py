@@ -22,11 +22,11 @@ from typing import Any
 from httptools import HttpParserUpgrade
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
-from .fork_safety import forget_accepted, note_accepted
-from .messages import NAMES, receipt_for
+from .fork_safety import register_connection, unregister_connection
+from .messages import CERTIFICATE_NAMES, receipt_for
 
-MOST_CONNECTIONS = 2048
-_MOST_HEAD_BYTES = 64 * 1024
+MAX_CONNECTIONS = 2048
+_MAX_HEAD_BYTES = 64 * 1024
 """Also limits the data between and after the chunks of a body, such as trailers."""
 _SPARE_FILES = 32
 """File descriptors reserved for snapshots and for connections to other members."""
@@ -36,19 +36,19 @@ _STALLED_SECONDS = 30.0
 """Seconds that a client may go without reading a pending response."""
 
 
-_NO_ASCII = re.compile(rb"[\x80-\xff]")
+_NON_ASCII = re.compile(rb"[\x80-\xff]")
 
 
-class Connection(HttpToolsProtocol):
+class HttpProtocol(HttpToolsProtocol):
     """A client connection."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.parser: Any = Parser(self.parser, lambda: (self.url, self.headers))
-        self._is_refused = False
+        self.parser: Any = UpgradeIgnoringParser(self.parser, lambda: (self.url, self.headers))
+        self._is_rejected = False
         self._names: tuple[str, ...] = ()
-        self._has_moved = False
-        self._is_between = True  # Whether the parser is between two requests.
+        self._made_progress = False
+        self._is_between_requests = True  # Whether the parser is between two requests.
         self._idle_bytes = 0  # Bytes received since the parser last completed a head or delivered body data.
         self._head_timer: asyncio.TimerHandle | None = None
         self._stalled_timer: asyncio.TimerHandle | None = None
@@ -62,43 +62,43 @@ class Connection(HttpToolsProtocol):
         accepted = transport.get_extra_info("socket")
         if accepted is not None:
             self._descriptor = accepted.fileno()
-            note_accepted(self._descriptor)
+            register_connection(self._descriptor)
         if accepted is not None and accepted.family in (socket.AF_INET, socket.AF_INET6):
             # asyncio sets this option only on sockets that it creates. Without it, a body is delayed by 40 ms
             # after its headers.
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        if len(self.connections) >= MOST_CONNECTIONS or self._descriptor >= _most_files():
-            self._is_refused = True
+        if len(self.connections) >= MAX_CONNECTIONS or self._descriptor >= _descriptor_limit():
+            self._is_rejected = True
             self.transport = transport
         else:
             super().connection_made(transport)
-            self._names = names_in(transport.get_extra_info("peercert"))
+            self._names = certificate_names(transport.get_extra_info("peercert"))
         self._head_timer = self.loop.call_later(_HEAD_SECONDS, transport.abort)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        forget_accepted(self._descriptor)
+        unregister_connection(self._descriptor)
         _cancel(self._head_timer)
         _cancel(self._stalled_timer)
-        if not self._is_refused:
+        if not self._is_rejected:
             super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
         """Parse the data, and reject a head or trailer that exceeds the limit, because the parser buffers all
         of it.
         """
-        if self._is_refused:
-            self._refuse(
+        if self._is_rejected:
+            self._reject(
                 b"503 Service Unavailable", b"too many connections are open; use another member", data
             )
             return
-        self._has_moved = False
-        super().data_received(encoded(data) if self._is_between else data)
-        self._idle_bytes = 0 if self._has_moved else self._idle_bytes + len(data)
-        if self._idle_bytes > _MOST_HEAD_BYTES:
-            if self._owes_an_answer:
+        self._made_progress = False
+        super().data_received(encode_request_line(data) if self._is_between_requests else data)
+        self._idle_bytes = 0 if self._made_progress else self._idle_bytes + len(data)
+        if self._idle_bytes > _MAX_HEAD_BYTES:
+            if self._has_pending_response:
                 self.transport.abort()
             else:
-                self._refuse(b"431 Request Header Fields Too Large", b"the URL and headers are too long")
+                self._reject(b"431 Request Header Fields Too Large", b"the URL and headers are too long")
         elif self.cycle is not None and self.cycle.response_complete:
             # After an empty line or the rest of a rejected body, uvicorn would otherwise wait forever.
             self._unset_keepalive_if_required()
@@ -107,7 +107,7 @@ class Connection(HttpToolsProtocol):
             )
 
     @property
-    def _owes_an_answer(self) -> bool:
+    def _has_pending_response(self) -> bool:
         """Whether a response is pending. The client would mistake an error for it, although its request may
         have been applied.
         """
@@ -118,15 +118,15 @@ class Connection(HttpToolsProtocol):
 
     def send_400_response(self, msg: str) -> None:
         """Reject data that is not valid HTTP."""
-        if self._owes_an_answer:
+        if self._has_pending_response:
             self.transport.abort()
         else:
-            self._refuse(
+            self._reject(
                 b"400 Bad Request",
                 b"invalid HTTP/1.1 request. If the URL contains a space, encode it as %20",
             )
 
-    def _refuse(self, status: bytes, text: bytes, request: bytes = b"") -> None:
+    def _reject(self, status: bytes, text: bytes, request: bytes = b"") -> None:
         if not self.transport.is_closing():
             receipt = receipt_for(request.partition(b"\n")[0], int(status[:3]))
             body = json.dumps({"error": text.decode(), **receipt}).encode() + b"\n"
@@ -140,30 +140,30 @@ class Connection(HttpToolsProtocol):
 
     def on_message_begin(self) -> None:
         """Attach the certificate names to a new request, and start the timeout for its head."""
-        self._is_between = False
+        self._is_between_requests = False
         super().on_message_begin()
-        self.scope["extensions"] = {NAMES: self._names}
+        self.scope["extensions"] = {CERTIFICATE_NAMES: self._names}
         _cancel(self._head_timer)
         self._head_timer = self.loop.call_later(_HEAD_SECONDS, self.transport.abort)
 
     def on_headers_complete(self) -> None:
         """Pass the request to the application, unless its head is about to be parsed again."""
-        if self.parser.is_at_offer:
+        if self.parser.is_at_upgrade:
             return
-        self._has_moved = True
+        self._made_progress = True
         _cancel(self._head_timer)
         super().on_headers_complete()
 
     def on_body(self, body: bytes) -> None:
         """Record progress, and pass a chunk of the body to the application."""
-        self._has_moved = True
+        self._made_progress = True
         super().on_body(body)
 
     def on_message_complete(self) -> None:
         """Finish the request, unless its head is about to be parsed again."""
-        if self.parser.is_at_offer:
+        if self.parser.is_at_upgrade:
             return
-        self._has_moved = self._is_between = True
+        self._made_progress = self._is_between_requests = True
         super().on_message_complete()
 
     def pause_writing(self) -> None:
@@ -184,15 +184,15 @@ class Connection(HttpToolsProtocol):
         self._stalled_timer = self.loop.call_later(_STALLED_SECONDS, self.transport.abort)
 
 
-def _most_files() -> int:
+def _descriptor_limit() -> int:
     """Return the lowest file descriptor that clients may not use. The OS always assigns the lowest free
     number.
     """
-    most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return 1 << 31 if most == resource.RLIM_INFINITY else most - min(_SPARE_FILES, most // 2)
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return 1 << 31 if limit == resource.RLIM_INFINITY else limit - min(_SPARE_FILES, limit // 2)
 
 
-def names_in(certificate: Mapping[str, Any] | None) -> tuple[str, ...]:
+def certificate_names(certificate: Mapping[str, Any] | None) -> tuple[str, ...]:
     """Return the common name and DNS names of a verified certificate in the format of ``ssl.getpeercert``."""
     if not certificate:
         return ()
@@ -206,7 +206,7 @@ def _cancel(timer: asyncio.TimerHandle | None) -> None:
         timer.cancel()
 
 
-class Parser:
+class UpgradeIgnoringParser:
     """A wrapper for the httptools request parser that ignores protocol upgrades."""
 
     def __init__(
@@ -224,7 +224,7 @@ class Parser:
         return getattr(self._parser, name)
 
     @property
-    def is_at_offer(self) -> bool:
+    def is_at_upgrade(self) -> bool:
         """Whether the current request offers an upgrade and will be parsed again. This excludes CONNECT,
         which is unsupported.
         """
@@ -243,7 +243,7 @@ class Parser:
                 self._parser.feed_data(rest)
                 return
             except HttpParserUpgrade as offer:
-                if not self.is_at_offer:
+                if not self.is_at_upgrade:
                     raise
                 rest = memoryview(rest)[offer.args[0] :]
             self._parser.feed_data(self._head())
@@ -258,10 +258,10 @@ def _lines(headers: Iterable[tuple[bytes, bytes]]) -> Iterable[bytes]:
     return (b"%b: %b\r\n" % header for header in headers if header[0] != b"upgrade")
 
 
-def encoded(data: bytes) -> bytes:
+def encode_request_line(data: bytes) -> bytes:
     """Percent-encode the non-ASCII bytes in the request line at the start of ``data``, such as ö to %C3%B6."""
     end = data.find(b"\n")
     line = data if end < 0 else data[:end]
     if line.isascii():
         return data
-    return _NO_ASCII.sub(lambda letter: b"%%%02X" % letter[0][0], line) + data[len(line) :]
+    return _NON_ASCII.sub(lambda letter: b"%%%02X" % letter[0][0], line) + data[len(line) :]

@@ -13,9 +13,9 @@ T = TypeVar("T")
 
 
 async def read_fresh(
-    gateway: Gateway, look: Callable[[], Awaitable[T]], max_age: float, timeout: float, seen: int = 0
+    gateway: Gateway, read: Callable[[], Awaitable[T]], max_age: float, timeout: float, seen: int = 0
 ) -> T:
-    """Wait for ``Gateway.refresh``, and then call ``look`` and return its result.
+    """Wait for ``Gateway.refresh``, and then call ``read`` and return its result.
 
     Between the two steps, the state machine may be restored from a backup that is never committed. Both steps
     are repeated if the state was replaced.
@@ -28,7 +28,7 @@ async def read_fresh(
     while True:
         epoch = gateway.epoch
         await gateway.refresh(max_age, timeout, seen)
-        found = await look()
+        found = await read()
         if gateway.epoch == epoch:
             return found
         timeout = deadline - now()

@@ -13,18 +13,18 @@ from typing import Any, NamedTuple, TypeVar
 
 from ...errors import RaftError, ReadTimeoutError, UnsupportedProtocolError
 from ...store import Store, check_command, commands, extensions
-from ...store.codec import refusal
+from ...store.codec import command_error
 from ..gateway.gateway import Gateway
-from ..gateway.health import DOWN, judge
+from ..gateway.health import DOWN, assess
 from ..gateway.reads import NO_STORE
-from ..gateway.sessions import SHORTEST_TTL
+from ..gateway.sessions import MIN_TTL
 from .auth import ADMIN, READ, WRITE
-from .backup import Transfers
+from .backup import BackupStreams
 from .dashboard import serve_overview, serve_page
-from .messages import Answer, Refusal, Request, in_json, in_time
+from .messages import HttpError, Request, Response, await_result, json_response
 from .metrics import exposition
 from .reads import read_fresh
-from .session_routes import do, end_session, open_session, read
+from .session_routes import apply_batch, end_session, open_session, read
 from .watch import as_json
 
 T = TypeVar("T")
@@ -33,7 +33,7 @@ _PREFIX = "/v1/"
 _AT_ROOT = ("/metrics", "/status", "/health", "/ready")
 """Routes that are also served without the prefix, where Prometheus and load balancers expect them."""
 _READY_SECONDS = 5.0
-_TYPED = 10
+_MAX_CHECKED_PARAMETERS = 10
 """The number of query parameters checked for typos. Each check takes 25 µs, and a request can have thousands."""
 _MEMBERS_SECONDS = 2.0
 """Seconds that the member list waits for a leader to confirm it."""
@@ -49,12 +49,12 @@ class Route(NamedTuple):
             parameters are ignored.
     """
 
-    serve: Callable[[Gateway, Request, str], Awaitable[Answer]] | None
+    serve: Callable[[Gateway, Request, str], Awaitable[Response]] | None
     right: str | None
-    takes: tuple[str, ...] = ()
+    parameters: tuple[str, ...] = ()
 
     @property
-    def is_endless(self) -> bool:
+    def is_stream(self) -> bool:
         """Whether the response is a stream that lasts until the client disconnects."""
         return self.serve is None or self.serve is serve_overview
 
@@ -62,10 +62,12 @@ class Route(NamedTuple):
         """Raise ``HttpError`` if a parameter is misspelled. With ``tll=60``, for example, a key would never
         expire.
         """
-        for name in islice(request.query, _TYPED):
-            meant = [] if name in self.takes else get_close_matches(name[:80].lower(), self.takes, 1)
+        for name in islice(request.query, _MAX_CHECKED_PARAMETERS):
+            meant = (
+                [] if name in self.parameters else get_close_matches(name[:80].lower(), self.parameters, 1)
+            )
             if meant:
-                raise Refusal(400, f"unknown parameter {name!r:.80}: did you mean {meant[0]!r}?")
+                raise HttpError(400, f"unknown parameter {name!r:.80}: did you mean {meant[0]!r}?")
 
 
 def find_route(request: Request) -> tuple[Route, str]:
@@ -78,25 +80,25 @@ def find_route(request: Request) -> tuple[Route, str]:
         return _route({"GET": Route(serve_page, None)}, request), ""
     path = f"/v1{request.path}" if request.path in _AT_ROOT else request.path
     if not path.startswith(_PREFIX):
-        raise Refusal(404, f"unknown path {request.path!r:.200}: API paths start with {_PREFIX}")
-    place, _, name = path.removeprefix(_PREFIX).partition("/")
-    if name and place in _NAMED:
-        place = f"{place}/"
+        raise HttpError(404, f"unknown path {request.path!r:.200}: API paths start with {_PREFIX}")
+    resource, _, name = path.removeprefix(_PREFIX).partition("/")
+    if name and resource in _NAMED:
+        resource = f"{resource}/"
         id, _, verb = name.rpartition("/")
         # An id may itself end with such a suffix, but only DELETE interprets it that way. A PUT sent by
         # mistake instead of a POST must not add a member named "n4/join".
-        if id and f"{place}/{verb}" in _ROUTES and request.method != "DELETE":
-            place, name = f"{place}/{verb}", id
-    elif name or place not in _ROUTES:
-        raise Refusal(404, f"unknown path {request.path!r:.200}")
-    return _route(_ROUTES[place], request), name
+        if id and f"{resource}/{verb}" in _ROUTES and request.method != "DELETE":
+            resource, name = f"{resource}/{verb}", id
+    elif name or resource not in _ROUTES:
+        raise HttpError(404, f"unknown path {request.path!r:.200}")
+    return _route(_ROUTES[resource], request), name
 
 
 def _route(methods: dict[str, Route], request: Request) -> Route:
     route = methods.get("GET" if request.method == "HEAD" else request.method)
     if route is None:
         allowed = ", ".join(methods)
-        raise Refusal(
+        raise HttpError(
             405,
             f"method {request.method:.20} is not allowed for this path: use {allowed}",
             {"allow": allowed},
@@ -106,107 +108,109 @@ def _route(methods: dict[str, Route], request: Request) -> Route:
 
 def _store(gateway: Gateway) -> Store:
     if gateway.store is None:
-        raise Refusal(501, NO_STORE)
+        raise HttpError(501, NO_STORE)
     return gateway.store
 
 
-async def _fresh(gateway: Gateway, request: Request, look: Callable[[Store], T]) -> T:
-    """Call ``look`` on the key-value store once it is as recent as the request's ``max_age`` requires."""
+async def _read_store(gateway: Gateway, request: Request, read: Callable[[Store], T]) -> T:
+    """Call ``read`` on the key-value store once it is as recent as the request's ``max_age`` requires."""
     store = _store(gateway)
 
     async def at_once() -> T:
-        return look(store)
+        return read(store)
 
     return await read_fresh(gateway, at_once, request.seconds("max_age", 0.0, inf), request.timeout)
 
 
-async def _get_key(gateway: Gateway, request: Request, key: str) -> Answer:
-    entry = await _fresh(gateway, request, lambda store: store.get(key))
+async def _get_key(gateway: Gateway, request: Request, key: str) -> Response:
+    entry = await _read_store(gateway, request, lambda store: store.get(key))
     if entry is None:
-        raise Refusal(404, f"key {key!r:.200} not found")
+        raise HttpError(404, f"key {key!r:.200} not found")
     headers = {
         "etag": f'"{entry.revision}"',
         "content-type": "application/octet-stream",
         "content-security-policy": "default-src 'none'; sandbox",  # A value may be an HTML page with scripts.
     }
     if request.header("if-none-match") == headers["etag"]:
-        return Answer(304, b"", headers)
-    return Answer(200, entry.value, headers)
+        return Response(304, b"", headers)
+    return Response(200, entry.value, headers)
 
 
-async def _put_key(gateway: Gateway, request: Request, key: str) -> Answer:
+async def _put_key(gateway: Gateway, request: Request, key: str) -> Response:
     _store(gateway)
     ttl = request.seconds("ttl", 0.0, extensions.LONGEST_TTL)
-    if "ttl" in request.query and ttl < SHORTEST_TTL:
-        raise Refusal(400, f"ttl must be at least {SHORTEST_TTL:g} seconds, got {ttl:g}")
-    expect = _expectation(request, key)
+    if "ttl" in request.query and ttl < MIN_TTL:
+        raise HttpError(400, f"ttl must be at least {MIN_TTL:g} seconds, got {ttl:g}")
+    expect = _precondition(request, key)
     command = commands.write({key: await request.body()}, expect=expect, bound=ttl > 0)
-    revision = await in_time(gateway.apply(command, request.timeout, ttl), request)
-    return Answer(204, b"", {"etag": f'"{revision}"'})
+    revision = await await_result(gateway.apply(command, request.timeout, ttl), request)
+    return Response(204, b"", {"etag": f'"{revision}"'})
 
 
-async def _delete_key(gateway: Gateway, request: Request, key: str) -> Answer:
+async def _delete_key(gateway: Gateway, request: Request, key: str) -> Response:
     _store(gateway)
-    command = commands.write(deletes=[key], expect=_expectation(request, key))
-    revision = await in_time(gateway.apply(command, request.timeout), request)
+    command = commands.write(deletes=[key], expect=_precondition(request, key))
+    revision = await await_result(gateway.apply(command, request.timeout), request)
     if not revision:
-        raise Refusal(404, f"key {key!r:.200} not found")
-    return Answer(204)
+        raise HttpError(404, f"key {key!r:.200} not found")
+    return Response(204)
 
 
-async def _add_to_key(gateway: Gateway, request: Request, key: str) -> Answer:
+async def _add_to_key(gateway: Gateway, request: Request, key: str) -> Response:
     _store(gateway)
-    most = commands.LARGEST_NUMBER
-    amount = request.number("add", 1, -most, most)
+    limit = commands.LARGEST_NUMBER
+    amount = request.number("add", 1, -limit, limit)
     if "add" not in request.query and await request.body():
-        raise Refusal(
+        raise HttpError(
             400, "POST increments a counter (for example, ?add=5) and takes no body: use PUT to set a value"
         )
-    number = await in_time(gateway.apply(commands.add(key, amount), request.timeout), request)
-    return Answer(200, b"%d\n" % number, {"content-type": "text/plain"})
+    number = await await_result(gateway.apply(commands.add(key, amount), request.timeout), request)
+    return Response(200, b"%d\n" % number, {"content-type": "text/plain"})
 
 
-def _expectation(request: Request, key: str) -> dict[str, int]:
+def _precondition(request: Request, key: str) -> dict[str, int]:
     """Return the compare-and-set condition from the ``If-Match`` and ``If-None-Match`` headers."""
     match, none_match = request.header("if-match"), request.header("if-none-match")
     if none_match is not None and none_match.strip() != "*":
-        raise Refusal(400, "If-None-Match must be * for a write, which requires that the key does not exist")
+        raise HttpError(
+            400, "If-None-Match must be * for a write, which requires that the key does not exist"
+        )
     if match is None:
         return {} if none_match is None else {key: 0}
     revision = match.strip().strip('"')
     if not revision.isdecimal() or len(revision) > 19 or none_match is not None:
-        raise Refusal(
+        raise HttpError(
             400,
             f"If-Match must be the key's ETag and cannot be combined with If-None-Match, got {match!r:.80}",
         )
     return {key: int(revision)}
 
 
-async def _list_keys(gateway: Gateway, request: Request, name: str) -> Answer:
+async def _list_keys(gateway: Gateway, request: Request, name: str) -> Response:
     prefix, after = request.query.get("prefix", ""), request.query.get("after", "")
     limit = request.number("limit", 1000, 1, 10_000)
-    page = await _fresh(gateway, request, lambda store: store.page(prefix, after, limit, 1 << 20))
+    page = await _read_store(gateway, request, lambda store: store.page(prefix, after, limit, 1 << 20))
     found: dict[str, Any] = {"keys": [as_json(entry) for entry in page.entries], "index": page.index}
     if page.more:
         found["after"] = page.entries[-1].key
-    return in_json(200, found)
+    return json_response(200, found)
 
 
-async def _apply(gateway: Gateway, request: Request, name: str) -> Answer:
+async def _apply(gateway: Gateway, request: Request, name: str) -> Response:
     command = await request.body()
     check_command(gateway.fsm, command)
-    result = await in_time(gateway.apply(command, request.timeout), request)
+    result = await await_result(gateway.apply(command, request.timeout), request)
     if not isinstance(result, bytes | str | int | float | None):
         try:
-            return in_json(200, _without_bytes(result))
+            return json_response(200, _to_json_value(result))
         except (TypeError, RecursionError):  # JSON cannot express an extension type or very deep nesting.
-            raise refusal("ResultNotSendable", type(result).__name__) from None
-    return Answer(
+            raise command_error("ResultNotSendable", type(result).__name__) from None
+    return Response(
         200, result if isinstance(result, bytes) else b"" if result is None else str(result).encode()
     )
 
 
-def _without_bytes(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     """Convert a command's result for JSON. Bytes become text, or base64 if they are not valid UTF-8."""
     match value:
         case bytes():
@@ -215,27 +219,27 @@ def _without_bytes(value: Any) -> Any:
             except UnicodeDecodeError:
                 return {"base64": b64encode(value).decode()}
         case list():
-            return [_without_bytes(one) for one in value]
+            return [_to_json_value(one) for one in value]
         case dict():
-            return {_key_of(key): _without_bytes(one) for key, one in value.items()}
+            return {_to_json_key(key): _to_json_value(one) for key, one in value.items()}
     return value
 
 
-def _key_of(key: Any) -> Any:
+def _to_json_key(key: Any) -> Any:
     return key.decode(errors="backslashreplace") if isinstance(key, bytes) else key
 
 
-async def _members(gateway: Gateway, request: Request, name: str) -> Answer:
+async def _members(gateway: Gateway, request: Request, name: str) -> Response:
     # Without a confirmation, respond with the local configuration.
     with suppress(ReadTimeoutError, UnsupportedProtocolError):
         await gateway.refresh(0.0, min(request.timeout, _MEMBERS_SECONDS))
-    return in_json(200, {"members": await _everybody(gateway)})
+    return json_response(200, {"members": await _describe_members(gateway)})
 
 
-async def _everybody(gateway: Gateway) -> list[dict[str, Any]]:
+async def _describe_members(gateway: Gateway) -> list[dict[str, Any]]:
     """Return all members, including each one's description of itself if it responds."""
     members = gateway.raft.get_configuration().configuration.servers
-    answers = await asyncio.gather(*(_ask(gateway, member.id) for member in members))
+    answers = await asyncio.gather(*(_describe_member(gateway, member.id) for member in members))
     peers = gateway.raft.status().peers
     found = []
     for member, answer in zip(members, answers, strict=True):
@@ -251,7 +255,7 @@ async def _everybody(gateway: Gateway) -> list[dict[str, Any]]:
     return found
 
 
-async def _ask(gateway: Gateway, id: str) -> dict[str, Any]:
+async def _describe_member(gateway: Gateway, id: str) -> dict[str, Any]:
     try:
         return {**await gateway.who(id), "answers": True}
     except RaftError as error:  # A hashicorp/raft server does not support this RPC but may be healthy.
@@ -261,88 +265,90 @@ async def _ask(gateway: Gateway, id: str) -> dict[str, Any]:
         }
 
 
-async def _change_member(verb: str, gateway: Gateway, request: Request, id: str, address: str = "") -> Answer:
+async def _change_member(
+    verb: str, gateway: Gateway, request: Request, id: str, address: str = ""
+) -> Response:
     seconds = request.seconds("timeout", 30.0, 600.0)
-    await in_time(gateway.change(verb, id, address, seconds), request, seconds)
-    return Answer(204)
+    await await_result(gateway.change(verb, id, address, seconds), request, seconds)
+    return Response(204)
 
 
-async def _put_member(gateway: Gateway, request: Request, id: str) -> Answer:
+async def _put_member(gateway: Gateway, request: Request, id: str) -> Response:
     vote = request.query.get("vote", "true")
     if vote not in ("true", "false"):
-        raise Refusal(400, f"vote must be true or false, got {vote!r:.80}")
+        raise HttpError(400, f"vote must be true or false, got {vote!r:.80}")
     try:
         address = (await request.body()).decode().strip()
     except UnicodeDecodeError as error:
-        raise Refusal(400, "the body must be an address of the form host:port") from error
+        raise HttpError(400, "the body must be an address of the form host:port") from error
     return await _change_member("add" if vote == "true" else "add-nonvoter", gateway, request, id, address)
 
 
-async def _take_in(gateway: Gateway, request: Request, id: str) -> Answer:
+async def _join(gateway: Gateway, request: Request, id: str) -> Response:
     """Handle the join request of a server with an empty data directory."""
     address = (await request.body()).decode(errors="replace").strip()
     return await _change_member("join", gateway, request, id, address)
 
 
-async def _delete_member(gateway: Gateway, request: Request, id: str) -> Answer:
+async def _delete_member(gateway: Gateway, request: Request, id: str) -> Response:
     return await _change_member("remove", gateway, request, id)
 
 
-async def _let_lead(gateway: Gateway, request: Request, id: str) -> Answer:
+async def _transfer_leadership(gateway: Gateway, request: Request, id: str) -> Response:
     return await _change_member("lead", gateway, request, id)
 
 
-async def _status(gateway: Gateway, request: Request, name: str) -> Answer:
+async def _status(gateway: Gateway, request: Request, name: str) -> Response:
     """Return the status of the cluster, or only of this member if the query contains ``alone``."""
     me = gateway.describe()
     if "alone" in request.query:
-        return in_json(200, me)
-    members = await _everybody(gateway)
-    verdict = judge(me["id"], members, me["problems"], own_unreachable=me["unreachable"])
-    return in_json(
+        return json_response(200, me)
+    members = await _describe_members(gateway)
+    health = assess(me["id"], members, me["problems"], own_unreachable=me["unreachable"])
+    return json_response(
         200,
         {
-            "leader": verdict.leader,
-            "term": verdict.term or me["term"],
-            "healthy": verdict.state != DOWN,
+            "leader": health.leader,
+            "term": health.term or me["term"],
+            "healthy": health.state != DOWN,
             "asked": me["id"],
-            "headline": verdict.headline,
-            "wrong": verdict.wrong,
+            "headline": health.headline,
+            "wrong": health.wrong,
             "members": members,
         },
     )
 
 
-async def _health(gateway: Gateway, request: Request, name: str) -> Answer:
+async def _health(gateway: Gateway, request: Request, name: str) -> Response:
     failure = gateway.describe()["failure"]
     is_down = gateway.raft.state.name == "SHUTDOWN"
-    return in_json(503 if is_down else 200, {"healthy": not is_down, "failure": failure})
+    return json_response(503 if is_down else 200, {"healthy": not is_down, "failure": failure})
 
 
-async def _ready(gateway: Gateway, request: Request, name: str) -> Answer:
+async def _ready(gateway: Gateway, request: Request, name: str) -> Response:
     """Succeed once this member has applied every write that was acknowledged before the request arrived."""
     await gateway.refresh(0.0, _READY_SECONDS)
-    return in_json(200, {"ready": True})
+    return json_response(200, {"ready": True})
 
 
-async def _metrics(gateway: Gateway, request: Request, name: str) -> Answer:
+async def _metrics(gateway: Gateway, request: Request, name: str) -> Response:
     return exposition(gateway)
 
 
-def _backups(gateway: Gateway) -> Transfers:
-    assert isinstance(gateway.transfers, Transfers)  # Set by App.
+def _backups(gateway: Gateway) -> BackupStreams:
+    assert isinstance(gateway.transfers, BackupStreams)  # Set by App.
     return gateway.transfers
 
 
-async def _snapshot(gateway: Gateway, request: Request, name: str) -> Answer:
+async def _snapshot(gateway: Gateway, request: Request, name: str) -> Response:
     return await _backups(gateway).snapshot(gateway, request)
 
 
-async def _backup(gateway: Gateway, request: Request, name: str) -> Answer:
+async def _backup(gateway: Gateway, request: Request, name: str) -> Response:
     return await _backups(gateway).send(gateway, request)
 
 
-async def _restore(gateway: Gateway, request: Request, name: str) -> Answer:
+async def _restore(gateway: Gateway, request: Request, name: str) -> Response:
     return await _backups(gateway).take(gateway, request)
 
 
@@ -358,7 +364,7 @@ _ROUTES: dict[str, dict[str, Route]] = {
     "watch": {"GET": Route(None, READ)},
     "apply": {"POST": Route(_apply, WRITE)},
     "sessions": {"POST": Route(open_session, WRITE)},
-    "sessions/": {"POST": Route(do, WRITE), "DELETE": Route(end_session, WRITE)},
+    "sessions/": {"POST": Route(apply_batch, WRITE), "DELETE": Route(end_session, WRITE)},
     "sessions//news": {"GET": Route(None, WRITE)},
     "read": {"POST": Route(read, READ)},
     "members": {"GET": Route(_members, READ)},
@@ -367,8 +373,8 @@ _ROUTES: dict[str, dict[str, Route]] = {
         "POST": Route(_put_member, ADMIN, ("vote", "timeout")),
         "DELETE": Route(_delete_member, ADMIN),
     },
-    "members//lead": {"POST": Route(_let_lead, ADMIN)},
-    "members//join": {"POST": Route(_take_in, ADMIN)},
+    "members//lead": {"POST": Route(_transfer_leadership, ADMIN)},
+    "members//join": {"POST": Route(_join, ADMIN)},
     "snapshot": {"POST": Route(_snapshot, ADMIN)},
     "backup": {"GET": Route(_backup, ADMIN), "PUT": Route(_restore, ADMIN)},
     "status": {"GET": Route(_status, READ)},
@@ -388,6 +394,6 @@ _LABELS = {
 }
 
 
-def label_of(route: Route) -> str:
+def metric_label(route: Route) -> str:
     """Return the route's label for metrics, with any key or id replaced by ``*``."""
     return _LABELS.get(route, "none")

@@ -28,23 +28,23 @@ from ...errors import RaftError, UnsupportedProtocolError
 from ...futures import RaftFuture
 from ...store import Changes, Entry, Store
 from ..gateway.gateway import Gateway
-from .messages import Receive, Refusal, Request, Send
+from .messages import HttpError, Receive, Request, Send
 
-MOST_WATCHES = 1024
-_SIGN_SECONDS = 5.0
+MAX_WATCHES = 1024
+_KEEPALIVE_SECONDS = 5.0
 """Seconds between keepalives on an idle stream."""
-_AGAIN_SECONDS = 0.5
+_DISCONNECT_DELAY = 0.5
 """Seconds to wait before ending a stream because this member has lost contact with the leader."""
-_PIECE_BYTES = 64 * 1024
-_PAUSE_EACH = 0.0001
+_EVENT_BYTES = 64 * 1024
+_DELAY_PER_WATCH = 0.0001
 """Seconds of delay per open watch between wake-ups, so that watches do not starve other requests."""
-_MOST_KEPT = 64
-_PAUSE_EACH_KEY = 0.00002
-_LONGEST_PAUSE = 2.0
+_MAX_CACHED_EVENTS = 64
+_COPY_DELAY_PER_KEY = 0.00002
+_MAX_COPY_DELAY = 2.0
 """The maximum number of seconds between two copies of the state while one is being sent. The delay grows with
 the number of keys.
 """
-_MOST_SHARED_BYTES = 32 * 1024 * 1024
+_MAX_SHARED_BYTES = 32 * 1024 * 1024
 """The maximum state size for which encoded events are shared between watches. Encoding takes longer than
 sending.
 """
@@ -54,15 +54,15 @@ _HEADERS = [
     (b"x-accel-buffering", b"no"),
 ]
 
-_MOST_DIGITS = 19
-_MARK = "0"
+_MAX_ID_DIGITS = 19
+_HISTORY_PREFIX = "0"
 """The prefix of an id that includes a history. No plain index other than 0 starts with it."""
 _INDEX_DIGITS = 12
-_HISTORY_DIGITS = _MOST_DIGITS - _INDEX_DIGITS - len(_MARK)
+_HISTORY_DIGITS = _MAX_ID_DIGITS - _INDEX_DIGITS - len(_HISTORY_PREFIX)
 _HISTORIES = 10**_HISTORY_DIGITS - 1
 
-_SECONDS = 5.0
-_COUNTS_SECONDS = 15.0
+_CONTACT_TIMEOUT = 5.0
+_CONTACT_VALID_SECONDS = 15.0
 """Seconds for which a failed contact check remains valid."""
 
 
@@ -78,28 +78,28 @@ def as_json(entry: Entry) -> dict[str, Any]:
     return found
 
 
-class _Whole:
+class _FullSnapshot:
     """A copy of all keys under a prefix, which lives as long as any watch is sending it."""
 
     def __init__(self, store: Store, prefix: str, now: float) -> None:
-        self._is_small = store.sizes().bytes <= _MOST_SHARED_BYTES
-        self._made: dict[tuple[str, bool], tuple[list[bytes], Iterator[bytes]]] = {}
+        self._is_small = store.sizes().bytes <= _MAX_SHARED_BYTES
+        self._encoded: dict[tuple[str, bool], tuple[list[bytes], Iterator[bytes]]] = {}
         # Read the epoch first, so that a concurrent restore makes this copy outdated.
         self.epoch = store.epoch
         changes = store.changes(None, prefix)
         assert changes is not None  # Without a cursor, the store always returns the full state.
         self.changes = changes
-        self.next_at = now + min(len(changes.puts) * _PAUSE_EACH_KEY, _LONGEST_PAUSE)
+        self.next_at = now + min(len(changes.puts) * _COPY_DELAY_PER_KEY, _MAX_COPY_DELAY)
 
-    def events(self, head: str, is_anew: bool) -> Iterator[bytes]:
+    def events(self, head: str, is_reset: bool) -> Iterator[bytes]:
         """Yield the snapshot's events. Each is encoded once for all watches, unless the state is too large to
         cache.
         """
         if not self._is_small:
-            yield from _events(self.changes, head, is_anew)
+            yield from _events(self.changes, head, is_reset)
             return
-        new = _to_its_end(_events(self.changes, head, is_anew))
-        made, more = self._made.setdefault((head, is_anew), ([], new))
+        new = _with_terminator(_events(self.changes, head, is_reset))
+        made, more = self._encoded.setdefault((head, is_reset), ([], new))
         for at in count():
             if at == len(made):
                 made.append(next(more))
@@ -122,28 +122,28 @@ class Watches:
         self._gateway = gateway
         self._store = store
         self._loop = asyncio.get_running_loop()
-        self._contact = Contact(gateway, self._loop.time)
-        self.news = asyncio.Event()
-        self._is_coming = False
-        self.is_over = False
+        self._contact = LeaderContact(gateway, self._loop.time)
+        self.changed = asyncio.Event()
+        self._is_wake_scheduled = False
+        self.is_closed = False
         self._count = 0
         self._not_before = 0.0
         self._confirmed_epoch = -1
-        self._kept: dict[tuple[str, int, int], tuple[bytes, int]] = {}
-        self._wholes: WeakValueDictionary[str, _Whole] = WeakValueDictionary()
-        self._cancel = store.subscribe(self._ring)
+        self._cached_events: dict[tuple[str, int, int], tuple[bytes, int]] = {}
+        self._snapshots: WeakValueDictionary[str, _FullSnapshot] = WeakValueDictionary()
+        self._cancel = store.subscribe(self._on_change)
 
     def close(self) -> None:
         """End all streams. Call this method on the event loop."""
-        self.is_over = True
+        self.is_closed = True
         self._cancel()
-        self.news.set()
+        self.changed.set()
 
-    def _ring(self) -> None:
+    def _on_change(self) -> None:
         """Schedule a wake-up of the watches. The store calls this method on the thread that applies commands."""
-        if self._is_coming:
+        if self._is_wake_scheduled:
             return
-        self._is_coming = True
+        self._is_wake_scheduled = True
         try:
             self._loop.call_soon_threadsafe(self._wake_soon)
         except RuntimeError:  # The event loop is closed.
@@ -157,15 +157,17 @@ class Watches:
             self._wake()
 
     def _wake(self) -> None:
-        self._is_coming = False  # Clear the flag first, so that any later change schedules another wake-up.
-        self._kept.clear()
-        self._not_before = self._loop.time() + self._count * _PAUSE_EACH
-        news, self.news = self.news, asyncio.Event()
+        self._is_wake_scheduled = (
+            False  # Clear the flag first, so that any later change schedules another wake-up.
+        )
+        self._cached_events.clear()
+        self._not_before = self._loop.time() + self._count * _DELAY_PER_WATCH
+        news, self.changed = self.changed, asyncio.Event()
         news.set()
 
     async def serve(self, request: Request, receive: Receive, send: Send) -> None:
         """Stream key changes to a client until it disconnects."""
-        follow = partial(self._follow, request.query.get("prefix", ""), _cursor_of(request))
+        follow = partial(self._follow, request.query.get("prefix", ""), _parse_cursor(request))
         await self.stream(receive, send, follow)
 
     async def stream(self, receive: Receive, send: Send, follow: Callable[[Send], Awaitable[None]]) -> None:
@@ -174,96 +176,100 @@ class Watches:
         Raises:
             HttpError: If too many streams are open or the server is shutting down.
         """
-        if self._count >= MOST_WATCHES or self.is_over:
-            raise Refusal(
+        if self._count >= MAX_WATCHES or self.is_closed:
+            raise HttpError(
                 503,
-                f"this member already has {MOST_WATCHES} open watches; use another member",
+                f"this member already has {MAX_WATCHES} open watches; use another member",
                 {"retry-after": "5"},
             )
         self._count += 1
         self._gateway.requests.watchers += 1
-        gone = asyncio.ensure_future(_gone(receive))
-        me = asyncio.current_task()
-        assert me is not None
-        is_following, cancelling = True, me.cancelling()
+        disconnected = asyncio.ensure_future(_wait_for_disconnect(receive))
+        task = asyncio.current_task()
+        assert task is not None
+        is_following, cancelling = True, task.cancelling()
 
         def hang_up(_: object) -> None:
             if is_following:  # A late cancellation would interrupt whatever this task does next.
-                me.cancel()
+                task.cancel()
 
-        gone.add_done_callback(hang_up)
+        disconnected.add_done_callback(hang_up)
         try:
             await send({"type": "http.response.start", "status": 200, "headers": _HEADERS})
             await follow(send)
             await send({"type": "http.response.body", "body": b"", "more_body": False})
         except asyncio.CancelledError:
             # Propagate a cancellation that did not come from the disconnect alone.
-            if not gone.done() or me.uncancel() > cancelling:
+            if not disconnected.done() or task.uncancel() > cancelling:
                 raise
         finally:
             is_following = False
             self._count -= 1
             self._gateway.requests.watchers -= 1
-            gone.cancel()
+            disconnected.cancel()
 
     async def _follow(self, prefix: str, after: Cursor | None, send: Send) -> None:
         cursor, history = (None, 0) if after is None else after
         epoch = self._store.epoch  # A restored state may have the same index as the state that it replaces.
-        is_anew = False
-        while not self.is_over:
-            news = self.news  # Read this first, so that any change after the store is read sets the event.
+        is_reset = False
+        while not self.is_closed:
+            changed = (
+                self.changed
+            )  # Read this first, so that any change after the store is read sets the event.
             # Catch up before sending the initial state, which the client takes to be current. Also catch up
             # if the cursor is ahead of the store: either this member lags, or the cluster was restored and
             # the cursor belongs to a discarded history.
             is_behind = cursor is None or cursor > self._store.index
-            if is_behind and not await self._contact.has_all():
-                await self._send_away(send)
+            if is_behind and not await self._contact.catch_up():
+                await self._delay_disconnect(send)
                 return
-            if cursor is not None and self._never_was(cursor, history):
-                cursor, is_anew = None, True
+            if cursor is not None and self._is_diverged(cursor, history):
+                cursor, is_reset = None, True
                 continue
             history = 0  # From here on, the epoch reveals any restore.
-            kept = self._kept.get((prefix, cursor, epoch)) if cursor is not None else None
-            if kept is not None:
-                event, cursor = kept
+            cached = self._cached_events.get((prefix, cursor, epoch)) if cursor is not None else None
+            if cached is not None:
+                event, cursor = cached
                 await send({"type": "http.response.body", "body": event, "more_body": True})
                 continue
-            has_all = cursor is not None and epoch == self._store.epoch and self._store.reaches(cursor)
-            whole = None if has_all else await self._whole(prefix)
-            if whole is not None and not await self._confirm(whole.epoch):
-                await self._send_away(send)
+            is_incremental = cursor is not None and epoch == self._store.epoch and self._store.reaches(cursor)
+            snapshot = None if is_incremental else await self._full_snapshot(prefix)
+            if snapshot is not None and not await self._confirm(snapshot.epoch):
+                await self._delay_disconnect(send)
                 return
-            changes = self._store.changes(cursor, prefix) if whole is None else whole.changes
-            if self._store.epoch != (epoch if whole is None else whole.epoch):
+            changes = self._store.changes(cursor, prefix) if snapshot is None else snapshot.changes
+            if self._store.epoch != (epoch if snapshot is None else snapshot.epoch):
                 # The state was replaced during the read, and either version may be a backup that is rolled
                 # back.
                 continue
-            epoch = epoch if whole is None else whole.epoch
+            epoch = epoch if snapshot is None else snapshot.epoch
             if changes is None:
-                if not await self.rest(news, send):
+                if not await self.wait_for_change(changed, send):
                     return
                 continue
             before, cursor = cursor, changes.index
-            self._gateway.requests.watches_restarted += changes.is_full and (before is not None or is_anew)
+            self._gateway.requests.watches_restarted += changes.is_full and (before is not None or is_reset)
             # An empty full snapshot must still be sent, because the client has to discard its keys.
             if before is not None and not (changes.is_full or changes.puts or changes.deletes):
                 continue
-            pieces = 0
+            event_count = 0
             next_id = encode_cursor(Cursor(cursor, self._history_at(cursor)))
             head = f"id: {next_id}\nmembers: {self._gateway.members_index()}\n"
-            for event in _events(changes, head, is_anew) if whole is None else whole.events(head, is_anew):
-                pieces += 1
+            for event in (
+                _events(changes, head, is_reset) if snapshot is None else snapshot.events(head, is_reset)
+            ):
+                event_count += 1
                 await send({"type": "http.response.body", "body": event, "more_body": True})
-            is_anew = False
+            is_reset = False
             # Cache only single-event updates. A watch that received just the last event would permanently
             # miss the others.
-            is_small = pieces == 1 and len(event) <= _PIECE_BYTES
+            is_small = event_count == 1 and len(event) <= _EVENT_BYTES
             # Do not cache an update that leaves the cursor unchanged, as a restored backup can: watches would
             # replay it forever.
-            if before not in (None, cursor) and is_small and len(self._kept) < _MOST_KEPT:
-                self._kept[prefix, before, epoch] = event, cursor
+            if before not in (None, cursor) and is_small and len(self._cached_events) < _MAX_CACHED_EVENTS:
+                self._cached_events[prefix, before, epoch] = event, cursor
 
-    async def _whole(self, prefix: str) -> _Whole:
+    async def _full_snapshot(self, prefix: str) -> _FullSnapshot:
         """Return a copy of the keys under ``prefix`` that is at least as recent as this call.
 
         After a restart, all watches need a copy at the same time, and each copy has an entry per key. To
@@ -272,14 +278,14 @@ class Watches:
         """
         epoch, index = self._store.epoch, self._store.index
         while True:
-            latest, now = self._wholes.get(prefix), self._loop.time()
+            latest, now = self._snapshots.get(prefix), self._loop.time()
             if latest is not None and latest.epoch == self._store.epoch:
                 if latest.changes.index >= index or latest.epoch != epoch:
                     return latest
                 if now < latest.next_at:
                     await asyncio.sleep(latest.next_at - now)
                     continue
-            latest = self._wholes[prefix] = _Whole(self._store, prefix, now)
+            latest = self._snapshots[prefix] = _FullSnapshot(self._store, prefix, now)
             return latest
 
     async def _confirm(self, epoch: int) -> bool:
@@ -290,12 +296,12 @@ class Watches:
         index.
         """
         if epoch != self._confirmed_epoch:
-            if not await self._contact.has_all():
+            if not await self._contact.catch_up():
                 return False
             self._confirmed_epoch = epoch
         return True
 
-    def _never_was(self, index: int, history: int) -> bool:
+    def _is_diverged(self, index: int, history: int) -> bool:
         """Return whether a cursor belongs to another cluster or to lost entries. This member must have caught
         up.
         """
@@ -304,47 +310,47 @@ class Watches:
     def _history_at(self, index: int) -> int:
         return short_history(self._gateway.raft.history_at(index))
 
-    async def rest(self, news: asyncio.Event, send: Send) -> bool:
+    async def wait_for_change(self, changed: asyncio.Event, send: Send) -> bool:
         """Wait for a change, or send a keepalive after a timeout. Return False if the stream must end."""
         try:
-            async with asyncio.timeout(_SIGN_SECONDS):
-                await news.wait()
+            async with asyncio.timeout(_KEEPALIVE_SECONDS):
+                await changed.wait()
         except TimeoutError:
             if self._contact.is_lost:
-                await self._send_away(send)
+                await self._delay_disconnect(send)
                 return False
-            self._contact.look()  # The result is used at the next timeout, so that changes are not delayed.
-            await send({"type": "http.response.body", "body": self._sign(), "more_body": True})
+            self._contact.start_check()  # The result is used at the next timeout, so that changes are not delayed.
+            await send({"type": "http.response.body", "body": self._keepalive(), "more_body": True})
         return True
 
-    def _sign(self) -> bytes:
+    def _keepalive(self) -> bytes:
         return b": still here\nmembers: %d\n\n" % self._gateway.members_index()
 
-    async def _send_away(self, send: Send) -> None:
+    async def _delay_disconnect(self, send: Send) -> None:
         """Delay the end of a stream, so that clients do not reconnect in a tight loop when no member has a
         leader.
         """
-        self._contact.look()
-        await send({"type": "http.response.body", "body": self._sign(), "more_body": True})
-        await asyncio.sleep(_AGAIN_SECONDS)
+        self._contact.start_check()
+        await send({"type": "http.response.body", "body": self._keepalive(), "more_body": True})
+        await asyncio.sleep(_DISCONNECT_DELAY)
 
 
-async def _gone(receive: Receive) -> None:
+async def _wait_for_disconnect(receive: Receive) -> None:
     while (await receive())["type"] != "http.disconnect":
         pass
 
 
-def _cursor_of(request: Request) -> Cursor | None:
+def _parse_cursor(request: Request) -> Cursor | None:
     text = request.header("last-event-id") or request.query.get("after")
     if not text:
         return None
     cursor = decode_cursor(text)
     if cursor is None:
-        raise Refusal(400, f"invalid event id {text!r:.80}")
+        raise HttpError(400, f"invalid event id {text!r:.80}")
     return cursor
 
 
-def _to_its_end(events: Iterator[bytes]) -> Iterator[bytes]:
+def _with_terminator(events: Iterator[bytes]) -> Iterator[bytes]:
     """Yield ``events`` and then an empty terminator, so that an interrupted sequence is not mistaken for a
     complete one.
     """
@@ -352,7 +358,7 @@ def _to_its_end(events: Iterator[bytes]) -> Iterator[bytes]:
     yield b""
 
 
-def _events(changes: Changes, head: str, is_anew: bool) -> Iterator[bytes]:
+def _events(changes: Changes, head: str, is_reset: bool) -> Iterator[bytes]:
     """Encode ``changes`` as one or more events.
 
     Args:
@@ -366,7 +372,7 @@ def _events(changes: Changes, head: str, is_anew: bool) -> Iterator[bytes]:
     while True:
         puts: list[dict[str, Any]] = []
         size = 0
-        while entry is not None and (not puts or size < _PIECE_BYTES):
+        while entry is not None and (not puts or size < _EVENT_BYTES):
             puts.append(as_json(entry))
             size += len(entry.key) + len(entry.value) + 64
             entry = next(entries, None)
@@ -378,7 +384,7 @@ def _events(changes: Changes, head: str, is_anew: bool) -> Iterator[bytes]:
             "deletes": changes.deletes if is_last else [],
             "more": not is_last,
         }
-        if is_anew:
+        if is_reset:
             data["anew"] = True
         yield f"{head if is_last else ''}data: {json.dumps(data)}\n\n".encode()
         if is_last:
@@ -408,59 +414,59 @@ def encode_cursor(cursor: Cursor) -> str:
     index, history = cursor
     if not history or index >= 10**_INDEX_DIGITS:
         return str(index)
-    return f"{_MARK}{history:0{_HISTORY_DIGITS}}{index:0{_INDEX_DIGITS}}"
+    return f"{_HISTORY_PREFIX}{history:0{_HISTORY_DIGITS}}{index:0{_INDEX_DIGITS}}"
 
 
 def decode_cursor(text: str) -> Cursor | None:
     """Decode an event id or a plain index. Return None if ``text`` is neither."""
-    if not (text.isascii() and text.isdecimal()) or len(text) > _MOST_DIGITS:
+    if not (text.isascii() and text.isdecimal()) or len(text) > _MAX_ID_DIGITS:
         return None
-    if len(text) == _MOST_DIGITS and text.startswith(_MARK):
-        return Cursor(int(text[-_INDEX_DIGITS:]), int(text[len(_MARK) : -_INDEX_DIGITS]))
+    if len(text) == _MAX_ID_DIGITS and text.startswith(_HISTORY_PREFIX):
+        return Cursor(int(text[-_INDEX_DIGITS:]), int(text[len(_HISTORY_PREFIX) : -_INDEX_DIGITS]))
     return Cursor(int(text))
 
 
-class Contact:
+class LeaderContact:
     """A check of whether this member is in contact with a leader, shared by all watches."""
 
     def __init__(self, gateway: Gateway, now: Callable[[], float]) -> None:
         self._gateway = gateway
         self._now = now
         self._lost_at = -inf
-        self._question: RaftFuture[None] | None = None
+        self._check: RaftFuture[None] | None = None
 
     @property
     def is_lost(self) -> bool:
         """Whether the latest check failed, and did so recently."""
-        return self._now() - self._lost_at < _COUNTS_SECONDS
+        return self._now() - self._lost_at < _CONTACT_VALID_SECONDS
 
-    def look(self) -> None:
+    def start_check(self) -> None:
         """Start a check in the background, unless one is in flight."""
-        if self._question is not None and not self._question.done():
+        if self._check is not None and not self._check.done():
             return
         try:
-            self._question = self._gateway.refresh(0.0, _SECONDS)
+            self._check = self._gateway.refresh(0.0, _CONTACT_TIMEOUT)
         except RaftError as error:  # The server is shut down.
-            self._note(error)
+            self._record_result(error)
         else:
-            self._question.add_done_callback(partial(self._take, self._question))
+            self._check.add_done_callback(partial(self._on_check_completed, self._check))
 
-    def _take(self, question: RaftFuture[None], _: object) -> None:
-        self._note(question.exception())
+    def _on_check_completed(self, check: RaftFuture[None], _: object) -> None:
+        self._record_result(check.exception())
 
-    async def has_all(self) -> bool:
+    async def catch_up(self) -> bool:
         """Wait until all writes acknowledged before this call are applied locally. Return False on failure."""
         try:
-            await self._gateway.refresh(0.0, _SECONDS)
+            await self._gateway.refresh(0.0, _CONTACT_TIMEOUT)
         except RaftError as error:
-            return self._note(error)
-        return self._note(None)
+            return self._record_result(error)
+        return self._record_result(None)
 
-    def _note(self, error: BaseException | None) -> bool:
+    def _record_result(self, error: BaseException | None) -> bool:
         """Record the result of a check, and return whether it succeeded.
 
         A hashicorp/raft leader does not serve read indexes but still replicates, so it counts as contact.
         """
-        is_heard = error is None or isinstance(error, UnsupportedProtocolError)
-        self._lost_at = -inf if is_heard else self._now()
-        return is_heard
+        has_contact = error is None or isinstance(error, UnsupportedProtocolError)
+        self._lost_at = -inf if has_contact else self._now()
+        return has_contact

@@ -26,15 +26,15 @@ from ...runtime.fs import disk_errors, sync_directory
 from .._crc64 import crc64
 from ..base import SnapshotMeta
 
-LARGEST_META_BYTES = 64 << 20
+MAX_META_BYTES = 64 << 20
 """The size limit for meta.json, which is enough for a cluster of a million servers."""
 
 _LINEAGE = "Lineage"
-_OWN_CRC = "MetaCRC"
-_BEFORE_OWN_CRC = f',"{_OWN_CRC}":"'.encode()
+_META_CRC = "MetaCRC"
+_META_CRC_PREFIX = f',"{_META_CRC}":"'.encode()
 
-_LARGEST_UINT64 = (1 << 64) - 1
-_LARGEST_INT64 = (1 << 63) - 1
+_MAX_UINT64 = (1 << 64) - 1
+_MAX_INT64 = (1 << 63) - 1
 
 # Characters that Go escapes in a string and Python does not: three for HTML and two for JavaScript.
 _GO_ESCAPES = str.maketrans({character: f"\\u{ord(character):04x}" for character in "<>&\u2028\u2029"})
@@ -72,7 +72,7 @@ def encode_meta(meta: SnapshotMeta, crc: int) -> bytes:
         fields[_LINEAGE] = _base64(meta.lineage)
     text = json.dumps(fields, ensure_ascii=False, separators=(",", ":"))
     data = text.translate(_GO_ESCAPES).encode().removesuffix(b"}")
-    return data + _BEFORE_OWN_CRC + _base64_of_crc(data).encode() + b'"}\n'
+    return data + _META_CRC_PREFIX + _base64_of_crc(data).encode() + b'"}\n'
 
 
 def decode_meta(data: bytes) -> tuple[SnapshotMeta, int]:
@@ -85,8 +85,8 @@ def decode_meta(data: bytes) -> tuple[SnapshotMeta, int]:
         fields = json.loads(data.decode())
     except RecursionError as error:
         raise ValueError("it is nested too deeply") from error
-    if _OWN_CRC in _mapping(fields):
-        _check_own_crc(data, fields)
+    if _META_CRC in _mapping(fields):
+        _check_meta_crc(data, fields)
     version = _number(fields, "Version", 1) if "Version" in fields else 0
     index = _number(fields, "Index")
     crc = _bytes(fields, "CRC")
@@ -106,7 +106,7 @@ def decode_meta(data: bytes) -> tuple[SnapshotMeta, int]:
         term=_number(fields, "Term"),
         configuration=configuration,
         configuration_index=configuration_index,
-        size=_number(fields, "Size", _LARGEST_INT64),
+        size=_number(fields, "Size", _MAX_INT64),
         version=version,
         lineage=_bytes(fields, _LINEAGE) if _LINEAGE in fields else b"",
     )
@@ -115,11 +115,11 @@ def decode_meta(data: bytes) -> tuple[SnapshotMeta, int]:
     return meta, int.from_bytes(crc, "big")
 
 
-def _check_own_crc(data: bytes, fields: Any) -> None:
-    before, _, _ = data.rpartition(_BEFORE_OWN_CRC)
-    if _field(fields, _OWN_CRC, str) != _base64_of_crc(before):
+def _check_meta_crc(data: bytes, fields: Any) -> None:
+    before, _, _ = data.rpartition(_META_CRC_PREFIX)
+    if _field(fields, _META_CRC, str) != _base64_of_crc(before):
         raise ValueError(
-            f"its contents do not match the checksum in {_OWN_CRC}. If the file was edited on purpose, "
+            f"its contents do not match the checksum in {_META_CRC}. If the file was edited on purpose, "
             "remove that key"
         )
 
@@ -194,7 +194,7 @@ def _field(fields: Any, key: str, kind: type) -> Any:
     return value
 
 
-def _number(fields: Any, key: str, largest: int = _LARGEST_UINT64) -> int:
+def _number(fields: Any, key: str, largest: int = _MAX_UINT64) -> int:
     value: int = _field(fields, key, int)
     if not 0 <= value <= largest:
         raise ValueError(f"{key} must be between 0 and {largest}, got {str(value)[:40]}")
@@ -209,27 +209,27 @@ def _base64(data: bytes) -> str:
     return base64.b64encode(data).decode()
 
 
-class Stored(NamedTuple):
+class MetaFile(NamedTuple):
     """The contents of meta.json: the metadata and the CRC-64 of the snapshot's data."""
 
     meta: SnapshotMeta
     crc: int
 
     @property
-    def age(self) -> tuple[int, int, str]:
+    def sort_key(self) -> tuple[int, int, str]:
         """A key that sorts from oldest to newest. As in hashicorp/raft, ties are broken by comparing IDs as
         strings.
         """
         return self.meta.term, self.meta.index, self.meta.id
 
 
-def age_of(id: str) -> tuple[int, int, str]:
+def sort_key_from_id(id: str) -> tuple[int, int, str]:
     """Return the sort key of a snapshot from its directory name alone."""
     term, index, _ = id.split("-")
     return int(term), int(index), id
 
 
-def later_than(taken: Sequence[str], now: int) -> int:
+def next_timestamp(taken: Sequence[str], now: int) -> int:
     """Return ``now``, or a higher timestamp than all those in ``taken`` if the clock was set back.
 
     The result also sorts last as a string, even if a clock that was reset to 1970 yields fewer digits.
@@ -239,7 +239,7 @@ def later_than(taken: Sequence[str], now: int) -> int:
     return max(now, latest + 1)
 
 
-def unfinished(folder: Path) -> Path:
+def temporary_path(folder: Path) -> Path:
     """Return the temporary path that a snapshot has while it is being written or deleted."""
     return folder.with_name(folder.name + UNFINISHED)
 
@@ -250,7 +250,7 @@ def folders_in(home: Path) -> Sequence[str]:
         return sorted(entry.name for entry in entries if entry.is_dir(follow_symlinks=False))
 
 
-def read_meta(folder: Path) -> Stored:
+def read_meta(folder: Path) -> MetaFile:
     """Read and validate the meta.json in ``folder``.
 
     Raises:
@@ -260,16 +260,16 @@ def read_meta(folder: Path) -> Stored:
     path = folder / META
     with open_file(path) as file, disk_errors(f"cannot read {path}"):
         size = os.fstat(file.fileno()).st_size
-        data = file.readall() if size <= LARGEST_META_BYTES else b""
+        data = file.readall() if size <= MAX_META_BYTES else b""
     try:
-        if size > LARGEST_META_BYTES:
+        if size > MAX_META_BYTES:
             raise ValueError(f"it is too large ({size} bytes)")
         meta, crc = decode_meta(data)
         if meta.id != folder.name:
             raise ValueError(f"it belongs to the snapshot {meta.id!r}")
     except ValueError as error:
         raise CorruptStoreError(f"{path} is corrupt: {error}. {REMEDY}.") from error
-    return Stored(meta, crc)
+    return MetaFile(meta, crc)
 
 
 def open_file(path: Path) -> FileIO:
@@ -293,7 +293,7 @@ def drop(folder: Path) -> None:
     """Delete a complete snapshot. It is renamed first, so that a crash cannot leave a partial one under its
     name.
     """
-    aside = unfinished(folder)
+    aside = temporary_path(folder)
     try:
         os.rename(folder, aside)
     except FileNotFoundError:

@@ -22,7 +22,7 @@ PIECE_BYTES = 512 * 1024
 """The chunk size for reading, verifying and writing."""
 
 
-class Expected:
+class ExpectedFile:
     """The expected size and CRC-64 of a state file."""
 
     def __init__(self, path: str, size: int, crc: int, remedy: str) -> None:
@@ -31,7 +31,7 @@ class Expected:
         self._crc = crc
         self._remedy = remedy
 
-    def start(self) -> Callable[[bytes], None]:
+    def make_verifier(self) -> Callable[[bytes], None]:
         """Return a function that verifies the file chunk by chunk. Pass it empty bytes at the end of the
         file.
 
@@ -44,20 +44,20 @@ class Expected:
             nonlocal seen, crc
             seen += len(piece)
             if seen > self._size:
-                raise self._damaged(f"it is longer than the {self._size} bytes that were written")
+                raise self._corrupt(f"it is longer than the {self._size} bytes that were written")
             if not piece and seen < self._size:
-                raise self._damaged(f"it ends after {seen} of {self._size} bytes")
+                raise self._corrupt(f"it ends after {seen} of {self._size} bytes")
             crc = crc64(piece, crc)
             if seen == self._size and crc != self._crc:
-                raise self._damaged(f"its checksum is {crc:016x} instead of {self._crc:016x}")
+                raise self._corrupt(f"its checksum is {crc:016x} instead of {self._crc:016x}")
 
         return take
 
-    def _damaged(self, finding: str) -> CorruptStoreError:
+    def _corrupt(self, finding: str) -> CorruptStoreError:
         return CorruptStoreError(f"{self.path} is corrupt: {finding}. {self._remedy}.")
 
 
-def check(file: io.FileIO, expected: Expected) -> None:
+def check(file: io.FileIO, expected: ExpectedFile) -> None:
     """Verify all of ``file``, and rewind it.
 
     This makes one pass over the file, one chunk at a time. From the page cache it verifies 3 GB per second,
@@ -66,14 +66,14 @@ def check(file: io.FileIO, expected: Expected) -> None:
     Raises:
         CorruptStoreError: The size or the checksum is wrong.
     """
-    take = expected.start()
+    verify = expected.make_verifier()
     while piece := file.read(PIECE_BYTES):
-        take(piece)
-    take(b"")
+        verify(piece)
+    verify(b"")
     file.seek(0)
 
 
-def open_checked(file: io.FileIO, expected: Expected) -> BinaryIO:
+def open_checked(file: io.FileIO, expected: ExpectedFile) -> BinaryIO:
     """Return a sequential stream that verifies ``file`` as it is read. Closing the stream closes ``file``.
 
     The stream raises CorruptStoreError instead of returning the last bytes of a corrupt file.
@@ -82,9 +82,9 @@ def open_checked(file: io.FileIO, expected: Expected) -> BinaryIO:
 
 
 class _CheckedFile(io.RawIOBase):
-    def __init__(self, file: io.FileIO, expected: Expected) -> None:
+    def __init__(self, file: io.FileIO, expected: ExpectedFile) -> None:
         self._file = file
-        self._take = expected.start()
+        self._verify = expected.make_verifier()
         self._path = expected.path
 
     def readable(self) -> bool:
@@ -107,5 +107,5 @@ class _CheckedFile(io.RawIOBase):
         with disk_errors(f"cannot read {self._path}"):
             piece = self._file.read(size) or b""
         if size:  # An empty read of size 0 does not mean the end of the file.
-            self._take(piece)
+            self._verify(piece)
         return piece

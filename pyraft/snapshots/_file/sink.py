@@ -14,11 +14,11 @@ from ...errors import RaftError, StorageError, StoreFullError
 from ...runtime.fs import DISK_FULL, sync_directory, sync_file
 from .._crc64 import crc64
 from ..base import SnapshotMeta, SnapshotSink
-from .meta import META, REMEDY, STATE, encode_meta, open_file, unfinished
-from .reader import PIECE_BYTES, Expected, open_checked
+from .meta import META, REMEDY, STATE, encode_meta, open_file, temporary_path
+from .reader import PIECE_BYTES, ExpectedFile, open_checked
 
 
-class SinksStore(Protocol):
+class SinkOwner(Protocol):
     """The methods that a sink needs from the store that created it."""
 
     def check_process(self) -> None:
@@ -35,19 +35,19 @@ class SinksStore(Protocol):
 class FileSink(SnapshotSink):
     """A snapshot that is being written to disk. Use it from one thread at a time."""
 
-    def __init__(self, store: SinksStore, folder: Path, meta: SnapshotMeta) -> None:
+    def __init__(self, store: SinkOwner, folder: Path, meta: SnapshotMeta) -> None:
         self._store = store
         self._folder = folder
-        self._unfinished = unfinished(folder)
+        self._unfinished = temporary_path(folder)
         self._meta = meta
         self._buffer = bytearray()
         self._size = 0
         self._crc = 0
         self._renamed = False
         self._closed = False
-        self._ended: RaftError | None = None  # The reason why the sink no longer accepts writes.
+        self._error: RaftError | None = None  # The reason why the sink no longer accepts writes.
         self._fd: int | None = None
-        with self._giving_up_on_errors("create"):
+        with self._abort_on_error("create"):
             self._fd = _create(self._unfinished / STATE)
 
     @property
@@ -60,7 +60,7 @@ class FileSink(SnapshotSink):
         if len(self._buffer) + len(view) < PIECE_BYTES:
             self._buffer += view
             return len(view)
-        with self._giving_up_on_errors("write"):
+        with self._abort_on_error("write"):
             for start in range(0, len(view), PIECE_BYTES):
                 self._buffer += view[start : start + PIECE_BYTES]
                 if len(self._buffer) >= PIECE_BYTES:
@@ -69,23 +69,23 @@ class FileSink(SnapshotSink):
 
     def flush(self) -> None:
         self._check_open()
-        with self._giving_up_on_errors("write"):
+        with self._abort_on_error("write"):
             self._write_buffer()
             assert self._fd is not None
             sync_file(self._fd)
 
     def read_back(self) -> BinaryIO:
         self._check_open()
-        with self._giving_up_on_errors("write"):
+        with self._abort_on_error("write"):
             self._write_buffer()
         path = self._unfinished / STATE
-        return open_checked(open_file(path), Expected(str(path), self._size, self._crc, REMEDY))
+        return open_checked(open_file(path), ExpectedFile(str(path), self._size, self._crc, REMEDY))
 
     def close(self) -> None:
         if self._closed:
             return
         self._check_open()
-        with self._giving_up_on_errors("complete"):
+        with self._abort_on_error("complete"):
             self._write_buffer()
             assert self._fd is not None
             sync_file(self._fd)
@@ -111,9 +111,9 @@ class FileSink(SnapshotSink):
             ) from error
 
     def cancel(self) -> None:
-        if self._closed or self._ended is not None or self._store.is_foreign_process:
+        if self._closed or self._error is not None or self._store.is_foreign_process:
             return
-        self._give_up(RaftError(f"the snapshot {self.id} was canceled. Create a new one"))
+        self._abort(RaftError(f"the snapshot {self.id} was canceled. Create a new one"))
 
     def __del__(self) -> None:
         with suppress(OSError, AttributeError):
@@ -123,8 +123,8 @@ class FileSink(SnapshotSink):
         self._store.check_process()
         if self._closed:
             raise RaftError(f"the snapshot {self.id} is closed and cannot be written to")
-        if self._ended is not None:
-            raise type(self._ended)(str(self._ended)) from self._ended
+        if self._error is not None:
+            raise type(self._error)(str(self._error)) from self._error
 
     def _write_buffer(self) -> None:
         data = bytes(self._buffer)
@@ -135,7 +135,7 @@ class FileSink(SnapshotSink):
         self._size += len(data)
 
     @contextmanager
-    def _giving_up_on_errors(self, what: str) -> Iterator[None]:
+    def _abort_on_error(self, what: str) -> Iterator[None]:
         try:
             try:
                 yield
@@ -143,14 +143,14 @@ class FileSink(SnapshotSink):
                 raise _disk_error(f"cannot {what} the snapshot {self._folder}", error) from error
         except BaseException as error:  # Even an interrupt may leave a partial chunk in the file.
             if not isinstance(error, RaftError):
-                self._give_up(StorageError(f"the snapshot {self.id} was not completed: {error!r}"))
+                self._abort(StorageError(f"the snapshot {self.id} was not completed: {error!r}"))
             else:
-                self._give_up(error)
+                self._abort(error)
             raise
 
-    def _give_up(self, error: RaftError) -> None:
+    def _abort(self, error: RaftError) -> None:
         """Abort the snapshot and delete its files, so that they do not take up space on a full disk."""
-        self._ended = error
+        self._error = error
         self._buffer.clear()
         with suppress(OSError):
             self._close_file()

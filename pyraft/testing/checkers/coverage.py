@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ...core.rules.election import Ballot, majority
-from ...core.state.node_state import BALLOT_KEY, RaftState
+from ...core.rules.election import HardState, majority
+from ...core.state.node_state import HARD_STATE_KEY, RaftState
 from ...errors import (
     AbortedByRestoreError,
     ConfigError,
@@ -42,7 +42,7 @@ from ...messages import (
 )
 from ..sim.disk import Transaction
 from ..sim.server import SimServer
-from .state import WINDOWS, ClusterView, Observations, Seen, window_of
+from .state import WINDOWS, ClusterView, Observations, ObservedServer, current_crash_window
 
 SITUATIONS: dict[str, str] = {
     # Elections
@@ -224,16 +224,16 @@ def never_reached(counts: Mapping[str, int]) -> list[str]:
 class _Link:
     """The replication traffic from one leader to one follower in one term."""
 
-    __slots__ = ("commit", "outstanding", "refusals", "term")
+    __slots__ = ("commit", "outstanding", "rejections", "term")
 
     def __init__(self, term: int) -> None:
         self.term = term
         self.outstanding = 0  # Requests with entries that await a response.
-        self.refusals = 0  # Consecutive rejections.
+        self.rejections = 0  # Consecutive rejections.
         self.commit = 0  # The highest commit index in any delivered request.
 
 
-class Scout:
+class CoverageObserver:
     """Recognizes situations in simulation events and counts them.
 
     Attributes:
@@ -248,7 +248,7 @@ class Scout:
         self._candidates: dict[int, str] = {}  # The latest candidate to receive a vote, by term.
         self._in_figure_8: set[int] = set()  # Terms that were already counted.
         self._was_holding = False
-        self._dying: tuple[Seen, int, str] | None = None  # Server, step count and crash window.
+        self._crashing: tuple[ObservedServer, int, str] | None = None  # Server, step count and crash window.
 
     def reached(self, situation: str) -> None:
         """Count one occurrence of ``situation``."""
@@ -256,13 +256,13 @@ class Scout:
 
     # -- roles -----------------------------------------------------------------------------------
 
-    def role_changed(self, server: SimServer, seen: Seen, after: RaftState, silence: float) -> None:
+    def role_changed(self, server: SimServer, seen: ObservedServer, after: RaftState, silence: float) -> None:
         """Record a role change. ``silence`` is the time in seconds since a leader last had quorum contact."""
         if seen.role is RaftState.LEADER and after is RaftState.FOLLOWER:
             config = self._cluster.config
-            if seen.goes_by.term > seen.led_in:
+            if seen.published_hard_state.term > seen.last_led_term:
                 self.reached("leader stepped down: higher term")
-            elif seen.wrote_for >= config.election_timeout * 0.9:
+            elif seen.last_write_seconds >= config.election_timeout * 0.9:
                 self.reached("leader stepped down: slow write")
             elif silence > config.leader_lease_timeout * 0.8:
                 self.reached("leader stepped down: lease")
@@ -270,9 +270,9 @@ class Scout:
                 self.reached("leader stepped down: higher term")
         elif seen.role is RaftState.CANDIDATE and after is RaftState.FOLLOWER:
             self.reached("candidate became follower")
-            seen.stood_in_vain += 1
+            seen.lost_elections += 1
 
-    def elected(self, seen: Seen, others: list[Seen], committed: int) -> None:
+    def elected(self, seen: ObservedServer, others: list[ObservedServer], committed: int) -> None:
         """Record an election, given the other running servers and the length of the committed log."""
         self.reached("leader elected")
         if len(seen.logs) > max(committed, 2):  # Every log starts with the bootstrap entry.
@@ -280,14 +280,14 @@ class Scout:
         if any(other.role is RaftState.LEADER for other in others):
             self.reached("two leaders at once")
 
-    def voted(self, ballot: Ballot, before: Ballot) -> None:
+    def voted(self, hard_state: HardState, before: HardState) -> None:
         """Record a hard state that has become durable."""
-        if ballot.voted_for is not None and ballot.newborn is None:
-            first = self._candidates.setdefault(ballot.term, ballot.voted_for)
-            if first != ballot.voted_for:
-                self._candidates[ballot.term] = ballot.voted_for
+        if hard_state.voted_for is not None and hard_state.catch_up is None:
+            first = self._candidates.setdefault(hard_state.term, hard_state.voted_for)
+            if first != hard_state.voted_for:
+                self._candidates[hard_state.term] = hard_state.voted_for
                 self.reached("split vote")
-        if before.newborn is not None and ballot.newborn is None:
+        if before.catch_up is not None and hard_state.catch_up is None:
             self.reached("wiped server grew up")
 
     # -- commits ---------------------------------------------------------------------------------
@@ -297,7 +297,7 @@ class Scout:
         if holders < voters:
             self.reached("commit with a voter missing")
 
-    def stored(self, seen: Seen, voters: list[Seen], uncommitted: int) -> None:
+    def stored(self, seen: ObservedServer, voters: list[ObservedServer], uncommitted: int) -> None:
         """Record that a server stored entries. ``uncommitted`` is the first uncommitted index."""
         if seen.role is RaftState.LEADER:
             last = seen.logs[-1]
@@ -306,11 +306,11 @@ class Scout:
                 self.reached("commit ahead of the leader's disk")
         for leader in voters:
             if leader.role is RaftState.LEADER and len(leader.logs) > uncommitted > 1:
-                self._look_for_figure_8(leader, voters, uncommitted)
+                self._detect_figure_8(leader, voters, uncommitted)
 
-    def _look_for_figure_8(self, leader: Seen, voters: list[Seen], index: int) -> None:
+    def _detect_figure_8(self, leader: ObservedServer, voters: list[ObservedServer], index: int) -> None:
         """Count "Figure 8" if the leader's first uncommitted entry is from an older term and on a majority."""
-        term, entry = leader.led_in, leader.logs[index]
+        term, entry = leader.last_led_term, leader.logs[index]
         if entry.term == term or term in self._in_figure_8:
             return
         if sum(other.holds(index, entry.term) for other in voters) >= majority(len(voters)):
@@ -319,12 +319,12 @@ class Scout:
 
     # -- messages --------------------------------------------------------------------------------
 
-    def request_sent(self, src: str, dst: str, seen: Seen, request: AnyRequest) -> None:
+    def request_sent(self, src: str, dst: str, seen: ObservedServer, request: AnyRequest) -> None:
         """Record an outgoing request."""
         if isinstance(request, InstallSnapshotRequest):
             self.reached("snapshot sent")
         elif isinstance(request, RequestVoteRequest | RequestPreVoteRequest):
-            self._asks_for_votes(src, dst, seen, request)
+            self._on_vote_request(src, dst, seen, request)
         if not isinstance(request, AppendEntriesRequest) or request.is_heartbeat:
             return
         link = self._link(src, dst, request.term)
@@ -347,8 +347,8 @@ class Scout:
             if size + len(seen.logs[entries[-1].index + 1].encoded) > config.max_append_bytes:
                 self.reached("batch cut by bytes")
 
-    def _asks_for_votes(
-        self, src: str, dst: str, seen: Seen, request: RequestVoteRequest | RequestPreVoteRequest
+    def _on_vote_request(
+        self, src: str, dst: str, seen: ObservedServer, request: RequestVoteRequest | RequestPreVoteRequest
     ) -> None:
         checker = self._checker
         if checker.members.find(src.split(":")[0]) is None:
@@ -363,7 +363,7 @@ class Scout:
             self.reached("vote asked of one who does not know the candidate's")
 
     def response_sent(
-        self, src: str, dst: str, seen: Seen, request: AnyRequest, response: AnyResponse
+        self, src: str, dst: str, seen: ObservedServer, request: AnyRequest, response: AnyResponse
     ) -> None:
         """Record a response from ``src`` to the requester ``dst``."""
         if isinstance(response, AppendEntriesResponse) and isinstance(request, AppendEntriesRequest):
@@ -373,10 +373,10 @@ class Scout:
                 fast = self._cluster.scheduler.current.name.startswith("net-")
                 self.reached("heartbeat on the fast path" if fast else "heartbeat on the main thread")
             else:
-                self._append_answered(dst, src, seen, request, response)
+                self._on_append_response(dst, src, seen, request, response)
         elif isinstance(response, RequestVoteResponse) and isinstance(request, RequestVoteRequest):
             if not response.granted:
-                self._vote_refused(seen, request, response)
+                self._on_vote_rejected(seen, request, response)
         elif isinstance(response, RequestPreVoteResponse) and not response.granted:
             self.reached("pre-vote refused")
         elif isinstance(response, InstallSnapshotResponse):
@@ -384,42 +384,44 @@ class Scout:
             if response.success and is_stale:
                 self.reached("stale snapshot ignored")
 
-    def _append_answered(
+    def _on_append_response(
         self,
         leader: str,
         follower: str,
-        seen: Seen,
+        seen: ObservedServer,
         request: AppendEntriesRequest,
         response: AppendEntriesResponse,
     ) -> None:
         link = self._link(leader, follower, request.term)
-        asker = self._checker.seen(leader.split(":")[0])
-        if response.last_log >= len(asker.logs) and seen.logs[-1].term < request.term:
+        sender = self._checker.seen(leader.split(":")[0])
+        if response.last_log >= len(sender.logs) and seen.logs[-1].term < request.term:
             self.reached("follower log longer than the leader's")
         if request.leader_commit_index < link.commit:
             self.reached("older request after a newer one")
         link.commit = max(link.commit, request.leader_commit_index)
         if not response.success:
-            link.refusals += 1
-            if link.refusals == 2:
+            link.rejections += 1
+            if link.rejections == 2:
                 self.reached("probe went back twice")
             return
-        link.refusals = 0
+        link.rejections = 0
         if request.entries:
             link.outstanding = max(link.outstanding - 1, 0)
             if seen.acked >= (request.term, request.entries[-1].index):
                 self.reached("duplicate entries received")
-        if asker.goes_by.term > request.term or asker.role is not RaftState.LEADER:
+        if sender.published_hard_state.term > request.term or sender.role is not RaftState.LEADER:
             self.reached("answer for an ended leadership")
 
-    def _vote_refused(self, seen: Seen, request: RequestVoteRequest, response: RequestVoteResponse) -> None:
+    def _on_vote_rejected(
+        self, seen: ObservedServer, request: RequestVoteRequest, response: RequestVoteResponse
+    ) -> None:
         last = seen.logs[-1]
         if response.term < request.term:
             self.reached("vote refused: leader heard")
         elif response.term == request.term:
-            if seen.ballot.newborn is not None:
+            if seen.hard_state.catch_up is not None:
                 self.reached("newborn refused to vote")
-            elif seen.ballot.voted_for not in (None, request.header.id):
+            elif seen.hard_state.voted_for not in (None, request.header.id):
                 self.reached("vote refused: given to another")
             elif (last.term, last.index) > (request.last_log_term, request.last_log_index):
                 self.reached("vote refused: older log")
@@ -432,15 +434,15 @@ class Scout:
 
     # -- crashes and shutdowns -------------------------------------------------------------------
 
-    def crashing(self, server: SimServer, seen: Seen) -> None:
+    def crashing(self, server: SimServer, seen: ObservedServer) -> None:
         """Record that a process is about to crash."""
         if seen.role is RaftState.LEADER:
             self.reached("leader crashed")
         if server.disk.closing:
             self.reached("crash while a snapshot was stored")
-        self._look_between_steps(server, seen)
-        window = window_of(server, seen)
-        self._dying = None if window is None else (seen, seen.steps, window)
+        self._detect_crash_between_steps(server, seen)
+        window = current_crash_window(server, seen)
+        self._crashing = None if window is None else (seen, seen.steps, window)
         if server.disk.in_flight is not None:
             self.reached("crash with a commit in flight")
         elif seen.stored_unacked and seen.role is RaftState.FOLLOWER:
@@ -449,7 +451,7 @@ class Scout:
         if others and not any(other.is_up for other in others):
             self.reached("all servers down")
 
-    def _look_between_steps(self, server: SimServer, seen: Seen) -> None:
+    def _detect_crash_between_steps(self, server: SimServer, seen: ObservedServer) -> None:
         """Count a crash that falls between a durable snapshot and the log deletion that must follow it."""
         newest, raft = seen.disk.snapshot, server.raft
         if newest is None or raft is None or server.disk.in_flight is not None:
@@ -464,16 +466,16 @@ class Scout:
 
     def crashed(self, transaction: Transaction | None, landed: bool) -> None:
         """Record a crash, and whether the in-flight ``transaction`` survived it."""
-        dying, self._dying = self._dying, None
+        dying, self._crashing = self._crashing, None
         if dying is not None and dying[0].steps == dying[1]:
             self.reached(dying[2])
         if transaction is None:
             return
         self.reached("commit in flight landed new" if landed else "commit in flight landed old")
-        if not landed and any(key == BALLOT_KEY for key, _ in transaction.values):
+        if not landed and any(key == HARD_STATE_KEY for key, _ in transaction.values):
             self.reached("vote lost in a crash")
 
-    def stopped_by_itself(self, failure: RaftError, is_stranded: bool) -> None:
+    def stopped_by_itself(self, failure: RaftError, has_diverged: bool) -> None:
         """Record that a server stopped itself. The flag is set if the cluster discarded its user restore."""
         if isinstance(failure, FSMFailedError):
             self.reached("stopped by its FSM")
@@ -481,19 +483,19 @@ class Scout:
             self.reached("stopped by a full disk")
         elif isinstance(failure, CorruptStoreError):
             self.reached(
-                "stopped by a snapshot from outside" if is_stranded else "stopped by a corrupt record"
+                "stopped by a snapshot from outside" if has_diverged else "stopped by a corrupt record"
             )
         elif isinstance(failure, StorageError):
             self.reached("stopped by an I/O error")
 
-    def stopping(self, seen: Seen, pending: int) -> None:
+    def stopping(self, seen: ObservedServer, pending: int) -> None:
         """Record a graceful shutdown with ``pending`` incomplete futures."""
         if seen.role is RaftState.LEADER:
             self.reached("leader shut down in good order")
         if pending:
             self.reached("shut down with commands under way")
 
-    def thawed(self, seen: Seen, seconds: float) -> None:
+    def thawed(self, seen: ObservedServer, seconds: float) -> None:
         """Record that a server resumed after being paused for ``seconds``."""
         if seen.role is RaftState.LEADER and seconds > self._cluster.config.leader_lease_timeout:
             self.reached("leader frozen past its lease")
@@ -515,7 +517,7 @@ class Scout:
         elif isinstance(error, RaftShutdownError) and not error.outcome_unknown:
             self.reached("refused: shut down")
 
-    def question_failed(self, kind: str, error: BaseException) -> None:
+    def api_call_failed(self, kind: str, error: BaseException) -> None:
         """Record the failure of an API call other than a command."""
         for failures, situation in _FAILURES.get(kind, ()):
             if isinstance(error, failures):

@@ -5,59 +5,63 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from ...core.rules.election import Ballot
-from ...core.state.node_state import BALLOT_KEY, RaftState
+from ...core.rules.election import HardState
+from ...core.state.node_state import HARD_STATE_KEY, RaftState
 from ...log import Log, LogType
 from ...snapshots.base import SnapshotMeta
 from ..sim.disk import StoredSnapshot, Transaction
 from ..sim.server import SimServer
-from .coverage import Scout
-from .election import Candidacies, VoteWatch
-from .fsm import RestoreWatch
-from .membership import MemberWatch
+from .coverage import CoverageObserver
+from .election import CandidacyChecker, VoteChecker
+from .fsm import RestoreChecker
+from .membership import MembershipChecker
 from .state import (
     ClusterView,
     DiskLog,
-    Known,
     Observations,
-    Seen,
-    SnapshotWatch,
-    ballot_in,
+    ObservedCluster,
+    ObservedServer,
+    SnapshotChecker,
+    classify_step,
     snapshot_step,
-    step_of,
+    stored_hard_state,
 )
-from .timing import Timekeeper
+from .timing import TimingChecker
 
 
 class _Checkers(Observations, Protocol):
     """The other checkers that this module calls."""
 
-    scout: Scout
-    restores: RestoreWatch
-    snapshot_watch: SnapshotWatch
-    timekeeper: Timekeeper
-    vote_watch: VoteWatch
-    candidacies: Candidacies
+    coverage_observer: CoverageObserver
+    restores: RestoreChecker
+    snapshots: SnapshotChecker
+    timing: TimingChecker
+    votes: VoteChecker
+    candidacies: CandidacyChecker
 
     @property
-    def member_watch(self) -> MemberWatch: ...
+    def membership(self) -> MembershipChecker: ...
 
 
-class DiskWatch:
+class DiskChecker:
     """Checks every durable change to a server's disk (I2 to I9)."""
 
     def __init__(
-        self, checker: _Checkers, cluster: ClusterView, known: Known, broken: Callable[[str, str], None]
+        self,
+        checker: _Checkers,
+        cluster: ClusterView,
+        observed: ObservedCluster,
+        on_violation: Callable[[str, str], None],
     ) -> None:
         self._checker = checker
         self._cluster = cluster
-        self._known = known
-        self._broken = broken
+        self._observed = observed
+        self._on_violation = on_violation
 
     def changed(self, server: str, transaction: Transaction) -> None:
         """Check a durable change to a server's log or hard state (I2, I3, I7, I9)."""
-        owner, seen = self._cluster.servers[server], self._known.seen(server)
-        seen.latest_step = step_of(transaction, seen.latest_step)
+        owner, seen = self._cluster.servers[server], self._observed.seen(server)
+        seen.latest_step = classify_step(transaction, seen.latest_step)
         seen.steps += 1
         if transaction.delete is not None:
             first, last = transaction.delete
@@ -70,66 +74,66 @@ class DiskWatch:
         for log in transaction.logs:
             self._appended(owner, seen, log)
         for key, _ in transaction.values:
-            if key == BALLOT_KEY:
-                self._voted(server, seen, ballot_in(transaction))
+            if key == HARD_STATE_KEY:
+                self._hard_state_saved(server, seen, stored_hard_state(transaction))
         if transaction.logs:
             seen.stored_unacked = True
-            everybody = [self._known.seen(voter.id) for voter in seen.disk.members.voters]
-            self._checker.scout.stored(seen, everybody, len(self._known.committed))
+            voter_states = [self._observed.seen(voter.id) for voter in seen.disk.members.voters]
+            self._checker.coverage_observer.stored(seen, voter_states, len(self._observed.committed))
 
     def snapshot_kept(self, server: str, stored: StoredSnapshot) -> None:
         """Check a snapshot that has become durable (I5, I9)."""
-        seen, meta = self._known.seen(server), stored.meta
+        seen, meta = self._observed.seen(server), stored.meta
         seen.latest_step = snapshot_step(stored, seen)
         seen.steps += 1
-        if seen.role is RaftState.LEADER and meta.term == seen.led_in and meta.index >= len(seen.logs):
-            self._checker.restores.begins(seen.disk, stored)
-        is_foreign = self._checker.restores.is_one(meta.index, meta.term)
-        if is_foreign:
-            self._checker.restores.kept(server, stored)
+        if seen.role is RaftState.LEADER and meta.term == seen.last_led_term and meta.index >= len(seen.logs):
+            self._checker.restores.record_restore(seen.disk, stored)
+        is_user_restore = self._checker.restores.is_user_restore(meta.index, meta.term)
+        if is_user_restore:
+            self._checker.restores.check_stored(server, stored)
         else:
-            self._checker.snapshot_watch.kept(server, stored, self._known.committed)
-        seen.disk.keep(meta, is_foreign)
+            self._checker.snapshots.check_stored(server, stored, self._observed.committed)
+        seen.disk.add_snapshot(meta, is_user_restore)
 
-    def _dropped(self, server: SimServer, seen: Seen, first: int, last: int) -> None:
+    def _dropped(self, server: SimServer, seen: ObservedServer, first: int, last: int) -> None:
         """Check a deletion without replacement entries, which a snapshot must normally justify."""
-        disk, snapshot = seen.disk, self._stands_on(server, seen)
+        disk, snapshot = seen.disk, self._base_snapshot(server, seen)
         end = len(disk.logs) - 1
         if first > disk.first and first <= end:
             self._suffix_dropped(server, seen, first)
         elif snapshot is None:
-            self._broken("I9", f"{server.id} deleted entries {first}..{last} but has no snapshot")
+            self._on_violation("I9", f"{server.id} deleted entries {first}..{last} but has no snapshot")
         elif last <= disk.covered:  # A newer snapshot that conflicts with the log may already exist.
-            disk.first = self._checker.restores.behind_marks(disk, last + 1)
-            self._checker.scout.reached("log compacted")
-        elif last < end or disk.holds_itself(snapshot):
-            self._broken(
+            disk.first = self._checker.restores.skip_placeholders(disk, last + 1)
+            self._checker.coverage_observer.reached("log compacted")
+        elif last < end or disk.matches_snapshot(snapshot):
+            self._on_violation(
                 "I9",
                 f"{server.id} deleted entries {first}..{last} of a log that ends at {end}, but its snapshot "
                 f"ends at {snapshot.index}",
             )
         else:
-            stands_for = self._checker.restores.log_for(snapshot, self._known.committed)
-            self._replaced(server, disk, stands_for)
-            disk.stand_on(snapshot.index, stands_for)
-            disk.go_by(snapshot.configuration, snapshot.configuration_index)
+            snapshot_log = self._checker.restores.log_for(snapshot, self._observed.committed)
+            self._replaced(server, disk, snapshot_log)
+            disk.reset_to_snapshot(snapshot.index, snapshot_log)
+            disk.adopt_configuration(snapshot.configuration, snapshot.configuration_index)
             seen.got_snapshot = True
-            self._checker.scout.reached("log replaced by a snapshot")
+            self._checker.coverage_observer.reached("log replaced by a snapshot")
 
-    def _replaced(self, server: SimServer, disk: DiskLog, stands_for: list[Log]) -> None:
+    def _replaced(self, server: SimServer, disk: DiskLog, snapshot_log: list[Log]) -> None:
         """Check that a snapshot which replaces the log covers every committed entry in that log (I4)."""
-        logs, committed = disk.logs, self._known.committed
+        logs, committed = disk.logs, self._observed.committed
         for index in range(min(len(logs), len(committed)) - 1, 0, -1):
             if logs[index].term == committed[index].term:
-                if index >= len(stands_for) or stands_for[index].term != logs[index].term:
-                    self._broken(
+                if index >= len(snapshot_log) or snapshot_log[index].term != logs[index].term:
+                    self._on_violation(
                         "I4",
                         f"{server.id} replaced committed entry {index} with a snapshot that does not cover "
                         "it",
                     )
                 return
 
-    def _stands_on(self, server: SimServer, seen: Seen) -> SnapshotMeta | None:
+    def _base_snapshot(self, server: SimServer, seen: ObservedServer) -> SnapshotMeta | None:
         """Return the durable snapshot on which the server's log is based, or the newest one during startup.
 
         Several snapshots can become durable together, and the main thread processes them one at a time.
@@ -139,46 +143,47 @@ class DiskWatch:
         position = server.raft._node.context.state.log.snapshot
         return seen.disk.snapshots.get((position.index, position.term), seen.disk.snapshot)
 
-    def may_stand_on_snapshot(self, server: SimServer, seen: Seen, commit: int) -> None:
+    def detect_snapshot_install(self, server: SimServer, seen: ObservedServer, commit: int) -> None:
         """Detect a snapshot installed on an empty log, which requires no log write."""
-        snapshot = self._stands_on(server, seen)
+        snapshot = self._base_snapshot(server, seen)
         if snapshot is not None and commit >= len(seen.logs) and commit <= snapshot.index:
-            seen.disk.stand_on(
-                snapshot.index, self._checker.restores.log_for(snapshot, self._known.committed)
+            seen.disk.reset_to_snapshot(
+                snapshot.index, self._checker.restores.log_for(snapshot, self._observed.committed)
             )
-            seen.disk.go_by(snapshot.configuration, snapshot.configuration_index)
+            seen.disk.adopt_configuration(snapshot.configuration, snapshot.configuration_index)
             seen.got_snapshot = True
-            self._checker.scout.reached("snapshot installed on an empty log")
+            self._checker.coverage_observer.reached("snapshot installed on an empty log")
 
-    def _suffix_dropped(self, server: SimServer, seen: Seen, first: int) -> None:
-        self._checker.scout.reached("uncommitted suffix replaced")
+    def _suffix_dropped(self, server: SimServer, seen: ObservedServer, first: int) -> None:
+        self._checker.coverage_observer.reached("uncommitted suffix replaced")
         if seen.role is RaftState.LEADER and server.is_up:
-            self._broken(
+            self._on_violation(
                 "I2",
                 f"{server.id} truncated its log from entry {first} while it was the leader of term "
-                f"{seen.led_in}",
+                f"{seen.last_led_term}",
             )
         is_committed = (
-            first < len(self._known.committed) and seen.logs[first].term == self._known.committed[first].term
+            first < len(self._observed.committed)
+            and seen.logs[first].term == self._observed.committed[first].term
         )
         # A leader of an older term may lack the entry, and can still overwrite it on servers that were not
         # part of the quorum that committed it.
-        if is_committed and self._known.committed_in[first] <= seen.ballot.term:
-            self._broken("I4", f"{server.id} truncated committed entry {first}")
+        if is_committed and self._observed.committed_in[first] <= seen.hard_state.term:
+            self._on_violation("I4", f"{server.id} truncated committed entry {first}")
         term, last = seen.acked
-        if first <= last and term == seen.ballot.term:
-            self._broken(
+        if first <= last and term == seen.hard_state.term:
+            self._on_violation(
                 "I7",
                 f"{server.id} truncated its log from entry {first} after acknowledging entry {last} in the "
                 f"same term {term}",
             )
-        self._checker.member_watch.dropped(seen.logs[first:])
-        seen.disk.cut(first)
+        self._checker.membership.dropped(seen.logs[first:])
+        seen.disk.truncate(first)
 
-    def _appended(self, server: SimServer, seen: Seen, log: Log) -> None:
+    def _appended(self, server: SimServer, seen: ObservedServer, log: Log) -> None:
         index, term = log.index, log.term
         if index > len(seen.logs):
-            self._broken(
+            self._on_violation(
                 "I9", f"{server.id} stored entry {index} after entry {len(seen.logs) - 1}, leaving a gap"
             )
             return
@@ -186,70 +191,72 @@ class DiskWatch:
             self._suffix_dropped(server, seen, index)
         before = seen.logs[-1].term
         if term < before:
-            self._broken(
+            self._on_violation(
                 "I3", f"{server.id} stored entry {index} of term {term} after an entry of term {before}"
             )
-        if term > seen.ballot.term:
-            self._broken(
+        if term > seen.hard_state.term:
+            self._on_violation(
                 "I8",
-                f"{server.id} stored entry {index} of term {term}, but its durable state is {seen.ballot}",
+                f"{server.id} stored entry {index} of term {term}, but its durable state is {seen.hard_state}",
             )
-        if seen.role is RaftState.LEADER and term < seen.ballot.term and server.is_up:
-            self._broken(
+        if seen.role is RaftState.LEADER and term < seen.hard_state.term and server.is_up:
+            self._on_violation(
                 "I7",
                 f"{server.id} is still acting as the leader of term {term} after persisting a later term",
             )
-        if seen.role is RaftState.LEADER and term != seen.led_in and server.is_up:
-            self._broken(
-                "I2", f"{server.id} is the leader of term {seen.led_in} but appended an entry of term {term}"
+        if seen.role is RaftState.LEADER and term != seen.last_led_term and server.is_up:
+            self._on_violation(
+                "I2",
+                f"{server.id} is the leader of term {seen.last_led_term} but appended an entry of term {term}",
             )
         if before < term and index > 1 and log.type is not LogType.NOOP:
-            self._broken(
+            self._on_violation(
                 "I6", f"{server.id} stored {log!r} as the first entry of its term, which must be a no-op (§8)"
             )
         is_configuration, joined = log.type is LogType.CONFIGURATION, []
         if is_configuration:
-            joined = self._checker.member_watch.stored(server.id, seen, log, self._known.committed)
-        self.check_known(server, log, before)
+            joined = self._checker.membership.stored(server.id, seen, log, self._observed.committed)
+        self.check_log_matching(server, log, before)
         seen.disk.append(log)
         if is_configuration:
-            self._checker.timekeeper.voters_changed(server.id)
-        if any(self._known.seen(voter.id).got_snapshot for voter in joined):
-            self._checker.scout.reached("new voter had got a snapshot")
-        if index < len(self._known.committed) and self._known.committed[index].term != term:
+            self._checker.timing.voters_changed(server.id)
+        if any(self._observed.seen(voter.id).got_snapshot for voter in joined):
+            self._checker.coverage_observer.reached("new voter had got a snapshot")
+        if index < len(self._observed.committed) and self._observed.committed[index].term != term:
             # This is not a violation: the server cannot win an election, and the commit checks cover the
             # rest.
-            self._checker.scout.reached("stale entry stored at a committed index")
+            self._checker.coverage_observer.reached("stale entry stored at a committed index")
 
-    def check_known(self, server: SimServer, log: Log, before: int) -> None:
+    def check_log_matching(self, server: SimServer, log: Log, before: int) -> None:
         """Check that the index and term determine the entry and, by induction, the log before it (I3)."""
-        known = self._known.logs.get((log.index, log.term))
+        known = self._observed.logs.get((log.index, log.term))
         if known is None:
-            self._known.logs[log.index, log.term] = (log.encoded, before)
+            self._observed.logs[log.index, log.term] = (log.encoded, before)
         elif known[1] != before or known[0] != log.encoded:
-            self._broken(
+            self._on_violation(
                 "I3",
                 f"the log of {server.id} differs from another log up to entry {log.index} of term {log.term}",
             )
 
-    def _voted(self, server: str, seen: Seen, ballot: Ballot) -> None:
-        before = seen.ballot
-        if ballot.term < before.term:
-            self._broken("I7", f"{server} decreased its term from {before.term} to {ballot.term}")
-        if ballot.term == before.term and before.voted_for not in (None, ballot.voted_for):
-            self._broken(
-                "I7", f"{server} changed its vote in term {ballot.term} after voting for {before.voted_for}"
+    def _hard_state_saved(self, server: str, seen: ObservedServer, hard_state: HardState) -> None:
+        before = seen.hard_state
+        if hard_state.term < before.term:
+            self._on_violation("I7", f"{server} decreased its term from {before.term} to {hard_state.term}")
+        if hard_state.term == before.term and before.voted_for not in (None, hard_state.voted_for):
+            self._on_violation(
+                "I7",
+                f"{server} changed its vote in term {hard_state.term} after voting for {before.voted_for}",
             )
-        if ballot.voted_for is not None:
-            self._known.votes.setdefault((ballot.term, ballot.voted_for), {})[server] = None
+        if hard_state.voted_for is not None:
+            self._observed.votes.setdefault((hard_state.term, hard_state.voted_for), {})[server] = None
         if self._cluster.is_recovering:
-            self._checker.vote_watch.recovering(server, ballot)
-        is_standing = seen.role is RaftState.CANDIDATE and ballot.voted_for == server
-        if is_standing and ballot.term > before.term and self._uses_pre_votes(server):
-            self._checker.candidacies.check_was_encouraged(server, seen, ballot.term)
-        self._checker.vote_watch.saved(server, seen, ballot, self._known.committed)
-        self._checker.scout.voted(ballot, before)
-        seen.ballot = ballot
+            self._checker.votes.recovering(server, hard_state)
+        is_campaigning = seen.role is RaftState.CANDIDATE and hard_state.voted_for == server
+        if is_campaigning and hard_state.term > before.term and self._uses_pre_votes(server):
+            self._checker.candidacies.check_pre_vote_quorum(server, seen, hard_state.term)
+        self._checker.votes.saved(server, seen, hard_state, self._observed.committed)
+        self._checker.coverage_observer.voted(hard_state, before)
+        seen.hard_state = hard_state
 
     def _uses_pre_votes(self, server: str) -> bool:
         raft = self._cluster.servers[server].raft

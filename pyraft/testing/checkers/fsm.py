@@ -17,24 +17,24 @@ from ...snapshots.base import SnapshotMeta
 from ..conformance.common import describe, short
 from ..sim.disk import StoredSnapshot
 from ..sim.server import SimServer
-from .coverage import Scout
-from .state import ClusterView, DiskLog, Known, Observations
+from .coverage import CoverageObserver
+from .state import ClusterView, DiskLog, Observations, ObservedCluster
 
-_RESULTS = 4096  # FSM results to retain for comparison with futures and other servers.
+_MAX_RESULTS = 4096  # FSM results to retain for comparison with futures and other servers.
 
-_MARK = b"a snapshot from outside"
+_PLACEHOLDER = b"a snapshot from outside"
 
 
 @lru_cache(maxsize=256)
-def _field_of(instant: int) -> bytes:
+def _encode_timestamp(instant: int) -> bytes:
     """Return the encoded timestamp field that ends an entry, or ``b""`` if it decodes to another value."""
     field = timestamp_field(instant)
     return field if Log(appended_at=None, encoded=field).appended_at == instant else b""
 
 
-def _has_instant_of_its_bytes(log: Log) -> bool:
+def _timestamp_matches_encoding(log: Log) -> bool:
     """Return whether ``log.appended_at`` equals the value that other servers decode from the entry."""
-    field = _field_of(log.appended_at)
+    field = _encode_timestamp(log.appended_at)
     if field and log.encoded.endswith(log.data + field):
         return True
     return log.appended_at == decode_log(log.encoded).appended_at
@@ -43,79 +43,87 @@ def _has_instant_of_its_bytes(log: Log) -> bool:
 class _Checkers(Observations, Protocol):
     """The other checkers that this module calls."""
 
-    scout: Scout
+    coverage_observer: CoverageObserver
 
 
-class FsmWatch:
+class FsmChecker:
     """Checks how state machines apply commands and restore snapshots (I5, I9)."""
 
     def __init__(
-        self, checker: _Checkers, cluster: ClusterView, known: Known, broken: Callable[[str, str], None]
+        self,
+        checker: _Checkers,
+        cluster: ClusterView,
+        observed: ObservedCluster,
+        on_violation: Callable[[str, str], None],
     ) -> None:
         self._checker = checker
         self._cluster = cluster
-        self._known = known
-        self._broken = broken
+        self._observed = observed
+        self._on_violation = on_violation
 
     def applying(self, server: SimServer, log: Log) -> None:
         """Check that ``log`` is not reported as applied before the FSM receives it (I9)."""
         if server.raft is not None and server.raft.applied_index >= log.index:
-            self._broken("I9", f"{server.id} reported entry {log.index} as applied before applying it")
+            self._on_violation("I9", f"{server.id} reported entry {log.index} as applied before applying it")
 
     def applied(self, server: SimServer, log: Log, result: Any) -> None:
         """Check that the FSM was allowed to apply ``log`` and that ``result`` matches other servers (I5)."""
-        seen, index, committed = self._known.seen(server.id), log.index, self._known.committed
+        seen, index, committed = self._observed.seen(server.id), log.index, self._observed.committed
         if index <= seen.applied:
-            self._broken("I5", f"{server.id} applied entry {index} after entry {seen.applied}")
+            self._on_violation("I5", f"{server.id} applied entry {index} after entry {seen.applied}")
         if index > seen.applied + 1:
             for skipped in committed[seen.applied + 1 : index]:
                 if skipped.type is LogType.COMMAND:
-                    self._broken("I5", f"{server.id} applied entry {index} but skipped entry {skipped.index}")
+                    self._on_violation(
+                        "I5", f"{server.id} applied entry {index} but skipped entry {skipped.index}"
+                    )
         seen.applied = index
         if server.raft is not None:
             context = server.raft._node.context
-            seen.trial_waited = context.fsm.is_on_trial
-            seen.snapshot_waited = context.state.log.snapshot.index
+            seen.restore_was_staged = context.fsm.has_staged_restore
+            seen.pending_snapshot_index = context.state.log.snapshot.index
         seen.results[index] = result
-        if len(seen.results) > _RESULTS:
+        if len(seen.results) > _MAX_RESULTS:
             del seen.results[next(iter(seen.results))]
         if index > seen.commit:
-            self._broken("I9", f"{server.id} applied entry {index}, but its commit index is {seen.commit}")
+            self._on_violation(
+                "I9", f"{server.id} applied entry {index}, but its commit index is {seen.commit}"
+            )
         expected = committed[index] if index < len(committed) else None
         if expected is None:
-            self._broken("I5", f"{server.id} applied entry {index}, which is not committed")
+            self._on_violation("I5", f"{server.id} applied entry {index}, which is not committed")
         elif expected.encoded != log.encoded:
-            self._broken("I5", f"{server.id} applied {log!r}, but the committed entry is {expected!r}")
-        elif log._appended_at is not None and not _has_instant_of_its_bytes(log):
-            self._broken(
+            self._on_violation("I5", f"{server.id} applied {log!r}, but the committed entry is {expected!r}")
+        elif log._appended_at is not None and not _timestamp_matches_encoding(log):
+            self._on_violation(
                 "I5",
                 f"{server.id} applied entry {index} with an appended_at that differs from the replicated "
                 "value",
             )
-        self._compare_answer(server.id, log, describe(result))
-        self._checker.scout.applying(seen.commit, index)
+        self._compare_result(server.id, log, describe(result))
+        self._checker.coverage_observer.applying(seen.commit, index)
 
-    def _compare_answer(self, server: str, log: Log, answer: str) -> None:
+    def _compare_result(self, server: str, log: Log, answer: str) -> None:
         """Check that every server returns the same result for an entry (I5).
 
         This detects a snapshot that omits part of the state, which comparing snapshots cannot do.
         """
-        place = log.index, log.term
-        first, said = self._known.answers.setdefault(place, (server, answer))
-        if answer != said:
-            self._broken(
+        position = log.index, log.term
+        first, value = self._observed.results.setdefault(position, (server, answer))
+        if answer != value:
+            self._on_violation(
                 "I5",
-                f"{first} and {server} returned different results for entry {log.index}: {short(said)} and "
+                f"{first} and {server} returned different results for entry {log.index}: {short(value)} and "
                 f"{short(answer)}. Check that the snapshot contains all state that apply() uses, and that "
                 "apply() is deterministic.",
             )
-        if len(self._known.answers) > _RESULTS:
-            del self._known.answers[next(iter(self._known.answers))]
+        if len(self._observed.results) > _MAX_RESULTS:
+            del self._observed.results[next(iter(self._observed.results))]
 
     def restoring(self, server: SimServer, meta: SnapshotMeta) -> None:
         """Check that a snapshot is not reported as applied before the FSM restores it (I9)."""
         if server.raft is not None and server.raft.applied_index >= meta.index:
-            self._broken(
+            self._on_violation(
                 "I9",
                 f"{server.id} reported entry {meta.index} as applied before restoring the snapshot at "
                 "that index",
@@ -123,57 +131,59 @@ class FsmWatch:
 
     def restored(self, server: SimServer, meta: SnapshotMeta) -> None:
         """Check that a restored snapshot moves the FSM forward (I5)."""
-        seen = self._known.seen(server.id)
+        seen = self._observed.seen(server.id)
         if meta.index <= seen.applied:
-            self._broken(
+            self._on_violation(
                 "I5",
                 f"{server.id} restored a snapshot at entry {meta.index} after applying entry {seen.applied}",
             )
         seen.applied = meta.index
-        self._checker.scout.reached("FSM restored")
+        self._checker.coverage_observer.reached("FSM restored")
 
-    def tried_out(self, server: SimServer, meta: SnapshotMeta | None) -> None:
+    def restore_staged(self, server: SimServer, meta: SnapshotMeta | None) -> None:
         """Record that the FSM loaded a staged user restore, or rolled it back.
 
         For a rollback, ``meta`` is None or has the server's applied index.
         """
         if server.raft is None:
             return
-        seen = self._known.seen(server.id)
-        seen.trial_waited = False
+        seen = self._observed.seen(server.id)
+        seen.restore_was_staged = False
         seen.applied = server.raft.applied_index if meta is None else meta.index
         if seen.applied == server.raft.applied_index:
-            self._checker.scout.reached("backup taken back")
+            self._checker.coverage_observer.reached("backup taken back")
 
 
-class RestoreWatch:
+class RestoreChecker:
     """Tracks every user restore that became durable on any server."""
 
-    def __init__(self, broken: Callable[[str, str], None], written_anew: Callable[[bytes], bytes]) -> None:
+    def __init__(
+        self, on_violation: Callable[[str, str], None], reserialize: Callable[[bytes], bytes]
+    ) -> None:
         """Initialize the checker.
 
         Args:
             on_violation: Called with the ID of a violated invariant and a message.
             reserialize: Returns the snapshot that an FSM writes after restoring the given bytes.
         """
-        self._broken = broken
-        self._written_anew = written_anew
+        self._on_violation = on_violation
+        self._reserialize = reserialize
         # The log that ends with the restore's placeholder, by (index, term).
         self._logs: dict[tuple[int, int], list[Log]] = {}
         # The equivalent serializations of each restored state.
         self._states: dict[tuple[int, int], list[bytes]] = {}
 
-    def begins(self, disk: DiskLog, stored: StoredSnapshot) -> None:
+    def record_restore(self, disk: DiskLog, stored: StoredSnapshot) -> None:
         """Record that the leader with log ``disk`` stored a user restore beyond the end of that log."""
         meta = stored.meta
         if disk.first >= len(disk.logs):  # The log is empty, so no deletion will follow.
             disk.first = meta.index + 1
         for index in range(len(disk.logs), meta.index + 1):
-            disk.append(Log(index, meta.term, LogType.NOOP, _MARK))
+            disk.append(Log(index, meta.term, LogType.NOOP, _PLACEHOLDER))
         self._logs[meta.index, meta.term] = list(disk.logs)
         self._states[meta.index, meta.term] = [stored.data]
 
-    def is_one(self, index: int, term: int) -> bool:
+    def is_user_restore(self, index: int, term: int) -> bool:
         """Return whether the snapshot at this index and term is a user restore."""
         return (index, term) in self._logs
 
@@ -181,13 +191,13 @@ class RestoreWatch:
         """Return the log that ``snapshot`` represents, which is ``committed`` for an ordinary snapshot."""
         return self._logs.get((snapshot.index, snapshot.term), committed)
 
-    def behind_marks(self, disk: DiskLog, index: int) -> int:
+    def skip_placeholders(self, disk: DiskLog, index: int) -> int:
         """Return the first index at or after ``index`` that is not a placeholder."""
-        while index < len(disk.logs) and disk.logs[index].data == _MARK:
+        while index < len(disk.logs) and disk.logs[index].data == _PLACEHOLDER:
             index += 1
         return index
 
-    def kept(self, server: str, stored: StoredSnapshot) -> None:
+    def check_stored(self, server: str, stored: StoredSnapshot) -> None:
         """Check that a snapshot at the index of a user restore contains the restored state (I5).
 
         The server either received the snapshot or took its own after restoring it.
@@ -196,15 +206,15 @@ class RestoreWatch:
         forms = self._states[meta.index, meta.term]
         if stored.data not in forms and len(forms) == 1:
             with suppress(Exception):  # The user's FSM failed, so there is no second serialization.
-                forms.append(self._written_anew(forms[0]))
+                forms.append(self._reserialize(forms[0]))
         if stored.data not in forms:
-            self._broken(
+            self._on_violation(
                 "I5",
                 f"{server} stored a snapshot at entry {meta.index} that differs from the user restore at "
                 "that index",
             )
 
-    def is_stranded(self, disk: DiskLog, committed: list[Log], up_to: int | None = None) -> bool:
+    def has_uncommitted_restore(self, disk: DiskLog, committed: list[Log], up_to: int | None = None) -> bool:
         """Return whether a server's log is based on a user restore that the cluster has not committed.
 
         The server cannot undo the restore, so it stops if it learns that the cluster continued without it.
@@ -221,7 +231,7 @@ class RestoreWatch:
                 return True
         return False
 
-    def is_overtaken(self, disk: DiskLog, committed: list[Log]) -> bool:
+    def has_diverged(self, disk: DiskLog, committed: list[Log]) -> bool:
         """Return whether a server's log is based on a user restore that conflicts with committed entries."""
         for index, term in self._logs:
             if index < len(disk.logs) and disk.logs[index].term == term:

@@ -41,109 +41,119 @@ from ...futures import ApplyFuture
 from ...log import Log, LogType
 from ...raft import Raft
 from ..sim.server import SimServer
-from ..sim.tasks import Group
+from ..sim.tasks import TaskGroup
 from ..sim_kv import CommandRefused
-from .coverage import Scout
-from .fsm import RestoreWatch
+from .coverage import CoverageObserver
+from .fsm import RestoreChecker
 from .state import ClusterView, Instant, Observations
 
-_ANSWERS = (CommandFailedError, ConflictError, StateFullError)
+_FSM_ERRORS = (CommandFailedError, ConflictError, StateFullError)
 """The errors that the state machines in ``pyraft.store`` raise."""
-_SENSIBLE = (NotAppliedError, OutcomeUnknownError, RaftShutdownError, FSMFailedError, *_ANSWERS)
+_EXPECTED_COMMAND_ERRORS = (
+    NotAppliedError,
+    OutcomeUnknownError,
+    RaftShutdownError,
+    FSMFailedError,
+    *_FSM_ERRORS,
+)
 
 
-class _Timekeeper(Protocol):
+class _Timing(Protocol):
     def instant(self, server: str) -> Instant: ...
 
 
 class _Checkers(Observations, Protocol):
     """The other checkers that this module calls."""
 
-    scout: Scout
-    restores: RestoreWatch
+    coverage_observer: CoverageObserver
+    restores: RestoreChecker
 
     @property
-    def timekeeper(self) -> _Timekeeper: ...
+    def timing(self) -> _Timing: ...
 
     def check_change(self, server: str, future: Any) -> None: ...
 
     def check_snapshot(self, raft: Raft, applied: int, index: int) -> None: ...
 
 
-class _Watched:
+class _TrackedFuture:
     """A command's future, and its outcome at the time of completion."""
 
-    __slots__ = ("command", "error", "future", "is_done", "leads_in", "value")
+    __slots__ = ("command", "error", "future", "is_done", "leader_term", "value")
 
-    def __init__(self, command: bytes, future: ApplyFuture, leads_in: int) -> None:
+    def __init__(self, command: bytes, future: ApplyFuture, leader_term: int) -> None:
         """Track ``future``. The last argument is the term that its server leads, or 0 on a non-leader."""
         self.command = command
-        self.leads_in = leads_in
+        self.leader_term = leader_term
         self.future = future
         self.is_done = False
         self.error: BaseException | None = None
         self.value: Any = None
 
 
-class FutureWatch:
+class FutureChecker:
     """Checks the command futures of every running incarnation (I11)."""
 
-    def __init__(self, checker: _Checkers, cluster: ClusterView, broken: Callable[[str, str], None]) -> None:
+    def __init__(
+        self, checker: _Checkers, cluster: ClusterView, on_violation: Callable[[str, str], None]
+    ) -> None:
         self._checker = checker
         self._cluster = cluster
-        self._broken = broken
-        self._watched: dict[Group, list[_Watched]] = {}
+        self._on_violation = on_violation
+        self._tracked: dict[TaskGroup, list[_TrackedFuture]] = {}
 
-    def made(
-        self, server: SimServer, group: Group, command: bytes, future: ApplyFuture, led_in: int | None
+    def track(
+        self, server: SimServer, group: TaskGroup, command: bytes, future: ApplyFuture, led_in: int | None
     ) -> None:
         """Start tracking the future of ``command``. See ``InvariantChecker.command_submitted``."""
-        watched = _Watched(command, future, leads_in(server) if led_in is None else led_in)
-        self._watched.setdefault(group, []).append(watched)
-        future.add_done_callback(partial(self._done, server, group, watched))
+        tracked = _TrackedFuture(command, future, leader_term(server) if led_in is None else led_in)
+        self._tracked.setdefault(group, []).append(tracked)
+        future.add_done_callback(partial(self._done, server, group, tracked))
 
-    def pending(self, group: Group) -> int:
+    def pending(self, group: TaskGroup) -> int:
         """Return the number of incomplete futures of an incarnation."""
-        return sum(not watched.future.done() for watched in self._watched.get(group, ()))
+        return sum(not tracked.future.done() for tracked in self._tracked.get(group, ()))
 
-    def check(self, group: Group) -> None:
+    def check(self, group: TaskGroup) -> None:
         """Check that no completed future of an incarnation has changed its outcome."""
-        for watched in self._watched.get(group, ()):
-            if watched.is_done:
-                self._check_unchanged(watched)
+        for tracked in self._tracked.get(group, ()):
+            if tracked.is_done:
+                self._check_unchanged(tracked)
 
     def check_all(self) -> None:
         """Run ``check`` for every running incarnation."""
-        for group in self._watched:
+        for group in self._tracked:
             self.check(group)
 
-    def ended(self, group: Group) -> None:
+    def ended(self, group: TaskGroup) -> None:
         """Check the futures of a terminated incarnation once more and stop tracking them."""
         self.check(group)
-        self._watched.pop(group, None)
+        self._tracked.pop(group, None)
 
-    def _done(self, server: SimServer, group: Group, watched: _Watched, future: Future[Any]) -> None:
+    def _done(
+        self, server: SimServer, group: TaskGroup, tracked: _TrackedFuture, future: Future[Any]
+    ) -> None:
         """Check a completed future. Runs on the thread that resolved it."""
         scheduler = self._cluster.scheduler
         if group.dead:
             return
-        before, scheduler.undisturbed = scheduler.undisturbed, True
-        if watched.is_done:
-            self._broken("I11", f"the future of {watched.command!r} called its callbacks twice")
-        watched.is_done = True
-        watched.error, watched.value = _said(watched.future)
-        if watched.error is None:
-            self._check_success(server, watched)
+        before, scheduler.preemption_suspended = scheduler.preemption_suspended, True
+        if tracked.is_done:
+            self._on_violation("I11", f"the future of {tracked.command!r} called its callbacks twice")
+        tracked.is_done = True
+        tracked.error, tracked.value = _outcome(tracked.future)
+        if tracked.error is None:
+            self._check_success(server, tracked)
         else:
-            self._check_error(server, group, watched)
-        scheduler.undisturbed = before
+            self._check_error(server, group, tracked)
+        scheduler.preemption_suspended = before
 
-    def _check_success(self, server: SimServer, watched: _Watched) -> None:
+    def _check_success(self, server: SimServer, tracked: _TrackedFuture) -> None:
         checker = self._checker
-        command, index = watched.command, watched.future.index
+        command, index = tracked.command, tracked.future.index
         entry = checker.committed[index] if 0 < index < len(checker.committed) else None
         if entry is None or entry.data != command:
-            self._broken(
+            self._on_violation(
                 "I11",
                 f"{command!r} succeeded with index {index}, but the committed entry at that index is "
                 f"{entry!r}",
@@ -151,57 +161,61 @@ class FutureWatch:
             return
         results = checker.seen(server.id).results
         if index not in results:
-            self._broken(
+            self._on_violation(
                 "I11", f"{command!r} succeeded, but the FSM of {server.id} never applied entry {index}"
             )
-        elif results[index] is not watched.value:
-            said = f"{watched.value!r}, but the FSM returned {results[index]!r}"
-            self._broken("I11", f"{command!r} succeeded with {said}")
+        elif results[index] is not tracked.value:
+            value = f"{tracked.value!r}, but the FSM returned {results[index]!r}"
+            self._on_violation("I11", f"{command!r} succeeded with {value}")
 
-    def _check_error(self, server: SimServer, group: Group, watched: _Watched) -> None:
-        error = watched.error
+    def _check_error(self, server: SimServer, group: TaskGroup, tracked: _TrackedFuture) -> None:
+        error = tracked.error
         assert error is not None
-        if isinstance(error, RaftShutdownError) and error.__cause__ is None and runs(server, group):
-            self._broken(
-                "I11", f"{watched.command!r} failed with RaftShutdownError, but {server.id} is running"
+        if isinstance(error, RaftShutdownError) and error.__cause__ is None and is_running(server, group):
+            self._on_violation(
+                "I11", f"{tracked.command!r} failed with RaftShutdownError, but {server.id} is running"
             )
-        if isinstance(error, NotLeaderError) and watched.leads_in and watched.leads_in == leads_in(server):
-            self._broken(
+        if (
+            isinstance(error, NotLeaderError)
+            and tracked.leader_term
+            and tracked.leader_term == leader_term(server)
+        ):
+            self._on_violation(
                 "I11",
-                f"{watched.command!r} failed with NotLeaderError, but {server.id} was the leader of term "
-                f"{watched.leads_in} throughout",
+                f"{tracked.command!r} failed with NotLeaderError, but {server.id} was the leader of term "
+                f"{tracked.leader_term} throughout",
             )
-        if isinstance(error, RaftError) and not isinstance(error, _SENSIBLE):
-            self._broken(
-                "I11", f"the future of {watched.command!r} failed with an unexpected error: {error!r}"
+        if isinstance(error, RaftError) and not isinstance(error, _EXPECTED_COMMAND_ERRORS):
+            self._on_violation(
+                "I11", f"the future of {tracked.command!r} failed with an unexpected error: {error!r}"
             )
-        checker, index = self._checker, getattr(watched.future, "_index", 0)
-        is_committed = 0 < index < len(checker.committed) and checker.committed[index].data == watched.command
-        if is_committed and _says_not_applied(error):
-            self._broken(
+        checker, index = self._checker, getattr(tracked.future, "_index", 0)
+        is_committed = 0 < index < len(checker.committed) and checker.committed[index].data == tracked.command
+        if is_committed and _means_not_applied(error):
+            self._on_violation(
                 "I11",
-                f"{watched.command!r} was reported as not applied but is committed as entry {index}: "
+                f"{tracked.command!r} was reported as not applied but is committed as entry {index}: "
                 f"{error!r}",
             )
-        self._checker.scout.future_failed(error)
+        self._checker.coverage_observer.future_failed(error)
 
-    def _check_unchanged(self, watched: _Watched) -> None:
-        error, value = _said(watched.future)
-        if error is not watched.error or value is not watched.value:
-            before = repr(watched.error or watched.value)
-            self._broken(
+    def _check_unchanged(self, tracked: _TrackedFuture) -> None:
+        error, value = _outcome(tracked.future)
+        if error is not tracked.error or value is not tracked.value:
+            before = repr(tracked.error or tracked.value)
+            self._on_violation(
                 "I11",
-                f"the future of {watched.command!r} changed its outcome from {before} to {error or value!r}",
+                f"the future of {tracked.command!r} changed its outcome from {before} to {error or value!r}",
             )
 
 
-def runs(server: SimServer, group: Group) -> bool:
+def is_running(server: SimServer, group: TaskGroup) -> bool:
     """Return whether ``group`` is the server's current incarnation and has not shut down."""
     raft = server.raft
     return server.group is group and raft is not None and raft.state is not RaftState.SHUTDOWN
 
 
-def leads_in(server: SimServer) -> int:
+def leader_term(server: SimServer) -> int:
     """Return the term in which the server considers itself the leader, or 0 if it does not."""
     if server.raft is None or server.raft._state.role is not RaftState.LEADER:
         return 0  # The leadership object exists briefly before the role is published to callers.
@@ -209,22 +223,22 @@ def leads_in(server: SimServer) -> int:
     return leadership.term if leadership is not None and leadership.alive else 0
 
 
-def _says_not_applied(error: BaseException) -> bool:
+def _means_not_applied(error: BaseException) -> bool:
     if isinstance(error, RaftShutdownError):
         return not error.outcome_unknown
     return isinstance(error, NotAppliedError)
 
 
-def _said(future: ApplyFuture) -> tuple[BaseException | None, Any]:
+def _outcome(future: ApplyFuture) -> tuple[BaseException | None, Any]:
     error = future.exception(0)
     return error, None if error is not None else future.result(0)
 
 
-class Kind(Enum):
+class ApiCallKind(Enum):
     """The kinds of API calls other than commands."""
 
     READ = "read"
-    LOOK = "look at the state"
+    READ_STATE = "look at the state"
     VERIFY = "verify"
     CHANGE = "change"
     TRANSFER = "transfer"
@@ -233,11 +247,11 @@ class Kind(Enum):
     SNAPSHOT = "snapshot"
 
 
-_EXPECTED_RPC_ERRORS: dict[Kind, tuple[type[RaftError], ...]] = {
-    Kind.READ: (ReadTimeoutError,),
-    Kind.LOOK: (ReadTimeoutError,),
-    Kind.VERIFY: (NotLeaderError,),
-    Kind.CHANGE: (
+_EXPECTED_RPC_ERRORS: dict[ApiCallKind, tuple[type[RaftError], ...]] = {
+    ApiCallKind.READ: (ReadTimeoutError,),
+    ApiCallKind.READ_STATE: (ReadTimeoutError,),
+    ApiCallKind.VERIFY: (NotLeaderError,),
+    ApiCallKind.CHANGE: (
         ConfigError,
         NotLeaderError,
         LeadershipLostError,
@@ -245,16 +259,16 @@ _EXPECTED_RPC_ERRORS: dict[Kind, tuple[type[RaftError], ...]] = {
         LeadershipTransferInProgressError,
         QuorumLossError,
     ),
-    Kind.TRANSFER: (
+    ApiCallKind.TRANSFER: (
         TransferFailedError,
         NotLeaderError,
         NotVoterError,
         ConfigError,
         LeadershipTransferInProgressError,
     ),
-    Kind.CAMPAIGN: (NotVoterError, NotLeaderError),
-    Kind.SNAPSHOT: (NothingNewToSnapshotError, SnapshotFailedError, StorageError),
-    Kind.RESTORE: (
+    ApiCallKind.CAMPAIGN: (NotVoterError, NotLeaderError),
+    ApiCallKind.SNAPSHOT: (NothingNewToSnapshotError, SnapshotFailedError, StorageError),
+    ApiCallKind.RESTORE: (
         ConfigError,
         NotLeaderError,
         LeadershipLostError,
@@ -266,7 +280,7 @@ _EXPECTED_RPC_ERRORS: dict[Kind, tuple[type[RaftError], ...]] = {
 }
 
 
-class Asked:
+class TrackedCall:
     """An API call, and the state of the cluster when it was made.
 
     Attributes:
@@ -283,227 +297,245 @@ class Asked:
     """
 
     def __init__(
-        self, checker: _Checkers, cluster: ClusterView, server: SimServer, kind: Kind, target: str | None
+        self,
+        checker: _Checkers,
+        cluster: ClusterView,
+        server: SimServer,
+        kind: ApiCallKind,
+        target: str | None,
     ) -> None:
         seen = checker.seen(server.id)
         self.server = server
-        self.group: Group = server.group
+        self.group: TaskGroup = server.group
         self.kind = kind
         self.target = target
         self.committed = len(checker.committed) - 1
         self.applied = 0 if server.raft is None else server.raft._node.context.fsm.applied_index
-        self.led_in = seen.led_in
-        self.leads_in = leads_in(server)
-        self.leaders_term = checker.last_term
-        self.terms = {id: checker.seen(id).ballot.term for id in cluster.servers}
+        self.last_led_term = seen.last_led_term
+        self.leader_term = leader_term(server)
+        self.last_term = checker.last_term
+        self.terms = {id: checker.seen(id).hard_state.term for id in cluster.servers}
         self.voters = [voter.id for voter in seen.disk.members.voters]
-        self.is_grown_up = seen.ballot.newborn is None
-        self.at = checker.timekeeper.instant(server.id)
+        self.is_caught_up = seen.hard_state.catch_up is None
+        self.at = checker.timing.instant(server.id)
         self.is_done = False
         self.restores = 0
         self.future: Future[Any] | None = None
 
 
-class QuestionWatch:
+class ApiCallChecker:
     """Checks the API calls of every running incarnation (I11, I13)."""
 
-    def __init__(self, checker: _Checkers, cluster: ClusterView, broken: Callable[[str, str], None]) -> None:
+    def __init__(
+        self, checker: _Checkers, cluster: ClusterView, on_violation: Callable[[str, str], None]
+    ) -> None:
         self._checker = checker
         self._cluster = cluster
-        self._broken = broken
-        self._asked: dict[Group, list[Asked]] = {}
-        self._open: dict[Kind, list[Asked]] = {kind: [] for kind in Kind}  # Calls that have not completed.
+        self._on_violation = on_violation
+        self._calls: dict[TaskGroup, list[TrackedCall]] = {}
+        self._pending: dict[ApiCallKind, list[TrackedCall]] = {
+            kind: [] for kind in ApiCallKind
+        }  # Calls that have not completed.
 
-    def asking(self, server: SimServer, kind: Kind, target: str | None = None) -> Asked:
+    def prepare(self, server: SimServer, kind: ApiCallKind, target: str | None = None) -> TrackedCall:
         """Capture the state of the cluster just before an application calls ``server``."""
-        asked = Asked(self._checker, self._cluster, server, kind, target)
-        if kind is Kind.CHANGE and any(one.group is asked.group for one in self._open[kind]):
-            self._checker.scout.reached("two changes at once")
-        return asked
+        call = TrackedCall(self._checker, self._cluster, server, kind, target)
+        if kind is ApiCallKind.CHANGE and any(one.group is call.group for one in self._pending[kind]):
+            self._checker.coverage_observer.reached("two changes at once")
+        return call
 
-    def asked(self, asked: Asked, future: Future[Any]) -> None:
+    def track(self, call: TrackedCall, future: Future[Any]) -> None:
         """Start tracking the future that the call returned."""
-        asked.future = future
-        self._open[asked.kind].append(asked)
-        self._asked.setdefault(asked.group, []).append(asked)
-        future.add_done_callback(partial(self._done, asked))
+        call.future = future
+        self._pending[call.kind].append(call)
+        self._calls.setdefault(call.group, []).append(call)
+        future.add_done_callback(partial(self._done, call))
 
-    def transfers(self, group: Group) -> list[Asked]:
+    def transfers(self, group: TaskGroup) -> list[TrackedCall]:
         """Return the pending leadership transfers of an incarnation."""
-        return [asked for asked in self._open[Kind.TRANSFER] if asked.group is group]
+        return [call for call in self._pending[ApiCallKind.TRANSFER] if call.group is group]
 
-    def pending(self, group: Group) -> int:
+    def pending(self, group: TaskGroup) -> int:
         """Return the number of incomplete futures of an incarnation."""
-        return sum(one.future is not None and not one.future.done() for one in self._asked.get(group, ()))
+        return sum(one.future is not None and not one.future.done() for one in self._calls.get(group, ()))
 
-    def open(self, group: Group) -> list[str]:
+    def pending_kinds(self, group: TaskGroup) -> list[str]:
         """Return the kind of each pending call of an incarnation."""
-        asked = self._asked.get(group, ())
-        return [one.kind.value for one in asked if one.future is not None and not one.is_done]
+        call = self._calls.get(group, ())
+        return [one.kind.value for one in call if one.future is not None and not one.is_done]
 
-    def is_open(self, kind: Kind) -> bool:
+    def is_pending(self, kind: ApiCallKind) -> bool:
         """Return whether a call of this kind is pending on any server."""
-        return bool(self._open[kind])
+        return bool(self._pending[kind])
 
-    def ended(self, group: Group) -> None:
+    def ended(self, group: TaskGroup) -> None:
         """Stop tracking the calls of a terminated incarnation."""
-        self._asked.pop(group, None)
-        self._open = {
-            kind: [one for one in some if one.group is not group] for kind, some in self._open.items()
+        self._calls.pop(group, None)
+        self._pending = {
+            kind: [one for one in some if one.group is not group] for kind, some in self._pending.items()
         }
 
-    def _done(self, asked: Asked, future: Future[Any]) -> None:
+    def _done(self, call: TrackedCall, future: Future[Any]) -> None:
         """Check a completed call. Runs on the thread that resolved its future."""
         scheduler = self._cluster.scheduler
-        if asked.group.dead:
+        if call.group.dead:
             return
-        before, scheduler.undisturbed = scheduler.undisturbed, True
-        what = f"{asked.kind.value} call on {asked.server.id}"
-        if asked.is_done:
-            self._broken("I11", f"the future of a {what} called its callbacks twice")
-        asked.is_done = True
+        before, scheduler.preemption_suspended = scheduler.preemption_suspended, True
+        description = f"{call.kind.value} call on {call.server.id}"
+        if call.is_done:
+            self._on_violation("I11", f"the future of a {description} called its callbacks twice")
+        call.is_done = True
         with suppress(ValueError):  # The incarnation has terminated.
-            self._open[asked.kind].remove(asked)
+            self._pending[call.kind].remove(call)
         error = future.exception(0)
         checker = self._checker
-        asked.restores = checker.seen(asked.server.id).restores
+        call.restores = checker.seen(call.server.id).restores
         if error is not None:
-            if not isinstance(error, (*_EXPECTED_RPC_ERRORS[asked.kind], RaftShutdownError)):
-                self._broken("I11", f"a {what} failed with an unexpected error: {error!r}")
+            if not isinstance(error, (*_EXPECTED_RPC_ERRORS[call.kind], RaftShutdownError)):
+                self._on_violation("I11", f"a {description} failed with an unexpected error: {error!r}")
             if (
                 isinstance(error, RaftShutdownError)
                 and error.__cause__ is None
-                and runs(asked.server, asked.group)
+                and is_running(call.server, call.group)
             ):
-                self._broken("I11", f"a {what} failed with RaftShutdownError, but the server is running")
-            self._check_reason(checker, asked, error)
-            checker.scout.question_failed(asked.kind.value, error)
+                self._on_violation(
+                    "I11", f"a {description} failed with RaftShutdownError, but the server is running"
+                )
+            self._check_reason(checker, call, error)
+            checker.coverage_observer.api_call_failed(call.kind.value, error)
         else:
-            self._check_success(checker, asked, future.result(0))
-        scheduler.undisturbed = before
+            self._check_success(checker, call, future.result(0))
+        scheduler.preemption_suspended = before
 
-    def _check_reason(self, checker: _Checkers, asked: Asked, error: BaseException) -> None:
+    def _check_reason(self, checker: _Checkers, call: TrackedCall, error: BaseException) -> None:
         """Check that the error does not contradict the server's own state (I11)."""
-        id, what = asked.server.id, f"{asked.kind.value} call on {asked.server.id}"
+        id, description = call.server.id, f"{call.kind.value} call on {call.server.id}"
         if (
-            isinstance(error, NotLeaderError) and asked.kind is not Kind.RESTORE
+            isinstance(error, NotLeaderError) and call.kind is not ApiCallKind.RESTORE
         ):  # A restore can fail this way before the leader steps down.
-            term = asked.leads_in
-            if term and leads_in(asked.server) == term:
-                self._broken(
+            term = call.leader_term
+            if term and leader_term(call.server) == term:
+                self._on_violation(
                     "I11",
-                    f"a {what} failed with NotLeaderError, but the server was the leader of term {term} "
+                    f"a {description} failed with NotLeaderError, but the server was the leader of term {term} "
                     "throughout",
                 )
-        index = getattr(asked.future, "_index", 0)
-        if asked.kind is Kind.CHANGE and index and isinstance(error, NotAppliedError | ConfigError):
-            self._broken("I11", f"a {what} was rejected but is in the log as entry {index}: {error!r}")
-        if asked.kind is Kind.CAMPAIGN and isinstance(error, NotVoterError):
+        index = getattr(call.future, "_index", 0)
+        if call.kind is ApiCallKind.CHANGE and index and isinstance(error, NotAppliedError | ConfigError):
+            self._on_violation(
+                "I11", f"a {description} was rejected but is in the log as entry {index}: {error!r}"
+            )
+        if call.kind is ApiCallKind.CAMPAIGN and isinstance(error, NotVoterError):
             seen = checker.seen(id)
-            if id in asked.voters and seen.disk.members.is_voter(id) and asked.is_grown_up:
-                self._broken("I11", f"a {what} failed with NotVoterError, but the server is a voter: {error}")
+            if id in call.voters and seen.disk.members.is_voter(id) and call.is_caught_up:
+                self._on_violation(
+                    "I11", f"a {description} failed with NotVoterError, but the server is a voter: {error}"
+                )
 
-    def _check_success(self, checker: _Checkers, asked: Asked, value: Any) -> None:
-        match asked.kind:
-            case Kind.READ:
-                self._check_read(checker, asked, value)
-            case Kind.LOOK:
-                checker.scout.reached(
+    def _check_success(self, checker: _Checkers, call: TrackedCall, value: Any) -> None:
+        match call.kind:
+            case ApiCallKind.READ:
+                self._check_read(checker, call, value)
+            case ApiCallKind.READ_STATE:
+                checker.coverage_observer.reached(
                     "state read between two commands"
                 )  # The linearizability check verifies the result.
-            case Kind.VERIFY:
-                self._check_verified(checker, asked)
-            case Kind.TRANSFER:
-                self._check_transfer(checker, asked)
-            case Kind.CHANGE:
-                checker.check_change(asked.server.id, asked.future)
+            case ApiCallKind.VERIFY:
+                self._check_verified(checker, call)
+            case ApiCallKind.TRANSFER:
+                self._check_transfer(checker, call)
+            case ApiCallKind.CHANGE:
+                checker.check_change(call.server.id, call.future)
                 # No new entry proves that the server is the leader.
-                if getattr(asked.future, "index", 0) <= asked.committed:
-                    self._check_verified(checker, asked)
-                checker.scout.reached("change succeeded")
-            case Kind.CAMPAIGN:
-                checker.scout.reached("campaign asked for")
-            case Kind.SNAPSHOT:
-                checker.check_snapshot(asked.server.raft, asked.applied, value.index)
-            case Kind.RESTORE:
-                if checker.restores.is_stranded(checker.seen(asked.server.id).disk, checker.committed):
-                    self._broken(
+                if getattr(call.future, "index", 0) <= call.committed:
+                    self._check_verified(checker, call)
+                checker.coverage_observer.reached("change succeeded")
+            case ApiCallKind.CAMPAIGN:
+                checker.coverage_observer.reached("campaign asked for")
+            case ApiCallKind.SNAPSHOT:
+                checker.check_snapshot(call.server.raft, call.applied, value.index)
+            case ApiCallKind.RESTORE:
+                if checker.restores.has_uncommitted_restore(
+                    checker.seen(call.server.id).disk, checker.committed
+                ):
+                    self._on_violation(
                         "I11",
-                        f"a {asked.kind.value} call on {asked.server.id} succeeded, but the restore is not "
+                        f"a {call.kind.value} call on {call.server.id} succeeded, but the restore is not "
                         "committed",
                     )
-                checker.scout.reached("state restored from outside")
+                checker.coverage_observer.reached("state restored from outside")
 
-    def _check_read(self, checker: _Checkers, asked: Asked, index: int) -> None:
+    def _check_read(self, checker: _Checkers, call: TrackedCall, index: int) -> None:
         """Check that the read index covers all entries committed before the call and has been applied (I13)."""
-        id, seen = asked.server.id, checker.seen(asked.server.id)
-        if index < asked.committed:
-            self._broken(
+        id, seen = call.server.id, checker.seen(call.server.id)
+        if index < call.committed:
+            self._on_violation(
                 "I13",
-                f"{id} returned read index {index}, but entry {asked.committed} was committed before the "
-                "call",
+                f"{id} returned read index {index}, but entry {call.committed} was committed before the call",
             )
         if index >= len(checker.committed):
-            self._broken("I13", f"{id} returned read index {index}, which is not committed")
-        raft = asked.server.raft
+            self._on_violation("I13", f"{id} returned read index {index}, which is not committed")
+        raft = call.server.raft
         applied = 0 if raft is None else raft.applied_index  # The FSM may not have restored the snapshot yet.
-        if checker.restores.is_stranded(seen.disk, checker.committed, applied):
-            self._broken("I13", f"{id} allowed a read from a user restore that is not committed")
+        if checker.restores.has_uncommitted_restore(seen.disk, checker.committed, applied):
+            self._on_violation("I13", f"{id} allowed a read from a user restore that is not committed")
         # On any other thread, the read may have been decided before the FSM's latest command.
         is_fsm = self._cluster.scheduler.current.name.endswith("-fsm")
-        if is_fsm and (seen.trial_waited or seen.snapshot_waited > applied):
-            self._broken(
+        if is_fsm and (seen.restore_was_staged or seen.pending_snapshot_index > applied):
+            self._on_violation(
                 "I13", f"{id} allowed a read although its FSM was already due to restore another state"
             )
         for log in checker.committed[seen.applied + 1 : index + 1]:
             if log.type is LogType.COMMAND:
-                self._broken(
+                self._on_violation(
                     "I13", f"{id} returned read index {index}, but its FSM has not applied entry {log.index}"
                 )
                 break
         if seen.role is RaftState.LEADER:
-            checker.scout.reached("read on a leader")
+            checker.coverage_observer.reached("read on a leader")
         elif seen.disk.members.is_voter(id):
-            checker.scout.reached("read on a follower")
+            checker.coverage_observer.reached("read on a follower")
         else:
-            checker.scout.reached("read on a server without a vote")
-        if checker.last_term > asked.leaders_term:
-            checker.scout.reached("read through an election")
+            checker.coverage_observer.reached("read on a server without a vote")
+        if checker.last_term > call.last_term:
+            checker.coverage_observer.reached("read through an election")
 
-    def _check_verified(self, checker: _Checkers, asked: Asked) -> None:
+    def _check_verified(self, checker: _Checkers, call: TrackedCall) -> None:
         """Check that a quorum had not moved past the leader's term at some point after the call (I13).
 
         Terms only increase, so it is enough to check the time of the call.
         """
-        seen = checker.seen(asked.server.id)
-        term = seen.led_in
+        seen = checker.seen(call.server.id)
+        term = seen.last_led_term
         now = [voter.id for voter in seen.disk.members.voters]
-        for voters in (asked.voters, now):
-            if 2 * sum(asked.terms.get(voter, 0) <= term for voter in voters) > len(voters):
-                checker.scout.reached("leadership verified")
+        for voters in (call.voters, now):
+            if 2 * sum(call.terms.get(voter, 0) <= term for voter in voters) > len(voters):
+                checker.coverage_observer.reached("leadership verified")
                 return
-        self._broken(
+        self._on_violation(
             "I13",
-            f"{asked.server.id} was confirmed as the leader of term {term}, but no majority of {now} was "
-            f"still in that term at the time of the call: {asked.terms}",
+            f"{call.server.id} was confirmed as the leader of term {term}, but no majority of {now} was "
+            f"still in that term at the time of the call: {call.terms}",
         )
 
-    def _check_transfer(self, checker: _Checkers, asked: Asked) -> None:
+    def _check_transfer(self, checker: _Checkers, call: TrackedCall) -> None:
         """Check that the target of a successful transfer became the leader of a later term."""
-        id = asked.server.id
-        later = [checker.leader_of(term) for term in range(asked.led_in + 1, checker.last_term + 1)]
+        id = call.server.id
+        later = [
+            checker.leader_in_term(term) for term in range(call.last_led_term + 1, checker.last_term + 1)
+        ]
         if not any(
-            leader is not None and leader in (asked.target or leader,) and leader != id for leader in later
+            leader is not None and leader in (call.target or leader,) and leader != id for leader in later
         ):
-            self._broken(
+            self._on_violation(
                 "transfer",
-                f"{id} reported a successful leadership transfer to {asked.target or 'another server'}, but "
+                f"{id} reported a successful leadership transfer to {call.target or 'another server'}, but "
                 f"the later leaders were {later}",
             )
-        checker.scout.reached("transfer succeeded")
+        checker.coverage_observer.reached("transfer succeeded")
 
 
-class Outcome:
+class CommandOutcome:
     """The outcome of one command.
 
     Attributes:

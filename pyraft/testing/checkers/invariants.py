@@ -46,7 +46,7 @@ from math import inf
 from typing import Any, TypeVar, TypeVarTuple
 
 from ...configuration import Configuration
-from ...core.rules.election import Ballot
+from ...core.rules.election import HardState
 from ...core.state.node_state import NodeState, RaftState
 from ...errors import EnqueueTimeoutError
 from ...futures import ApplyFuture
@@ -55,60 +55,66 @@ from ...messages import AnyRequest, AnyResponse
 from ...raft import Raft
 from ...snapshots.base import SnapshotMeta
 from ..sim.disk import StoredSnapshot, Transaction
-from ..sim.line_preemption import unseen
+from ..sim.line_preemption import untraced
 from ..sim.server import SimServer
-from ..sim.tasks import Group
+from ..sim.tasks import TaskGroup
 from ..sim.violation import Violation as Violation
-from .coverage import Coverage, Scout
-from .disk import DiskWatch
-from .election import Candidacies, OfficeWatch, VoteWatch
-from .fsm import FsmWatch, RestoreWatch
-from .futures import FutureWatch, Kind, Outcome, QuestionWatch
-from .membership import MemberWatch, Roster, StrangerWatch
-from .messages import MessageWatch
-from .shutdown import Ends
-from .state import ClusterView, Known, Seen, SnapshotWatch
-from .timing import Timekeeper
+from .coverage import Coverage, CoverageObserver
+from .disk import DiskChecker
+from .election import CandidacyChecker, ElectionChecker, VoteChecker
+from .fsm import FsmChecker, RestoreChecker
+from .futures import ApiCallChecker, ApiCallKind, CommandOutcome, FutureChecker
+from .membership import ForeignLogChecker, MembershipChecker, VoterSets
+from .messages import MessageChecker
+from .shutdown import ShutdownChecker
+from .state import ClusterView, ObservedCluster, ObservedServer, SnapshotChecker
+from .timing import TimingChecker
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
 
-_WAKES_WITHIN = 0.5  # Virtual seconds from the completion of a future until its waiter runs.
+_WAKE_TIMEOUT = 0.5  # Virtual seconds from the completion of a future until its waiter runs.
 
 
-def _undisturbed(method: Callable[[Judge, T, *Args], None]) -> Callable[[Judge, T, *Args], None]:
+def _atomic(
+    method: Callable[[InvariantChecker, T, *Args], None],
+) -> Callable[[InvariantChecker, T, *Args], None]:
     """Make an observer method atomic, even if the simulation preempts threads between lines.
 
     Events from a server with a foreign log go to ``ForeignLogChecker`` instead, because the other invariants
     apply only to the cluster's own log. Both this decorator and that checker identify events by method name.
     """
-    about_all = method.__name__ in ("renewed", "disk_wiped", "answered")
-    untraced = unseen(method)
+    applies_to_foreign = method.__name__ in ("renewed", "disk_wiped", "answered")
+    untraced_method = untraced(method)
 
     @wraps(method)
-    def call(checker: Judge, whom: T, /, *args: *Args) -> None:
-        if checker.strangers.here and not about_all and checker.strangers.is_one(_name_of(whom)):
-            checker.strangers.look(method.__name__, (whom, *args), checker.known.logs)
+    def call(checker: InvariantChecker, whom: T, /, *args: *Args) -> None:
+        if (
+            checker.foreign_logs.shared_prefix
+            and not applies_to_foreign
+            and checker.foreign_logs.is_foreign(_server_id(whom))
+        ):
+            checker.foreign_logs.check_event(method.__name__, (whom, *args), checker.observed.logs)
             return
         scheduler = checker._cluster.scheduler
-        before, scheduler.undisturbed = scheduler.undisturbed, True
+        before, scheduler.preemption_suspended = scheduler.preemption_suspended, True
         try:
             if scheduler.lines is None:
                 method(checker, whom, *args)
             else:
-                untraced(checker, whom, *args)
+                untraced_method(checker, whom, *args)
         finally:
-            scheduler.undisturbed = before
+            scheduler.preemption_suspended = before
 
     return call
 
 
-def _name_of(server: object) -> str:
+def _server_id(server: object) -> str:
     """Return the server ID for a ``SimServer``, a server ID or an address."""
     return server.split(":")[0] if isinstance(server, str) else getattr(server, "id", "")
 
 
-class Judge:
+class InvariantChecker:
     """The observer that dispatches simulation events to the checkers. A violation stops the simulation.
 
     Attributes:
@@ -123,84 +129,86 @@ class Judge:
 
     def __init__(self, cluster: ClusterView) -> None:
         self._cluster = cluster
-        self.known = known = Known()
-        self.calm_since = inf
-        self.scout = Scout(self, cluster)
-        self.futures = FutureWatch(self, cluster, self.broken)
-        self.questions = QuestionWatch(self, cluster, self.broken)
-        self.timekeeper = Timekeeper(self, cluster, self.broken)
-        self.vote_watch = VoteWatch(self.broken)
-        self.candidacies = Candidacies(self.broken)
-        self.snapshot_watch = SnapshotWatch(self.broken)
-        self.restores = RestoreWatch(self.broken, cluster.written_anew)
-        self._member_watch: MemberWatch | None = None
-        self.strangers = StrangerWatch(self.broken, self.scout.reached)
-        self.roster = Roster(cluster, known.servers, lambda: self.member_watch)
-        self.offices = OfficeWatch(self, cluster, known, self.broken)
-        self.disks = DiskWatch(self, cluster, known, self.broken)
-        self.messages = MessageWatch(self, cluster, known, self.broken)
-        self.machines = FsmWatch(self, cluster, known, self.broken)
-        self.ends = Ends(self, cluster, known, self.broken)
+        self.observed = observed = ObservedCluster()
+        self.healthy_since = inf
+        self.coverage_observer = CoverageObserver(self, cluster)
+        self.futures = FutureChecker(self, cluster, self.violate)
+        self.api_calls = ApiCallChecker(self, cluster, self.violate)
+        self.timing = TimingChecker(self, cluster, self.violate)
+        self.votes = VoteChecker(self.violate)
+        self.candidacies = CandidacyChecker(self.violate)
+        self.snapshots = SnapshotChecker(self.violate)
+        self.restores = RestoreChecker(self.violate, cluster.written_anew)
+        self._membership: MembershipChecker | None = None
+        self.foreign_logs = ForeignLogChecker(self.violate, self.coverage_observer.reached)
+        self.voter_sets = VoterSets(cluster, observed.servers, lambda: self.membership)
+        self.elections = ElectionChecker(self, cluster, observed, self.violate)
+        self.disks = DiskChecker(self, cluster, observed, self.violate)
+        self.messages = MessageChecker(self, cluster, observed, self.violate)
+        self.fsms = FsmChecker(self, cluster, observed, self.violate)
+        self.shutdowns = ShutdownChecker(self, cluster, observed, self.violate)
 
     @property
     def committed(self) -> list[Log]:
         """The committed entries, by index. The first entry committed at an index is kept."""
-        return self.known.committed
+        return self.observed.committed
 
     @property
     def last_term(self) -> int:
         """The latest term that had a leader."""
-        return self.known.last_term
+        return self.observed.last_term
 
     @property
     def coverage(self) -> Coverage:
         """The number of times that each situation was reached."""
-        return self.scout.coverage
+        return self.coverage_observer.coverage
 
-    def seen(self, server: str) -> Seen:
+    def seen(self, server: str) -> ObservedServer:
         """Return the observed state of a server."""
-        return self.known.seen(server)
+        return self.observed.seen(server)
 
     # -- membership --------------------------------------------------------------------------------
 
     @property
     def members(self) -> Configuration:
         """The latest committed configuration, or the bootstrap configuration if none is committed."""
-        return self.member_watch.members
+        return self.membership.members
 
     @property
-    def member_watch(self) -> MemberWatch:
+    def membership(self) -> MembershipChecker:
         """The membership checker, created on first use."""
-        if self._member_watch is None:
-            self._member_watch = MemberWatch(self._cluster.configuration, self.broken, self.scout.reached)
-        return self._member_watch
+        if self._membership is None:
+            self._membership = MembershipChecker(
+                self._cluster.configuration, self.violate, self.coverage_observer.reached
+            )
+        return self._membership
 
-    def leader_of(self, term: int) -> str | None:
+    def leader_in_term(self, term: int) -> str | None:
         """Return the ID of the leader of ``term``, or None if the term had no leader."""
-        return self.known.leaders.get(term)
+        return self.observed.leaders.get(term)
 
     def check_change(self, server: str, future: Any) -> None:
         """Check that the configuration of a successful membership change is committed (I11)."""
-        if future.index not in self.member_watch.before:
-            self.broken(
+        if future.index not in self.membership.previous_index:
+            self.violate(
                 "I11",
                 f"{server} reported that configuration {future.index} is in effect, but it is not committed",
             )
 
-    def check_follows(self, change: int, upon: int) -> None:
+    def check_prev_index(self, change: int, prev_index: int) -> None:
         """Check that the conditional change at index ``change`` directly follows its ``prev_index`` (I10)."""
-        before = self.member_watch.before[change]
-        if before != upon:
-            self.broken(
+        before = self.membership.previous_index[change]
+        if before != prev_index:
+            self.violate(
                 "I10",
-                f"membership change {change} required configuration {upon}, but configuration {before} "
+                f"membership change {change} required configuration {prev_index}, but configuration {before} "
                 "was in effect",
             )
 
     def check_snapshot(self, raft: Raft, applied: int, index: int) -> None:
         """Check that a requested snapshot covers everything applied before the request (I5)."""
         if index < applied:
-            self.broken(
+            self.violate(
                 "I5",
                 f"{raft} had applied entry {applied} when a snapshot was requested, but the snapshot "
                 f"ends at {index}",
@@ -208,57 +216,59 @@ class Judge:
 
     # -- server lifecycle --------------------------------------------------------------------------
 
-    @_undisturbed
+    @_atomic
     def starting(self, server: SimServer) -> None:
         """Record that a new incarnation of the server is starting."""
-        self.known.seen(server.id).begin()
-        self.timekeeper.sign_of_life(server.id)
+        self.observed.seen(server.id).reset_volatile_state()
+        self.timing.reset_election_timer(server.id)
 
-    @_undisturbed
+    @_atomic
     def started(self, server: SimServer, raft: Raft) -> None:
         """Check the state that the server loaded from its disk."""
-        self.ends.check_started(server, raft)
+        self.shutdowns.check_started(server, raft)
 
-    def watch(self, server: SimServer, group: Group, raft: Raft) -> None:
+    def watch(self, server: SimServer, group: TaskGroup, raft: Raft) -> None:
         """Observe an incarnation's published state at every point where one of its threads can be preempted."""
         state: NodeState = raft._state
         role: RaftState | None = None
-        ballot: Ballot | None = None
+        hard_state: HardState | None = None
         commit = 0
 
         def look() -> None:
-            nonlocal role, ballot, commit
-            if state.commit_index != commit or state.role is not role or state.ballot is not ballot:
-                commit, role, ballot = state.commit_index, state.role, state.ballot
-                self._published(server, raft, role, ballot, commit)
+            nonlocal role, hard_state, commit
+            if state.commit_index != commit or state.role is not role or state.hard_state is not hard_state:
+                commit, role, hard_state = state.commit_index, state.role, state.hard_state
+                self._published(server, raft, role, hard_state, commit)
 
         group.watch = look
 
-    @_undisturbed
-    def _published(self, server: SimServer, raft: Raft, role: RaftState, ballot: Ballot, commit: int) -> None:
-        self.offices.published(server, raft, role, ballot, commit)
+    @_atomic
+    def _published(
+        self, server: SimServer, raft: Raft, role: RaftState, hard_state: HardState, commit: int
+    ) -> None:
+        self.elections.published(server, raft, role, hard_state, commit)
 
-    @_undisturbed
+    @_atomic
     def crashing(self, server: SimServer) -> None:
         """Run the final checks for an incarnation that is about to crash."""
-        self.ends.check_failure(server)
+        self.shutdowns.check_failure(server)
         self.futures.ended(server.group)
-        self.questions.ended(server.group)
-        self.scout.crashing(server, self.known.seen(server.id))
-        self.timekeeper.died(server)
+        self.api_calls.ended(server.group)
+        self.coverage_observer.crashing(server, self.observed.seen(server.id))
+        self.timing.died(server)
 
     def stopping(self, server: SimServer) -> None:
         """Record that an incarnation is about to shut down gracefully."""
-        self.scout.stopping(self.known.seen(server.id), self.futures.pending(server.group))
+        self.coverage_observer.stopping(self.observed.seen(server.id), self.futures.pending(server.group))
 
-    def damaged(self, server: str) -> None:
+    def disk_corrupted(self, server: str) -> None:
         """Record that a fault corrupted a record on the server's disk."""
-        self.known.seen(server).is_damaged = True
+        self.observed.seen(server).is_corrupt = True
 
-    def holds_its_past(self, server: SimServer) -> bool:
+    def has_intact_state(self, server: SimServer) -> bool:
         """Return whether the server's durable state is intact, or it has caught up after losing its disk."""
-        seen = self.known.seen(server.id)
-        return not seen.is_damaged and seen.ballot.newborn is None and seen.ballot.term > 0
+        seen = self.observed.seen(server.id)
+        return not seen.is_corrupt and seen.hard_state.catch_up is None and seen.hard_state.term > 0
 
     def is_lost(self, server: SimServer) -> bool:
         """Return whether the server has lost durable state or depends on an uncommitted user restore.
@@ -266,106 +276,115 @@ class Judge:
         With one such voter out of three, the cluster needs both other voters, so the simulated operator must
         not risk another disk.
         """
-        seen = self.known.seen(server.id)
-        newborn = seen.ballot.newborn
-        is_wiped = not seen.ballot.term and len(seen.former.logs) > 1
-        has_no_past = is_wiped or (newborn is not None and not newborn.has_joined)
-        return seen.is_damaged or has_no_past or self.restores.is_stranded(seen.disk, self.known.committed)
+        seen = self.observed.seen(server.id)
+        catch_up = seen.hard_state.catch_up
+        is_wiped = not seen.hard_state.term and len(seen.former_disk.logs) > 1
+        has_lost_state = is_wiped or (catch_up is not None and not catch_up.is_joining)
+        return (
+            seen.is_corrupt
+            or has_lost_state
+            or self.restores.has_uncommitted_restore(seen.disk, self.observed.committed)
+        )
 
-    def may_lose_one(self) -> bool:
+    def can_lose_disk(self) -> bool:
         """Return whether a disk can safely be lost: no server is lost and no user restore is in flight."""
         is_any_lost = any(self.is_lost(server) for server in self._cluster.servers.values())
-        return not is_any_lost and not self.questions.is_open(Kind.RESTORE)
+        return not is_any_lost and not self.api_calls.is_pending(ApiCallKind.RESTORE)
 
-    @_undisturbed
+    @_atomic
     def disk_wiped(self, server: str) -> None:
         """Record that a server's disk was erased. Its former entries still count toward past quorums."""
-        former = self.known.seen(server).disk
-        self.known.servers[server] = Seen()
-        self.known.servers[server].former = former
-        self.scout.reached("disk wiped")
+        former = self.observed.seen(server).disk
+        self.observed.servers[server] = ObservedServer()
+        self.observed.servers[server].former_disk = former
+        self.coverage_observer.reached("disk wiped")
 
-    @_undisturbed
+    @_atomic
     def renewed(self, server: str) -> None:
         """Record that a non-member received an empty disk. Its former entries no longer count."""
-        self.strangers.leaves(server)
-        self.known.servers[server] = Seen()
-        self.known.servers[server].came_at = len(self.known.committed) - 1
-        self.scout.reached("removed server renewed")
+        self.foreign_logs.remove(server)
+        self.observed.servers[server] = ObservedServer()
+        self.observed.servers[server].renewed_at_index = len(self.observed.committed) - 1
+        self.coverage_observer.reached("removed server renewed")
 
-    @_undisturbed
+    @_atomic
     def recovering(self, server: SimServer, configuration: Configuration) -> None:
         """Record a disaster recovery from ``server``, whose entire log counts as committed from now on.
 
         All other servers are permanently lost. The survivor must hold every entry that was committed before.
         """
-        seen = self.known.seen(server.id)
+        seen = self.observed.seen(server.id)
         logs, last = seen.logs, len(seen.logs) - 1
-        for log in self.known.committed:
+        for log in self.observed.committed:
             if log.index > last or logs[log.index].term != log.term:
-                self.broken(
+                self.violate(
                     "I4", f"{server.id} has the longest log but is missing committed entry {log.index}"
                 )
-        for log in logs[len(self.known.committed) :]:
-            self.offices.is_committed(server.id, log, seen.ballot.term)
-        self.member_watch.recovered(configuration, last)
-        self.snapshot_watch.recovered(last, configuration)
-        seen.disk.go_by(configuration, last)
+        for log in logs[len(self.observed.committed) :]:
+            self.elections.record_committed(server.id, log, seen.hard_state.term)
+        self.membership.recovered(configuration, last)
+        self.snapshots.recovered(last, configuration)
+        seen.disk.adopt_configuration(configuration, last)
         # The terms and votes of the lost servers can no longer affect the cluster.
-        self.known.begin_terms()
+        self.observed.reset_terms()
 
     # -- disks, state machines and messages --------------------------------------------------------
 
-    @_undisturbed
+    @_atomic
     def disk_changed(self, server: str, transaction: Transaction) -> None:
         """Check a durable change to a server's log or hard state (I2, I3, I7, I9)."""
         self.disks.changed(server, transaction)
 
-    @_undisturbed
+    @_atomic
     def snapshot_kept(self, server: str, stored: StoredSnapshot) -> None:
         """Check a snapshot that has become durable (I5, I9)."""
         self.disks.snapshot_kept(server, stored)
 
-    @_undisturbed
+    @_atomic
     def applying(self, server: SimServer, log: Log) -> None:
         """Check that ``log`` is not reported as applied before the FSM receives it (I9)."""
-        self.machines.applying(server, log)
+        self.fsms.applying(server, log)
 
-    @_undisturbed
+    @_atomic
     def applied(self, server: SimServer, log: Log, result: Any) -> None:
         """Check that the FSM was allowed to apply ``log`` and that ``result`` matches other servers (I5)."""
-        self.machines.applied(server, log, result)
+        self.fsms.applied(server, log, result)
 
-    @_undisturbed
+    @_atomic
     def restoring(self, server: SimServer, meta: SnapshotMeta) -> None:
         """Check that a snapshot is not reported as applied before the FSM restores it (I9)."""
-        self.machines.restoring(server, meta)
+        self.fsms.restoring(server, meta)
 
-    @_undisturbed
+    @_atomic
     def restored(self, server: SimServer, meta: SnapshotMeta) -> None:
         """Check a snapshot that the FSM has restored (I5)."""
-        self.machines.restored(server, meta)
+        self.fsms.restored(server, meta)
 
-    @_undisturbed
-    def tried_out(self, server: SimServer, meta: SnapshotMeta | None) -> None:
+    @_atomic
+    def restore_staged(self, server: SimServer, meta: SnapshotMeta | None) -> None:
         """Record that the FSM loaded a staged user restore, or rolled it back."""
-        self.machines.tried_out(server, meta)
+        self.fsms.restore_staged(server, meta)
 
-    @_undisturbed
+    @_atomic
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
         """Check an outgoing request (I1, I2, I3, I6, I8)."""
         self.messages.request_sent(src, dst, request)
 
-    @_undisturbed
+    @_atomic
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
         """Check that everything a response acknowledges is durable (I8)."""
         self.messages.response_sent(src, dst, request, response)
 
     # -- callers -----------------------------------------------------------------------------------
 
-    @_undisturbed
-    def asked(
-        self, server: SimServer, group: Group, command: bytes, future: ApplyFuture, led_in: int | None = None
+    @_atomic
+    def command_submitted(
+        self,
+        server: SimServer,
+        group: TaskGroup,
+        command: bytes,
+        future: ApplyFuture,
+        led_in: int | None = None,
     ) -> None:
         """Start tracking the future that ``apply`` returned for ``command``.
 
@@ -373,40 +392,41 @@ class Judge:
             led_in: The result of ``leader_term`` before the call. Pass it if the server may be elected during
                 the call.
         """
-        self.futures.made(server, group, command, future, led_in)
+        self.futures.track(server, group, command, future, led_in)
 
-    @_undisturbed
-    def woken(self, server: SimServer, outcome: Outcome, waited_since: float) -> None:
+    @_atomic
+    def woken(self, server: SimServer, outcome: CommandOutcome, waited_since: float) -> None:
         """Check that a waiting caller was woken promptly after its future completed (I11)."""
         done_at = outcome.answered_at
         if not done_at:
             return
-        if self.timekeeper.could_act_for(server.id, max(done_at, waited_since)) > _WAKES_WITHIN:
-            self.broken(
+        if self.timing.could_act_for(server.id, max(done_at, waited_since)) > _WAKE_TIMEOUT:
+            self.violate(
                 "I11",
                 f"the caller waiting for {outcome.command!r} on {server.id} was not woken when the future "
                 f"completed at {done_at:.6f}",
             )
 
-    @_undisturbed
-    def answered(self, outcome: Outcome) -> None:
+    @_atomic
+    def answered(self, outcome: CommandOutcome) -> None:
         """Check that a client's command did not time out on a healthy cluster (I14)."""
-        if outcome.in_haste or outcome.asked_at < self.calm_since:
+        if outcome.in_haste or outcome.asked_at < self.healthy_since:
             return
         if type(outcome.error) in (TimeoutError, EnqueueTimeoutError):
-            self.broken("I14", f"{outcome.command!r} timed out on a healthy cluster: {outcome.error}")
+            self.violate("I14", f"{outcome.command!r} timed out on a healthy cluster: {outcome.error}")
 
     def not_applied(self, command: bytes) -> None:
         """Record that a command was reported as not applied. Commands are unique, so it must never commit."""
-        self.known.refused[command] = None
-        if command in self.known.places:
-            self.broken(
-                "I11", f"{command!r} was rejected but is committed as entry {self.known.places[command]}"
+        self.observed.rejected[command] = None
+        if command in self.observed.command_indexes:
+            self.violate(
+                "I11",
+                f"{command!r} was rejected but is committed as entry {self.observed.command_indexes[command]}",
             )
 
     def in_doubt(self, command: bytes) -> None:
         """Record that a command's outcome was reported as unknown."""
-        self.known.open[command] = None
+        self.observed.in_doubt[command] = None
 
     def logged_error(
         self, text: str, stuck_thread: str | None = None, unknown_leader: tuple[str, str] | None = None
@@ -418,11 +438,11 @@ class Judge:
             unknown_leader: The ids of a server and of the leader that it rejected as a non-member.
         """
         if not (
-            self.strangers.expects(text)
+            self.foreign_logs.expects(text)
             or (unknown_leader is not None and self._is_about_unknown_leader(*unknown_leader))
             or (stuck_thread is not None and self._is_about_held_thread(stuck_thread))
         ):
-            self.broken("log", f"unexpected error in the log: {text}")
+            self.violate("log", f"unexpected error in the log: {text}")
 
     def _is_about_held_thread(self, name: str) -> bool:
         """Return whether a fault is delaying the named thread, which can outlast the shutdown timeout."""
@@ -437,6 +457,6 @@ class Judge:
         """
         return self.seen(server).disk.members.find(leader) is None
 
-    def broken(self, invariant: str, what: str) -> None:
+    def violate(self, invariant: str, description: str) -> None:
         """Report a violated invariant and stop the simulation."""
-        self._cluster.scheduler.fail(Violation(invariant, what))
+        self._cluster.scheduler.fail(Violation(invariant, description))

@@ -242,12 +242,12 @@ def check_histories(history: Sequence[Operation], restores: Sequence[Restored]) 
     for operation in history:
         by_key.setdefault(operation.key, []).append(operation)
     for key, operations in by_key.items():
-        found = _check_beginning([*operations, *(one.operation(str(key)) for one in restores)])
+        found = _check_prefix([*operations, *(one.operation(str(key)) for one in restores)])
         if found is not None:
             raise Violation("linearizability", str(found))
 
 
-def _check_beginning(operations: list[Operation]) -> NotLinearizable | None:
+def _check_prefix(operations: list[Operation]) -> NotLinearizable | None:
     try:
         return check_linearizable(operations, KvModel(), budget=1_000_000)
     except Undecided:
@@ -258,7 +258,7 @@ def _check_beginning(operations: list[Operation]) -> NotLinearizable | None:
         ended = [operation for operation in begun if operation.returned <= until]
         writes = [op for op in begun if op.returned > until and op.input[0] != "get"]
         unknown = [replace(op, output=None, returned=inf) for op in writes]
-        return _check_beginning([*ended, *unknown])
+        return _check_prefix([*ended, *unknown])
 
 
 class Restored(NamedTuple):

@@ -9,8 +9,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ...configuration import Configuration, Server, Suffrage, decode_configuration
-from ...core.rules.log_checksum import decode_lineage
-from ...core.state.foreign_logs import ADVICE
+from ...core.rules.log_checksum import decode_checksums
+from ...core.state.foreign_logs import FOREIGN_LOG_ADVICE
 from ...core.state.node_state import RaftState
 from ...errors import CorruptStoreError
 from ...log import Log, LogType
@@ -25,10 +25,10 @@ from ...messages import (
 )
 from ..sim.disk import Transaction
 from ..sim.server import SimServer
-from .state import ClusterView, Seen
+from .state import ClusterView, ObservedServer
 
 
-class MemberWatch:
+class MembershipChecker:
     """Tracks the committed configuration and checks every membership change (I10).
 
     Attributes:
@@ -38,17 +38,17 @@ class MemberWatch:
     """
 
     def __init__(
-        self, members: Configuration, broken: Callable[[str, str], None], reached: Callable[[str], None]
+        self, members: Configuration, on_violation: Callable[[str, str], None], reached: Callable[[str], None]
     ) -> None:
         """Start from the bootstrap configuration ``members``."""
         self.members = members
         self.index = 0
-        self._broken = broken
+        self._on_violation = on_violation
         self._reached = reached
-        self.before: dict[int, int] = {}
-        self._gone: dict[str, None] = {}  # Servers that were removed and have not been added again.
+        self.previous_index: dict[int, int] = {}
+        self._removed: dict[str, None] = {}  # Servers that were removed and have not been added again.
 
-    def stored(self, server: str, seen: Seen, log: Log, committed: list[Log]) -> list[Server]:
+    def stored(self, server: str, seen: ObservedServer, log: Log, committed: list[Log]) -> list[Server]:
         """Check a configuration entry that ``server`` is storing, and return the voters that it adds.
 
         The previous configuration must be committed, a leader must already have committed an entry of its own
@@ -56,15 +56,15 @@ class MemberWatch:
         """
         for index in range(len(seen.logs) - 1, len(committed) - 1, -1):
             if seen.logs[index].type is LogType.CONFIGURATION:
-                self._broken(
+                self._on_violation(
                     "I10",
                     f"{server} stored configuration {log.index} before configuration {index} was committed",
                 )
-        if seen.role is RaftState.LEADER and seen.logs[seen.commit].term != seen.led_in:
-            self._broken(
+        if seen.role is RaftState.LEADER and seen.logs[seen.commit].term != seen.last_led_term:
+            self._on_violation(
                 "I10",
                 f"{server} proposed configuration {log.index} before committing an entry of its term "
-                f"{seen.led_in}",
+                f"{seen.last_led_term}",
             )
         try:
             after = decode_configuration(log.data)
@@ -75,16 +75,16 @@ class MemberWatch:
         left = [voter for voter in before.voters if not after.is_voter(voter.id)]
         if before.servers and len(joined) + len(left) > 1:
             changed = ", ".join(voter.id for voter in (*joined, *left))
-            self._broken(
+            self._on_violation(
                 "I10",
                 f"{server} stored configuration {log.index}, which changes several voters at once: {changed}",
             )
         return joined
 
-    def stands(self, server: str, seen: Seen, configuration: Configuration) -> None:
+    def check_campaign(self, server: str, seen: ObservedServer, configuration: Configuration) -> None:
         """Check that a new candidate or leader uses the latest configuration in its log (I10)."""
         if configuration != seen.disk.members:
-            self._broken(
+            self._on_violation(
                 "I10",
                 f"{server} is using {configuration}, but the latest configuration in its log is "
                 f"{seen.disk.members} at entry {seen.disk.members_index}",
@@ -108,18 +108,18 @@ class MemberWatch:
         except CorruptStoreError:
             return
         before, is_first = self.members, not self.index
-        self.before[log.index] = self.index
+        self.previous_index[log.index] = self.index
         self.members, self.index = after, log.index
         if not is_first:
             self._reached("configuration changed")
-            self._tell(leader, before, after)
+            self._count_change(leader, before, after)
 
-    def _tell(self, leader: str, before: Configuration, after: Configuration) -> None:
+    def _count_change(self, leader: str, before: Configuration, after: Configuration) -> None:
         """Count the kind of membership change for coverage."""
         for server in before.servers:
             now = after.find(server.id)
             if now is None:
-                self._gone[server.id] = None
+                self._removed[server.id] = None
                 self._reached("leader removed itself" if server.id == leader else "server removed")
             elif now.address != server.address:
                 self._reached("address changed")
@@ -130,8 +130,8 @@ class MemberWatch:
         for server in after.servers:
             if before.find(server.id) is None:
                 self._reached("server added")
-                if server.id in self._gone:
-                    del self._gone[server.id]
+                if server.id in self._removed:
+                    del self._removed[server.id]
                     self._reached("removed server added again")
         voters = len(after.voters)
         self._reached("even number of voters" if voters % 2 == 0 else "odd number of voters")
@@ -139,46 +139,46 @@ class MemberWatch:
             self._reached("one voter left")
 
 
-class StrangerWatch:
+class ForeignLogChecker:
     """Checks that a server with a foreign log never exchanges entries or votes with the cluster (I15).
 
     Attributes:
         shared_prefix: For each server with a foreign log, the last index that it shares with the cluster.
     """
 
-    def __init__(self, broken: Callable[[str, str], None], reached: Callable[[str], None]) -> None:
-        self._broken = broken
+    def __init__(self, on_violation: Callable[[str, str], None], reached: Callable[[str], None]) -> None:
+        self._on_violation = on_violation
         self._reached = reached
-        self.here: dict[str, int] = {}
+        self.shared_prefix: dict[str, int] = {}
         self._agreed: set[tuple[str, str, int]] = set()
         """The (follower, leader, term) triples for which an entry in the shared prefix was accepted."""
-        self._were_there = False
+        self._has_seen_foreign_log = False
 
-    def comes(self, server: str, same: int = 0) -> None:
+    def add(self, server: str, same: int = 0) -> None:
         """Record that ``server`` now has a foreign log, whose first ``same`` entries match the cluster's."""
-        self.here[server] = same
-        self._were_there = True
+        self.shared_prefix[server] = same
+        self._has_seen_foreign_log = True
 
-    def leaves(self, server: str) -> None:
+    def remove(self, server: str) -> None:
         """Record that the disk of ``server`` was erased."""
-        self.here.pop(server, None)
+        self.shared_prefix.pop(server, None)
 
-    def is_one(self, server: str) -> bool:
-        return server in self.here
+    def is_foreign(self, server: str) -> bool:
+        return server in self.shared_prefix
 
     def expects(self, error: str) -> bool:
         """Return whether a logged error is explained by a foreign log."""
-        return self._were_there and ADVICE in error
+        return self._has_seen_foreign_log and FOREIGN_LOG_ADVICE in error
 
-    def look(
-        self, what: str, args: tuple[Any, ...], known: Mapping[tuple[int, int], tuple[bytes, int]]
+    def check_event(
+        self, description: str, args: tuple[Any, ...], known: Mapping[tuple[int, int], tuple[bytes, int]]
     ) -> None:
         """Check an event from a server with a foreign log, identified by its ``InvariantChecker`` method
         name.
         """
-        if what == "disk_changed":
+        if description == "disk_changed":
             self._disk_changed(args[0], args[1], known)
-        elif what == "response_sent":
+        elif description == "response_sent":
             self.response_sent(*args)
 
     def _disk_changed(
@@ -187,24 +187,26 @@ class StrangerWatch:
         """Check that the server stores no entry from the cluster's log."""
         for log in transaction.logs:
             if _is_known(log, known):
-                self._broken("I15", f"{server} has a foreign log but stored the cluster's entry {log!r}")
+                self._on_violation(
+                    "I15", f"{server} has a foreign log but stored the cluster's entry {log!r}"
+                )
 
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
         """Check that no entries, snapshots or votes are accepted between a foreign server and the cluster."""
-        if not self.here:
+        if not self.shared_prefix:
             return
         src, dst = src.split(":")[0], dst.split(":")[0]
-        if self.is_one(src) == self.is_one(dst):
+        if self.is_foreign(src) == self.is_foreign(dst):
             return
         if isinstance(response, AppendEntriesResponse | InstallSnapshotResponse):
             self._reached("another log refused" if response.foreign else "another log asked")
             if response.success and not self._may_agree(src, dst, request):
-                self._broken(
+                self._on_violation(
                     "I15",
                     f"{src} accepted {request} from {dst}, although their logs are foreign to each other",
                 )
         elif isinstance(response, RequestVoteResponse | RequestPreVoteResponse) and response.granted:
-            self._broken("I15", f"{src} voted for {dst}, although their logs are foreign to each other")
+            self._on_violation("I15", f"{src} voted for {dst}, although their logs are foreign to each other")
 
     def _may_agree(self, src: str, dst: str, request: AnyRequest) -> bool:
         """Return whether ``request`` refers only to the shared prefix, so its receiver cannot detect a
@@ -213,22 +215,22 @@ class StrangerWatch:
         if not isinstance(request, AppendEntriesRequest):
             return False
         pair = (src, dst, request.term)
-        same = max(self.here.get(src, 0), self.here.get(dst, 0))
+        same = max(self.shared_prefix.get(src, 0), self.shared_prefix.get(dst, 0))
         if request.is_heartbeat:
-            return pair in self._agreed or 0 < _last_mark(request) <= same
+            return pair in self._agreed or 0 < _last_checkpoint(request) <= same
         if request.prev_log_entry + len(request.entries) > same:
             return False
         self._agreed.add(pair)
         return True
 
 
-def _last_mark(heartbeat: AppendEntriesRequest) -> int:
+def _last_checkpoint(heartbeat: AppendEntriesRequest) -> int:
     """Return the highest index among a heartbeat's log checkpoints, or 0 if it has none.
 
     The checkpoints describe the leader's log at the time of its first heartbeat.
     """
-    lineage = decode_lineage(heartbeat.lineage)
-    return 0 if lineage is None else max((mark.entry for mark in lineage.marks), default=0)
+    lineage = decode_checksums(heartbeat.lineage)
+    return 0 if lineage is None else max((mark.entry for mark in lineage.checkpoints), default=0)
 
 
 def _is_known(log: Log, known: Mapping[tuple[int, int], tuple[bytes, int]]) -> bool:
@@ -236,42 +238,44 @@ def _is_known(log: Log, known: Mapping[tuple[int, int], tuple[bytes, int]]) -> b
     return found is not None and found[0] == log.encoded
 
 
-class Roster:
+class VoterSets:
     """Queries over the committed configuration and the configurations in every server's log."""
 
     def __init__(
-        self, cluster: ClusterView, seen: Mapping[str, Seen], watch: Callable[[], MemberWatch]
+        self, cluster: ClusterView, seen: Mapping[str, ObservedServer], watch: Callable[[], MembershipChecker]
     ) -> None:
         self._cluster = cluster
         self._seen = seen
-        self._watch = watch
+        self._membership = watch
 
     @property
     def members(self) -> Configuration:
         """The latest committed configuration, or the bootstrap configuration if none is committed."""
-        return self._watch().members
+        return self._membership().members
 
     def member_servers(self) -> list[SimServer]:
         """Return the servers in the latest committed configuration."""
         return [server for server in self._cluster.servers.values() if self.members.find(server.id)]
 
-    def is_counted_on(self, id: str) -> bool:
+    def is_in_any_configuration(self, id: str) -> bool:
         """Return whether the server is in the committed configuration or in the latest one of any log."""
         logs = [self._seen[other].disk for other in self._seen]
         return self.members.find(id) is not None or any(log.members.find(id) is not None for log in logs)
 
-    def sought_at(self, id: str, address: str) -> str:
+    def expected_address(self, id: str, address: str) -> str:
         """Return the address at which other servers expect the server, or ``address`` if none lists it.
 
         If configurations disagree, the voter with the most up-to-date log takes precedence, because it can
         win an election regardless of what the others do.
         """
-        logs = {other: seen.disk for other, seen in self._seen.items() if seen.ballot.newborn is None}
+        logs = {other: seen.disk for other, seen in self._seen.items() if seen.hard_state.catch_up is None}
         voters = [log for other, log in logs.items() if log.members.is_voter(other)]
         winner = max(voters, key=lambda log: (log.logs[-1].term, len(log.logs)), default=None)
         configurations = [] if winner is None else [winner.members]
         configurations.append(self.members)
-        configurations += [log.members for log in logs.values() if log.members_index > self._watch().index]
+        configurations += [
+            log.members for log in logs.values() if log.members_index > self._membership().index
+        ]
         found = [configuration.find(id) for configuration in configurations]
         return next((server.address for server in found if server is not None), address)
 
@@ -288,12 +292,12 @@ class Roster:
             return False
         logs = {other: self._seen[other].disk for other in self._seen if other != id}
         return not any(
-            self._may_stand(other)
-            and (log.members_index < self._watch().index or log.members.find(id) is not None)
+            self._may_campaign(other)
+            and (log.members_index < self._membership().index or log.members.find(id) is not None)
             for other, log in logs.items()
         )
 
-    def _may_stand(self, id: str) -> bool:
+    def _may_campaign(self, id: str) -> bool:
         """Return whether the server may campaign according to its own log.
 
         A demoted voter may campaign until it knows that its demotion is committed (§4.2.2).
@@ -306,4 +310,4 @@ class Roster:
         raft = server.raft
         if raft is None or not server.is_up or raft.state is not RaftState.SHUTDOWN:
             return False
-        return raft.failure is None and not self.is_counted_on(server.id)
+        return raft.failure is None and not self.is_in_any_configuration(server.id)

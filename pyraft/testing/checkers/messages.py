@@ -21,105 +21,115 @@ from ...messages import (
     TimeoutNowResponse,
 )
 from ..sim.server import SimServer
-from .coverage import Scout
-from .disk import DiskWatch
-from .election import Candidacies, Refusals, VoteWatch
-from .membership import StrangerWatch
-from .state import ClusterView, Known, Observations, Seen
-from .timing import Timekeeper
+from .coverage import CoverageObserver
+from .disk import DiskChecker
+from .election import CandidacyChecker, VoteChecker, VoteResponseLog
+from .membership import ForeignLogChecker
+from .state import ClusterView, Observations, ObservedCluster, ObservedServer
+from .timing import TimingChecker
 
 
 class _Checkers(Observations, Protocol):
     """The other checkers that this module calls."""
 
-    scout: Scout
-    strangers: StrangerWatch
-    timekeeper: Timekeeper
-    vote_watch: VoteWatch
-    candidacies: Candidacies
-    disks: DiskWatch
+    coverage_observer: CoverageObserver
+    foreign_logs: ForeignLogChecker
+    timing: TimingChecker
+    votes: VoteChecker
+    candidacies: CandidacyChecker
+    disks: DiskChecker
 
 
-class MessageWatch:
+class MessageChecker:
     """Checks every request and response when it is sent (I1 to I3, I6 and I8 to I10)."""
 
     def __init__(
-        self, checker: _Checkers, cluster: ClusterView, known: Known, broken: Callable[[str, str], None]
+        self,
+        checker: _Checkers,
+        cluster: ClusterView,
+        observed: ObservedCluster,
+        on_violation: Callable[[str, str], None],
     ) -> None:
         self._checker = checker
         self._cluster = cluster
-        self._known = known
-        self._broken = broken
-        self.refusals = Refusals()
+        self._observed = observed
+        self._on_violation = on_violation
+        self.vote_responses = VoteResponseLog()
 
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
         """Check an outgoing request (I1, I2, I3, I6, I8)."""
-        server = self._at(src)
-        seen = self._known.seen(server.id)
+        server = self._server_at(src)
+        seen = self._observed.seen(server.id)
         if isinstance(request, AppendEntriesRequest):
             self._entries_sent(server, seen, request)
         elif isinstance(request, InstallSnapshotRequest):
-            if self._known.leaders.get(request.term) != server.id:
-                self._broken(
+            if self._observed.leaders.get(request.term) != server.id:
+                self._on_violation(
                     "I1",
                     f"{server.id} sent a snapshot in term {request.term} but is not the leader of that term",
                 )
         elif isinstance(request, RequestVoteRequest):
-            ballot = seen.ballot
-            if ballot.term < request.term or (ballot.term == request.term and ballot.voted_for != server.id):
-                self._broken(
+            hard_state = seen.hard_state
+            if hard_state.term < request.term or (
+                hard_state.term == request.term and hard_state.voted_for != server.id
+            ):
+                self._on_violation(
                     "I8",
-                    f"{server.id} requested votes in term {request.term}, but its durable state is {ballot}",
+                    f"{server.id} requested votes in term {request.term}, but its durable state is {hard_state}",
                 )
             self._checker.candidacies.check_request(server.id, request)
-        self._checker.scout.request_sent(src, dst, seen, request)
+        self._checker.coverage_observer.request_sent(src, dst, seen, request)
         peer = self._cluster.servers.get(dst.split(":")[0])
         if peer is not None:  # An operator may have configured a wrong address.
-            self._checker.timekeeper.request_sent(server, peer, request)
+            self._checker.timing.request_sent(server, peer, request)
             if isinstance(request, AppendEntriesRequest):
                 self._check_match(server, peer.id, request)
-        self._checker.timekeeper.tick()
+        self._checker.timing.tick()
 
     def _check_match(self, server: SimServer, peer: str, request: AppendEntriesRequest) -> None:
         """Check that the entry at a peer's match index is, or was, on that peer's disk (I6)."""
         session = server.sessions.get(peer)
-        reign, held = self._known.reigns.get(request.term), self._known.seen(peer)
-        if session is None or reign is None or held.ballot.term > request.term:
+        observed_term, held = self._observed.terms.get(request.term), self._observed.seen(peer)
+        if session is None or observed_term is None or held.hard_state.term > request.term:
             return
         index = session.match_index
         if held.disk.snapshot is not None and index <= held.disk.snapshot.index:
             return
-        for logs in (held.disk.logs, held.former.logs):
-            if index < len(logs) and (not index or reign.holds(index, logs[index].term)):
+        for logs in (held.disk.logs, held.former_disk.logs):
+            if index < len(logs) and (not index or observed_term.holds(index, logs[index].term)):
                 return
-        self._broken(
+        self._on_violation(
             "I6",
             f"{server.id} has match index {index} for {peer}, whose durable log ends at {len(held.logs) - 1}",
         )
 
-    def _entries_sent(self, server: SimServer, seen: Seen, request: AppendEntriesRequest) -> None:
+    def _entries_sent(self, server: SimServer, seen: ObservedServer, request: AppendEntriesRequest) -> None:
         term, prev, before, entries = (
             request.term,
             request.prev_log_entry,
             request.prev_log_term,
             request.entries,
         )
-        reign = self._known.reigns.get(term)
-        if reign is None or reign.leader != server.id:
-            self._broken("I1", f"{server.id} sent entries in term {term} but is not the leader of that term")
+        observed_term = self._observed.terms.get(term)
+        if observed_term is None or observed_term.leader != server.id:
+            self._on_violation(
+                "I1", f"{server.id} sent entries in term {term} but is not the leader of that term"
+            )
             return
         last, last_term = prev + len(entries), entries[-1].term if entries else before
-        if (prev and not reign.holds(prev, before)) or (last and not reign.holds(last, last_term)):
-            self._broken(
+        if (prev and not observed_term.holds(prev, before)) or (
+            last and not observed_term.holds(last, last_term)
+        ):
+            self._on_violation(
                 "I2", f"{server.id} sent entries {prev}..{last}, which are not in its log for term {term}"
             )
         for index, log in enumerate(entries, prev + 1):
             if log.index != index:
-                self._broken("I9", f"{server.id} sent entry {log.index} in place of entry {index}")
-            self._checker.disks.check_known(server, log, before)
+                self._on_violation("I9", f"{server.id} sent entry {log.index} in place of entry {index}")
+            self._checker.disks.check_log_matching(server, log, before)
             before = log.term
         if request.leader_commit_index > min(seen.commit, last):
-            self._broken(
+            self._on_violation(
                 "I6",
                 f"{server.id} sent commit index {request.leader_commit_index} with entries up to {last}, "
                 f"while its own commit index is {seen.commit}",
@@ -127,94 +137,99 @@ class MessageWatch:
 
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
         """Check that everything a response acknowledges is durable (I8)."""
-        self._checker.strangers.response_sent(src, dst, request, response)
-        server = self._at(src)
-        seen = self._known.seen(server.id)
-        self._checker.scout.response_sent(src, dst, seen, request, response)
+        self._checker.foreign_logs.response_sent(src, dst, request, response)
+        server = self._server_at(src)
+        seen = self._observed.seen(server.id)
+        self._checker.coverage_observer.response_sent(src, dst, seen, request, response)
         if isinstance(response, RequestVoteResponse) and isinstance(request, RequestVoteRequest):
-            candidate, ballot = request.header.id, seen.ballot
-            holds = ballot.term == request.term and ballot.voted_for == candidate
+            candidate, hard_state = request.header.id, seen.hard_state
+            holds = hard_state.term == request.term and hard_state.voted_for == candidate
             # The response may be sent late, after the voter has moved to a later term.
-            if response.granted and not holds and ballot.term <= request.term:
-                self._broken(
+            if response.granted and not holds and hard_state.term <= request.term:
+                self._on_violation(
                     "I8",
                     f"{server.id} granted {candidate} a vote in term {request.term}, but its durable state "
-                    f"is {ballot}",
+                    f"is {hard_state}",
                 )
-            if response.granted and seen.role is RaftState.LEADER and seen.led_in >= request.term:
-                self._broken(
-                    "I8", f"{server.id} voted for {candidate} while it was the leader of term {seen.led_in}"
+            if response.granted and seen.role is RaftState.LEADER and seen.last_led_term >= request.term:
+                self._on_violation(
+                    "I8",
+                    f"{server.id} voted for {candidate} while it was the leader of term {seen.last_led_term}",
                 )
-        self._vote_answered(server, seen, request, response)
+        self._check_vote_response(server, seen, request, response)
         if isinstance(request, TimeoutNowRequest) and isinstance(response, TimeoutNowResponse):
-            term = seen.ballot.term
-            self._checker.candidacies.ordered(server.id, term + 1)
+            term = seen.hard_state.term
+            self._checker.candidacies.timeout_now_received(server.id, term + 1)
             if request.term < term:
-                self._broken(
+                self._on_violation(
                     "office",
                     f"{server.id} accepted a TimeoutNow request from term {request.term} in term {term}",
                 )
         if isinstance(response, AppendEntriesResponse) and isinstance(request, AppendEntriesRequest):
-            self.refusals.heard_leader(self._cluster.now, server.id, request.header.id)
-            if response.term > seen.ballot.term:
-                self._broken(
+            self.vote_responses.record_leader_contact(self._cluster.now, server.id, request.header.id)
+            if response.term > seen.hard_state.term:
+                self._on_violation(
                     "I8",
-                    f"{server.id} responded in term {response.term}, but its durable state is {seen.ballot}",
+                    f"{server.id} responded in term {response.term}, but its durable state is {seen.hard_state}",
                 )
             if response.success:
                 self._acknowledged(server, seen, request, response)
         if isinstance(response, InstallSnapshotResponse) and isinstance(request, InstallSnapshotRequest):
             if response.success:  # A rejected snapshot may also be durable, but the log is not based on it.
-                self._checker.disks.may_stand_on_snapshot(server, seen, request.last_log_index)
+                self._checker.disks.detect_snapshot_install(server, seen, request.last_log_index)
             holds = seen.holds(request.last_log_index, request.last_log_term)
-            if response.success and not holds and seen.ballot.term <= request.term:
-                self._broken(
+            if response.success and not holds and seen.hard_state.term <= request.term:
+                self._on_violation(
                     "I8",
                     f"{server.id} acknowledged the snapshot at entry {request.last_log_index}, which is not "
                     "durable",
                 )
-        self._checker.timekeeper.response_sent(server.id, dst.split(":")[0], request, response)
+        self._checker.timing.response_sent(server.id, dst.split(":")[0], request, response)
 
-    def _vote_answered(
-        self, server: SimServer, seen: Seen, request: AnyRequest, response: AnyResponse
+    def _check_vote_response(
+        self, server: SimServer, seen: ObservedServer, request: AnyRequest, response: AnyResponse
     ) -> None:
         if not isinstance(request, RequestVoteRequest | RequestPreVoteRequest):
             return
         if isinstance(response, RequestVoteResponse | RequestPreVoteResponse):
-            self.refusals.answered(self._cluster.now, server.id, seen, request, response)
+            self.vote_responses.record_response(self._cluster.now, server.id, seen, request, response)
         if isinstance(response, RequestVoteResponse | RequestPreVoteResponse) and response.granted:
-            is_over = request.term in self._known.reigns or request.term < seen.ballot.term
-            self._checker.vote_watch.granted(server.id, seen, request, is_over)
+            is_over = request.term in self._observed.terms or request.term < seen.hard_state.term
+            self._checker.votes.granted(server.id, seen, request, is_over)
             if isinstance(request, RequestPreVoteRequest):
                 self._checker.candidacies.pre_vote_granted(server.id, request.header.id, request.term)
 
     def _acknowledged(
-        self, server: SimServer, seen: Seen, request: AppendEntriesRequest, response: AppendEntriesResponse
+        self,
+        server: SimServer,
+        seen: ObservedServer,
+        request: AppendEntriesRequest,
+        response: AppendEntriesResponse,
     ) -> None:
         if response.term != request.term:
-            self._broken(
+            self._on_violation(
                 "I8", f"{server.id} accepted a request from term {request.term} in term {response.term}"
             )
         last, entries = request.prev_log_entry + len(request.entries), request.entries
         last_term = entries[-1].term if entries else request.prev_log_term
         holds = last < len(seen.logs) and (not last or seen.logs[last].term == last_term)
-        if not holds and seen.ballot.term <= request.term:
-            self._broken(
+        if not holds and seen.hard_state.term <= request.term:
+            self._on_violation(
                 "I8",
                 f"{server.id} acknowledged entry {last} of term {last_term}, but its durable log ends at "
                 f"{len(seen.logs) - 1} with terms {[log.term for log in seen.logs[-3:]]}",
             )
         if not request.is_heartbeat and server.raft is not None:  # The main thread sends this response.
-            goes_by = server.raft._state.configurations.latest_index
-            if goes_by != seen.disk.members_index:
-                self._broken(
+            in_use = server.raft._state.configurations.latest_index
+            if in_use != seen.disk.members_index:
+                self._on_violation(
                     "I10",
-                    f"{server.id} is using configuration {goes_by}, but the latest configuration in its log "
+                    f"{server.id} is using configuration {in_use}, but the latest configuration in its log "
                     f"is {seen.disk.members_index}",
                 )
         if entries:
             seen.acked = max(seen.acked, (request.term, last))
             seen.stored_unacked = False
 
-    def _at(self, address: str) -> SimServer:
+    def _server_at(self, address: str) -> SimServer:
         return self._cluster.servers[address.split(":")[0]]

@@ -11,46 +11,50 @@ from ...errors import CorruptStoreError, FSMFailedError, NodeFailedError, Storag
 from ...raft import Raft
 from ..sim.scheduler import Scheduler
 from ..sim.server import SimServer
-from ..sim.tasks import Group, Killed, SimTask
+from ..sim.tasks import Killed, SimTask, TaskGroup
 from ..sim.violation import Violation
-from .coverage import Scout
-from .futures import FutureWatch, QuestionWatch
-from .state import ClusterView, Known, Observations
+from .coverage import CoverageObserver
+from .futures import ApiCallChecker, FutureChecker
+from .state import ClusterView, Observations, ObservedCluster
 
-_ENDS_WITHIN = 0.05  # Virtual seconds.
-_HELD_AT_MOST = 60.0  # Virtual seconds by which repeatedly delayed threads may outlive their server.
+_EXIT_TIMEOUT = 0.05  # Virtual seconds.
+_MAX_EXIT_DELAY = 60.0  # Virtual seconds by which repeatedly delayed threads may outlive their server.
 
 
 class _Checkers(Observations, Protocol):
     """The other checkers that this module calls."""
 
-    scout: Scout
-    futures: FutureWatch
-    questions: QuestionWatch
+    coverage_observer: CoverageObserver
+    futures: FutureChecker
+    api_calls: ApiCallChecker
 
 
-class Ends:
+class ShutdownChecker:
     """Checks that an incarnation starts correctly, stops only for a valid reason and leaks nothing (I12)."""
 
     def __init__(
-        self, checker: _Checkers, cluster: ClusterView, known: Known, broken: Callable[[str, str], None]
+        self,
+        checker: _Checkers,
+        cluster: ClusterView,
+        observed: ObservedCluster,
+        on_violation: Callable[[str, str], None],
     ) -> None:
         self._checker = checker
         self._cluster = cluster
-        self._known = known
-        self._broken = broken
+        self._observed = observed
+        self._on_violation = on_violation
 
     def check_failure(self, server: SimServer) -> None:
         """Check that an injected fault explains why the server stopped itself, if it did."""
         failure = server.raft.failure if server.raft is not None else None
         if failure is None:
             return
-        seen = self._known.seen(server.id)
-        self._checker.scout.stopped_by_itself(failure, seen.gave_up_stranded)
+        seen = self._observed.seen(server.id)
+        self._checker.coverage_observer.stopped_by_itself(failure, seen.stopped_diverged)
         if isinstance(failure, FSMFailedError):
             return
         if isinstance(failure, CorruptStoreError):
-            if seen.is_damaged or seen.gave_up_stranded:
+            if seen.is_corrupt or seen.stopped_diverged:
                 return
         elif isinstance(failure, StorageError):
             return
@@ -58,7 +62,7 @@ class Ends:
         violation.__cause__ = failure
         self._cluster.scheduler.fail(violation)
 
-    def check_refusal(self, server: SimServer, error: Exception) -> None:
+    def check_start_failure(self, server: SimServer, error: Exception) -> None:
         """Check that a disk or FSM fault explains why the server failed to start. A crash alone does not."""
         if isinstance(error, FSMFailedError) or self._checker.is_lost(server):
             return
@@ -71,17 +75,17 @@ class Ends:
 
         An older snapshot is allowed if the disk is corrupt or the log continues in a later term.
         """
-        seen, stands_on = self._known.seen(server.id), raft._state.log.snapshot.index
+        seen, base_index = self._observed.seen(server.id), raft._state.log.snapshot.index
         newest = seen.disk.snapshot
-        if newest is None or seen.is_damaged or newest.term < seen.logs[-1].term:
+        if newest is None or seen.is_corrupt or newest.term < seen.logs[-1].term:
             return
-        if newest.index > stands_on:
-            self._broken(
+        if newest.index > base_index:
+            self._on_violation(
                 "start",
-                f"{server.id} has a snapshot at entry {newest.index} but started from entry {stands_on}",
+                f"{server.id} has a snapshot at entry {newest.index} but started from entry {base_index}",
             )
 
-    def check_stopped(self, server: SimServer, group: Group) -> None:
+    def check_stopped(self, server: SimServer, group: TaskGroup) -> None:
         """Check that an incarnation left no threads or pending futures after its shutdown (I12).
 
         Raises:
@@ -89,22 +93,22 @@ class Ends:
         """
         # Network threads exit on their own, a few milliseconds later under line preemption.
         since = self._cluster.now
-        while self._has_leftovers(group) and self._cluster.now < self._ends_by(group, since):
+        while self._has_leftovers(group) and self._cluster.now < self._exit_deadline(group, since):
             self._cluster.scheduler.sleep(0.001)
         left = self.leftovers(group)
         if left is not None:
             raise Violation("I12", f"the shutdown of {server.id} left {left}")
         self._checker.futures.check(group)
 
-    def _ends_by(self, group: Group, since: float) -> float:
+    def _exit_deadline(self, group: TaskGroup, since: float) -> float:
         """Return the time by which the incarnation's threads must exit, unless one is delayed again."""
         now, instants = self._cluster.now, [since]
         for task in self._cluster.scheduler.tasks(group):
-            if task.is_ours:
+            if task.is_internal:
                 instants.append(now if task.is_held else task.held_until)
-        return min(max(instants), since + _HELD_AT_MOST) + _ENDS_WITHIN
+        return min(max(instants), since + _MAX_EXIT_DELAY) + _EXIT_TIMEOUT
 
-    def leftovers(self, group: Group) -> str | None:
+    def leftovers(self, group: TaskGroup) -> str | None:
         """Describe the internal threads or pending futures that an incarnation left, or return None."""
         if not self._has_leftovers(group):
             return None
@@ -113,15 +117,15 @@ class Ends:
             return "threads:\n" + "\n".join(f"{task.name}\n{task.stack()}" for task in tasks)
         return f"{self._futures_left(group)} pending futures"
 
-    def _has_leftovers(self, group: Group) -> bool:
+    def _has_leftovers(self, group: TaskGroup) -> bool:
         return not group.dead and bool(self._threads_left(group) or self._futures_left(group))
 
-    def _threads_left(self, group: Group) -> list[SimTask]:
+    def _threads_left(self, group: TaskGroup) -> list[SimTask]:
         # Application threads may call in at any time. They are checked through their futures.
-        return [task for task in self._cluster.scheduler.tasks(group) if task.is_ours]
+        return [task for task in self._cluster.scheduler.tasks(group) if task.is_internal]
 
-    def _futures_left(self, group: Group) -> int:
-        return self._checker.futures.pending(group) + self._checker.questions.pending(group)
+    def _futures_left(self, group: TaskGroup) -> int:
+        return self._checker.futures.pending(group) + self._checker.api_calls.pending(group)
 
 
 class ErrorLog(logging.Handler):

@@ -20,8 +20,8 @@ from typing import Any, Protocol
 
 from ...config import Config
 from ...configuration import Configuration, decode_configuration
-from ...core.rules.election import Ballot
-from ...core.state.node_state import BALLOT_KEY, RaftState, load_ballot
+from ...core.rules.election import HardState
+from ...core.state.node_state import HARD_STATE_KEY, RaftState, load_hard_state
 from ...errors import CorruptStoreError
 from ...log import Log, LogType
 from ...logstore.base import StableStore
@@ -65,14 +65,14 @@ class Observations(Protocol):
     @property
     def members(self) -> Configuration: ...
 
-    def seen(self, server: str) -> Seen: ...
+    def seen(self, server: str) -> ObservedServer: ...
 
-    def leader_of(self, term: int) -> str | None: ...
+    def leader_in_term(self, term: int) -> str | None: ...
 
     def is_lost(self, server: SimServer) -> bool: ...
 
 
-class Known:
+class ObservedCluster:
     """Cluster-wide observations.
 
     Attributes:
@@ -91,32 +91,32 @@ class Known:
     """
 
     def __init__(self) -> None:
-        self.servers: dict[str, Seen] = {}
+        self.servers: dict[str, ObservedServer] = {}
         self.committed: list[Log] = [Log()]
         self.committed_in: list[int] = [0]
-        self.places: dict[bytes, int] = {}
-        self.refused: dict[bytes, None] = {}
-        self.open: dict[bytes, None] = {}
-        self.begin_terms()
+        self.command_indexes: dict[bytes, int] = {}
+        self.rejected: dict[bytes, None] = {}
+        self.in_doubt: dict[bytes, None] = {}
+        self.reset_terms()
 
-    def begin_terms(self) -> None:
+    def reset_terms(self) -> None:
         """Reset all per-term observations, at startup or after a disaster recovery."""
         self.last_term = 0
         self.leaders: dict[int, str] = {}
-        self.reigns: dict[int, Reign] = {}
+        self.terms: dict[int, ObservedTerm] = {}
         self.votes: dict[tuple[int, str], dict[str, None]] = {}
         self.logs: dict[tuple[int, int], tuple[bytes, int]] = {}
-        self.answers: dict[tuple[int, int], tuple[str, str]] = {}
+        self.results: dict[tuple[int, int], tuple[str, str]] = {}
 
-    def seen(self, server: str) -> Seen:
+    def seen(self, server: str) -> ObservedServer:
         """Return the observed state of a server, creating it if necessary."""
         seen = self.servers.get(server)
         if seen is None:
-            seen = self.servers[server] = Seen()
+            seen = self.servers[server] = ObservedServer()
         return seen
 
 
-class Seen:
+class ObservedServer:
     """The observed state of one server, across all its incarnations.
 
     Attributes:
@@ -147,35 +147,35 @@ class Seen:
 
     def __init__(self) -> None:
         self.disk = DiskLog()
-        self.former = DiskLog()
-        self.came_at = 0
-        self.ballot = Ballot()
+        self.former_disk = DiskLog()
+        self.renewed_at_index = 0
+        self.hard_state = HardState()
         self.acked = (0, 0)
-        self.led_in = 0
-        self.is_damaged = False
+        self.last_led_term = 0
+        self.is_corrupt = False
         self.got_snapshot = False
-        self.latest_step: Step | None = None
+        self.latest_step: DurableStep | None = None
         self.steps = 0
-        self.stood_in_vain = 0
-        self.begin()
+        self.lost_elections = 0
+        self.reset_volatile_state()
 
-    def begin(self) -> None:
+    def reset_volatile_state(self) -> None:
         """Reset the volatile state for a new incarnation."""
         self.role = RaftState.FOLLOWER
-        self.goes_by = Ballot()
+        self.published_hard_state = HardState()
         self.commit = 0
         self.applied = 0
         self.results: dict[int, Any] = {}
         self.restores = 0
-        self.trial_waited = False
-        self.snapshot_waited = 0
+        self.restore_was_staged = False
+        self.pending_snapshot_index = 0
         self.stored_unacked = False
-        self.gave_up_stranded = False
-        self.wrote_for = 0.0  # Duration of the latest log write as leader, in seconds.
+        self.stopped_diverged = False
+        self.last_write_seconds = 0.0  # Duration of the latest log write as leader, in seconds.
 
     def holds(self, index: int, term: int) -> bool:
         """Return whether the entry, and therefore all earlier ones, is on the current or the former disk."""
-        return self.disk.holds(index, term) or self.former.holds(index, term)
+        return self.disk.holds(index, term) or self.former_disk.holds(index, term)
 
     @property
     def logs(self) -> list[Log]:
@@ -183,7 +183,7 @@ class Seen:
         return self.disk.logs
 
 
-class Reign:
+class ObservedTerm:
     """A term's leader and the log that it had when it was elected."""
 
     __slots__ = ("leader", "term", "terms")
@@ -198,9 +198,9 @@ class Reign:
         return term == self.term or (index < len(self.terms) and self.terms[index] == term)
 
 
-def ballot_in(transaction: Transaction) -> Ballot:
+def stored_hard_state(transaction: Transaction) -> HardState:
     """Return the hard state that a transaction stores."""
-    return load_ballot(_Values(transaction))
+    return load_hard_state(_Values(transaction))
 
 
 class _Values(StableStore):
@@ -237,7 +237,7 @@ class DiskLog:
         self.snapshots: dict[tuple[int, int], SnapshotMeta] = {}
         self.covered = 0
         # The snapshot is a user restore, which counts only once the log is based on it.
-        self._is_foreign = False
+        self._is_user_restore = False
         self._members: list[tuple[int, Configuration]] = [(0, Configuration())]
 
     @property
@@ -246,7 +246,7 @@ class DiskLog:
         return self._members[-1][1]
 
     @property
-    def former_members(self) -> Configuration:
+    def previous_members(self) -> Configuration:
         """The previous configuration, or an empty one if there is none."""
         return self._members[max(len(self._members) - 2, 0)][1]
 
@@ -263,39 +263,39 @@ class DiskLog:
             with suppress(CorruptStoreError):  # The server itself must report this.
                 self._members.append((log.index, decode_configuration(log.data)))
 
-    def cut(self, first: int) -> None:
+    def truncate(self, first: int) -> None:
         """Drop the entries from index ``first`` onward."""
         del self.logs[first:]
         while self._members[-1][0] >= first:
             self._members.pop()
 
-    def stand_on(self, index: int, committed: list[Log]) -> None:
+    def reset_to_snapshot(self, index: int, committed: list[Log]) -> None:
         """Replace the log with a snapshot that covers ``committed`` up to ``index``."""
         common = min(index, len(self.logs) - 1)
         while common and self.logs[common].term != committed[common].term:
             common -= 1
-        self.cut(common + 1)
+        self.truncate(common + 1)
         for log in committed[common + 1 : index + 1]:
             self.append(log)
         self.first = index + 1
         self.covered = max(self.covered, index)
 
-    def go_by(self, configuration: Configuration, index: int) -> None:
+    def adopt_configuration(self, configuration: Configuration, index: int) -> None:
         """Adopt a snapshot's configuration. The log need not have a configuration entry at ``index``."""
         if self._members[-1] != (index, configuration):
             self._members = [known for known in self._members if known[0] < index]
             self._members.append((index, configuration))
 
-    def keep(self, snapshot: SnapshotMeta, is_foreign: bool = False) -> None:
+    def add_snapshot(self, snapshot: SnapshotMeta, is_user_restore: bool = False) -> None:
         """Record a durable snapshot. The flag marks a user restore."""
         kept = self.snapshot
         self.snapshots[snapshot.index, snapshot.term] = snapshot
         if kept is None or (kept.term, kept.index) < (snapshot.term, snapshot.index):
-            self.snapshot, self._is_foreign = snapshot, is_foreign
-        if self.holds_itself(snapshot):
+            self.snapshot, self._is_user_restore = snapshot, is_user_restore
+        if self.matches_snapshot(snapshot):
             self.covered = max(self.covered, snapshot.index)
 
-    def holds_itself(self, snapshot: SnapshotMeta) -> bool:
+    def matches_snapshot(self, snapshot: SnapshotMeta) -> bool:
         """Return whether the log contains the snapshot's last entry."""
         return snapshot.index < len(self.logs) and self.logs[snapshot.index].term == snapshot.term
 
@@ -303,62 +303,64 @@ class DiskLog:
         """Return whether the entry is in the log or covered by a snapshot."""
         if index < len(self.logs) and self.logs[index].term == term:
             return True
-        return self.snapshot is not None and not self._is_foreign and index <= self.snapshot.index
+        return self.snapshot is not None and not self._is_user_restore and index <= self.snapshot.index
 
 
-class SnapshotWatch:
+class SnapshotChecker:
     """Checks that snapshots cover only committed entries and that snapshots at one index are equal."""
 
-    def __init__(self, broken: Callable[[str, str], None]) -> None:
-        self._broken = broken
+    def __init__(self, on_violation: Callable[[str, str], None]) -> None:
+        self._on_violation = on_violation
         self._states: dict[int, bytes] = {}
         self._recovered: list[tuple[int, Configuration]] = []
         self._committed: list[tuple[int, Configuration]] = []
-        self._looked_at = 0  # The last committed index that was scanned for configurations.
+        self._scanned_to = 0  # The last committed index that was scanned for configurations.
 
     def recovered(self, index: int, configuration: Configuration) -> None:
         """Record that a disaster recovery put ``configuration`` into effect after the entry at ``index``."""
         self._recovered.append((index, configuration))
 
-    def _in_force_at(self, index: int, committed: list[Log]) -> tuple[Configuration, int]:
+    def _configuration_at(self, index: int, committed: list[Log]) -> tuple[Configuration, int]:
         """Return the latest committed configuration at or before ``index``, and its log index."""
-        for log in committed[self._looked_at + 1 :]:
+        for log in committed[self._scanned_to + 1 :]:
             if log.type is LogType.CONFIGURATION:
                 self._committed.append((log.index, decode_configuration(log.data)))
-        self._looked_at = len(committed) - 1
+        self._scanned_to = len(committed) - 1
         return next(
             ((known, at) for at, known in reversed(self._committed) if at <= index), (Configuration(), 0)
         )
 
-    def kept(self, server: str, stored: StoredSnapshot, committed: list[Log]) -> None:
+    def check_stored(self, server: str, stored: StoredSnapshot, committed: list[Log]) -> None:
         """Check a snapshot that has become durable (I5, I9, I10)."""
         meta = stored.meta
         if meta.index >= len(committed) or committed[meta.index].term != meta.term:
-            self._broken("I9", f"{server} stored a snapshot at entry {meta.index}, which is not committed")
+            self._on_violation(
+                "I9", f"{server} stored a snapshot at entry {meta.index}, which is not committed"
+            )
             return
         state = blake2b(stored.data, digest_size=8).digest()
         if self._states.setdefault(meta.index, state) != state:
-            self._broken(
+            self._on_violation(
                 "I5",
                 f"{server} stored a snapshot at entry {meta.index} that differs from an earlier snapshot at "
                 "that index",
             )
-        expected = self._in_force_at(meta.index, committed)
+        expected = self._configuration_at(meta.index, committed)
         for index, configuration in self._recovered:
             if expected[1] <= index <= meta.index:
                 expected = configuration, index
         if (meta.configuration, meta.configuration_index) != expected:
-            self._broken(
+            self._on_violation(
                 "I10",
                 f"{server} stored a snapshot at entry {meta.index} with configuration "
                 f"{meta.configuration_index}, but configuration {expected[1]} was in effect",
             )
 
 
-class Step(Enum):
+class DurableStep(Enum):
     """The kind of change that one write makes durable. The values form the names of the crash windows."""
 
-    BALLOT = "a ballot"
+    HARD_STATE = "a ballot"
     ENTRIES = "new entries"
     REPLACEMENT = "other entries"
     COMPACTION = "a compaction"
@@ -367,33 +369,45 @@ class Step(Enum):
     LEADERS_SNAPSHOT = "a leader's snapshot"
 
 
-_NEIGHBOURS: dict[tuple[Step, Step], str] = {
-    (Step.BALLOT, Step.BALLOT): "a hard state update, then another",
-    (Step.BALLOT, Step.ENTRIES): "a new term, then its first entries",
-    (Step.BALLOT, Step.REPLACEMENT): "a new term, then its leader's entries replacing conflicting ones",
-    (Step.ENTRIES, Step.BALLOT): "entries, then a later term",
-    (Step.ENTRIES, Step.ENTRIES): "entries, then more entries",
-    (Step.REPLACEMENT, Step.ENTRIES): "entries that replace conflicting ones, then more entries",
-    (Step.ENTRIES, Step.OWN_SNAPSHOT): "entries, then a snapshot that covers them",
-    (Step.OWN_SNAPSHOT, Step.COMPACTION): "a snapshot, then compaction of entries that it covers",
-    (Step.OWN_SNAPSHOT, Step.ENTRIES): "a snapshot, then new entries before any compaction",
-    (Step.COMPACTION, Step.COMPACTION): "a compaction step, then another",
-    (Step.COMPACTION, Step.ENTRIES): "a compaction step, then new entries",
-    (Step.COMPACTION, Step.BALLOT): "a compaction step, then a later term",
-    (Step.BALLOT, Step.LEADERS_SNAPSHOT): "the leader's term, then its snapshot",
+_ADJACENT_STEPS: dict[tuple[DurableStep, DurableStep], str] = {
+    (DurableStep.HARD_STATE, DurableStep.HARD_STATE): "a hard state update, then another",
+    (DurableStep.HARD_STATE, DurableStep.ENTRIES): "a new term, then its first entries",
     (
-        Step.LEADERS_SNAPSHOT,
-        Step.END_OF_LOG,
+        DurableStep.HARD_STATE,
+        DurableStep.REPLACEMENT,
+    ): "a new term, then its leader's entries replacing conflicting ones",
+    (DurableStep.ENTRIES, DurableStep.HARD_STATE): "entries, then a later term",
+    (DurableStep.ENTRIES, DurableStep.ENTRIES): "entries, then more entries",
+    (
+        DurableStep.REPLACEMENT,
+        DurableStep.ENTRIES,
+    ): "entries that replace conflicting ones, then more entries",
+    (DurableStep.ENTRIES, DurableStep.OWN_SNAPSHOT): "entries, then a snapshot that covers them",
+    (
+        DurableStep.OWN_SNAPSHOT,
+        DurableStep.COMPACTION,
+    ): "a snapshot, then compaction of entries that it covers",
+    (DurableStep.OWN_SNAPSHOT, DurableStep.ENTRIES): "a snapshot, then new entries before any compaction",
+    (DurableStep.COMPACTION, DurableStep.COMPACTION): "a compaction step, then another",
+    (DurableStep.COMPACTION, DurableStep.ENTRIES): "a compaction step, then new entries",
+    (DurableStep.COMPACTION, DurableStep.HARD_STATE): "a compaction step, then a later term",
+    (DurableStep.HARD_STATE, DurableStep.LEADERS_SNAPSHOT): "the leader's term, then its snapshot",
+    (
+        DurableStep.LEADERS_SNAPSHOT,
+        DurableStep.END_OF_LOG,
     ): "a received snapshot, then deletion of the log that it replaces",
-    (Step.END_OF_LOG, Step.ENTRIES): "deletion of the old log, then the first entries after the snapshot",
+    (
+        DurableStep.END_OF_LOG,
+        DurableStep.ENTRIES,
+    ): "deletion of the old log, then the first entries after the snapshot",
 }
 
 
-_NAMES: dict[tuple[Step, Step | None], str] = {
-    (first, second): f"stopped between {first.value} and {second.value}" for first, second in _NEIGHBOURS
+_NAMES: dict[tuple[DurableStep, DurableStep | None], str] = {
+    (first, second): f"stopped between {first.value} and {second.value}" for first, second in _ADJACENT_STEPS
 }
 
-WINDOWS: dict[str, str] = dict(zip(_NAMES.values(), _NEIGHBOURS.values(), strict=True))
+WINDOWS: dict[str, str] = dict(zip(_NAMES.values(), _ADJACENT_STEPS.values(), strict=True))
 """A description of each crash window, by coverage name."""
 
 
@@ -402,32 +416,32 @@ def never_hit(counts: Mapping[str, int]) -> list[str]:
     return [window for window in WINDOWS if not counts.get(window)]
 
 
-def step_of(transaction: Transaction, before: Step | None) -> Step | None:
+def classify_step(transaction: Transaction, before: DurableStep | None) -> DurableStep | None:
     """Classify ``transaction``, given the previous step. Return ``before`` if startup does not depend on it."""
     if transaction.logs:
-        return Step.ENTRIES if transaction.delete is None else Step.REPLACEMENT
+        return DurableStep.ENTRIES if transaction.delete is None else DurableStep.REPLACEMENT
     if transaction.delete is not None:
-        return Step.END_OF_LOG if before is Step.LEADERS_SNAPSHOT else Step.COMPACTION
-    return Step.BALLOT if any(key == BALLOT_KEY for key, _ in transaction.values) else before
+        return DurableStep.END_OF_LOG if before is DurableStep.LEADERS_SNAPSHOT else DurableStep.COMPACTION
+    return DurableStep.HARD_STATE if any(key == HARD_STATE_KEY for key, _ in transaction.values) else before
 
 
-def window_of(server: SimServer, seen: Seen) -> str | None:
+def current_crash_window(server: SimServer, seen: ObservedServer) -> str | None:
     """Return the name of the crash window that the server is in, or None if it is in none."""
     disk, before = server.disk, seen.latest_step
     if before is None:
         return None
     if disk.in_flight is not None:
-        under_way = step_of(disk.in_flight, before)
+        in_flight = classify_step(disk.in_flight, before)
     elif disk.closing:
-        under_way = snapshot_step(disk.closing[0], seen)
+        in_flight = snapshot_step(disk.closing[0], seen)
     else:
         return None
-    return _NAMES.get((before, under_way))
+    return _NAMES.get((before, in_flight))
 
 
-def snapshot_step(stored: StoredSnapshot, seen: Seen) -> Step:
+def snapshot_step(stored: StoredSnapshot, seen: ObservedServer) -> DurableStep:
     """Classify a snapshot: one that ends beyond the server's commit index came from a leader."""
-    return Step.LEADERS_SNAPSHOT if stored.meta.index > seen.commit else Step.OWN_SNAPSHOT
+    return DurableStep.LEADERS_SNAPSHOT if stored.meta.index > seen.commit else DurableStep.OWN_SNAPSHOT
 
 
 class Instant:

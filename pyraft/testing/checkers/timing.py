@@ -24,96 +24,102 @@ from ...messages import (
 )
 from ..sim.disk import Transaction
 from ..sim.server import SimServer
-from ..sim.tasks import Group, SimTask
-from .availability import Availability
-from .coverage import Scout
-from .futures import QuestionWatch
-from .membership import StrangerWatch
-from .shutdown import Ends
+from ..sim.tasks import SimTask, TaskGroup
+from .availability import AvailabilityChecker
+from .coverage import CoverageObserver
+from .futures import ApiCallChecker
+from .membership import ForeignLogChecker
+from .shutdown import ShutdownChecker
 from .state import ClusterView, Instant, Observations
 
 _TICK = 0.05  # Virtual seconds between checks. Checks run only when a server sends a request.
 _SLACK = 0.2  # Allows for late checks, slow clocks and threads that wait for other threads.
 _SLOWEST_CLOCK = 0.9
-_LITTLE_SLACK = 0.01  # Used if no fault affects clocks or disks and line preemption is off.
-_ANSWERS_WITHIN = 2.0  # Seconds allowed for a transfer in addition to two election timeouts.
-_CUTS_WITHIN = 1.0  # Seconds for each compaction step.
-_STOPS_WITHIN = 3.0  # Seconds for a server's threads to exit after it stops itself.
+_STRICT_SLACK = 0.01  # Used if no fault affects clocks or disks and line preemption is off.
+_TRANSFER_SLACK = 2.0  # Seconds allowed for a transfer in addition to two election timeouts.
+_COMPACTION_TIMEOUT = 1.0  # Seconds for each compaction step.
+_STOP_TIMEOUT = 3.0  # Seconds for a server's threads to exit after it stops itself.
 
-_IN_TOUCH = re.compile(r"-main$|-repl-|-beat-|^net-")
+_REQUIRED_THREADS = re.compile(r"-main$|-repl-|-beat-|^net-")
 
 
 @lru_cache(maxsize=4096)
-def _is_in_touch(thread: str) -> bool:
-    return _IN_TOUCH.search(thread) is not None
+def _is_required_thread(thread: str) -> bool:
+    return _REQUIRED_THREADS.search(thread) is not None
 
 
 class _Checkers(Observations, Protocol):
     """The other checkers that this module calls."""
 
-    scout: Scout
-    questions: QuestionWatch
-    strangers: StrangerWatch
-    ends: Ends
+    coverage_observer: CoverageObserver
+    api_calls: ApiCallChecker
+    foreign_logs: ForeignLogChecker
+    shutdowns: ShutdownChecker
 
 
-class Timekeeper:
+class TimingChecker:
     """Periodically checks the deadlines of every server.
 
     Attributes:
         is_strict: Whether every delay of a server is known to the scheduler, which permits tighter bounds.
     """
 
-    def __init__(self, checker: _Checkers, cluster: ClusterView, broken: Callable[[str, str], None]) -> None:
+    def __init__(
+        self, checker: _Checkers, cluster: ClusterView, on_violation: Callable[[str, str], None]
+    ) -> None:
         self._checker = checker
         self._cluster = cluster
-        self._broken = broken
+        self._on_violation = on_violation
         self._excused: dict[str, float] = {}
         self._was_excused: dict[str, bool] = {}
-        self._signs: dict[str, Instant] = {}  # Each server's latest reason to reset its election timer.
-        self._answers: dict[str, dict[str, Instant]] = {}  # Each peer's latest response, by leader.
-        self._down: dict[str, tuple[Group, Instant]] = {}  # Servers that stopped themselves.
-        self._availability = Availability(checker, cluster, broken)
-        self._stalled_disks = StalledDisks(cluster, broken)
+        self._timer_resets: dict[
+            str, Instant
+        ] = {}  # Each server's latest reason to reset its election timer.
+        self._responses: dict[str, dict[str, Instant]] = {}  # Each peer's latest response, by leader.
+        self._down: dict[str, tuple[TaskGroup, Instant]] = {}  # Servers that stopped themselves.
+        self._availability = AvailabilityChecker(checker, cluster, on_violation)
+        self._stalled_disks = StalledDiskChecker(cluster, on_violation)
         self._held_for: dict[str, dict[int, float]] = {}  # The total delay of each thread, in seconds.
         # How often each thread that was runnable at the last check had been scheduled.
-        self._turns: dict[str, dict[int, int]] = {}
-        self._outvoted: dict[str, Instant] = {}  # The time since which each leader has been a non-voter.
+        self._times_scheduled: dict[str, dict[int, int]] = {}
+        self._non_voter_since: dict[
+            str, Instant
+        ] = {}  # The time since which each leader has been a non-voter.
         # The leader's clock at its latest request, by (leader, peer).
-        self._asked_at: dict[tuple[Group, str], float] = {}
+        self._requested_at: dict[tuple[TaskGroup, str], float] = {}
         # The contact time that the leader had recorded at its previous request.
-        self._contacts: dict[tuple[Group, str], tuple[object, float]] = {}
+        self._contacts: dict[tuple[TaskGroup, str], tuple[object, float]] = {}
         # The first index of each log that is due for compaction, and since when it has been due.
-        self._uncut: dict[str, tuple[int, Instant]] = {}
+        self._uncompacted: dict[str, tuple[int, Instant]] = {}
         self.is_strict = False
         self._due = 0.0
-        self._looked_at = 0.0
+        self._checked_at = 0.0
 
     # -- events ------------------------------------------------------------------------------------
 
-    def sign_of_life(self, server: str) -> None:
+    def reset_election_timer(self, server: str) -> None:
         """Record that the server started, changed its role or has another reason to wait for a leader."""
-        self._signs[server] = self.instant(server)
+        self._timer_resets[server] = self.instant(server)
 
     def elected(self, server: str) -> None:
         """Give a new leader one lease timeout to reach its peers."""
-        self._answers[server] = {}
+        self._responses[server] = {}
         self.voters_changed(server)
 
     def voters_changed(self, leader: str) -> None:
         """Give a leader another lease timeout after the set of voters changes."""
-        answers = self._answers.get(leader)
+        answers = self._responses.get(leader)
         if answers is not None:
             voters = self._checker.seen(leader).disk.members.voters
             answers.update({voter.id: self.instant(leader) for voter in voters})
 
-    def gave_up(self, server: SimServer) -> None:
+    def stopping(self, server: SimServer) -> None:
         """Record that the server is about to stop."""
         self._down[server.id] = (server.group, self.instant(server.id))
 
     def died(self, server: SimServer) -> None:
         """Record that the server's process has exited."""
-        self._look_for_leftovers(server)
+        self._check_leftovers(server)
         self._down.pop(server.id, None)
 
     def request_sent(self, src: SimServer, dst: SimServer, request: AnyRequest) -> None:
@@ -121,7 +127,7 @@ class Timekeeper:
         self._stalled_disks.request_sent(src, dst.id, request)
         if isinstance(request, AppendEntriesRequest):
             self._check_contact(src, dst.id)
-            self._asked_at[src.group, dst.id] = src.clock.read()
+            self._requested_at[src.group, dst.id] = src.clock.read()
 
     def _check_contact(self, leader: SimServer, peer: str) -> None:
         """Check that a leader dates peer contact from its request, not from the response.
@@ -129,16 +135,16 @@ class Timekeeper:
         A response proves nothing about the time after the request was sent (dissertation §6.4).
         """
         leadership = leader.raft._node.context.leadership if leader.raft is not None else None
-        session = leadership.sessions.get(peer) if leadership is not None else None
+        session = leadership.peers.get(peer) if leadership is not None else None
         if session is None:
             return
         link = leader.group, peer
         known, before = self._contacts.get(link, (None, 0.0))
         contact = session.contact
         self._contacts[link] = session, contact
-        if known is session and contact != before and contact > self._asked_at.get(link, contact):
-            late = contact - self._asked_at[link]
-            self._broken(
+        if known is session and contact != before and contact > self._requested_at.get(link, contact):
+            late = contact - self._requested_at[link]
+            self._on_violation(
                 "lease",
                 f"{leader.id} recorded contact with {peer} at a time {late:.6f} s after its latest request",
             )
@@ -147,15 +153,15 @@ class Timekeeper:
         """Record a response. ``src`` and ``dst`` are server IDs."""
         if isinstance(response, InstallSnapshotResponse) and isinstance(request, InstallSnapshotRequest):
             if response.term == request.term:
-                self.sign_of_life(src)
+                self.reset_election_timer(src)
         elif isinstance(response, AppendEntriesResponse) and isinstance(request, AppendEntriesRequest):
             if response.term == request.term:
-                self.sign_of_life(src)
-                answers = self._answers.get(dst)
+                self.reset_election_timer(src)
+                answers = self._responses.get(dst)
                 if answers is not None:
                     answers[src] = self.instant(dst)
         elif isinstance(response, RequestVoteResponse) and response.granted:
-            self.sign_of_life(src)
+            self.reset_election_timer(src)
 
     # -- periodic checks ---------------------------------------------------------------------------
 
@@ -165,26 +171,26 @@ class Timekeeper:
         if now < self._due:
             return
         self._due = now + _TICK
-        passed, self._looked_at = now - self._looked_at, now
+        passed, self._checked_at = now - self._checked_at, now
         gap = max(2 * _TICK, self._cluster.config.heartbeat_timeout / 2)  # Leaders send more often than this.
-        self._checker.scout.tick(self._cluster.scheduler.is_holding)
+        self._checker.coverage_observer.tick(self._cluster.scheduler.is_holding)
         for server in self._cluster.servers.values():
             tasks = self._cluster.scheduler.tasks(server.group)
             # A server needs these threads to receive messages and act on them.
-            needed = [task for task in tasks if task.was_ever_held and _is_in_touch(task.name)]
-            excused = min(self._held_meanwhile(server, needed), passed)
-            is_excused = self._is_held(tasks, needed) or self._is_passed_over(server, tasks)
+            needed = [task for task in tasks if task.was_ever_held and _is_required_thread(task.name)]
+            excused = min(self._delay_since_last_check(server, needed), passed)
+            is_excused = self._is_held(tasks, needed) or self._is_starved(server, tasks)
             if is_excused or self._was_excused.get(server.id) or passed > gap:
                 excused = passed
             self._excused[server.id] = self._excused.get(server.id, 0.0) + excused
             self._was_excused[server.id] = is_excused
             if server.is_up and server.raft is not None:
-                self._look_at(server)
+                self._check_server(server)
         self._availability.tick(passed, self._excused)
 
     def silence(self, leader: str) -> float:
         """Return the seconds since ``leader`` last had responses from a quorum, excluding its own delays."""
-        answers = self._answers.get(leader)
+        answers = self._responses.get(leader)
         if answers is None:
             return 0.0
         voters = [voter.id for voter in self._checker.seen(leader).disk.members.voters]
@@ -200,45 +206,45 @@ class Timekeeper:
             return 0.0
         return self._cluster.scheduler.time - max(since, self._cluster.scheduler.held_until)
 
-    def _look_at(self, server: SimServer) -> None:
+    def _check_server(self, server: SimServer) -> None:
         config, id = self._cluster.config, server.id
         seen = self._checker.seen(id)
         if seen.role is RaftState.LEADER:
-            self._check_in_office(server)
+            self._check_leader_is_voter(server)
             silence = self.silence(id)
             if silence > config.leader_lease_timeout / _SLOWEST_CLOCK + _SLACK:
-                self._broken(
+                self._on_violation(
                     "lease",
-                    f"{id} is still the leader of term {seen.led_in} after {silence:.3f} s without a "
+                    f"{id} is still the leader of term {seen.last_led_term} after {silence:.3f} s without a "
                     "response from a quorum",
                 )
         elif seen.role is RaftState.FOLLOWER:
-            if not self._should_stand(server):
-                self.sign_of_life(id)  # The election timer starts only once the server may campaign.
-            idle = self._since(id, self._signs.get(id, Instant()))
-            slack = _LITTLE_SLACK if self.is_strict else _SLACK
+            if not self._should_campaign(server):
+                self.reset_election_timer(id)  # The election timer starts only once the server may campaign.
+            idle = self._since(id, self._timer_resets.get(id, Instant()))
+            slack = _STRICT_SLACK if self.is_strict else _SLACK
             if idle > 2 * config.heartbeat_timeout / _SLOWEST_CLOCK + slack:
-                self._broken(
+                self._on_violation(
                     "campaign",
                     f"{id} did not start an election after {idle:.3f} s without contact from a leader",
                 )
         elif seen.role is RaftState.SHUTDOWN:
-            self._look_for_leftovers(server)
+            self._check_leftovers(server)
             return
-        self._check_is_cut(server)
+        self._check_compaction(server)
         self._check_transfers(server)
 
-    def _check_is_cut(self, server: SimServer) -> None:
+    def _check_compaction(self, server: SimServer) -> None:
         """Check that compaction keeps progressing while a snapshot, local or received, covers old entries."""
         first, snapshot = server.disk.first_index, server.raft._state.log.snapshot.index
         if not first or first > snapshot - self._cluster.config.trailing_logs:
-            self._uncut.pop(server.id, None)
+            self._uncompacted.pop(server.id, None)
             return
-        known, since = self._uncut.get(server.id, (0, None))
+        known, since = self._uncompacted.get(server.id, (0, None))
         if known != first or since is None:
-            self._uncut[server.id] = first, self.instant(server.id)
-        elif self._since(server.id, since) > _CUTS_WITHIN:
-            self._broken(
+            self._uncompacted[server.id] = first, self.instant(server.id)
+        elif self._since(server.id, since) > _COMPACTION_TIMEOUT:
+            self._on_violation(
                 "rest",
                 f"{server.id} has not compacted its log, which starts at entry {first} although its "
                 f"snapshot ends at {snapshot}",
@@ -246,44 +252,47 @@ class Timekeeper:
 
     def _check_transfers(self, server: SimServer) -> None:
         """Check that a leadership transfer completes within two election timeouts, whatever its outcome."""
-        longest = 2 * self._cluster.config.election_timeout / _SLOWEST_CLOCK + _ANSWERS_WITHIN
-        for asked in self._checker.questions.transfers(server.group):
-            if (waited := self._since(server.id, asked.at)) > longest:
-                self._broken(
+        longest = 2 * self._cluster.config.election_timeout / _SLOWEST_CLOCK + _TRANSFER_SLACK
+        for call in self._checker.api_calls.transfers(server.group):
+            if (waited := self._since(server.id, call.at)) > longest:
+                self._on_violation(
                     "transfer", f"a leadership transfer on {server.id} is still pending after {waited:.3f} s"
                 )
 
-    def _check_in_office(self, server: SimServer) -> None:
+    def _check_leader_is_voter(self, server: SimServer) -> None:
         """Check that a leader steps down after committing its own demotion or removal (dissertation §4.2.2)."""
         seen = self._checker.seen(server.id)
         is_over = seen.commit >= seen.disk.members_index and not seen.disk.members.is_voter(server.id)
         if not is_over:
-            self._outvoted.pop(server.id, None)
-        elif self._since(server.id, self._outvoted.setdefault(server.id, self.instant(server.id))) > _SLACK:
-            self._broken(
+            self._non_voter_since.pop(server.id, None)
+        elif (
+            self._since(server.id, self._non_voter_since.setdefault(server.id, self.instant(server.id)))
+            > _SLACK
+        ):
+            self._on_violation(
                 "lease",
-                f"{server.id} is still the leader of term {seen.led_in} after committing its own "
+                f"{server.id} is still the leader of term {seen.last_led_term} after committing its own "
                 "demotion or removal",
             )
 
-    def _look_for_leftovers(self, server: SimServer) -> None:
+    def _check_leftovers(self, server: SimServer) -> None:
         """Check that a server which stopped itself leaves no threads or pending futures (I12)."""
         group, down = self._down.get(server.id, (None, None))
         if group is None or down is None or group is not server.group or group.dead:
             return
-        if any(task.is_ours and task.is_held for task in self._cluster.scheduler.tasks(group)):
+        if any(task.is_internal and task.is_held for task in self._cluster.scheduler.tasks(group)):
             # Restart the timer while a thread is delayed.
             self._down[server.id] = group, self.instant(server.id)
             return
         slow = server.fsm_delay + self._cluster.config.election_timeout
-        if self._since(server.id, down) < _STOPS_WITHIN + slow:
+        if self._since(server.id, down) < _STOP_TIMEOUT + slow:
             return
         self._down.pop(server.id)
-        left = self._checker.ends.leftovers(group)
+        left = self._checker.shutdowns.leftovers(group)
         if left is not None:
-            self._broken("I12", f"{server.id} stopped itself and left {left}")
+            self._on_violation("I12", f"{server.id} stopped itself and left {left}")
 
-    def _held_meanwhile(self, server: SimServer, needed: list[SimTask]) -> float:
+    def _delay_since_last_check(self, server: SimServer, needed: list[SimTask]) -> float:
         """Return the longest delay of any required thread since the last check, in seconds."""
         now, before = self._cluster.scheduler.time, self._held_for.get(server.id, {})
         held = {task.number: task.held_for(now) for task in needed}
@@ -299,28 +308,28 @@ class Timekeeper:
             return True
         return any([task.is_held for task in needed])
 
-    def _is_passed_over(self, server: SimServer, tasks: list[SimTask]) -> bool:
+    def _is_starved(self, server: SimServer, tasks: list[SimTask]) -> bool:
         """Return whether the main thread or a network thread has been runnable but not run since the last
         check.
 
         A scheduling policy can favor other threads for a long time, especially one that never blocks.
         """
-        before, turns = self._turns.get(server.id, {}), {}
+        before, turns = self._times_scheduled.get(server.id, {}), {}
         for task in tasks:
             if task.slot >= 0 and (task.name.endswith("-main") or task.name.startswith("net-")):
-                turns[task.number] = task.turns
-        self._turns[server.id] = turns
+                turns[task.number] = task.times_scheduled
+        self._times_scheduled[server.id] = turns
         return any(before.get(number) == count for number, count in turns.items())
 
-    def _should_stand(self, server: SimServer) -> bool:
+    def _should_campaign(self, server: SimServer) -> bool:
         """Return whether the server is a caught-up voter that is not receiving a snapshot.
 
         An incoming snapshot may count as more recent contact with the leader than this checker has seen.
         """
         seen = self._checker.seen(server.id)
-        if seen.ballot.newborn is not None or not seen.disk.members.is_voter(server.id):
+        if seen.hard_state.catch_up is not None or not seen.disk.members.is_voter(server.id):
             return False
-        return not self._cluster.network.is_snapshot_coming_to(server.address)
+        return not self._cluster.network.is_receiving_snapshot(server.address)
 
     def instant(self, server: str) -> Instant:
         """Return the current time, with the server's total delay so far."""
@@ -331,16 +340,16 @@ class Timekeeper:
         return self._cluster.scheduler.time - instant.at - excused
 
 
-class StalledDisks:
+class StalledDiskChecker:
     """Checks that a leader with a stalled log write stops sending, so that the others can elect a new one."""
 
-    def __init__(self, cluster: ClusterView, broken: Callable[[str, str], None]) -> None:
+    def __init__(self, cluster: ClusterView, on_violation: Callable[[str, str], None]) -> None:
         self._cluster = cluster
-        self._broken = broken
+        self._on_violation = on_violation
         # Each leader's in-flight write, and when it was first seen by the leader's own clock.
         self._writes: dict[str, tuple[Transaction | None, float]] = {}
         # The write during which each thread has already sent one late request.
-        self._late: dict[tuple[Group, str, bool], Transaction] = {}
+        self._late: dict[tuple[TaskGroup, str, bool], Transaction] = {}
 
     def request_sent(self, leader: SimServer, peer: str, request: AnyRequest) -> None:
         """Check a request from ``leader`` to ``peer``."""
@@ -359,7 +368,7 @@ class StalledDisks:
         if self._late.get(thread) is not write:
             self._late[thread] = write  # Allow one request: the thread may have been delayed after its check.
             return
-        self._broken(
+        self._on_violation(
             "lease",
             f"{leader.id} is still sending AppendEntries to {peer} although its log write has been stalled "
             f"for {now - since:.3f} s",

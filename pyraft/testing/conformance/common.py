@@ -30,15 +30,15 @@ from ...fsm import FSMSnapshot
 from ...snapshots.base import SnapshotSink
 
 _TIMEOUT = 120.0  # seconds
-_INSIDE = "PYRAFT_TESTING_INSIDE_A_PROCESS"
-_PROGRAM = "from pyraft.testing.conformance.common import _subprocess_main; _subprocess_main()"
+_SUBPROCESS_ENV_VAR = "PYRAFT_TESTING_INSIDE_A_PROCESS"
+_SUBPROCESS_CODE = "from pyraft.testing.conformance.common import _subprocess_main; _subprocess_main()"
 
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 _ATOMS = (int, float, complex, str, bytes, bytearray, type(None), Enum)
-_DEEP = 60
+_MAX_DEPTH = 60
 
 
-class _Broken(Exception):
+class _ContractViolation(Exception):
     """Raised when an implementation violates a contract. The message describes the observed behavior."""
 
 
@@ -48,7 +48,7 @@ def checking(subject: str, contract: Callable[..., None]) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        finding = str(error) if isinstance(error, _Broken) else f"unexpected exception {error!r}"
+        finding = str(error) if isinstance(error, _ContractViolation) else f"unexpected exception {error!r}"
         reason = " ".join((contract.__doc__ or "").split())
         raise AssertionError(
             f"the {subject} violates the contract {contract.__name__}: {finding}. Contract: {reason}"
@@ -93,11 +93,11 @@ def captured_bytes(captured: Any) -> bytes:
     return bytes(sink.data)
 
 
-class NotReachable(Exception):
+class NotImportableError(Exception):
     """Raised when user code cannot be imported in a subprocess. The message gives the reason."""
 
 
-def call_elsewhere(
+def call_in_subprocess(
     work: Callable[[Callable[[], Any], Any], Any],
     user_code: Any,
     argument: Any,
@@ -117,21 +117,21 @@ def call_elsewhere(
         NotImportableError: ``user_code`` cannot be imported, or the caller is itself such a subprocess.
         RuntimeError: The subprocess failed or timed out.
     """
-    if os.environ.get(_INSIDE):
-        raise NotReachable("already running in a conformance subprocess")
+    if os.environ.get(_SUBPROCESS_ENV_VAR):
+        raise NotImportableError("already running in a conformance subprocess")
     request = {
         "path": [os.path.abspath(entry) for entry in sys.path],
-        "work": _name_of(work),
-        "user_code": _name_of(user_code),
+        "work": _import_path(work),
+        "user_code": _import_path(user_code),
         "argument": argument,
     }
     package = str(Path(__file__).parents[3])
     path = os.pathsep.join(filter(None, [package, os.environ.get("PYTHONPATH", "")]))
     try:
         done = subprocess.run(  # noqa: S603  (this interpreter, this package)
-            [sys.executable, "-c", _PROGRAM],
+            [sys.executable, "-c", _SUBPROCESS_CODE],
             input=json.dumps(request),
-            env={**os.environ, **(environment or {}), "PYTHONPATH": path, _INSIDE: "1"},
+            env={**os.environ, **(environment or {}), "PYTHONPATH": path, _SUBPROCESS_ENV_VAR: "1"},
             capture_output=True,
             text=True,
             timeout=_TIMEOUT,
@@ -142,25 +142,25 @@ def call_elsewhere(
         raise RuntimeError(f"the subprocess exited with code {done.returncode}: {done.stderr[-2000:]}")
     response = json.loads(done.stdout)
     if "unreachable" in response:
-        raise NotReachable(response["unreachable"])
+        raise NotImportableError(response["unreachable"])
     return response["answer"]
 
 
-def _name_of(value: Any) -> tuple[str, str]:
+def _import_path(value: Any) -> tuple[str, str]:
     module, name = getattr(value, "__module__", None), getattr(value, "__qualname__", None)
     if not isinstance(module, str) or not isinstance(name, str) or module == "__main__":
-        raise NotReachable(f"{value!r} is not defined in an importable module")
+        raise NotImportableError(f"{value!r} is not defined in an importable module")
     found: Any = sys.modules.get(module)
     with suppress(AttributeError):
         found = reduce(getattr, name.split("."), found)
     if found is not value:
-        raise NotReachable(
+        raise NotImportableError(
             f"{module}.{name} does not refer to {value!r}; define it at the top level of a module"
         )
     return module, name
 
 
-class _Unreachable(Exception):
+class _ImportFailed(Exception):
     pass
 
 
@@ -176,11 +176,11 @@ def _subprocess_main() -> None:
         try:
             return _import(module, name)
         except Exception as error:
-            raise _Unreachable(f"failed to import {module}.{name} in the subprocess: {error!r}") from error
+            raise _ImportFailed(f"failed to import {module}.{name} in the subprocess: {error!r}") from error
 
     try:
         response = {"answer": _import(*request["work"])(load, request["argument"])}
-    except _Unreachable as error:
+    except _ImportFailed as error:
         response = {"unreachable": str(error)}
     json.dump(response, output)
     output.flush()
@@ -199,7 +199,7 @@ def describe(value: Any, depth: int = 0) -> str:
     Memory addresses are omitted, so an object such as a lock or a generator is described by little more than
     its type.
     """
-    if depth > _DEEP:
+    if depth > _MAX_DEPTH:
         return "…"  # probably a reference cycle
     if isinstance(value, _ATOMS):
         return repr(value)

@@ -18,7 +18,7 @@ from typing import Any
 
 from ...fsm import FSM, BatchingFSM, FSMSnapshot
 from ...log import Log
-from .common import MemorySink, _Broken, call_elsewhere, describe, short
+from .common import MemorySink, _ContractViolation, call_in_subprocess, describe, short
 
 FsmFactory = Callable[[], FSM]
 
@@ -29,14 +29,14 @@ _CLOCKS = ("time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf
 
 
 @contextmanager
-def other_clock_and_chance(modules: Sequence[ModuleType]) -> Iterator[None]:
+def shifted_clock_and_random(modules: Sequence[ModuleType]) -> Iterator[None]:
     """Shift the calling thread's ``time`` clocks about 400 days ahead, and reseed ``random``.
 
     Args:
         modules: Modules to patch as well, in case they use ``from time import time``.
     """
     state = random.getstate()
-    shifted = {getattr(time, name): _ahead(name, threading.get_ident()) for name in _CLOCKS}
+    shifted = {getattr(time, name): _shifted_clock(name, threading.get_ident()) for name in _CLOCKS}
     changed: list[tuple[ModuleType, str, Any]] = []
     try:
         random.seed()
@@ -52,7 +52,7 @@ def other_clock_and_chance(modules: Sequence[ModuleType]) -> Iterator[None]:
         random.setstate(state)
 
 
-def _ahead(name: str, thread: int | None) -> Callable[[], float]:
+def _shifted_clock(name: str, thread: int | None) -> Callable[[], float]:
     """Return ``time.<name>`` shifted ahead for one thread, or for all threads if ``thread`` is None."""
     original = getattr(time, name)
     seconds = int(_DAYS * 86400)
@@ -68,7 +68,7 @@ def _ahead(name: str, thread: int | None) -> Callable[[], float]:
 # Running in a subprocess
 
 
-def live_elsewhere(
+def replay_in_subprocess(
     factory: Callable[[], Any], commands: Sequence[tuple[bytes, bytes]], hash_seed: int
 ) -> tuple[list[str], bytes]:
     """Apply the commands in a subprocess, and return their outcomes and the final snapshot.
@@ -84,11 +84,11 @@ def live_elsewhere(
     """
     environment = {"PYTHONHASHSEED": str(hash_seed), "TZ": "AAA-14" if hash_seed % 2 else "ZZZ+11"}
     texts = [[part.hex() for part in command] for command in commands]
-    outcomes, snapshot = call_elsewhere(_replay_elsewhere, factory, texts, environment)
+    outcomes, snapshot = call_in_subprocess(_replay_with_shifted_clocks, factory, texts, environment)
     return outcomes, bytes.fromhex(snapshot)
 
 
-def _replay_elsewhere(load: Callable[[], Any], commands: list[list[str]]) -> tuple[list[str], str]:
+def _replay_with_shifted_clocks(load: Callable[[], Any], commands: list[list[str]]) -> tuple[list[str], str]:
     _shift_every_clock()
     entries = [Log(data=bytes.fromhex(data), extensions=bytes.fromhex(more)) for data, more in commands]
     outcomes, snapshot = replay(load(), entries)
@@ -101,7 +101,7 @@ def _shift_every_clock() -> None:
 
     original = datetime.datetime
     for name in _CLOCKS:
-        setattr(time, name, _ahead(name, None))
+        setattr(time, name, _shifted_clock(name, None))
 
     class Meta(type):
         def __instancecheck__(cls, instance: object) -> bool:
@@ -126,10 +126,10 @@ def _shift_every_clock() -> None:
 def replay(factory: FsmFactory, commands: Sequence[bytes | Log]) -> tuple[list[str], bytes]:
     """Apply the commands to a new state machine, and return each outcome as text and the final snapshot."""
     fsm = factory()
-    return _feed(fsm, _logs_of(commands)), _persisted(fsm.snapshot())
+    return _feed(fsm, _to_logs(commands)), _persisted(fsm.snapshot())
 
 
-def _logs_of(commands: Sequence[bytes | Log]) -> list[Log]:
+def _to_logs(commands: Sequence[bytes | Log]) -> list[Log]:
     """Convert commands to log entries, with increasing terms and an index gap for each new leader's no-op."""
     return [
         Log(
@@ -154,16 +154,16 @@ def _feed(fsm: FSM, logs: Sequence[Log]) -> list[str]:
 
 def _apply(fsm: FSM, log: Log) -> tuple[str, Any]:
     if isinstance(fsm, BatchingFSM):
-        return _sorted_out(fsm, log, _batch(fsm, [log])[0])
+        return _classify_result(fsm, log, _batch(fsm, [log])[0])
     try:
         result = fsm.apply(log)
     except BaseException as error:
-        return _refused(fsm, log, error)
+        return _classify_error(fsm, log, error)
     return "returned", result
 
 
-def _sorted_out(fsm: FSM, log: Log, result: Any) -> tuple[str, Any]:
-    return _refused(fsm, log, result) if isinstance(result, BaseException) else ("returned", result)
+def _classify_result(fsm: FSM, log: Log, result: Any) -> tuple[str, Any]:
+    return _classify_error(fsm, log, result) if isinstance(result, BaseException) else ("returned", result)
 
 
 def _batch(fsm: BatchingFSM, logs: Sequence[Log]) -> Sequence[Any]:
@@ -171,31 +171,31 @@ def _batch(fsm: BatchingFSM, logs: Sequence[Log]) -> Sequence[Any]:
         results = fsm.apply_batch(logs)
         count = len(results)
     except BaseException as error:
-        raise _Stops(
+        raise _FatalCommand(
             f"apply_batch() raised {error!r} for {[short(repr(log.data), 60) for log in logs[:3]]}"
         ) from error
     if count != len(logs):
-        raise _Stops(f"apply_batch() was given {len(logs)} commands and returned {count} results")
+        raise _FatalCommand(f"apply_batch() was given {len(logs)} commands and returned {count} results")
     return results
 
 
-def _refused(fsm: FSM, log: Log, error: BaseException) -> tuple[str, Any]:
+def _classify_error(fsm: FSM, log: Log, error: BaseException) -> tuple[str, Any]:
     if not isinstance(error, Exception):
-        raise _Stops(
+        raise _FatalCommand(
             f"apply() raised {error!r}, which is not an Exception subclass, for {short(repr(log.data))}"
         ) from error
     try:
         fatal = fsm.is_fatal(error)
     except BaseException as raised:
-        raise _Stops(f"is_fatal({error!r}) raised {raised!r}") from raised
+        raise _FatalCommand(f"is_fatal({error!r}) raised {raised!r}") from raised
     if fatal:
-        raise _Stops(
+        raise _FatalCommand(
             f"apply() raised {error!r} for {short(repr(log.data))}, and is_fatal() returned True"
         ) from error
     return "raised", error
 
 
-class _Stops(_Broken):
+class _FatalCommand(_ContractViolation):
     """Raised when a command would shut the server down."""
 
 
@@ -226,16 +226,16 @@ def _persisted(captured: Any) -> bytes:
     if isinstance(captured, bytes):
         return captured
     if not isinstance(captured, FSMSnapshot):
-        raise _Broken(
+        raise _ContractViolation(
             f"snapshot() returned {short(repr(captured))}, which is neither bytes nor an FSMSnapshot"
         )
     sink = MemorySink()
     try:
         _on_another_thread(lambda: captured.persist(sink))
     except Exception as error:
-        raise _Broken(f"persist() raised {error!r}") from error
+        raise _ContractViolation(f"persist() raised {error!r}") from error
     finally:
         captured.release()
     if sink.is_cancelled:
-        raise _Broken("persist() canceled the sink without raising an exception")
+        raise _ContractViolation("persist() canceled the sink without raising an exception")
     return bytes(sink.data)

@@ -15,12 +15,12 @@ from typing import Any
 from ...errors import LogNotFoundError
 from ...log import Log, LogType
 from ...logstore.base import LogStore, StableStore
-from .common import _Broken
+from .common import _ContractViolation
 
 NO_LIMIT = 1 << 40
 
 
-class _Bench:
+class _LogStoreFixture:
     """The store under test for one contract, and the means to reopen it."""
 
     def __init__(self, open_store: Callable[[Path], LogStore], home: Path, durable: bool) -> None:
@@ -41,7 +41,7 @@ class _Bench:
     def close(self) -> None:
         self.store.close()
 
-    def holds(self, logs: Iterable[Log], after: str) -> None:
+    def expect_log(self, logs: Iterable[Log], after: str) -> None:
         """Check that the log contains exactly ``logs``, both now and after reopening the store."""
         _expect_log(self.store, list(logs), after)
         if self.durable:
@@ -59,21 +59,21 @@ def logs(first: int, last: int, term: int = 1) -> list[Log]:
     return [log(index, term) for index in range(first, last + 1)]
 
 
-class _Reader(threading.Thread):
+class _ConcurrentReader(threading.Thread):
     """A thread that reads from the store until ``done`` is set, and records the first error."""
 
     def __init__(self, store: LogStore, done: threading.Event) -> None:
         super().__init__(name="check-log-store-reader", daemon=True)
         self._store = store
         self._done = done
-        self.finding: Exception | None = None
+        self.error: Exception | None = None
 
     def run(self) -> None:
         try:
             while not self._done.is_set():
                 self._read_once()
         except Exception as error:
-            self.finding = error
+            self.error = error
 
     def _read_once(self) -> None:
         first, last = self._store.first_index(), self._store.last_index()
@@ -92,9 +92,9 @@ class _Reader(threading.Thread):
 
 def _expect(found: object, wanted: object, what: str) -> None:
     if found != wanted:
-        raise _Broken(f"{what}: expected {_short(wanted)}, got {_short(found)}")
+        raise _ContractViolation(f"{what}: expected {_short(wanted)}, got {_short(found)}")
     if isinstance(wanted, bytes | int) and not isinstance(found, type(wanted)):
-        raise _Broken(f"{what}: expected type {type(wanted).__name__}, got {type(found).__name__}")
+        raise _ContractViolation(f"{what}: expected type {type(wanted).__name__}, got {type(found).__name__}")
     for entry in found if isinstance(found, list) else [found]:
         if isinstance(entry, Log):
             _expect_types(entry, what)
@@ -105,7 +105,9 @@ def _expect_types(entry: Log, what: str) -> None:
     for name, kind in (("data", bytes), ("extensions", bytes), ("encoded", bytes), ("type", LogType)):
         value = getattr(entry, name)
         if not isinstance(value, kind):
-            raise _Broken(f"{what}: expected {name} of type {kind.__name__}, got {type(value).__name__}")
+            raise _ContractViolation(
+                f"{what}: expected {name} of type {kind.__name__}, got {type(value).__name__}"
+            )
 
 
 def _short(value: object) -> str:
@@ -132,10 +134,12 @@ def _expect_missing(store: LogStore, indexes: Iterable[int]) -> None:
         except LogNotFoundError as error:
             _expect(error.index, max(index, 0), "LogNotFoundError.index")
             continue
-        raise _Broken(f"get_log({index}) returned {_short(found)} instead of raising LogNotFoundError")
+        raise _ContractViolation(
+            f"get_log({index}) returned {_short(found)} instead of raising LogNotFoundError"
+        )
 
 
-def get_logs_respects_limits(fixture: _Bench) -> None:
+def get_logs_respects_limits(fixture: _LogStoreFixture) -> None:
     """get_logs() stops at ``last`` or before the data exceeds ``max_bytes``, but returns at least one entry.
 
     Without the limit, a request could exceed the transport's maximum message size. Without the one-entry
@@ -156,7 +160,7 @@ def get_logs_respects_limits(fixture: _Bench) -> None:
         _expect(found, wanted, f"get_logs({first}, {last}, {max_bytes}) with 100-byte entries")
 
 
-def large_batches_round_trip(fixture: _Bench) -> None:
+def large_batches_round_trip(fixture: _LogStoreFixture) -> None:
     """A batch of thousands of entries, or of several megabytes, is stored completely.
 
     The leader writes all queued entries in one commit, and a follower does the same with each request.
@@ -164,10 +168,10 @@ def large_batches_round_trip(fixture: _Bench) -> None:
     fixture.store.store_logs(logs(1, 5000))
     large = [log(5000 + number, data=bytes([number]) * (1 << 20)) for number in range(1, 6)]
     fixture.store.store_logs(large)
-    fixture.holds([*logs(1, 5000), *large], "storing 5000 small and 5 large entries")
+    fixture.expect_log([*logs(1, 5000), *large], "storing 5000 small and 5 large entries")
 
 
-def rejected_write_has_no_effect(fixture: _Bench) -> None:
+def rejected_write_has_no_effect(fixture: _LogStoreFixture) -> None:
     """A write that raises because of an invalid argument has no effect on a durable store.
 
     A partial batch would leave entries that the server never acknowledged and that no leader knows about. A
@@ -179,7 +183,7 @@ def rejected_write_has_no_effect(fixture: _Bench) -> None:
             write([log(5, 2), log(6, 2), None])
         except Exception:  # noqa: S112  (which one is the store's business)
             continue
-        raise _Broken(f"{write.__name__}() accepted a batch containing None")
+        raise _ContractViolation(f"{write.__name__}() accepted a batch containing None")
     if not fixture.durable:  # a failed write stops the server, so partial in-memory changes are harmless
         _expect(
             fixture.store.get_logs(1, 4, NO_LIMIT),
@@ -187,13 +191,13 @@ def rejected_write_has_no_effect(fixture: _Bench) -> None:
             "get_logs(1, 4) after rejecting batches containing None",
         )
         return
-    fixture.holds(logs(1, 4), "rejecting batches containing None")
+    fixture.expect_log(logs(1, 4), "rejecting batches containing None")
     with suppress(Exception):
         fixture.store.replace_suffix([log(3, 2), log(4, 2), None])
-    fixture.holds(logs(1, 4), "rejecting a suffix that starts at 3 and contains None")
+    fixture.expect_log(logs(1, 4), "rejecting a suffix that starts at 3 and contains None")
 
 
-def returned_entries_do_not_change(fixture: _Bench) -> None:
+def returned_entries_do_not_change(fixture: _LogStoreFixture) -> None:
     """Entries returned by a read do not change when the store is modified later.
 
     Another thread may still be encoding them for a peer.
@@ -207,7 +211,7 @@ def returned_entries_do_not_change(fixture: _Bench) -> None:
     _expect(several, logs(1, 50), "entries read before they were replaced")
 
 
-def gaps_are_rejected_or_preserved(fixture: _Bench) -> None:
+def gaps_are_rejected_or_preserved(fixture: _LogStoreFixture) -> None:
     """A store whose is_monotonic() returns True rejects gaps in the log. Any other store preserves them.
 
     After installing a snapshot, pyraft clears the log of a monotonic store before it appends (hashicorp/raft:
@@ -226,12 +230,14 @@ def gaps_are_rejected_or_preserved(fixture: _Bench) -> None:
     try:
         fixture.store.store_logs(logs(10, 11))
     except Exception:
-        fixture.holds(logs(1, 3), "rejecting a gap")
+        fixture.expect_log(logs(1, 3), "rejecting a gap")
     else:
-        raise _Broken("is_monotonic() returned True, but the store accepted entry 10 after entry 3")
+        raise _ContractViolation(
+            "is_monotonic() returned True, but the store accepted entry 10 after entry 3"
+        )
 
 
-def configuration_indexes_match_log(fixture: _Bench) -> None:
+def configuration_indexes_match_log(fixture: _LogStoreFixture) -> None:
     """configuration_indexes(), if implemented, returns the indexes of the configuration entries in order.
 
     A server uses a configuration as soon as it is in the log, and reverts to the previous one if it is
@@ -270,7 +276,7 @@ def configuration_indexes_match_log(fixture: _Bench) -> None:
 # StableStore contracts
 
 
-def values_round_trip(fixture: _Bench) -> None:
+def values_round_trip(fixture: _LogStoreFixture) -> None:
     """get() returns the last value stored for a key, whatever its bytes, or None if the key was never set.
 
     The term and vote are stored this way. A server that reads back the wrong vote can vote twice in one term
@@ -289,7 +295,7 @@ def values_round_trip(fixture: _Bench) -> None:
         fixture.reopen()
 
 
-def integers_round_trip(fixture: _Bench) -> None:
+def integers_round_trip(fixture: _LogStoreFixture) -> None:
     """Integers from 0 to 2**64 - 1 are stored as eight big-endian bytes. A missing key reads as 0.
 
     The current term is stored this way, and other tools read the raw bytes.
@@ -306,7 +312,7 @@ def integers_round_trip(fixture: _Bench) -> None:
         )
 
 
-def log_and_values_are_independent(fixture: _Bench) -> None:
+def log_and_values_are_independent(fixture: _LogStoreFixture) -> None:
     """Keys never collide with log entries, and deleting the log preserves the stored values.
 
     A follower that discards its entire log for a snapshot must not forget its vote.
@@ -317,8 +323,8 @@ def log_and_values_are_independent(fixture: _Bench) -> None:
     keys = [index.to_bytes(8, "big") for index in (1, 5, 12)] + [b"logs", b"stable", b"first_index"]
     for key in keys:
         fixture.store.set(key, b"value of " + key)
-    fixture.holds(logs(5, 9), "setting keys that look like log indexes")
+    fixture.expect_log(logs(5, 9), "setting keys that look like log indexes")
     fixture.store.delete_range(1, 99)
-    fixture.holds([], "deleting the entire log")
+    fixture.expect_log([], "deleting the entire log")
     for key in keys:
         _expect(fixture.store.get(key), b"value of " + key, f"get({key!r}) after the log was deleted")

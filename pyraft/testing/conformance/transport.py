@@ -23,40 +23,40 @@ from .transport_pair import (
     _EVENT_TIMEOUT,
     _SHORT_TIMEOUT,
     T,
-    _Bytes,
+    _call_with_timeout,
     _entries,
     _eventually,
     _expect_transport_error,
     _Handler,
     _Pair,
     _pattern,
+    _PatternSource,
     _raise,
-    _soon,
-    _Stream,
+    _RecordedPipeline,
 )
 
 # Snapshots
 
 
-class _Received:
+class _SnapshotReceiver:
     """A snapshot handler that reads the entire stream and records the data or the error."""
 
     def __init__(self, handler: _Handler, response: InstallSnapshotResponse, max_bytes: int = 4096) -> None:
-        self.began = threading.Event()
-        self.go_on = threading.Event()
-        self.go_on.set()
+        self.started = threading.Event()
+        self.may_read = threading.Event()
+        self.may_read.set()
         self.outcome: SimpleQueue[tuple[InstallSnapshotRequest, bytes | Exception]] = SimpleQueue()
         self._response = response
         self._max_bytes = max_bytes
         handler.on_snapshot = self._read
 
     def _read(self, request: InstallSnapshotRequest, source: SnapshotSource) -> InstallSnapshotResponse:
-        self.began.set()
+        self.started.set()
         data = bytearray()
         try:
             while piece := source.read(self._max_bytes):
                 data += piece
-                self.go_on.wait(_EVENT_TIMEOUT)
+                self.may_read.wait(_EVENT_TIMEOUT)
         except Exception as error:
             self.outcome.put((request, error))
             raise
@@ -79,17 +79,19 @@ class _Received:
         )
 
 
-class _Sending:
+class _BackgroundInstall:
     """An ``install_snapshot`` call that runs on a background thread."""
 
-    def __init__(self, pair: _Pair, size: int, source: _Bytes | None = None, timeout: float = 600.0) -> None:
+    def __init__(
+        self, pair: _Pair, size: int, source: _PatternSource | None = None, timeout: float = 600.0
+    ) -> None:
         self.request = _snapshot(pair, size)
-        self.is_over = False
-        self.source = source or _Bytes(size)
+        self.canceled = False
+        self.source = source or _PatternSource(size)
         pair.sources.append(self.source)
-        self._call = _Later(
+        self._call = _BackgroundCall(
             lambda: pair.a.install_snapshot(
-                pair.peer, self.request, cast("BinaryIO", self.source), timeout, lambda: self.is_over
+                pair.peer, self.request, cast("BinaryIO", self.source), timeout, lambda: self.canceled
             )
         )
 
@@ -116,8 +118,8 @@ def snapshot_arrives_intact(pair: _Pair) -> None:
     """install_snapshot() delivers every byte in order, for any read size, and returns the handler's response."""
     handler = pair.serve(None)
     for size, max_bytes in ((5 * 1024 * 1024 + 3, 1000), (1_000_000, 10**7), (1, 1), (0, 4096)):
-        received = _Received(handler, _installed(pair), max_bytes)
-        sending = _Sending(pair, size)
+        received = _SnapshotReceiver(handler, _installed(pair), max_bytes)
+        sending = _BackgroundInstall(pair, size)
         request, data = received.result()
         assert request == sending.request, f"the request {sending.request} arrived as {request}"
         assert isinstance(data, bytes), f"reading a snapshot of {size} bytes failed with {data!r}"
@@ -133,10 +135,10 @@ def snapshot_error_reaches_sender(pair: _Pair) -> None:
     handler = pair.serve(None)
     handler.on_snapshot = lambda request, source: RaftError("boom 42")
     for size in (100, _ENDLESS):
-        error = _Sending(pair, size).expect_error("that was rejected")
+        error = _BackgroundInstall(pair, size).expect_error("that was rejected")
         assert "boom 42" in str(error), f"the handler's error message is missing from: {error}"
     handler.on_snapshot = lambda request, source: _raise(RaftError(f"boom {len(source.read(100))}"))
-    error = _Sending(pair, _ENDLESS).expect_error("that was rejected mid-stream")
+    error = _BackgroundInstall(pair, _ENDLESS).expect_error("that was rejected mid-stream")
     assert "boom 100" in str(error), f"the handler's error message is missing from: {error}"
 
 
@@ -145,14 +147,14 @@ def early_response_stops_snapshot(pair: _Pair) -> None:
     handler = pair.serve(None)
     response = InstallSnapshotResponse(pair.reply_header, 9, False)
     handler.on_snapshot = lambda request, source: response
-    assert _Sending(pair, _ENDLESS).result() == response
+    assert _BackgroundInstall(pair, _ENDLESS).result() == response
 
     def read_some(request: InstallSnapshotRequest, source: SnapshotSource) -> InstallSnapshotResponse:
         source.read(100_000)
         return response
 
     handler.on_snapshot = read_some
-    assert _Sending(pair, _ENDLESS).result() == response
+    assert _BackgroundInstall(pair, _ENDLESS).result() == response
 
 
 def source_failure_aborts_snapshot(pair: _Pair) -> None:
@@ -160,28 +162,28 @@ def source_failure_aborts_snapshot(pair: _Pair) -> None:
     handler = pair.serve(None)
     for end_at in (0, 300_000):
         for error in (OSError("disk 42"), None):
-            received = _Received(handler, _installed(pair))
-            sending = _Sending(pair, 300_001, _Bytes(300_001, end_at, error))
+            received = _SnapshotReceiver(handler, _installed(pair))
+            sending = _BackgroundInstall(pair, 300_001, _PatternSource(300_001, end_at, error))
             failure = sending.expect_error(f"whose source ended with {error!r}")
             if error is not None:
                 assert failure.__cause__ is error, f"the source's error is not the __cause__ of {failure!r}"
-            if received.began.wait(_SHORT_TIMEOUT):
+            if received.started.wait(_SHORT_TIMEOUT):
                 received.expect_broken(f"after the source ended with {error!r} at offset {end_at}")
 
 
 def snapshot_applies_backpressure(pair: _Pair) -> None:
     """The sender does not run far ahead of the peer, and fails after making no progress for its timeout."""
     handler = pair.serve(None)
-    received = _Received(handler, _installed(pair))
-    received.go_on.clear()
+    received = _SnapshotReceiver(handler, _installed(pair))
+    received.may_read.clear()
     started = time.monotonic()
-    sending = _Sending(pair, _ENDLESS, timeout=_SHORT_TIMEOUT)
+    sending = _BackgroundInstall(pair, _ENDLESS, timeout=_SHORT_TIMEOUT)
     sending.expect_error("to a peer that does not read")
     assert time.monotonic() - started >= _SHORT_TIMEOUT, "install_snapshot failed before its timeout"
     ahead = sending.source.position
     assert ahead <= 64 * 1024 * 1024, f"{ahead} bytes were sent to a peer that does not read"
-    received.go_on.set()
-    if received.began.wait(
+    received.may_read.set()
+    if received.started.wait(
         _SHORT_TIMEOUT
     ):  # on a busy machine, the sender may time out before the handler starts
         received.expect_broken("after the sender timed out")
@@ -194,30 +196,30 @@ def snapshot_does_not_block_other_requests(pair: _Pair) -> None:
             pair.appended(request) if isinstance(request, AppendEntriesRequest) else pair.granted()
         )
     )
-    received = _Received(handler, _installed(pair))
-    received.go_on.clear()
-    sending = _Sending(pair, _ENDLESS)
-    assert received.began.wait(_EVENT_TIMEOUT), "the snapshot never reached the peer's handler"
+    received = _SnapshotReceiver(handler, _installed(pair))
+    received.may_read.clear()
+    sending = _BackgroundInstall(pair, _ENDLESS)
+    assert received.started.wait(_EVENT_TIMEOUT), "the snapshot never reached the peer's handler"
     for request in (AppendEntriesRequest(pair.header, 7), pair.append(1, _entries(1))):
-        response = _soon(lambda request=request: pair.a.call(pair.peer, request, _EVENT_TIMEOUT))  # type: ignore[misc]
+        response = _call_with_timeout(lambda request=request: pair.a.call(pair.peer, request, _EVENT_TIMEOUT))  # type: ignore[misc]
         assert response == pair.appended(request)
     assert pair.vote() == pair.granted()
-    sending.is_over = True
+    sending.canceled = True
     sending.expect_error("that was canceled")
-    received.go_on.set()
+    received.may_read.set()
 
 
 def snapshot_can_be_canceled(pair: _Pair) -> None:
     """Once is_over() returns True, even a blocked install_snapshot() raises, and the handler's read fails."""
     handler = pair.serve(None)
     for size in (_ENDLESS, 100):  # blocked on flow control, then blocked on the response
-        received = _Received(handler, _installed(pair), 50)
-        received.go_on.clear()
-        sending = _Sending(pair, size)
-        assert received.began.wait(_EVENT_TIMEOUT), "the snapshot never reached the peer's handler"
-        sending.is_over = True
+        received = _SnapshotReceiver(handler, _installed(pair), 50)
+        received.may_read.clear()
+        sending = _BackgroundInstall(pair, size)
+        assert received.started.wait(_EVENT_TIMEOUT), "the snapshot never reached the peer's handler"
+        sending.canceled = True
         sending.expect_error("that was canceled")
-        received.go_on.set()
+        received.may_read.set()
         if size == _ENDLESS:
             received.expect_broken("after the sender canceled")
 
@@ -225,14 +227,14 @@ def snapshot_can_be_canceled(pair: _Pair) -> None:
 def receiver_close_aborts_snapshots(pair: _Pair) -> None:
     """Closing the receiver aborts a snapshot in flight on both sides. No threads remain once both are closed."""
     handler = pair.serve(None)
-    received = _Received(handler, _installed(pair))
-    sending = _Sending(pair, _ENDLESS)
-    assert received.began.wait(_EVENT_TIMEOUT), "the snapshot never reached the peer's handler"
-    _soon(pair.b.close)
+    received = _SnapshotReceiver(handler, _installed(pair))
+    sending = _BackgroundInstall(pair, _ENDLESS)
+    assert received.started.wait(_EVENT_TIMEOUT), "the snapshot never reached the peer's handler"
+    _call_with_timeout(pair.b.close)
     sending.expect_error("to a peer that closed")
     received.expect_broken("after close()")
-    _soon(pair.a.close)
-    _Sending(pair, 100).expect_error("after close()")
+    _call_with_timeout(pair.a.close)
+    _BackgroundInstall(pair, 100).expect_error("after close()")
     _eventually(
         lambda: not pair.threads_left(), f"threads still running after close(): {pair.threads_left()}"
     )
@@ -241,15 +243,15 @@ def receiver_close_aborts_snapshots(pair: _Pair) -> None:
 def sender_close_aborts_snapshots(pair: _Pair) -> None:
     """Closing the sender makes install_snapshot() raise immediately, and the handler's read fails."""
     handler = pair.serve(None)
-    received = _Received(handler, _installed(pair))
-    sending = _Sending(pair, _ENDLESS)
-    assert received.began.wait(_EVENT_TIMEOUT), "the snapshot never reached the peer's handler"
-    _soon(pair.a.close)
+    received = _SnapshotReceiver(handler, _installed(pair))
+    sending = _BackgroundInstall(pair, _ENDLESS)
+    assert received.started.wait(_EVENT_TIMEOUT), "the snapshot never reached the peer's handler"
+    _call_with_timeout(pair.a.close)
     sending.expect_error("when its transport closed")
     received.expect_broken("after the sender closed")
 
 
-class _Later(Generic[T]):
+class _BackgroundCall(Generic[T]):
     """A function call that runs on a background thread."""
 
     def __init__(self, function: Callable[[], T]) -> None:
@@ -290,11 +292,11 @@ SNAPSHOT_CONTRACTS: tuple[Callable[[_Pair], None], ...] = (
 def peer_close_fails_pipelines(pair: _Pair) -> None:
     """When the peer closes, on_error is called exactly once, and send() then raises TransportError."""
     handler = pair.serve(pair.appended)
-    stream = _Stream(pair)
+    stream = _RecordedPipeline(pair)
     stream.send(pair.append(1))
     assert isinstance(stream.next("the response"), AppendEntriesResponse)
     handler.next("the request")
-    _soon(pair.b.close)
+    _call_with_timeout(pair.b.close)
     # Some transports detect the failure of an idle pipeline only on the next send.
     with suppress(TransportError):
         stream.send(pair.append(2))
@@ -306,13 +308,13 @@ def peer_close_fails_pipelines(pair: _Pair) -> None:
 def closed_pipeline_rejects_sends(pair: _Pair) -> None:
     """AppendPipeline.close() is idempotent and makes send() raise TransportError. A new pipeline still works."""
     pair.serve(pair.appended)
-    stream = _Stream(pair)
+    stream = _RecordedPipeline(pair)
     stream.send(pair.append(1))
     stream.next("the response")
-    _soon(stream.pipeline.close)
-    _soon(stream.pipeline.close)
+    _call_with_timeout(stream.pipeline.close)
+    _call_with_timeout(stream.pipeline.close)
     _expect_transport_error(lambda: stream.send(pair.append(2)), "send() on a closed pipeline")
-    again = _Stream(pair)
+    again = _RecordedPipeline(pair)
     again.send(pair.append(3))
     response = again.next("the response on a new pipeline")
     assert response == pair.appended(pair.append(3)), f"unexpected response on a new pipeline: {response}"
@@ -321,10 +323,10 @@ def closed_pipeline_rejects_sends(pair: _Pair) -> None:
 def close_fails_pending_calls(pair: _Pair) -> None:
     """close() immediately fails calls in flight with TransportError, without waiting for their timeouts."""
     handler = pair.serve(None)
-    waiting = [_Later(lambda: pair.a.call(pair.peer, pair.vote_request(), 600.0)) for _ in range(3)]
+    waiting = [_BackgroundCall(lambda: pair.a.call(pair.peer, pair.vote_request(), 600.0)) for _ in range(3)]
     for _ in waiting:
         handler.next("the request")
-    _soon(pair.a.close)
+    _call_with_timeout(pair.a.close)
     for call in waiting:
         _expect_transport_error(call.result, "a call in flight when its transport closed")
 
@@ -332,10 +334,10 @@ def close_fails_pending_calls(pair: _Pair) -> None:
 def close_fails_pipelines(pair: _Pair) -> None:
     """close() fails the pipelines that the transport has opened."""
     handler = pair.serve(None)
-    stream = _Stream(pair)
+    stream = _RecordedPipeline(pair)
     stream.send(pair.append(1))
     handler.next("the request")
-    _soon(pair.a.close)
+    _call_with_timeout(pair.a.close)
     stream.expect_error("when its own transport closed")
     _expect_transport_error(lambda: stream.send(pair.append(2)), "send() after its transport was closed")
 
@@ -343,7 +345,7 @@ def close_fails_pipelines(pair: _Pair) -> None:
 def closed_transport_rejects_calls(pair: _Pair) -> None:
     """close() is idempotent and may precede serve(). Afterward, call() and pipeline() raise TransportError."""
     for _ in range(2):
-        _soon(pair.a.close)
+        _call_with_timeout(pair.a.close)
     _expect_transport_error(lambda: pair.vote(1.0), "call() after close()")
     _expect_transport_error(
         lambda: pair.a.pipeline(pair.peer, lambda reply: None, lambda error: None), "pipeline() after close()"
@@ -353,10 +355,10 @@ def closed_transport_rejects_calls(pair: _Pair) -> None:
 def forgotten_peer_can_be_called_again(pair: _Pair) -> None:
     """forget() releases the resources for a peer and accepts unknown peers. A later call reconnects."""
     pair.serve(lambda request: pair.granted())
-    _soon(lambda: pair.a.forget(pair.peer))
+    _call_with_timeout(lambda: pair.a.forget(pair.peer))
     assert pair.vote() == pair.granted()
-    _soon(lambda: pair.a.forget(pair.peer))
-    _soon(lambda: pair.a.forget(Server("c", "127.0.0.1:1")))
+    _call_with_timeout(lambda: pair.a.forget(pair.peer))
+    _call_with_timeout(lambda: pair.a.forget(Server("c", "127.0.0.1:1")))
     assert pair.vote() == pair.granted()
 
 
@@ -364,13 +366,13 @@ def close_stops_all_threads(pair: _Pair) -> None:
     """close() stops every thread that the transport started, even with calls and pipelines in flight."""
     handler = pair.serve(lambda request: pair.granted() if isinstance(request, RequestVoteRequest) else None)
     pair.vote()
-    streams = [_Stream(pair) for _ in range(2)]
+    streams = [_RecordedPipeline(pair) for _ in range(2)]
     for stream in streams:
         stream.send(pair.append(1, _entries(1)))
-    caller = _Later(lambda: pair.a.call(pair.peer, pair.append(1, _entries(1)), _EVENT_TIMEOUT))
+    caller = _BackgroundCall(lambda: pair.a.call(pair.peer, pair.append(1, _entries(1)), _EVENT_TIMEOUT))
     handler.next("a request")
-    _soon(pair.a.close)
-    _soon(pair.b.close)
+    _call_with_timeout(pair.a.close)
+    _call_with_timeout(pair.b.close)
     with suppress(Exception):
         caller.result()
 

@@ -13,7 +13,7 @@ from ..cluster import Fault as Fault
 from ..cluster import SimCluster, SimServer
 
 
-class _Switch:
+class _RunFlag:
     """A flag that signals a fault's background thread to stop."""
 
     def __init__(self) -> None:

@@ -10,28 +10,28 @@ import random
 from typing import TYPE_CHECKING
 
 from ...messages import AnyRequest, TimeoutNowRequest
-from ..checkers.futures import Kind
-from ..checkers.state import window_of
-from ..harness.calls import Question, ask, spawn_sender
+from ..checkers.futures import ApiCallKind
+from ..checkers.state import current_crash_window
+from ..harness.calls import ApiCall, call_api, spawn_sender
 from .base import Fault, any_server
 from .membership import Reads
 from .network import links_between
 from .replication import LateEntries
-from .targeted import Adversary, Plot, _next_leader, _others, _term
+from .targeted import FaultScript, TargetedFault, _others, _term, _wait_for_leader
 
 if TYPE_CHECKING:
     from ..cluster import SimCluster, SimServer
 
 
-_HANDS_OVER_WITHIN = 4.0  # virtual seconds
+_TRANSFER_TIMEOUT = 4.0  # virtual seconds
 
 
 class Crowd(Reads):
     """Many clients read concurrently while one server's outgoing links are slow and writes continue."""
 
     name = "crowd"
-    most = 8
-    paces = (0.003, 0.01, 0.02)
+    max_threads = 8
+    intervals = (0.003, 0.01, 0.02)
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
         super().begin(cluster, rng)
@@ -57,34 +57,34 @@ class Deaf(Fault):
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         server = any_server(cluster, rng)
-        cluster.scheduler.note("deaf", server.id)
+        cluster.scheduler.record("deaf", server.id)
         cluster.network.cut(self, links_between(cluster, cluster.servers.values(), [server]))
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
-        cluster.network.mend(self)
+        cluster.network.remove_cut(self)
 
 
-class CrashAfterSnapshot(Adversary):
+class CrashAfterSnapshot(TargetedFault):
     """A lagging server crashes as soon as a received snapshot is durable, while it still has its old log."""
 
     name = "crash after snapshot"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        leader = _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        leader = _wait_for_leader(script)
         peer = rng.choice(_others(script.cluster, leader))
         sender = f"-repl-{peer.id}"
         script.hold(lambda task: task.group is leader.group and sender in task.name)
         script.wait(lambda: self._lags(peer, leader), 0.5)
         spawn_sender(script.cluster, leader, peer)
-        if script.wait(lambda: peer.disk.closing, 1.0, look_every=1e-5):
-            script.wait(lambda: not peer.disk.closing, 1.0, look_every=1e-5)
-            script.pause(rng.choice([0.0, 0.0005, 0.001]))
-            script.note("dies behind a snapshot", peer.id)
+        if script.wait(lambda: peer.disk.closing, 1.0, min_wait=1e-5):
+            script.wait(lambda: not peer.disk.closing, 1.0, min_wait=1e-5)
+            script.sleep(rng.choice([0.0, 0.0005, 0.001]))
+            script.record("dies behind a snapshot", peer.id)
             script.crash(peer, power_loss=rng.random() < 0.5)
         script.release()
-        script.pause(rng.choice([0.05, 0.5]))
+        script.sleep(rng.choice([0.05, 0.5]))
         script.revive(peer)
-        script.pause(rng.choice([0.1, 0.5]))
+        script.sleep(rng.choice([0.1, 0.5]))
 
     @staticmethod
     def _lags(peer: SimServer, leader: SimServer) -> bool:
@@ -93,24 +93,24 @@ class CrashAfterSnapshot(Adversary):
         return bool(leader.raft.applied_index > peer.disk.last_index + 2)
 
 
-class CrashBetweenSteps(Adversary):
+class CrashBetweenSteps(TargetedFault):
     """A server crashes between two related durable writes, preferably in a window not yet covered."""
 
     name = "crash between steps"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
+    def act(self, script: FaultScript, rng: random.Random) -> None:
         cluster, is_eager = script.cluster, rng.random() < 0.2
-        victim = script.wait(lambda: self._that_stands_between(cluster, is_eager), 1.0)
+        victim = script.wait(lambda: self._find_server_between_writes(cluster, is_eager), 1.0)
         if victim is None:
             return
-        script.note("dies between two steps", victim.id)
+        script.record("dies between two steps", victim.id)
         script.crash(victim, power_loss=rng.random() < 0.5)
-        script.pause(rng.choice([0.0, 0.05, 0.5]))
+        script.sleep(rng.choice([0.0, 0.05, 0.5]))
         script.revive(victim)
-        script.pause(rng.choice([0.05, 0.3]))
+        script.sleep(rng.choice([0.05, 0.3]))
 
     @staticmethod
-    def _that_stands_between(cluster: SimCluster, is_eager: bool) -> SimServer | None:
+    def _find_server_between_writes(cluster: SimCluster, is_eager: bool) -> SimServer | None:
         """Return a server whose disk is performing the second of two related writes, or None.
 
         Windows that this run has already covered count only if ``is_eager`` is true.
@@ -118,7 +118,7 @@ class CrashBetweenSteps(Adversary):
         checker = cluster.checker
         for server in cluster.servers.values():
             if server.is_up and (server.disk.in_flight is not None or server.disk.closing):
-                window = window_of(server, checker.seen(server.id))
+                window = current_crash_window(server, checker.seen(server.id))
                 if window is not None and (is_eager or window not in checker.coverage):
                     return server
         return None
@@ -133,20 +133,20 @@ class LateOrders(LateEntries):
         """Record TimeoutNow requests for redelivery. Part of the ``NetworkWatcher`` protocol."""
         if isinstance(request, TimeoutNowRequest):
             self._sent.append((src, dst, request))
-            del self._sent[: -self._KEPT]
+            del self._sent[: -self._MAX_RECORDED]
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, leader = script.cluster, _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, leader = script.cluster, _wait_for_leader(script)
         term = _term(leader)
         for src, dst, request in self._sent:
             if src == leader.address and request.term < term:
                 cluster.network.deliver_again(src, dst, request, rng.expovariate(1.0) * 0.05)
-        script.pause(rng.choice([0.05, 0.5]))
+        script.sleep(rng.choice([0.05, 0.5]))
         senders = [src for src, _, request in self._sent]
         former_leaders = [one for one in _others(cluster, leader) if one.address in senders]
         target = rng.choice(former_leaders or _others(cluster, leader))
-        call: Question = lambda raft: raft.leadership_transfer(target.id)  # noqa: E731
-        ask(cluster, leader, Kind.TRANSFER, call, _HANDS_OVER_WITHIN, target.id)
+        call: ApiCall = lambda raft: raft.leadership_transfer(target.id)  # noqa: E731
+        call_api(cluster, leader, ApiCallKind.TRANSFER, call, _TRANSFER_TIMEOUT, target.id)
 
 
-BLIND_SPOTS: tuple[type[Fault], ...] = (Crowd, Deaf, CrashAfterSnapshot)
+CORNER_CASES: tuple[type[Fault], ...] = (Crowd, Deaf, CrashAfterSnapshot)

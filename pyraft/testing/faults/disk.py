@@ -56,10 +56,10 @@ class FailingDisk(Fault):
         cluster.revive_all()
 
 
-def _may_lose_a_disk(cluster: SimCluster) -> bool:
+def _can_lose_disk(cluster: SimCluster) -> bool:
     """Return whether the cluster can survive the loss of any single server's disk."""
     servers, checker = list(cluster.servers.values()), cluster.checker
-    return len(servers) >= 3 and all(map(checker.holds_its_past, servers)) and checker.may_lose_one()
+    return len(servers) >= 3 and all(map(checker.has_intact_state, servers)) and checker.can_lose_disk()
 
 
 class LostDisk(Fault):
@@ -72,7 +72,7 @@ class LostDisk(Fault):
     name = "lost disk"
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
-        if not _may_lose_a_disk(cluster):
+        if not _can_lose_disk(cluster):
             return
         server = rng.choice(list(cluster.servers.values()))
         damage = rng.choice(["bit flip", "misdirected write", "lost write", "truncation", "wipe", "wipe"])
@@ -88,8 +88,8 @@ class LostDisk(Fault):
             index = disk.lose_write()
         else:
             index, disk.is_truncated = 0, True
-        cluster.scheduler.note(damage, server.id, index)
-        cluster.checker.damaged(server.id)
+        cluster.scheduler.record(damage, server.id, index)
+        cluster.checker.disk_corrupted(server.id)
         cluster.crash(server)
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
@@ -102,14 +102,14 @@ class DamagedSnapshot(Fault):
     name = "damaged snapshot"
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
-        if not _may_lose_a_disk(cluster):
+        if not _can_lose_disk(cluster):
             return
         server = rng.choice(list(cluster.servers.values()))
-        damaged = server.disk.damage_snapshot()
+        damaged = server.disk.corrupt_snapshot()
         if damaged:
-            cluster.scheduler.note("damaged snapshot", server.id, damaged)
-            cluster.checker.damaged(server.id)
-            cluster.checker.scout.reached("snapshot damaged")
+            cluster.scheduler.record("damaged snapshot", server.id, damaged)
+            cluster.checker.disk_corrupted(server.id)
+            cluster.checker.coverage_observer.reached("snapshot damaged")
             cluster.crash(server)
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
@@ -136,11 +136,11 @@ def ask_for_snapshot(cluster: SimCluster, server: SimServer, as_backup: bool = F
     raft = server.raft
     if raft is not None and server.is_up and not server.is_frozen:
         cluster.scheduler.spawn(
-            f"user-{server.id}-snapshot", lambda: _ask(cluster, raft, as_backup), server.group
+            f"user-{server.id}-snapshot", lambda: _take_snapshot(cluster, raft, as_backup), server.group
         )
 
 
-def _ask(cluster: SimCluster, raft: Raft, as_backup: bool) -> None:
+def _take_snapshot(cluster: SimCluster, raft: Raft, as_backup: bool) -> None:
     applied = raft.applied_index
     file = BytesIO()
     try:
@@ -151,7 +151,7 @@ def _ask(cluster: SimCluster, raft: Raft, as_backup: bool) -> None:
     if as_backup:
         file.seek(0)
         assert check_backup(file).index == meta.index
-        cluster.checker.scout.reached("backup written")
+        cluster.checker.coverage_observer.reached("backup written")
 
 
 # Experiments: disks that falsely report writes as durable. The checkers must detect each of them.

@@ -7,78 +7,87 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ...core.state.node_state import RaftState
-from ..checkers.futures import Kind
-from ..harness.calls import Question, ask
+from ..checkers.futures import ApiCallKind
+from ..harness.calls import ApiCall, call_api
 from .membership import _read, _verify
-from .targeted import Adversary, Plot, _leader_after, _next_leader, _others, _term, _term_at, leads
+from .targeted import (
+    FaultScript,
+    TargetedFault,
+    _leader_after,
+    _others,
+    _term,
+    _term_at,
+    _wait_for_leader,
+    leads,
+)
 
 if TYPE_CHECKING:
     from ...raft import Raft
     from ..cluster import SimCluster, SimServer
 
-_PATIENCE = 4.0  # virtual seconds that a reader waits for a response
+_RESPONSE_TIMEOUT = 4.0  # virtual seconds that a reader waits for a response
 
 
-class LateVotes(Adversary):
+class LateVotes(TargetedFault):
     """Votes reach a candidate only after it has started another election and has been partitioned."""
 
     name = "late votes"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, former = script.cluster, _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, former = script.cluster, _wait_for_leader(script)
         term = _term(former)
         others = _others(cluster, former)
         script.cut_off(former)
-        found = script.wait(lambda: next((one for one in others if _stands(one, term)), None), 6.0)
+        found = script.wait(lambda: next((one for one in others if _is_campaigning(one, term)), None), 6.0)
         if found is None:
             return
         candidate, group, campaign_term = found, found.group, _term(found)
         held = [task for task in cluster.scheduler.tasks(group) if "-vote-" in task.name]
-        script.note("holds the votes for", candidate.id, campaign_term, len(held))
+        script.record("holds the votes for", candidate.id, campaign_term, len(held))
         script.hold(lambda task: task in held)
         script.let_win(candidate, others)
-        if script.wait(lambda: _stands(candidate, campaign_term), 4.0, look_every=1e-4):
+        if script.wait(lambda: _is_campaigning(candidate, campaign_term), 4.0, min_wait=1e-4):
             script.cut_off(candidate)
         script.release()
-        script.pause(rng.choice([0.05, 0.5]))
-        script.mend()
-        script.pause(rng.choice([0.0, 0.5]))
+        script.sleep(rng.choice([0.05, 0.5]))
+        script.reconnect()
+        script.sleep(rng.choice([0.0, 0.5]))
 
 
-def _stands(server: SimServer, after_term: int) -> bool:
+def _is_campaigning(server: SimServer, after_term: int) -> bool:
     """Return whether the server is a candidate with a durable vote for itself in a term above ``after_term``."""
     raft = server.raft
     if raft is None or not server.is_up or raft.state is not RaftState.CANDIDATE:
         return False
-    hard_state = raft._state.ballot
+    hard_state = raft._state.hard_state
     return hard_state.term > after_term and hard_state.voted_for == server.id
 
 
-class AskNewLeader(Adversary):
+class AskNewLeader(TargetedFault):
     """The leader crashes before its followers learn the commit index, and its successor gets reads."""
 
     name = "ask new leader"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, old = script.cluster, _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, old = script.cluster, _wait_for_leader(script)
         others, term = _others(cluster, old), _term(old)
-        if not script.wait(lambda: leads(old) and _knows_more(old, others), 1.0, look_every=1e-4):
+        if not script.wait(lambda: leads(old) and _has_highest_commit_index(old, others), 1.0, min_wait=1e-4):
             return
         script.crash(old, power_loss=rng.random() < 0.3)
         for one in others:  # delays entries but not heartbeats
             cluster.slow_disk(one, rng.choice([0.0, 0.005, 0.02]))
-        new = script.wait(lambda: _leader_after(others, term), 8.0, look_every=1e-4)
+        new = script.wait(lambda: _leader_after(others, term), 8.0, min_wait=1e-4)
         if new is not None:
             cluster.slow_disk(new, 0.0)
             self.await_moment(script, new)
-            script.note("asks who leads now", new.id)
-            _ask_all(cluster, new, self.name, rng.choice([1, 3]))
-            script.pause(0.05)
+            script.record("asks who leads now", new.id)
+            _spawn_reads(cluster, new, self.name, rng.choice([1, 3]))
+            script.sleep(0.05)
         self.repair(cluster)
         script.revive(old)
-        script.pause(rng.choice([0.1, 0.5]))
+        script.sleep(rng.choice([0.1, 0.5]))
 
-    def await_moment(self, script: Plot, new: SimServer) -> None:
+    def await_moment(self, script: FaultScript, new: SimServer) -> None:
         """Wait for the right time to send reads to the new leader. By default, return immediately."""
 
     def repair(self, cluster: SimCluster) -> None:
@@ -86,42 +95,42 @@ class AskNewLeader(Adversary):
             cluster.slow_disk(server, 0.0)
 
 
-def _knows_more(leader: SimServer, others: list[SimServer]) -> bool:
+def _has_highest_commit_index(leader: SimServer, others: list[SimServer]) -> bool:
     """Return whether the leader's commit index is higher than that of every other server."""
     commit = leader.raft.commit_index if leader.raft is not None else 0
     return all(one.raft is None or one.raft.commit_index < commit for one in others)
 
 
-class AskFormerLeader(Adversary):
+class AskFormerLeader(TargetedFault):
     """A leader is partitioned during a leadership transfer and gets reads after its successor has committed."""
 
     name = "ask former leader"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, old = script.cluster, _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, old = script.cluster, _wait_for_leader(script)
         term, target = _term(old), rng.choice(_others(cluster, old))
         others = _others(cluster, old)
-        call: Question = partial(_hand_over, target=target.id)
-        work = partial(ask, cluster, old, Kind.TRANSFER, call, _PATIENCE, target.id)
-        cluster.askers.append(cluster.scheduler.spawn(f"{self.name}-hands-over", lambda: _drop(work())))
-        if not script.wait(lambda: _is_candidate(target, term), 1.0, look_every=1e-5):
-            script.pause(0.5)
+        call: ApiCall = partial(_transfer_leadership, target=target.id)
+        work = partial(call_api, cluster, old, ApiCallKind.TRANSFER, call, _RESPONSE_TIMEOUT, target.id)
+        cluster.askers.append(cluster.scheduler.spawn(f"{self.name}-hands-over", lambda: _discard(work())))
+        if not script.wait(lambda: _is_candidate(target, term), 1.0, min_wait=1e-5):
+            script.sleep(0.5)
             return
         script.cut_off(old)
-        script.wait(lambda: any([_has_begun(one, term) for one in others]), 2.0)
+        script.wait(lambda: any([_has_committed_as_leader(one, term) for one in others]), 2.0)
         if leads(old):
-            script.note("asks who has handed over", old.id)
-            _ask_all(cluster, old, self.name, rng.choice([1, 3]))
-        script.pause(rng.choice([0.05, 0.5]))
-        script.mend()
-        script.pause(rng.choice([0.1, 0.5]))
+            script.record("asks who has handed over", old.id)
+            _spawn_reads(cluster, old, self.name, rng.choice([1, 3]))
+        script.sleep(rng.choice([0.05, 0.5]))
+        script.reconnect()
+        script.sleep(rng.choice([0.1, 0.5]))
 
 
-def _hand_over(raft: Raft, target: str) -> Any:
+def _transfer_leadership(raft: Raft, target: str) -> Any:
     return raft.leadership_transfer(target)
 
 
-def _drop(reply: object) -> None:
+def _discard(reply: object) -> None:
     pass
 
 
@@ -132,18 +141,18 @@ def _is_candidate(server: SimServer, term: int) -> bool:
     return raft.state is RaftState.CANDIDATE or leads(server, term)
 
 
-def _has_begun(server: SimServer, term: int) -> bool:
+def _has_committed_as_leader(server: SimServer, term: int) -> bool:
     """Return whether the server leads a term above ``term`` and has committed an entry from such a term."""
     return (
         leads(server, term) and server.raft is not None and _term_at(server, server.raft.commit_index) > term
     )
 
 
-def _ask_all(cluster: SimCluster, server: SimServer, name: str, times: int) -> None:
+def _spawn_reads(cluster: SimCluster, server: SimServer, name: str, times: int) -> None:
     """Send ``times`` read index and leader verification requests to ``server``, each from its own thread."""
-    for kind, call in [(Kind.READ, _read), (Kind.VERIFY, _verify)] * times:
-        work = partial(ask, cluster, server, kind, call, _PATIENCE)
-        cluster.askers.append(cluster.scheduler.spawn(name, lambda work=work: _drop(work())))  # type: ignore[misc]
+    for kind, call in [(ApiCallKind.READ, _read), (ApiCallKind.VERIFY, _verify)] * times:
+        work = partial(call_api, cluster, server, kind, call, _RESPONSE_TIMEOUT)
+        cluster.askers.append(cluster.scheduler.spawn(name, lambda work=work: _discard(work())))  # type: ignore[misc]
 
 
-ELECTION_TRAPS: tuple[type[Adversary], ...] = (LateVotes, AskNewLeader, AskFormerLeader)
+ELECTION_FAULTS: tuple[type[TargetedFault], ...] = (LateVotes, AskNewLeader, AskFormerLeader)

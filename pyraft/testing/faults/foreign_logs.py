@@ -7,65 +7,65 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ...configuration import Configuration, Server, encode_configuration
-from ...core.rules.election import Ballot
-from ...core.state.node_state import BALLOT_KEY, encode_ballot
+from ...core.rules.election import HardState
+from ...core.state.node_state import HARD_STATE_KEY, encode_hard_state
 from ...log import Log, LogType
-from ..checkers.futures import Kind
-from ..harness.calls import ask
+from ..checkers.futures import ApiCallKind
+from ..harness.calls import call_api
 from .base import Fault
 from .membership import _any_target
 
 if TYPE_CHECKING:
     from ..cluster import SimCluster, SimServer
 
-_FEWEST_ENTRIES = 4
-_PATIENCE = 4.0  # virtual seconds that an operator waits for a response
+_MIN_ENTRIES = 4
+_RESPONSE_TIMEOUT = 4.0  # virtual seconds that an operator waits for a response
 
 
 class _ForeignLog(Fault):
     """A new server starts with a foreign log, is rejected when added, and finally gets an empty disk."""
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
-        self._stranger: SimServer | None = None
-        self._is_there = False
-        self._asking = 0  # number of requests to add the server that are still in flight
+        self._foreign_server: SimServer | None = None
+        self._has_foreign_log = False
+        self._pending_adds = 0  # number of requests to add the server that are still in flight
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         committed = cluster.checker.committed
-        if self._is_there or len(committed) <= _FEWEST_ENTRIES or not _is_whole(committed):
+        if self._has_foreign_log or len(committed) <= _MIN_ENTRIES or not _has_no_gaps(committed):
             return
-        if self._stranger is None:
-            self._stranger = cluster.add_server()
-        server = self._stranger
-        if self._asking or not cluster.checker.roster.is_forgotten(server.id):
+        if self._foreign_server is None:
+            self._foreign_server = cluster.add_server()
+        server = self._foreign_server
+        if self._pending_adds or not cluster.checker.voter_sets.is_forgotten(server.id):
             return  # The server may have joined with an empty disk, so the cluster may depend on its data.
-        logs = self.log_for(server, committed[1 : rng.randint(_FEWEST_ENTRIES, len(committed) - 1) + 1], rng)
+        logs = self.log_for(server, committed[1 : rng.randint(_MIN_ENTRIES, len(committed) - 1) + 1], rng)
         if logs is None:
             return
-        self._is_there = True
-        self._asking += 1
-        cluster.start_with(server, logs, [(BALLOT_KEY, encode_ballot(Ballot(logs[-1].term)))])
+        self._has_foreign_log = True
+        self._pending_adds += 1
+        cluster.start_with(server, logs, [(HARD_STATE_KEY, encode_hard_state(HardState(logs[-1].term)))])
         cluster.askers.append(
             cluster.scheduler.spawn(f"{self.name}-{server.incarnation}", partial(self._add, cluster, rng))
         )
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
-        if self._is_there and self._stranger is not None and not self._stranger.is_frozen:
-            self._is_there = False
-            cluster.renew(self._stranger)
+        if self._has_foreign_log and self._foreign_server is not None and not self._foreign_server.is_frozen:
+            self._has_foreign_log = False
+            cluster.renew(self._foreign_server)
 
     def _add(self, cluster: SimCluster, rng: random.Random) -> None:
-        server = self._stranger
+        server = self._foreign_server
         assert server is not None
         add = rng.choice(["add_voter", "add_nonvoter"])
-        ask(
+        call_api(
             cluster,
             _any_target(cluster, rng),
-            Kind.CHANGE,
-            lambda raft: getattr(raft, add)(server.id, server.address, timeout=_PATIENCE / 2),
-            _PATIENCE,
+            ApiCallKind.CHANGE,
+            lambda raft: getattr(raft, add)(server.id, server.address, timeout=_RESPONSE_TIMEOUT / 2),
+            _RESPONSE_TIMEOUT,
         )
-        self._asking -= 1
+        self._pending_adds -= 1
 
     def log_for(self, server: SimServer, committed: list[Log], rng: random.Random) -> list[Log] | None:
         """Build a foreign log from a prefix of the committed log, or return None if that is impossible."""
@@ -109,6 +109,6 @@ def _barrier(log: Log) -> Log:
     return Log(log.index, log.term, LogType.BARRIER)
 
 
-def _is_whole(committed: list[Log]) -> bool:
+def _has_no_gaps(committed: list[Log]) -> bool:
     """Return whether the committed log has no gaps. A user restore leaves one."""
     return committed[-1].index == len(committed) - 1

@@ -11,76 +11,78 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ...core.state.node_state import RaftState
-from ..checkers.futures import Kind
-from ..harness.calls import ask
-from .election import AskNewLeader, _ask_all, _drop, _hand_over, _has_begun
+from ..checkers.futures import ApiCallKind
+from ..harness.calls import call_api
+from .election import AskNewLeader, _discard, _has_committed_as_leader, _spawn_reads, _transfer_leadership
 from .membership import _campaign
 from .network import links_between
-from .targeted import Adversary, Plot, _next_leader, _others, _term, leads
+from .targeted import FaultScript, TargetedFault, _others, _term, _wait_for_leader, leads
 
 if TYPE_CHECKING:
     from ..cluster import SimCluster, SimServer
     from ..sim.tasks import SimTask
 
-_PATIENCE = 4.0  # virtual seconds
+_RESPONSE_TIMEOUT = 4.0  # virtual seconds
 
 
-class LeaseTrap(Adversary):
+class LeaseFault(TargetedFault):
     """The base class of faults that try to make a leader serve a stale lease read."""
 
     def repair(self, cluster: SimCluster) -> None:
         for server in cluster.servers.values():
             cluster.thaw(server)
 
-    def ask_once_replaced(
-        self, script: Plot, old: SimServer, others: list[SimServer], seconds: float
+    def read_once_replaced(
+        self, script: FaultScript, old: SimServer, others: list[SimServer], seconds: float
     ) -> None:
         """Send reads to the old leader as soon as a new leader has committed an entry, or after ``seconds``."""
         term = _term(old)
-        script.note("waits for another leader", self.name, old.id)
-        script.wait(lambda: any([_has_begun(one, term) for one in others]), seconds, look_every=1e-4)
+        script.record("waits for another leader", self.name, old.id)
+        script.wait(
+            lambda: any([_has_committed_as_leader(one, term) for one in others]), seconds, min_wait=1e-4
+        )
         if leads(old):
-            _ask_all(script.cluster, old, self.name, 2)
-        script.pause(0.05)
+            _spawn_reads(script.cluster, old, self.name, 2)
+        script.sleep(0.05)
 
 
-class RestartedVoters(LeaseTrap):
+class RestartedVoters(LeaseFault):
     """The voters restart right after a message from the leader, and one of them is forced to campaign."""
 
     name = "restarted voters"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, old = script.cluster, _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, old = script.cluster, _wait_for_leader(script)
         others = _others(cluster, old)
         script.cut_off(old)
         for voter in others:
             script.crash(voter)
         script.revive(*others)
-        script.wait(lambda: all([voter.is_serving for voter in others]), 0.5, look_every=1e-4)
-        _let_stand(cluster, max(others, key=lambda one: one.disk.last_index), self.name)
-        self.ask_once_replaced(script, old, others, cluster.config.heartbeat_timeout)
-        script.mend()
-        script.pause(rng.choice([0.1, 1.0]))
+        script.wait(lambda: all([voter.is_serving for voter in others]), 0.5, min_wait=1e-4)
+        _spawn_campaign(cluster, max(others, key=lambda one: one.disk.last_index), self.name)
+        self.read_once_replaced(script, old, others, cluster.config.heartbeat_timeout)
+        script.reconnect()
+        script.sleep(rng.choice([0.1, 1.0]))
 
 
-class StandsByItself(LeaseTrap):
+class StandsByItself(LeaseFault):
     """A server that was just in contact with the leader campaigns, and voters that lost contact elect it."""
 
     name = "stands by itself"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, old = script.cluster, _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, old = script.cluster, _wait_for_leader(script)
         others = rng.sample(_others(cluster, old), len(cluster.servers) - 1)
-        _leave_alone(script, old, *others[: len(others) // 2])
+        _disconnect_from_leader(script, old, *others[: len(others) // 2])
         if leads(old):
             script.cut_off(old)
-            _let_stand(cluster, others[-1], self.name)
-            self.ask_once_replaced(script, old, others, cluster.config.heartbeat_timeout)
-        script.mend()
-        script.pause(rng.choice([0.1, 1.0]))
+            _spawn_campaign(cluster, others[-1], self.name)
+            self.read_once_replaced(script, old, others, cluster.config.heartbeat_timeout)
+        script.reconnect()
+        script.sleep(rng.choice([0.1, 1.0]))
 
 
-class SleepingLeader(LeaseTrap):
+class SleepingLeader(LeaseFault):
     """The leader's machine is suspended until another server leads.
 
     The leader's clock does not advance in the meantime, and its readers are the first threads to resume.
@@ -88,39 +90,39 @@ class SleepingLeader(LeaseTrap):
 
     name = "sleeping leader"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, old = script.cluster, _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, old = script.cluster, _wait_for_leader(script)
         if old.is_frozen or not leads(old):
             return
         term, others = _term(old), _others(cluster, old)
         cluster.freeze(old)
-        script.wait(lambda: any([_has_begun(one, term) for one in others]), 10.0)
-        script.note("waits for another leader", self.name, old.id)
-        _ask_all(cluster, old, self.name, 2)
-        script.pause(0.001)
+        script.wait(lambda: any([_has_committed_as_leader(one, term) for one in others]), 10.0)
+        script.record("waits for another leader", self.name, old.id)
+        _spawn_reads(cluster, old, self.name, 2)
+        script.sleep(0.001)
         if old.is_frozen:
             # Use the clock value saved when the server froze, because another fault may have thawed it
             # briefly.
             old.clock.sleep(old.frozen_clock)
             cluster.thaw(old)
-        script.pause(rng.choice([0.05, 0.5]))
+        script.sleep(rng.choice([0.05, 0.5]))
 
 
-class StuckLeader(LeaseTrap):
+class StuckLeader(LeaseFault):
     """The leader keeps getting reads while its main thread is blocked and it can reach only a minority."""
 
     name = "stuck leader"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, old = script.cluster, _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, old = script.cluster, _wait_for_leader(script)
         others = rng.sample(_others(cluster, old), len(cluster.servers) - 1)
         ally_count = (len(others) - 1) // 2
         script.cut_off(old, *others[:ally_count])
         script.hold(lambda task: task.group is old.group and task.name.endswith("-main"))
-        self.ask_once_replaced(script, old, others[ally_count:], 5 * cluster.config.election_timeout)
+        self.read_once_replaced(script, old, others[ally_count:], 5 * cluster.config.election_timeout)
         script.release()
-        script.mend()
-        script.pause(rng.choice([0.1, 1.0]))
+        script.reconnect()
+        script.sleep(rng.choice([0.1, 1.0]))
 
 
 class AskPromisedLeader(AskNewLeader):
@@ -128,9 +130,9 @@ class AskPromisedLeader(AskNewLeader):
 
     name = "ask promised leader"
 
-    def await_moment(self, script: Plot, new: SimServer) -> None:
+    def await_moment(self, script: FaultScript, new: SimServer) -> None:
         script.wait(
-            lambda: any([one.promised_until > 0 for one in new.sessions.values()]), 0.1, look_every=1e-5
+            lambda: any([one.lease_granted_until > 0 for one in new.sessions.values()]), 0.1, min_wait=1e-5
         )
 
 
@@ -139,7 +141,7 @@ class HeldReaders(AskNewLeader):
 
     name = "held readers"
 
-    def await_moment(self, script: Plot, new: SimServer) -> None:
+    def await_moment(self, script: FaultScript, new: SimServer) -> None:
         scheduler = script.cluster.scheduler
         rng = scheduler.fresh_random(self.name)
 
@@ -154,49 +156,49 @@ class HeldReaders(AskNewLeader):
             server.clock.held_after_read = None
 
 
-class LateTransfer(LeaseTrap):
+class LateTransfer(LeaseFault):
     """A TimeoutNow request arrives after the transfer was abandoned, and the leader is then partitioned."""
 
     name = "late transfer"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, old = script.cluster, _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, old = script.cluster, _wait_for_leader(script)
         others, group = _others(cluster, old), old.group
         target = rng.choice(others)
-        call = partial(_hand_over, target=target.id)
-        asked = partial(ask, cluster, old, Kind.TRANSFER, call, _PATIENCE, target.id)
-        cluster.askers.append(cluster.scheduler.spawn(f"{self.name}-hands-over", lambda: _drop(asked())))
+        call = partial(_transfer_leadership, target=target.id)
+        asked = partial(call_api, cluster, old, ApiCallKind.TRANSFER, call, _RESPONSE_TIMEOUT, target.id)
+        cluster.askers.append(cluster.scheduler.spawn(f"{self.name}-hands-over", lambda: _discard(asked())))
         transfer_task = script.wait(
-            lambda: _thread_of(cluster, old, f"-transfer-{target.id}"), 1.0, look_every=1e-5
+            lambda: _find_task(cluster, old, f"-transfer-{target.id}"), 1.0, min_wait=1e-5
         )
         if transfer_task is not None:
             script.hold(lambda task: task is transfer_task)
-            script.pause(cluster.config.election_timeout * rng.choice([0.0, 1.5, 2.5]))
+            script.sleep(cluster.config.election_timeout * rng.choice([0.0, 1.5, 2.5]))
             script.release()
-            script.wait(lambda: _is_candidate(target), 0.5, look_every=1e-5)
+            script.wait(lambda: _is_candidate(target), 0.5, min_wait=1e-5)
             if leads(old) and old.group is group:
                 script.cut_off(old)
-                self.ask_once_replaced(script, old, others, cluster.config.heartbeat_timeout)
-        script.mend()
-        script.pause(rng.choice([0.1, 1.0]))
+                self.read_once_replaced(script, old, others, cluster.config.heartbeat_timeout)
+        script.reconnect()
+        script.sleep(rng.choice([0.1, 1.0]))
 
 
-def _leave_alone(script: Plot, leader: SimServer, *servers: SimServer) -> None:
+def _disconnect_from_leader(script: FaultScript, leader: SimServer, *servers: SimServer) -> None:
     """Partition ``servers`` from the leader only, and wait until they have lost contact with it.
 
     Most of them have not started an election yet when the call returns.
     """
     cluster = script.cluster
     script.cut(links_between(cluster, servers, [leader]) + links_between(cluster, [leader], servers))
-    script.pause(cluster.config.heartbeat_timeout * 1.05)
+    script.sleep(cluster.config.heartbeat_timeout * 1.05)
 
 
-def _let_stand(cluster: SimCluster, server: SimServer, name: str) -> None:
-    work = partial(ask, cluster, server, Kind.CAMPAIGN, _campaign, _PATIENCE)
-    cluster.askers.append(cluster.scheduler.spawn(name, lambda: _drop(work())))
+def _spawn_campaign(cluster: SimCluster, server: SimServer, name: str) -> None:
+    work = partial(call_api, cluster, server, ApiCallKind.CAMPAIGN, _campaign, _RESPONSE_TIMEOUT)
+    cluster.askers.append(cluster.scheduler.spawn(name, lambda: _discard(work())))
 
 
-def _thread_of(cluster: SimCluster, server: SimServer, name: str) -> SimTask | None:
+def _find_task(cluster: SimCluster, server: SimServer, name: str) -> SimTask | None:
     return next((task for task in cluster.scheduler.tasks(server.group) if name in task.name), None)
 
 
@@ -204,7 +206,7 @@ def _is_candidate(server: SimServer) -> bool:
     return server.is_up and server.raft is not None and server.raft.state is RaftState.CANDIDATE
 
 
-LEASE_TRAPS: tuple[type[Adversary], ...] = (
+LEASE_FAULTS: tuple[type[TargetedFault], ...] = (
     RestartedVoters,
     StandsByItself,
     SleepingLeader,

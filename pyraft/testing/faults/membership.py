@@ -15,64 +15,64 @@ from typing import TYPE_CHECKING, Any
 
 from ...configuration import Configuration, Suffrage
 from ...errors import TransportError
-from ..checkers.futures import Kind
+from ..checkers.futures import ApiCallKind
 from ..checkers.linearizability import Operation
-from ..harness.calls import Question, Reply, ask
+from ..harness.calls import ApiCall, ApiCallResult, call_api
 from ..sim_kv import KvFsm
 from .base import Fault
 from .replication import ThawAtCommit
-from .targeted import Plot, _next_leader, _others, leads
+from .targeted import FaultScript, _others, _wait_for_leader, leads
 from .threads import CutWithChange
 
 if TYPE_CHECKING:
     from ...raft import Raft
     from ..cluster import SimCluster, SimServer
 
-_MORE_SERVERS = 3  # maximum number of servers that Churn adds
-_PATIENCE = 4.0  # virtual seconds that an operator waits for a response
+_MAX_EXTRA_SERVERS = 3  # maximum number of servers that Churn adds
+_RESPONSE_TIMEOUT = 4.0  # virtual seconds that an operator waits for a response
 
 
-class _Shift:
+class _InjectionState:
     """The state shared by the threads of one injection."""
 
     def __init__(self, cluster: SimCluster, rng: random.Random) -> None:
         self.cluster = cluster
         self.rng = rng
-        self.is_over = False
+        self.is_healed = False
 
 
-class Askers(Fault):
+class RequestFault(Fault):
     """The base class of faults whose injections start threads that repeatedly send requests."""
 
-    most = 2
-    paces: tuple[float, ...] = (0.05, 0.3, 1.0)  # possible mean intervals between requests, in seconds
+    max_threads = 2
+    intervals: tuple[float, ...] = (0.05, 0.3, 1.0)  # possible mean intervals between requests, in seconds
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
-        self._shift = _Shift(cluster, rng)
+        self._injection = _InjectionState(cluster, rng)
         self._count = 0
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
-        self._shift = injection = _Shift(cluster, rng)
-        for _ in range(rng.randint(1, self.most)):
+        self._injection = injection = _InjectionState(cluster, rng)
+        for _ in range(rng.randint(1, self.max_threads)):
             self._count += 1
             name = f"{self.name}-{self._count}"
-            pace, stream = rng.choice(self.paces), random.Random(rng.random())
+            pace, stream = rng.choice(self.intervals), random.Random(rng.random())
             cluster.askers.append(
                 cluster.scheduler.spawn(name, partial(self._work, injection, name, pace, stream))
             )
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
-        self._shift.is_over = True
+        self._injection.is_healed = True
 
-    def _work(self, injection: _Shift, name: str, pace: float, rng: random.Random) -> None:
+    def _work(self, injection: _InjectionState, name: str, interval: float, rng: random.Random) -> None:
         while True:
-            injection.cluster.scheduler.sleep(rng.expovariate(1.0) * pace)
-            if injection.is_over:
+            injection.cluster.scheduler.sleep(rng.expovariate(1.0) * interval)
+            if injection.is_healed:
                 return
-            self.ask_once(injection.cluster, name, rng)
+            self.send_request(injection.cluster, name, rng)
 
     @abstractmethod
-    def ask_once(self, cluster: SimCluster, name: str, rng: random.Random) -> None:
+    def send_request(self, cluster: SimCluster, name: str, rng: random.Random) -> None:
         """Send one request and wait for the response. Runs on the thread called ``name``."""
 
 
@@ -89,7 +89,7 @@ def forces_change(cluster: SimCluster) -> bool:
     return cluster.scheduler.fresh_random("force").random() < 0.5
 
 
-class Churn(Askers):
+class Churn(RequestFault):
     """Operators change the cluster's membership, sometimes with invalid requests.
 
     Servers are added, promoted, demoted, removed, moved to other addresses, and added again with either their
@@ -100,20 +100,22 @@ class Churn(Askers):
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
         super().begin(cluster, rng)
-        self._most_servers = len(cluster.servers) + _MORE_SERVERS
-        self._asked: dict[str, int] = {}  # server ID -> number of changes that may still be in flight
-        self._looked = [0]  # indexes of the configurations that operators have read
+        self._max_servers = len(cluster.servers) + _MAX_EXTRA_SERVERS
+        self._pending_changes: dict[
+            str, int
+        ] = {}  # server ID -> number of changes that may still be in flight
+        self._read_indexes = [0]  # indexes of the configurations that operators have read
 
-    def ask_once(self, cluster: SimCluster, name: str, rng: random.Random) -> None:
+    def send_request(self, cluster: SimCluster, name: str, rng: random.Random) -> None:
         members = cluster.checker.members
         actions: list[tuple[int, Callable[[SimCluster, Configuration, random.Random], None]]] = [
-            (3 if len(cluster.servers) < self._most_servers else 0, self._add_new),
+            (3 if len(cluster.servers) < self._max_servers else 0, self._add_new),
             (4, self._add_again),
             (2, self._promote),
             (2 if len(members.voters) > 2 else 0, self._demote),
             (4 if len(members.voters) > 2 else 1, self._remove),
             (2, self._move),
-            (1, self._break_the_rules),
+            (1, self._request_invalid_change),
         ]
         rng.choices([action for _, action in actions], [weight for weight, _ in actions])[0](
             cluster, members, rng
@@ -129,17 +131,17 @@ class Churn(Askers):
         if not non_members:
             return
         server = rng.choice(non_members)
-        if rng.random() < 0.5 and self._may_renew(cluster, server):
+        if rng.random() < 0.5 and self._can_wipe(cluster, server):
             cluster.renew(server)
         elif not server.is_serving and not server.is_frozen:
             cluster.revive(server)
         self._add(cluster, server, rng)
 
-    def _may_renew(self, cluster: SimCluster, server: SimServer) -> bool:
+    def _can_wipe(self, cluster: SimCluster, server: SimServer) -> bool:
         """Return whether the server's disk can be wiped: no server depends on it, and no change is in flight."""
-        if server.is_frozen or self._asked.get(server.id):
+        if server.is_frozen or self._pending_changes.get(server.id):
             return False
-        return cluster.checker.roster.is_forgotten(server.id)
+        return cluster.checker.voter_sets.is_forgotten(server.id)
 
     def _add(self, cluster: SimCluster, server: SimServer, rng: random.Random) -> None:
         id, address = server.id, server.address
@@ -184,7 +186,7 @@ class Churn(Askers):
             return
         cluster.crash(server)
         server.address = f"{server.id}:{7000 + rng.randrange(3)}"
-        cluster.scheduler.note("move", server.id, server.address)
+        cluster.scheduler.record("move", server.id, server.address)
         cluster.revive(server)
         id, address = server.id, server.address
         for _ in range(5):  # retry, because the member is unreachable until the change succeeds
@@ -194,13 +196,15 @@ class Churn(Askers):
             if reply.error is None:
                 return
 
-    def _break_the_rules(self, cluster: SimCluster, members: Configuration, rng: random.Random) -> None:
+    def _request_invalid_change(
+        self, cluster: SimCluster, members: Configuration, rng: random.Random
+    ) -> None:
         chosen = rng.choice(members.servers)
         stale = rng.choice([1, 1 << 40])
         changes: list[tuple[Callable[[Raft, int, float], Any], int | None]] = [
             (lambda raft, prev, s: raft.remove_server("nobody", prev, s), None),
             (lambda raft, prev, s: raft.demote_voter("nobody", prev, s), None),
-            (lambda raft, prev, s: _add_twin(raft, chosen.id, s), None),
+            (lambda raft, prev, s: _add_duplicate_address(raft, chosen.id, s), None),
             (lambda raft, prev, s: raft.remove_server(members.servers[0].id, prev, s), stale),
         ]
         change, expected_index = rng.choice(changes)
@@ -213,7 +217,7 @@ class Churn(Askers):
         id: str,
         change: Callable[[Raft, int, float], Any],
         expected_index: int | None = None,
-    ) -> Reply:
+    ) -> ApiCallResult:
         """Request a membership change for server ``id`` and wait for the result.
 
         If ``expected_index`` is given, the change applies only while the configuration with that index is the
@@ -228,21 +232,23 @@ class Churn(Askers):
             if transfers_first:
                 raft.leadership_transfer()
             if is_conditional:
-                self._looked.append(raft.get_configuration().index)
+                self._read_indexes.append(raft.get_configuration().index)
             if expected_index is None:  # half of the operators act on an older read
-                expected_index = self._looked[-1 - len(self._looked) % 2] if is_conditional else 0
+                expected_index = self._read_indexes[-1 - len(self._read_indexes) % 2] if is_conditional else 0
             return change(raft, expected_index, seconds)
 
-        self._asked[id] = self._asked.get(id, 0) + 1
-        reply = ask(cluster, _any_target(cluster, rng), Kind.CHANGE, call, _PATIENCE)
+        self._pending_changes[id] = self._pending_changes.get(id, 0) + 1
+        reply = call_api(cluster, _any_target(cluster, rng), ApiCallKind.CHANGE, call, _RESPONSE_TIMEOUT)
         if type(reply.error) is not TimeoutError:
-            self._asked[id] -= 1  # after a timeout the change may still be appended, so it stays counted
+            self._pending_changes[id] -= (
+                1  # after a timeout the change may still be appended, so it stays counted
+            )
         if reply.error is None and expected_index:
-            cluster.checker.check_follows(reply.future.index, expected_index)
+            cluster.checker.check_prev_index(reply.future.index, expected_index)
         return reply
 
 
-def _add_twin(raft: Raft, of: str, seconds: float) -> Any:
+def _add_duplicate_address(raft: Raft, of: str, seconds: float) -> Any:
     """Try to add a server at an address that is already in use.
 
     The request is conditional on the current configuration, because the address may be freed in the meantime.
@@ -255,36 +261,42 @@ def _add_twin(raft: Raft, of: str, seconds: float) -> Any:
     return raft.add_nonvoter("twin", taken.address, found.index, seconds)
 
 
-class Transfers(Askers):
+class Transfers(RequestFault):
     """Operators transfer leadership to random servers and force servers to campaign."""
 
     name = "transfers"
-    paces = (0.1, 0.5, 2.0)
+    intervals = (0.1, 0.5, 2.0)
 
-    def ask_once(self, cluster: SimCluster, name: str, rng: random.Random) -> None:
+    def send_request(self, cluster: SimCluster, name: str, rng: random.Random) -> None:
         server = _any_target(cluster, rng)
         if rng.random() < 0.2:
-            ask(cluster, rng.choice(list(cluster.servers.values())), Kind.CAMPAIGN, _campaign, _PATIENCE)
+            call_api(
+                cluster,
+                rng.choice(list(cluster.servers.values())),
+                ApiCallKind.CAMPAIGN,
+                _campaign,
+                _RESPONSE_TIMEOUT,
+            )
             return
         target = rng.choice([None, *cluster.servers])
-        call: Question = lambda raft: raft.leadership_transfer(target)  # noqa: E731
-        ask(cluster, server, Kind.TRANSFER, call, _PATIENCE, target)
+        call: ApiCall = lambda raft: raft.leadership_transfer(target)  # noqa: E731
+        call_api(cluster, server, ApiCallKind.TRANSFER, call, _RESPONSE_TIMEOUT, target)
 
 
 def _campaign(raft: Raft) -> Any:
     return raft.campaign()
 
 
-class Reads(Askers):
+class Reads(RequestFault):
     """Clients request a read index from a random server and then read its state machine."""
 
     name = "reads"
-    most = 3
-    paces = (0.03, 0.1, 0.5)
+    max_threads = 3
+    intervals = (0.03, 0.1, 0.5)
 
-    def ask_once(self, cluster: SimCluster, name: str, rng: random.Random) -> None:
+    def send_request(self, cluster: SimCluster, name: str, rng: random.Random) -> None:
         if rng.random() < 0.15:
-            ask(cluster, _any_target(cluster, rng), Kind.VERIFY, _verify, _PATIENCE)
+            call_api(cluster, _any_target(cluster, rng), ApiCallKind.VERIFY, _verify, _RESPONSE_TIMEOUT)
             return
         server = rng.choice(list(cluster.servers.values()))
         seconds = rng.choice([0.1, 1.0, 3.0])
@@ -294,17 +306,28 @@ class Reads(Askers):
             return fsm.data.get(key) if isinstance(fsm, KvFsm) else None
 
         if cluster.scheduler.fresh_random(self.name).random() < 0.3:  # read on the FSM thread
-            reply = ask(cluster, server, Kind.LOOK, lambda raft: raft.read(look, seconds), _PATIENCE)
-            reply.looked = reply.value
-        else:
-            reply = ask(
-                cluster, server, Kind.READ, lambda raft: raft.read_index(seconds), _PATIENCE, look=look
+            reply = call_api(
+                cluster,
+                server,
+                ApiCallKind.READ_STATE,
+                lambda raft: raft.read(look, seconds),
+                _RESPONSE_TIMEOUT,
             )
-            if reply.is_overtaken:
+            reply.observed = reply.value
+        else:
+            reply = call_api(
+                cluster,
+                server,
+                ApiCallKind.READ,
+                lambda raft: raft.read_index(seconds),
+                _RESPONSE_TIMEOUT,
+                observe=look,
+            )
+            if reply.raced_with_restore:
                 return  # The server cannot know when the caller reads. See docs/how-to/read-consistently.md.
         if reply.error is None and isinstance(fsm, KvFsm):
             cluster.history.append(
-                Operation(name, key, ("get",), reply.looked, reply.asked_at, reply.looked_at)
+                Operation(name, key, ("get",), reply.observed, reply.called_at, reply.observed_at)
             )
 
 
@@ -317,32 +340,36 @@ class AskAtThaw(ThawAtCommit):
 
     name = "ask at thaw"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, old = script.cluster, _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, old = script.cluster, _wait_for_leader(script)
         raft = old.raft
         if old.is_frozen or raft is None or not leads(old):
             return
         term = raft.term
         # The responses in flight during the freeze confirm this request only, not later ones.
-        self._spawn(cluster, old, [(Kind.VERIFY, _verify)])
-        script.pause(rng.choice([0.0, 0.001, 0.002]))
+        self._spawn(cluster, old, [(ApiCallKind.VERIFY, _verify)])
+        script.sleep(rng.choice([0.0, 0.001, 0.002]))
         cluster.freeze(old)
         others = _others(cluster, old)
-        script.wait(lambda: any([self._has_begun(one, term, False) for one in others]), 10.0)
-        self._spawn(cluster, old, self.questions(cluster, old, rng))
-        script.pause(0.001)
+        script.wait(lambda: any([self._has_taken_over(one, term, False) for one in others]), 10.0)
+        self._spawn(cluster, old, self.requests(cluster, old, rng))
+        script.sleep(0.001)
         cluster.thaw(old)
-        script.pause(rng.choice([0.05, 0.5]))
+        script.sleep(rng.choice([0.05, 0.5]))
 
-    def _spawn(self, cluster: SimCluster, old: SimServer, questions: list[tuple[Kind, Question]]) -> None:
+    def _spawn(
+        self, cluster: SimCluster, old: SimServer, questions: list[tuple[ApiCallKind, ApiCall]]
+    ) -> None:
         for kind, call in questions:
-            cluster.askers.append(cluster.scheduler.spawn(self.name, partial(_ask, cluster, old, kind, call)))
+            cluster.askers.append(
+                cluster.scheduler.spawn(self.name, partial(_call, cluster, old, kind, call))
+            )
 
-    def questions(
+    def requests(
         self, cluster: SimCluster, old: SimServer, rng: random.Random
-    ) -> list[tuple[Kind, Question]]:
+    ) -> list[tuple[ApiCallKind, ApiCall]]:
         """Return the requests to send to ``old``, the former leader that is about to resume."""
-        return [(Kind.READ, _read), (Kind.VERIFY, _verify)] * 2
+        return [(ApiCallKind.READ, _read), (ApiCallKind.VERIFY, _verify)] * 2
 
 
 class ChangeAtThaw(AskAtThaw):
@@ -350,35 +377,40 @@ class ChangeAtThaw(AskAtThaw):
 
     name = "change at thaw"
 
-    def questions(
+    def requests(
         self, cluster: SimCluster, old: SimServer, rng: random.Random
-    ) -> list[tuple[Kind, Question]]:
+    ) -> list[tuple[ApiCallKind, ApiCall]]:
         members = cluster.checker.members
         others = [server for server in members.servers if server.id != old.id]
         if not others:
-            return super().questions(cluster, old, rng)
+            return super().requests(cluster, old, rng)
         moved, other = rng.choice(others), rng.choice(others)
         id, address, seconds = other.id, other.address, rng.choice([0.1, 1.0])
-        change: Question = lambda raft: raft.add_voter(id, address, timeout=seconds)  # noqa: E731
+        change: ApiCall = lambda raft: raft.add_voter(id, address, timeout=seconds)  # noqa: E731
         if other.suffrage is Suffrage.VOTER and len(members.voters) > 3:
             change = lambda raft: raft.demote_voter(id, timeout=seconds, force=True)  # noqa: E731
-        set_address: Question = lambda raft: raft.add_nonvoter(moved.id, moved.address, timeout=seconds)  # noqa: E731
-        return [(Kind.CHANGE, set_address), (Kind.CHANGE, change), (Kind.VERIFY, _verify), (Kind.READ, _read)]
+        set_address: ApiCall = lambda raft: raft.add_nonvoter(moved.id, moved.address, timeout=seconds)  # noqa: E731
+        return [
+            (ApiCallKind.CHANGE, set_address),
+            (ApiCallKind.CHANGE, change),
+            (ApiCallKind.VERIFY, _verify),
+            (ApiCallKind.READ, _read),
+        ]
 
 
-def _ask(cluster: SimCluster, server: SimServer, kind: Kind, call: Question) -> None:
-    ask(cluster, server, kind, call, _PATIENCE)
+def _call(cluster: SimCluster, server: SimServer, kind: ApiCallKind, call: ApiCall) -> None:
+    call_api(cluster, server, kind, call, _RESPONSE_TIMEOUT)
 
 
 def _read(raft: Raft) -> Any:
     return raft.read_index(1.0)
 
 
-def _give_votes_back(script: Plot) -> None:
+def _promote_nonvoters(script: FaultScript) -> None:
     """Try to promote every non-voting member back to voter."""
     cluster = script.cluster
     for server in list(cluster.servers.values()):
-        leader = _next_leader(script)
+        leader = _wait_for_leader(script)
         member = cluster.checker.members.find(server.id)
         if member is not None and not cluster.checker.members.is_voter(server.id):
             CutWithChange._change(script, leader, server)
@@ -390,8 +422,8 @@ class CutWithNonvoters(CutWithChange):
 
     name = "cut with nonvoters"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, leader = script.cluster, _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, leader = script.cluster, _wait_for_leader(script)
         members = cluster.checker.members
         others = rng.sample(_others(cluster, leader), len(cluster.servers) - 1)
         nonvoters = others[: len(others) // 2 + len(others) % 2]
@@ -401,20 +433,20 @@ class CutWithNonvoters(CutWithChange):
                 script.wait(lambda: not cluster.checker.members.is_voter(one.id), 0.5)  # noqa: B023
         if leads(leader) and members is not cluster.checker.members:
             script.cut_off(leader, *nonvoters)
-            script.note("left with nonvoters", leader.id, [one.id for one in nonvoters])
-            script.pause(cluster.config.leader_lease_timeout * rng.choice([0.5, 2.5]))
+            script.record("left with nonvoters", leader.id, [one.id for one in nonvoters])
+            script.sleep(cluster.config.leader_lease_timeout * rng.choice([0.5, 2.5]))
             self._read(cluster, script)
-            script.pause(2 * cluster.config.leader_lease_timeout + 0.5)
-            script.mend()
-        _give_votes_back(script)
-        script.pause(rng.choice([0.1, 0.5]))
+            script.sleep(2 * cluster.config.leader_lease_timeout + 0.5)
+            script.reconnect()
+        _promote_nonvoters(script)
+        script.sleep(rng.choice([0.1, 0.5]))
 
     @staticmethod
-    def _read(cluster: SimCluster, script: Plot) -> None:
+    def _read(cluster: SimCluster, script: FaultScript) -> None:
         """Send a read to every server that considers itself the leader."""
         for server in cluster.servers.values():
             if leads(server):
-                work = partial(_ask, cluster, server, Kind.READ, _read)
+                work = partial(_call, cluster, server, ApiCallKind.READ, _read)
                 cluster.askers.append(cluster.scheduler.spawn("read of nonvoters", work))
 
 
@@ -423,18 +455,18 @@ class DemotesItself(CutWithChange):
 
     name = "demotes itself"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, leader = script.cluster, _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, leader = script.cluster, _wait_for_leader(script)
         others = rng.sample(_others(cluster, leader), len(cluster.servers) - 1)
         if rng.random() < 0.6:
             script.cut_off(leader, *others[: len(others) // 2])
-        script.note("demotes itself", leader.id)
+        script.record("demotes itself", leader.id)
         self._change(script, leader, leader)
-        script.pause(rng.choice([0.05, 0.5]))
-        script.mend()
-        script.pause(rng.choice([0.2, 1.0]))
-        _give_votes_back(script)
-        script.pause(rng.choice([0.1, 0.5]))
+        script.sleep(rng.choice([0.05, 0.5]))
+        script.reconnect()
+        script.sleep(rng.choice([0.2, 1.0]))
+        _promote_nonvoters(script)
+        script.sleep(rng.choice([0.1, 0.5]))
 
 
-MEMBER_TRAPS: tuple[type[CutWithChange], ...] = (CutWithNonvoters, DemotesItself)
+MEMBERSHIP_FAULTS: tuple[type[CutWithChange], ...] = (CutWithNonvoters, DemotesItself)

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from .base import Fault, _Switch, any_server
+from .base import Fault, _RunFlag, any_server
 
 if TYPE_CHECKING:
     from ..cluster import SimCluster, SimServer
@@ -33,7 +33,7 @@ class BadNetwork(Fault):
         conditions.lateness = rng.choice([0.0, 0.01, 0.1])
         conditions.late_by = rng.choice([0.2, 2.0, 8.0])
         conditions.jitter = rng.choice([0.0002, 0.002, 0.02, 0.2])
-        conditions.knows_of_breaks = rng.random()
+        conditions.reset_probability = rng.random()
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
         cluster.network.conditions = type(cluster.network.conditions)()
@@ -74,22 +74,22 @@ class FlappingPartition(Fault):
         ways = [(server,), others] if rng.random() < 0.7 else [(server,), [rng.choice(others or [server])]]
         links = links_between(cluster, *ways) + links_between(cluster, *reversed(ways))
         mean = rng.choice([0.02, 0.1, 0.4])
-        self._flaps = flaps = _Switch()
-        cluster.scheduler.note("flapping", server.id, mean)
+        self._flaps = flaps = _RunFlag()
+        cluster.scheduler.record("flapping", server.id, mean)
         cluster.scheduler.spawn("fault-flaps", partial(self._flap, cluster, rng, flaps, links, mean))
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
         self._flaps.on = False
-        cluster.network.mend(self)
+        cluster.network.remove_cut(self)
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
-        self._flaps = _Switch()
+        self._flaps = _RunFlag()
 
     def _flap(
         self,
         cluster: SimCluster,
         rng: random.Random,
-        flaps: _Switch,
+        flaps: _RunFlag,
         links: list[tuple[str, str]],
         mean: float,
     ) -> None:
@@ -97,7 +97,7 @@ class FlappingPartition(Fault):
             cluster.network.cut(self, links)
             cluster.scheduler.sleep(rng.expovariate(1.0) * mean)
             if flaps.on:
-                cluster.network.mend(self)
+                cluster.network.remove_cut(self)
                 cluster.scheduler.sleep(rng.expovariate(1.0) * mean)
 
 
@@ -109,12 +109,12 @@ class BridgePartition(Fault):
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         bridge, *others = rng.sample(list(cluster.servers.values()), len(cluster.servers))
         left, right = others[: len(others) // 2], others[len(others) // 2 :]
-        cluster.scheduler.note("bridge", bridge.id, [s.id for s in left], [s.id for s in right])
+        cluster.scheduler.record("bridge", bridge.id, [s.id for s in left], [s.id for s in right])
         links = links_between(cluster, left, right) + links_between(cluster, right, left)
         cluster.network.cut(self, links)
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
-        cluster.network.mend(self)
+        cluster.network.remove_cut(self)
 
 
 class HalfDeafLeader(Fault):
@@ -126,12 +126,12 @@ class HalfDeafLeader(Fault):
         leader = cluster.current_leader() or any_server(cluster, rng)
         others = cluster.servers.values()
         is_deaf = rng.random() < 0.5
-        cluster.scheduler.note("deaf" if is_deaf else "mute", leader.id)
+        cluster.scheduler.record("deaf" if is_deaf else "mute", leader.id)
         ways = (others, [leader]) if is_deaf else ([leader], others)
         cluster.network.cut(self, links_between(cluster, *ways))
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
-        cluster.network.mend(self)
+        cluster.network.remove_cut(self)
 
 
 class SlowLinks(Fault):

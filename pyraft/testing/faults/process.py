@@ -10,7 +10,7 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from ..sim_kv import CommandRefused
-from .base import Fault, _Switch, any_server
+from .base import Fault, _RunFlag, any_server
 
 if TYPE_CHECKING:
     from ..cluster import SimCluster, SimServer
@@ -47,18 +47,20 @@ class RestartStorm(Crash):
     name = "restart storm"
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
-        self._storm = _Switch()
+        self._storm = _RunFlag()
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
-        self._storm = storm = _Switch()
+        self._storm = storm = _RunFlag()
         server = any_server(cluster, rng)
-        cluster.scheduler.spawn("fault-storm", partial(self._rage, cluster, rng, storm, server))
+        cluster.scheduler.spawn("fault-storm", partial(self._crash_repeatedly, cluster, rng, storm, server))
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
         self._storm.on = False
         super().relent(cluster, rng)
 
-    def _rage(self, cluster: SimCluster, rng: random.Random, storm: _Switch, server: SimServer) -> None:
+    def _crash_repeatedly(
+        self, cluster: SimCluster, rng: random.Random, storm: _RunFlag, server: SimServer
+    ) -> None:
         mean = rng.choice([0.005, 0.05, 0.5])
         while storm.on:
             cluster.crash(server, power_loss=rng.random() < 0.5)
@@ -144,7 +146,7 @@ class StarveThreads(Fault):
             name = getattr(task, "name", "")
             return kind in name and (server is None or server in name)
 
-        cluster.scheduler.note("starve", kind, server)
+        cluster.scheduler.record("starve", kind, server)
         cluster.scheduler.hold(self, matches)
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
@@ -210,10 +212,10 @@ class SlowCallers(Fault):
                 return None
             return inf if rng.random() < lost else rng.expovariate(1.0) * mean
 
-        cluster.scheduler.callers = draw
+        cluster.scheduler.draw_caller_delay = draw
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
-        cluster.scheduler.callers = None
+        cluster.scheduler.draw_caller_delay = None
 
 
 class SlowFsm(Fault):

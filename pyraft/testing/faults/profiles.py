@@ -20,10 +20,10 @@ from . import restore as r
 from . import snapshot as st
 from . import threads as t
 from .base import Fault
-from .corner_cases import BLIND_SPOTS, CrashBetweenSteps, LateOrders
+from .corner_cases import CORNER_CASES, CrashBetweenSteps, LateOrders
 from .episodes import Episodes
 from .foreign_logs import DifferingEntry, OtherClustersDisk
-from .lease import LEASE_TRAPS
+from .lease import LEASE_FAULTS
 from .recovering import LostMajority
 
 KINDS: tuple[type[Fault], ...] = (
@@ -55,25 +55,25 @@ KINDS: tuple[type[Fault], ...] = (
     m.Transfers,
     m.Reads,
     m.AskAtThaw,
-    *a.ADVERSARIES,
-    *t.TRAPS,
-    *e.ELECTION_TRAPS,
-    *mt.MEMBER_TRAPS,
-    *st.SNAPSHOT_TRAPS,
+    *a.REPLICATION_FAULTS,
+    *t.THREAD_FAULTS,
+    *e.ELECTION_FAULTS,
+    *mt.MEMBERSHIP_FAULTS,
+    *st.SNAPSHOT_FAULTS,
 )
 """The fault classes that profiles draw from."""
 
 EXPERIMENTS: tuple[type[Fault], ...] = (f.NoMetaSync, f.NoSync)
 """Fault classes that no Raft cluster can survive. The checkers must report a violation."""
 
-APART: tuple[type[Fault], ...] = (
+STANDALONE: tuple[type[Fault], ...] = (
     r.Restores,
     LostMajority,
     f.SlowCallers,
     OtherClustersDisk,
     DifferingEntry,
-    *LEASE_TRAPS,
-    *BLIND_SPOTS,
+    *LEASE_FAULTS,
+    *CORNER_CASES,
     m.ChangeAtThaw,
     CrashBetweenSteps,
     LateOrders,
@@ -81,7 +81,7 @@ APART: tuple[type[Fault], ...] = (
 )
 """Fault classes outside all profiles. The other ``draw_*`` functions add them, or they run alone."""
 
-_BY_NAME = {kind.name: kind for kind in (*KINDS, *EXPERIMENTS, *APART)}
+_BY_NAME = {kind.name: kind for kind in (*KINDS, *EXPERIMENTS, *STANDALONE)}
 
 
 def by_name(name: str) -> type[Fault]:
@@ -258,20 +258,20 @@ PROFILES: dict[str, Profile] = {
 }
 """The profiles, by name."""
 
-_STRAY = 0.3  # probability of adding a fault from outside the profile
-_LOST_MAJORITIES = 0.05  # probability that the cluster periodically suffers a permanent quorum loss
-_RESTORES = 0.1  # probability that operators perform user restores
-_FOREIGN_LOGS = 0.1  # probability that servers with foreign logs are added
-_LEASES = 0.15  # probability that leaders serve lease reads
-_BLIND_SPOTS = 0.3  # probability of adding one of CORNER_CASES
-_LATE = 0.2  # probability of each fault in draw_extra_faults (halved for the last one)
-_SLOW_CALLERS = 0.25  # probability that leaders wait for slow callers
+_EXTRA_FAULT_PROBABILITY = 0.3  # probability of adding a fault from outside the profile
+_QUORUM_LOSS_PROBABILITY = 0.05  # probability that the cluster periodically suffers a permanent quorum loss
+_RESTORE_PROBABILITY = 0.1  # probability that operators perform user restores
+_FOREIGN_LOG_PROBABILITY = 0.1  # probability that servers with foreign logs are added
+_LEASE_PROBABILITY = 0.15  # probability that leaders serve lease reads
+_CORNER_CASE_PROBABILITY = 0.3  # probability of adding one of CORNER_CASES
+_EXTRA_DRAW_PROBABILITY = 0.2  # probability of each fault in draw_extra_faults (halved for the last one)
+_SLOW_CALLERS_PROBABILITY = 0.25  # probability that leaders wait for slow callers
 
 _CHANGE_MEMBERS: tuple[type[Fault], ...] = (
     m.Churn,
     t.CutWithChange,
     st.ContradictingSnapshot,
-    *mt.MEMBER_TRAPS,
+    *mt.MEMBERSHIP_FAULTS,
 )
 _LOSE_DISKS: tuple[type[Fault], ...] = (f.LostDisk, f.DamagedSnapshot)
 """Faults that are never combined with membership changes, for three reasons.
@@ -305,7 +305,7 @@ def draw_faults(rng: random.Random, profile: str | None = None) -> list[Fault]:
     mix = PROFILES[profile]
     drawn = [kind for kind in mix.kinds if rng.random() < mix.share] or [rng.choice(mix.kinds)]
     chosen = list(dict.fromkeys(drawn))
-    if rng.random() < _STRAY:
+    if rng.random() < _EXTRA_FAULT_PROBABILITY:
         extra = rng.choice(KINDS)
         if extra not in chosen:
             chosen.append(extra)
@@ -314,7 +314,7 @@ def draw_faults(rng: random.Random, profile: str | None = None) -> list[Fault]:
     return [_draw(rng, kind, mix) for kind in chosen]
 
 
-def draw_apart(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
+def draw_standalone_faults(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
     """Draw standalone faults to add to ``chosen``. This is a separate draw, so it does not affect ``chosen``.
 
     Faults that replace state or disks are not combined with other faults that do so, or with membership
@@ -323,48 +323,48 @@ def draw_apart(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
     """
     every, lasting = rng.choice([1.0, 3.0]), rng.choice([1.0, 3.0])
     drawn = rng.random()
-    callers: list[Fault] = [f.SlowCallers(1.0, 5.0)] if rng.random() < _SLOW_CALLERS else []
+    callers: list[Fault] = [f.SlowCallers(1.0, 5.0)] if rng.random() < _SLOW_CALLERS_PROBABILITY else []
     if _has(chosen, *_CHANGE_MEMBERS, *_LOSE_DISKS):
         return callers
-    if drawn < _RESTORES:
+    if drawn < _RESTORE_PROBABILITY:
         # Readers could observe a restored state before it is committed.
         readers: list[Fault] = [m.Reads(1.0, 3.0)]
         return [r.Restores(every, lasting), *(readers if not _has(chosen, m.Reads) else []), *callers]
-    if drawn < _RESTORES + _FOREIGN_LOGS:
+    if drawn < _RESTORE_PROBABILITY + _FOREIGN_LOG_PROBABILITY:
         return [OtherClustersDisk(every, lasting), DifferingEntry(every, lasting), *callers]
-    if drawn > 1.0 - _LOST_MAJORITIES:
+    if drawn > 1.0 - _QUORUM_LOSS_PROBABILITY:
         return [LostMajority(4 * every, lasting), *callers]
     return callers
 
 
-def draw_lease_traps(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
+def draw_lease_faults(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
     """Draw lease faults to add to ``chosen``. An empty list means that the run does not use lease reads."""
-    if rng.random() >= _LEASES:
+    if rng.random() >= _LEASE_PROBABILITY:
         return []
-    drawn = [kind for kind in LEASE_TRAPS if rng.random() < 0.5] or [rng.choice(LEASE_TRAPS)]
+    drawn = [kind for kind in LEASE_FAULTS if rng.random() < 0.5] or [rng.choice(LEASE_FAULTS)]
     every, lasting = rng.choice([0.5, 1.0, 3.0]), rng.choice([3.0, 8.0])
     readers: list[Fault] = [] if _has(chosen, m.Reads) else [m.Reads(1.0, 3.0)]
     return [*(kind(every, lasting) for kind in drawn), *readers]
 
 
-def draw_blind_spot(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
+def draw_corner_case(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
     """Draw at most one corner-case fault to add to ``chosen``."""
-    if rng.random() > _BLIND_SPOTS or _has(chosen, LostMajority, r.Restores, OtherClustersDisk):
+    if rng.random() > _CORNER_CASE_PROBABILITY or _has(chosen, LostMajority, r.Restores, OtherClustersDisk):
         return []
-    return [rng.choice(BLIND_SPOTS)(rng.choice([1.0, 3.0]), rng.choice([0.5, 2.0]))]
+    return [rng.choice(CORNER_CASES)(rng.choice([1.0, 3.0]), rng.choice([0.5, 2.0]))]
 
 
-def draw_late(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
+def draw_extra_faults(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
     """Draw each of the remaining faults independently, so that the other draws for a seed are unaffected."""
     every, lasting = rng.choice([0.5, 2.0]), rng.choice([2.0, 5.0])
-    thaws, crashes = rng.random() < _LATE, rng.random() < _LATE
+    thaws, crashes = rng.random() < _EXTRA_DRAW_PROBABILITY, rng.random() < _EXTRA_DRAW_PROBABILITY
     has_standalone = _has(chosen, LostMajority, r.Restores, OtherClustersDisk, DifferingEntry)
     drawn: list[Fault] = []
     if thaws and not has_standalone and not _has(chosen, *_LOSE_DISKS):
         drawn.append(m.ChangeAtThaw(every, lasting))
     if crashes and not has_standalone:
         drawn.append(CrashBetweenSteps(every, lasting))
-    if rng.random() < _LATE / 2 and not has_standalone:
+    if rng.random() < _EXTRA_DRAW_PROBABILITY / 2 and not has_standalone:
         drawn.append(LateOrders(every, lasting))
     return drawn
 

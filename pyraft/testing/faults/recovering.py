@@ -17,19 +17,19 @@ from ...errors import RaftError
 from ...fsm import FSM
 from ...log import Log
 from ...recovery import recover_cluster
-from ..checkers.futures import Kind
-from ..harness.calls import ask
+from ..checkers.futures import ApiCallKind
+from ..harness.calls import call_api
 from ..sim.network import SimTransport
 from ..sim.runtime import SimRuntime
 from ..sim.stores import SimSnapshotStore, SimStore
-from ..sim.tasks import Group
+from ..sim.tasks import TaskGroup
 from .base import Fault
 
 if TYPE_CHECKING:
     from ..cluster import SimCluster, SimServer
 
-_PATIENCE = 3.0  # virtual seconds that the operator waits for each server to be added
-_TRIES = 4
+_RESPONSE_TIMEOUT = 3.0  # virtual seconds that the operator waits for each server to be added
+_MAX_ATTEMPTS = 4
 
 
 def recover(cluster: SimCluster, cut_off_after: Sequence[float] = ()) -> SimServer | None:
@@ -51,13 +51,13 @@ def recover(cluster: SimCluster, cut_off_after: Sequence[float] = ()) -> SimServ
             cluster.crash(server)
         cluster.network.lose_all()
         checker = cluster.checker
-        intact = [server for server in servers if checker.holds_its_past(server)]
+        intact = [server for server in servers if checker.has_intact_state(server)]
         if not intact:
             return None
         survivor = max(
             intact, key=lambda one: (checker.seen(one.id).logs[-1].term, len(checker.seen(one.id).logs))
         )
-        cluster.scheduler.note("recover", survivor.id)
+        cluster.scheduler.record("recover", survivor.id)
         checker.recovering(survivor, Configuration.of_voters({survivor.id: survivor.address}))
         survivor.disk.conditions, survivor.disk.is_full = type(survivor.disk.conditions)(), False
         for seconds in (*cut_off_after, None):
@@ -73,7 +73,7 @@ def recover(cluster: SimCluster, cut_off_after: Sequence[float] = ()) -> SimServ
 
 def _recover_disk(cluster: SimCluster, server: SimServer, seconds: float | None) -> None:
     """Run one recovery attempt. If ``seconds`` is not None, cut the power after that time."""
-    group = Group(f"{server.id}-recovery")
+    group = TaskGroup(f"{server.id}-recovery")
     runtime = SimRuntime(cluster.scheduler, group, server.clock)
     errors: list[RaftError] = []
 
@@ -82,7 +82,7 @@ def _recover_disk(cluster: SimCluster, server: SimServer, seconds: float | None)
         try:
             recover_cluster(
                 replace(cluster.config, local_id=server.id),
-                _same_fsm(cluster),
+                _make_recovery_fsm(cluster),
                 store,
                 store,
                 SimSnapshotStore(server.disk, runtime),
@@ -105,7 +105,7 @@ def _recover_disk(cluster: SimCluster, server: SimServer, seconds: float | None)
         raise errors[0]
 
 
-def _same_fsm(cluster: SimCluster) -> FSM:
+def _make_recovery_fsm(cluster: SimCluster) -> FSM:
     """Return a new state machine that rejects the same commands as the servers' state machines."""
     fsm = cluster.make_fsm()
     own_apply = fsm.apply
@@ -132,24 +132,24 @@ class LostMajority(Fault):
         survivor = recover(cluster, cuts)
         if survivor is None:
             return
-        cluster.checker.scout.reached("majority lost and recovered")
+        cluster.checker.coverage_observer.reached("majority lost and recovered")
         for server in list(cluster.servers.values()):
             if server is not survivor:
                 self._add(cluster, server)
 
     def _add(self, cluster: SimCluster, server: SimServer) -> None:
         id, address = server.id, server.address
-        for _ in range(_TRIES):
+        for _ in range(_MAX_ATTEMPTS):
             leader = cluster.current_leader()
             if leader is None:
                 cluster.scheduler.sleep(cluster.config.election_timeout)
                 continue
-            reply = ask(
+            reply = call_api(
                 cluster,
                 leader,
-                Kind.CHANGE,
-                lambda raft: raft.add_voter(id, address, 0, _PATIENCE),
-                _PATIENCE,
+                ApiCallKind.CHANGE,
+                lambda raft: raft.add_voter(id, address, 0, _RESPONSE_TIMEOUT),
+                _RESPONSE_TIMEOUT,
             )
             if reply.error is None:
                 return

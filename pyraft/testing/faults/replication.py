@@ -15,19 +15,19 @@ from ...messages import AnyRequest, AnyResponse, AppendEntriesRequest
 from .base import any_server
 from .disk import ask_for_snapshot
 from .targeted import (
-    Adversary,
-    Plot,
-    Relented,
+    FaultHealed,
+    FaultScript,
+    TargetedFault,
     _first_uncommitted,
     _has_uncommitted,
-    _holds_alone,
+    _is_ahead_of,
     _last_term,
     _leader_after,
-    _next_leader,
     _others,
     _term,
     _term_at,
     _uncommitted,
+    _wait_for_leader,
     leads,
 )
 
@@ -37,73 +37,73 @@ if TYPE_CHECKING:
     from ..sim.tasks import SimTask
 
 
-class CrashWithUncommitted(Adversary):
+class CrashWithUncommitted(TargetedFault):
     """The leader crashes while its disk holds uncommitted entries."""
 
     name = "crash with uncommitted"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        leader = _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        leader = _wait_for_leader(script)
         if not script.wait(lambda: leads(leader) and _has_uncommitted(leader), 0.5):
             return
-        script.note("crashed with uncommitted entries", leader.id)
+        script.record("crashed with uncommitted entries", leader.id)
         script.crash(leader, power_loss=rng.random() < 0.5)
-        script.pause(rng.choice([0.02, 0.3, 2.0]))
+        script.sleep(rng.choice([0.02, 0.3, 2.0]))
         script.revive(leader)
 
 
-class CrashBeforeAck(Adversary):
+class CrashBeforeAck(TargetedFault):
     """A follower crashes after persisting entries or a vote, but before it responds."""
 
     name = "crash before ack"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
+    def act(self, script: FaultScript, rng: random.Random) -> None:
         victim = rng.choice([one for one in script.cluster.servers.values() if not leads(one)])
         disk = victim.disk
         disk.conditions.late_return = rng.choice([0.002, 0.02, 0.1])
         commits = disk.counts["commits"] + rng.randrange(20)
         if script.wait(lambda: disk.counts["commits"] > commits, 5.0):
-            script.note("dies before its answer", victim.id)
+            script.record("dies before its answer", victim.id)
             script.crash(victim, power_loss=rng.random() < 0.7)
         disk.conditions.late_return = 0.0
-        script.pause(rng.choice([0.05, 1.0]))
+        script.sleep(rng.choice([0.05, 1.0]))
         script.revive(victim)
-        script.pause(0.3)
+        script.sleep(0.3)
 
     def repair(self, cluster: SimCluster) -> None:
         for server in cluster.servers.values():
             server.disk.conditions.late_return = 0.0
 
 
-class CrashInSnapshot(Adversary):
+class CrashInSnapshot(TargetedFault):
     """A server crashes while it finalizes a snapshot on disk, either its own or one received from the leader."""
 
     name = "crash in snapshot"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
+    def act(self, script: FaultScript, rng: random.Random) -> None:
         requested_on = any_server(script.cluster, rng)
-        script.pause(rng.expovariate(1.0) * 0.2)
+        script.sleep(rng.expovariate(1.0) * 0.2)
         ask_for_snapshot(script.cluster, requested_on)
-        victim = script.wait(lambda: self._that_closes_one(script.cluster), 1.0)
+        victim = script.wait(lambda: self._find_server_closing_snapshot(script.cluster), 1.0)
         if victim is None:
             return
-        script.note("dies in a snapshot", victim.id)
+        script.record("dies in a snapshot", victim.id)
         script.crash(victim, power_loss=rng.random() < 0.5)
-        script.pause(rng.choice([0.05, 1.0]))
+        script.sleep(rng.choice([0.05, 1.0]))
         script.revive(victim)
-        script.pause(rng.choice([0.1, 1.0]))
+        script.sleep(rng.choice([0.1, 1.0]))
 
     @staticmethod
-    def _that_closes_one(cluster: SimCluster) -> SimServer | None:
+    def _find_server_closing_snapshot(cluster: SimCluster) -> SimServer | None:
         return next((one for one in cluster.servers.values() if one.is_up and one.disk.closing), None)
 
 
-class CutNewLeader(Adversary):
+class CutNewLeader(TargetedFault):
     """A newly elected leader is partitioned immediately, accepts commands in isolation, and rejoins later."""
 
     name = "cut new leader"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
+    def act(self, script: FaultScript, rng: random.Random) -> None:
         servers = script.cluster.servers.values()
         term = max(map(_term, servers))
         former = script.cluster.current_leader()
@@ -113,32 +113,32 @@ class CutNewLeader(Adversary):
         if leader is None:
             return
         script.cut_off(leader)
-        script.note("cut off when elected", leader.id, term)
+        script.record("cut off when elected", leader.id, term)
         script.wait(lambda: _has_uncommitted(leader), 1.0)
-        script.pause(rng.choice([0.0, 0.1, 1.0]))
-        script.mend()
-        script.pause(rng.choice([0.0, 0.1, 1.0]))
+        script.sleep(rng.choice([0.0, 0.1, 1.0]))
+        script.reconnect()
+        script.sleep(rng.choice([0.0, 0.1, 1.0]))
 
 
-class ThawAtCommit(Adversary):
+class ThawAtCommit(TargetedFault):
     """The leader freezes with requests in flight and resumes when the next leader commits its first entry."""
 
     name = "thaw at commit"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, old = script.cluster, _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, old = script.cluster, _wait_for_leader(script)
         if old.is_frozen or not script.wait(lambda: leads(old) and _has_uncommitted(old), 0.5):
             return
         term = _term(old)
         cluster.freeze(old)
         others = _others(cluster, old)
         early = rng.random() < 0.3
-        script.wait(lambda: any([self._has_begun(one, term, early) for one in others]), 10.0)
+        script.wait(lambda: any([self._has_taken_over(one, term, early) for one in others]), 10.0)
         cluster.thaw(old)
-        script.pause(rng.choice([0.05, 0.5]))
+        script.sleep(rng.choice([0.05, 0.5]))
 
     @staticmethod
-    def _has_begun(server: SimServer, term: int, early: bool) -> bool:
+    def _has_taken_over(server: SimServer, term: int, early: bool) -> bool:
         if not leads(server, term) or server.raft is None:
             return False
         commit = server.raft.commit_index
@@ -149,7 +149,7 @@ class ThawAtCommit(Adversary):
             cluster.thaw(server)
 
 
-class TwoLogs(Adversary):
+class TwoLogs(TargetedFault):
     """Figure 8 of the Raft paper: two servers take turns as leader, each with entries that the other lacks.
 
     The first leader accepts commands that reach only a minority, and crashes. A second leader is elected and
@@ -162,28 +162,30 @@ class TwoLogs(Adversary):
 
     name = "two logs"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        self._one_round(script, rng, _next_leader(script))
-        script.mend()
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        self._one_round(script, rng, _wait_for_leader(script))
+        script.reconnect()
         self.repair(script.cluster)
         script.revive(*script.cluster.servers.values())
-        script.pause(0.05)
+        script.sleep(0.05)
 
-    def _one_round(self, script: Plot, rng: random.Random, first: SimServer) -> None:
+    def _one_round(self, script: FaultScript, rng: random.Random, first: SimServer) -> None:
         cluster = script.cluster
         others = rng.sample(_others(cluster, first), len(cluster.servers) - 1)
         ally_count = (len(cluster.servers) - 1) // 2 - 1  # still a minority together with the first leader
         helpers, rest = others[:ally_count], others[ally_count:]
         # (a) The first leader's entries reach only a minority.
         script.cut_off(first, *helpers)
-        if not script.wait(lambda: leads(first) and _holds_alone(first, rest), 1.0):
+        if not script.wait(lambda: leads(first) and _is_ahead_of(first, rest), 1.0):
             return
-        script.pause(rng.choice([0.0, 0.0, 0.2]))  # accumulate more entries than fit in one request
-        if not cluster.checker.may_lose_one():
+        script.sleep(rng.choice([0.0, 0.0, 0.2]))  # accumulate more entries than fit in one request
+        if not cluster.checker.can_lose_disk():
             return
         index, term = _first_uncommitted(first), _term(first)
         script.wait(lambda: all(_term_at(one, index) == term for one in helpers), 0.2)
-        script.note("(a)", first.id, "has entry", index, "of term", term, "with", [one.id for one in helpers])
+        script.record(
+            "(a)", first.id, "has entry", index, "of term", term, "with", [one.id for one in helpers]
+        )
         script.crash(first)
         # (b) The remaining servers elect a second leader, which crashes before replicating its first entry.
         second = script.wait(lambda: _leader_after(rest, term), 8.0)
@@ -191,11 +193,11 @@ class TwoLogs(Adversary):
             return
         script.cut_off(second)
         script.wait(lambda: _last_term(second) > term, 0.5)
-        script.note("(b)", second.id, "has entry", second.disk.last_index, "of its own")
+        script.record("(b)", second.id, "has entry", second.disk.last_index, "of its own")
         script.crash(second)
         # (c) The first leader or one of its helpers is elected and replicates the old entries.
         alive = _others(cluster, second)
-        script.mend()
+        script.reconnect()
         script.revive(first)
         third = script.wait(lambda: _leader_after(alive, term), 8.0)
         if third is None:
@@ -205,7 +207,7 @@ class TwoLogs(Adversary):
         # (d) That leader crashes and the second returns, with a last term higher than that of the old
         # entries. Servers that stored the third leader's own entry are partitioned, and those about to store
         # it lose power.
-        script.note("(d)", third.id, "dies and", second.id, "comes back")
+        script.record("(d)", third.id, "dies and", second.id, "comes back")
         script.crash(third, power_loss=rng.random() < 0.5)
         for holder in holders:
             script.crash(holder, power_loss=True)
@@ -215,10 +217,10 @@ class TwoLogs(Adversary):
         )
         script.revive(second, *holders)
         script.wait(lambda: leads(second, term), 6.0)
-        script.pause(0.2)
+        script.sleep(0.2)
 
     def _spread(
-        self, script: Plot, rng: random.Random, leader: SimServer, holders: list[SimServer], index: int
+        self, script: FaultScript, rng: random.Random, leader: SimServer, holders: list[SimServer], index: int
     ) -> None:
         """Let the old entries reach a majority while the entry from the leader's own term does not."""
         cluster = script.cluster
@@ -237,19 +239,19 @@ class TwoLogs(Adversary):
             return 2 * sum(1 for one in voters if _term_at(one, index) == old) > len(voters)
 
         script.wait(is_on_majority, 1.0)
-        script.pause(rng.choice([0.0, 0.005, 0.05]))  # let the responses arrive
-        script.note("(c)", leader.id, "has spread entry", index)
+        script.sleep(rng.choice([0.0, 0.005, 0.05]))  # let the responses arrive
+        script.record("(c)", leader.id, "has spread entry", index)
 
     def repair(self, cluster: SimCluster) -> None:
         for server in cluster.servers.values():
             cluster.slow_disk(server, 0.0)
 
 
-class LateEntries(Adversary):
+class LateEntries(TargetedFault):
     """AppendEntries requests from an earlier term are delivered again after a new leader has been elected."""
 
     name = "late entries"
-    _KEPT = 50
+    _MAX_RECORDED = 50
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
         super().begin(cluster, rng)
@@ -260,22 +262,22 @@ class LateEntries(Adversary):
         """Record AppendEntries requests for redelivery. Part of the ``NetworkWatcher`` protocol."""
         if isinstance(request, AppendEntriesRequest) and (request.entries or request.leader_commit_index):
             self._sent.append((src, dst, request))
-            del self._sent[: -self._KEPT]
+            del self._sent[: -self._MAX_RECORDED]
 
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
         """Do nothing. Part of the ``NetworkWatcher`` protocol."""
 
-    def act(self, script: Plot, rng: random.Random) -> None:
+    def act(self, script: FaultScript, rng: random.Random) -> None:
         servers = script.cluster.servers.values()
         term, old = max(map(_term, servers)), list(self._sent)
         if rng.random() < 0.7:
             script.wait(lambda: _leader_after(servers, term), 10.0)
         for src, dst, request in rng.sample(old, min(len(old), 10)):
             script.cluster.network.deliver_again(src, dst, request, rng.expovariate(1.0) * 0.05)
-        script.pause(rng.choice([0.05, 0.5]))
+        script.sleep(rng.choice([0.05, 0.5]))
 
 
-class OldSessionReplies(Adversary):
+class OldSessionReplies(TargetedFault):
     """A thread that is processing a follower's response is suspended until the same server is leader again.
 
     In the meantime, another leader removes the acknowledged entries from both servers' logs.
@@ -285,7 +287,7 @@ class OldSessionReplies(Adversary):
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
         super().begin(cluster, rng)
-        self._answers: dict[tuple[str, str], int] = {}
+        self._response_counts: dict[tuple[str, str], int] = {}
         cluster.network.watchers.append(self)
 
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
@@ -294,10 +296,10 @@ class OldSessionReplies(Adversary):
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
         """Count the responses to requests with entries, per link. Part of the ``NetworkWatcher`` protocol."""
         if isinstance(request, AppendEntriesRequest) and request.entries:
-            self._answers[src, dst] = self._answers.get((src, dst), 0) + 1
+            self._response_counts[src, dst] = self._response_counts.get((src, dst), 0) + 1
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, leader = script.cluster, _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, leader = script.cluster, _wait_for_leader(script)
         servers = cluster.servers.values()
         peers = rng.sample(_others(cluster, leader), len(servers) - 1)
         allies = peers[: (len(servers) - 1) // 2 - 1]  # still a minority together with the leader
@@ -306,28 +308,28 @@ class OldSessionReplies(Adversary):
         script.wait(lambda: leads(leader) and _uncommitted(leader) >= count, 1.5)
         if allies:
             script.cut_off(leader, *allies)
-        held = self._catch_answer(script, rng, leader, (allies or peers)[0])
+        held = self._catch_response_task(script, rng, leader, (allies or peers)[0])
         if held is None:
-            script.mend()
+            script.reconnect()
             return
-        script.note("holds", held.name)
+        script.record("holds", held.name)
         script.hold(lambda task: task is held)
         script.cut_off(leader, *allies)
         script.wait(lambda: _leader_after(_others(cluster, leader, *allies), term), 6.0)
-        script.mend()
+        script.reconnect()
         script.wait(lambda: _last_term(leader) > term, 2.0)
-        script.pause(rng.choice([0.0, 0.0, 0.1]))
+        script.sleep(rng.choice([0.0, 0.0, 0.1]))
         script.let_win(leader, servers)
         if script.wait(lambda: leads(leader, term), 5.0):
-            script.note("leads again", leader.id)
-        script.pause(rng.choice([0.0, 0.001, 0.005]))
+            script.record("leads again", leader.id)
+        script.sleep(rng.choice([0.0, 0.001, 0.005]))
         script.release()
-        script.pause(rng.choice([0.0, 0.01]))
-        script.mend()
-        script.pause(rng.choice([0.1, 0.5]))
+        script.sleep(rng.choice([0.0, 0.01]))
+        script.reconnect()
+        script.sleep(rng.choice([0.1, 0.5]))
 
-    def _catch_answer(
-        self, script: Plot, rng: random.Random, leader: SimServer, peer: SimServer
+    def _catch_response_task(
+        self, script: FaultScript, rng: random.Random, leader: SimServer, peer: SimServer
     ) -> SimTask | None:
         """Return a thread of the leader that has started to process a response from ``peer``, or None."""
         name, link = f"net-{leader.address}-stream-{peer.address}", (peer.address, leader.address)
@@ -337,41 +339,41 @@ class OldSessionReplies(Adversary):
             return next((task for task in scheduler.tasks(leader.group) if task.name == name), None)
 
         for _ in range(20):
-            before = self._answers.get(link, 0)
-            if not script.wait(lambda: self._answers.get(link, 0) > before, 0.5):  # noqa: B023
+            before = self._response_counts.get(link, 0)
+            if not script.wait(lambda: self._response_counts.get(link, 0) > before, 0.5):  # noqa: B023
                 return None
-            if script.wait(find, 0.005, look_every=2e-6):  # the thread runs for only three scheduler steps
-                script.wait(lambda: None, rng.random() * 4e-6, look_every=1e-6)
+            if script.wait(find, 0.005, min_wait=2e-6):  # the thread runs for only three scheduler steps
+                script.wait(lambda: None, rng.random() * 4e-6, min_wait=1e-6)
                 found = find()
                 if found is not None:
                     return found
         return None
 
 
-class StarveAtQueue(Adversary):
+class StarveAtQueue(TargetedFault):
     """One kind of thread on a server is starved for a few milliseconds while proposals are queued."""
 
     name = "starve at queue"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
+    def act(self, script: FaultScript, rng: random.Random) -> None:
         servers = script.cluster.servers.values()
-        server = script.wait(lambda: next(filter(self._waits, servers), None))
+        server = script.wait(lambda: next(filter(self._has_queued_proposals, servers), None))
         if server is None:
             return
         group, kind = server.group, rng.choice(["-main", "-fsm", "-repl-", "-notify", "net-", "user-"])
-        script.note("starves with commands waiting", server.id, kind)
+        script.record("starves with commands waiting", server.id, kind)
         script.hold(lambda task: task.group is group and kind in task.name)
-        script.pause(rng.expovariate(1.0) * rng.choice([0.001, 0.01, 0.05]))
+        script.sleep(rng.expovariate(1.0) * rng.choice([0.001, 0.01, 0.05]))
         script.release()
-        script.pause(rng.expovariate(1.0) * 0.1)
+        script.sleep(rng.expovariate(1.0) * 0.1)
 
     @staticmethod
-    def _waits(server: SimServer) -> bool:
+    def _has_queued_proposals(server: SimServer) -> bool:
         raft = server.raft
         return server.is_up and raft is not None and len(raft._proposals) > 0
 
 
-class StopUnderLoad(Adversary):
+class StopUnderLoad(TargetedFault):
     """A server is shut down gracefully while the application is calling ``apply``.
 
     The calling threads are usually suspended mid-call, so they find the server closed when they resume.
@@ -379,10 +381,10 @@ class StopUnderLoad(Adversary):
 
     name = "stop under load"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
+    def act(self, script: FaultScript, rng: random.Random) -> None:
         cluster = script.cluster
         server = cluster.current_leader() if rng.random() < 0.6 else any_server(cluster, rng)
-        script.pause(rng.expovariate(1.0) * 0.3)
+        script.sleep(rng.expovariate(1.0) * 0.3)
         if server is None or server.fsm_delay or server.is_frozen:
             return
         callers = script.wait(lambda: _callers(cluster.scheduler, server), 1.0)
@@ -391,16 +393,16 @@ class StopUnderLoad(Adversary):
         if rng.random() < 0.8:
             script.hold(lambda task: task in callers)
             cluster.scheduler.spawn("fault-release", partial(self._release_when_down, script, server))
-        script.note("stops under load", server.id, len(callers))
+        script.record("stops under load", server.id, len(callers))
         cluster.stop(server)
-        script.pause(rng.choice([0.1, 1.0]))
+        script.sleep(rng.choice([0.1, 1.0]))
         script.revive(server)
-        script.pause(rng.choice([0.1, 1.0]))
+        script.sleep(rng.choice([0.1, 1.0]))
 
-    def _release_when_down(self, script: Plot, server: SimServer) -> None:
-        with suppress(Relented):
+    def _release_when_down(self, script: FaultScript, server: SimServer) -> None:
+        with suppress(FaultHealed):
             script.wait(lambda: not server.is_serving, 5.0)
-            script.pause(0.05)
+            script.sleep(0.05)
         script.cluster.scheduler.unhold(self)
 
 
@@ -412,7 +414,7 @@ def _callers(scheduler: Scheduler, server: SimServer) -> list[SimTask]:
     return [task for task in tasks if task.name.startswith("user-") and task.slot >= 0]
 
 
-ADVERSARIES: tuple[type[Adversary], ...] = (
+REPLICATION_FAULTS: tuple[type[TargetedFault], ...] = (
     CrashWithUncommitted,
     CrashBeforeAck,
     CrashInSnapshot,

@@ -16,18 +16,18 @@ from ...configuration import Configuration
 from ...errors import NotAppliedError, SnapshotFailedError, StoreFullError, TransportError
 from ...snapshots.backup_file import write_backup
 from ...snapshots.base import SnapshotMeta
-from ..checkers.futures import Kind
+from ..checkers.futures import ApiCallKind
 from ..checkers.linearizability import Restored
-from ..harness.calls import Reply, ask
+from ..harness.calls import ApiCallResult, call_api
 from ..sim_kv import KvFsm
-from .membership import Askers, _any_target
+from .membership import RequestFault, _any_target
 
 if TYPE_CHECKING:
     from ...raft import Raft
     from ..cluster import SimCluster, SimServer
 
-_PATIENCE = 6.0  # virtual seconds that an operator waits for a response
-_CERTAIN = (NotAppliedError, SnapshotFailedError, StoreFullError, TransportError)
+_RESPONSE_TIMEOUT = 6.0  # virtual seconds that an operator waits for a response
+_NOT_APPLIED_ERRORS = (NotAppliedError, SnapshotFailedError, StoreFullError, TransportError)
 
 
 def restore(
@@ -38,7 +38,7 @@ def restore(
     read_takes: float = 0.0,
     unless: Callable[[], bool] = lambda: False,
     as_backup: bool = False,
-) -> Reply:
+) -> ApiCallResult:
     """Restore ``state`` from an application thread on ``server``, and wait for the result.
 
     Args:
@@ -59,13 +59,17 @@ def restore(
         if unless():
             raise TransportError("restore skipped: the operator must repair the cluster first")
         if as_backup:
-            return raft.restore(_SlowReader(cluster, file.getvalue(), read_takes), timeout=_PATIENCE)
-        return raft.restore(meta, _SlowReader(cluster, state, read_takes), _PATIENCE)
+            return raft.restore(_SlowReader(cluster, file.getvalue(), read_takes), timeout=_RESPONSE_TIMEOUT)
+        return raft.restore(meta, _SlowReader(cluster, state, read_takes), _RESPONSE_TIMEOUT)
 
-    reply = ask(cluster, server, Kind.RESTORE, call, _PATIENCE)  # type: ignore[arg-type]
-    if isinstance(server.fsm, KvFsm) and not isinstance(reply.error, _CERTAIN) and state.endswith(b"}"):
-        ended = reply.looked_at if reply.error is None else float("inf")
-        cluster.restores.append(Restored(json.loads(state), reply.asked_at, ended))
+    reply = call_api(cluster, server, ApiCallKind.RESTORE, call, _RESPONSE_TIMEOUT)  # type: ignore[arg-type]
+    if (
+        isinstance(server.fsm, KvFsm)
+        and not isinstance(reply.error, _NOT_APPLIED_ERRORS)
+        and state.endswith(b"}")
+    ):
+        ended = reply.observed_at if reply.error is None else float("inf")
+        cluster.restores.append(Restored(json.loads(state), reply.called_at, ended))
     return reply
 
 
@@ -93,7 +97,7 @@ class _SlowReader(io.BytesIO):
         return super().read(size)
 
 
-class Restores(Askers):
+class Restores(RequestFault):
     """Operators perform user restores, including during leader changes.
 
     A leader that fails before its restore commits effectively loses its disk, so no restore is requested
@@ -101,14 +105,14 @@ class Restores(Askers):
     """
 
     name = "restores"
-    most = 1
-    paces = (0.5, 2.0)
+    max_threads = 1
+    intervals = (0.5, 2.0)
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
         super().begin(cluster, rng)
         self._number = 0
 
-    def ask_once(self, cluster: SimCluster, name: str, rng: random.Random) -> None:
+    def send_request(self, cluster: SimCluster, name: str, rng: random.Random) -> None:
         server = _any_target(cluster, rng)
         self._number += 1
         state = draw_state(cluster, server, rng, f"restored.{self._number}")
@@ -122,6 +126,6 @@ class Restores(Askers):
             state,
             index,
             read_takes,
-            unless=lambda: not cluster.checker.may_lose_one(),
+            unless=lambda: not cluster.checker.can_lose_disk(),
             as_backup=rng.random() < 0.5,
         )

@@ -6,16 +6,16 @@ import random
 from typing import TYPE_CHECKING
 
 from ..harness.calls import spawn_sender
-from .membership import _give_votes_back
+from .membership import _promote_nonvoters
 from .targeted import (
-    Adversary,
-    Plot,
+    FaultScript,
+    TargetedFault,
     _leader_after,
-    _next_leader,
     _others,
     _term,
     _term_at,
     _uncommitted,
+    _wait_for_leader,
     leads,
 )
 from .threads import CutWithChange
@@ -24,26 +24,26 @@ if TYPE_CHECKING:
     from ..cluster import SimCluster, SimServer
 
 
-class NeedlessSnapshot(Adversary):
+class NeedlessSnapshot(TargetedFault):
     """The leader sends a snapshot to a follower that already has its entries, and often later ones as well."""
 
     name = "needless snapshot"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        leader = _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        leader = _wait_for_leader(script)
         peer = rng.choice(_others(script.cluster, leader))
-        script.note("sends a needless snapshot", leader.id, peer.id)
+        script.record("sends a needless snapshot", leader.id, peer.id)
         spawn_sender(script.cluster, leader, peer, rng.choice([0.0, 0.05, 0.2]))
-        script.pause(rng.choice([0.1, 0.5]))
+        script.sleep(rng.choice([0.1, 0.5]))
 
 
-class ContradictingSnapshot(Adversary):
+class ContradictingSnapshot(TargetedFault):
     """A server with uncommitted entries receives a snapshot whose last index conflicts with one of them."""
 
     name = "contradicting snapshot"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, peer = script.cluster, _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, peer = script.cluster, _wait_for_leader(script)
         term, count = _term(peer), rng.choice([2, 5, 10])
         script.cut_off(peer)
         script.wait(lambda: _uncommitted(peer) >= count, 1.0)
@@ -57,34 +57,32 @@ class ContradictingSnapshot(Adversary):
         if rng.random() < 0.4:  # make the snapshot carry a different configuration as well
             CutWithChange._change(script, leader, peer)
             script.wait(lambda: cluster.checker.members is not members, 0.5)
-            script.pause(0.01)
+            script.sleep(0.01)
         if raft is not None and leader.is_serving:
-            script.note("sends a snapshot that contradicts", leader.id, peer.id)
+            script.record("sends a snapshot that contradicts", leader.id, peer.id)
             sent = spawn_sender(script.cluster, leader, peer)
-            script.wait(lambda: sent.is_due, 1.0, look_every=1e-5)
-        script.mend()
-        script.pause(0.05)
+            script.wait(lambda: sent.is_ready, 1.0, min_wait=1e-5)
+        script.reconnect()
+        script.sleep(0.05)
         script.release()
-        script.pause(rng.choice([0.1, 0.5]))
+        script.sleep(rng.choice([0.1, 0.5]))
         if members is not cluster.checker.members:
-            _give_votes_back(script)
+            _promote_nonvoters(script)
 
 
-class SnapshotInTheMiddle(Adversary):
+class SnapshotInTheMiddle(TargetedFault):
     """A follower receives a snapshot that ends between its commit index and the end of its matching log."""
 
     name = "snapshot in the middle"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, leader = script.cluster, _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, leader = script.cluster, _wait_for_leader(script)
         peer, raft = rng.choice(_others(cluster, leader)), leader.raft
         for one in _others(cluster, leader, peer):
             cluster.slow_disk(one, rng.choice([0.01, 0.05]))
         response_task, sender = f"net-{leader.address}-stream-{peer.address}", f"-repl-{peer.id}"
         script.hold(lambda task: task.group is leader.group and task.name == response_task)
-        in_time = raft is not None and script.wait(
-            lambda: self._is_between(leader, peer), 1.0, look_every=1e-4
-        )
+        in_time = raft is not None and script.wait(lambda: self._is_between(leader, peer), 1.0, min_wait=1e-4)
         if raft is None or not in_time:
             self.repair(cluster)
             script.release()
@@ -93,14 +91,14 @@ class SnapshotInTheMiddle(Adversary):
         script.hold(
             lambda task: task.group is leader.group and (task.name.startswith("net-") or sender in task.name)
         )
-        script.note("takes a snapshot in the middle", leader.id, peer.id)
+        script.record("takes a snapshot in the middle", leader.id, peer.id)
         taken = spawn_sender(script.cluster, leader, peer)
-        script.wait(lambda: taken.is_due, 0.5, look_every=1e-4)
+        script.wait(lambda: taken.is_ready, 0.5, min_wait=1e-4)
         script.hold(lambda task: task.group is leader.group and sender in task.name)
-        script.pause(0.1)
+        script.sleep(0.1)
         self.repair(cluster)
         script.release()
-        script.pause(rng.choice([0.1, 0.5]))
+        script.sleep(rng.choice([0.1, 0.5]))
 
     @staticmethod
     def _is_between(leader: SimServer, peer: SimServer) -> bool:
@@ -115,4 +113,8 @@ class SnapshotInTheMiddle(Adversary):
             cluster.slow_disk(server, 0.0)
 
 
-SNAPSHOT_TRAPS: tuple[type[Adversary], ...] = (NeedlessSnapshot, ContradictingSnapshot, SnapshotInTheMiddle)
+SNAPSHOT_FAULTS: tuple[type[TargetedFault], ...] = (
+    NeedlessSnapshot,
+    ContradictingSnapshot,
+    SnapshotInTheMiddle,
+)

@@ -25,14 +25,14 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_LOOK_EVERY = 0.0005  # minimum virtual seconds per wait; less than the network latency
+_MIN_WAIT = 0.0005  # minimum virtual seconds per wait; less than the network latency
 
 
-class Relented(Exception):
+class FaultHealed(Exception):
     """Raised in a fault's thread to stop it after the fault has been healed."""
 
 
-class Plot:
+class FaultScript:
     """The actions available to one injection of a targeted fault.
 
     Once the fault has been healed, every method that waits or changes the cluster raises ``FaultHealed``.
@@ -44,41 +44,41 @@ class Plot:
 
     def __init__(self, cluster: SimCluster, owner: Fault) -> None:
         self.cluster = cluster
-        self.over = False
+        self.healed = False
         self._owner = owner
 
     def wait(
-        self, condition: Callable[[], T], seconds: float | None = None, look_every: float = _LOOK_EVERY
+        self, condition: Callable[[], T], seconds: float | None = None, min_wait: float = _MIN_WAIT
     ) -> T | None:
         """Wait until ``condition()`` is true and return its value, or return None after ``seconds``."""
         scheduler = self.cluster.scheduler
         until = None if seconds is None else scheduler.time + seconds
-        scheduler.sleep(look_every)  # always sleep, so that a loop around this call cannot stall virtual time
-        self._check()
-        in_time = scheduler.wait_until(lambda: self.over or condition(), until)
-        self._check()
+        scheduler.sleep(min_wait)  # always sleep, so that a loop around this call cannot stall virtual time
+        self._raise_if_healed()
+        in_time = scheduler.wait_until(lambda: self.healed or condition(), until)
+        self._raise_if_healed()
         return condition() or None if in_time else None
 
-    def pause(self, seconds: float) -> None:
+    def sleep(self, seconds: float) -> None:
         """Sleep for ``seconds`` of virtual time."""
-        self.wait(lambda: None, max(seconds, _LOOK_EVERY))
+        self.wait(lambda: None, max(seconds, _MIN_WAIT))
 
     def crash(self, server: SimServer, power_loss: bool = False) -> None:
         """Crash the server, like ``SimCluster.crash``."""
-        self._check()
+        self._raise_if_healed()
         self.cluster.crash(server, power_loss)
 
     def revive(self, *servers: SimServer) -> None:
         """Restart those of ``servers`` that are down."""
         for server in servers:
-            self._check()
+            self._raise_if_healed()
             if not server.is_serving and not server.is_frozen:
                 self.cluster.revive(server)
-        self._check()
+        self._raise_if_healed()
 
     def cut_off(self, *group: SimServer) -> None:
         """Partition ``group`` from all other servers, replacing this fault's previous cut."""
-        self._check()
+        self._raise_if_healed()
         cluster = self.cluster
         rest = _others(cluster, *group)
         links = links_between(cluster, group, rest) + links_between(cluster, rest, group)
@@ -86,12 +86,12 @@ class Plot:
 
     def cut(self, links: Iterable[tuple[str, str]]) -> None:
         """Drop all messages on the (source, destination) ``links``, replacing this fault's previous cut."""
-        self._check()
+        self._raise_if_healed()
         self.cluster.network.cut(self._owner, links)
 
     def let_win(self, favorite: SimServer, voters: Iterable[SimServer]) -> None:
         """Keep only the links between ``favorite`` and ``voters``, so that no other server can win."""
-        self._check()
+        self._raise_if_healed()
         voters = list(voters)
         servers = self.cluster.servers.values()
         kept = {*links_between(self.cluster, [favorite], voters)}
@@ -99,59 +99,59 @@ class Plot:
         links = links_between(self.cluster, servers, servers)
         self.cluster.network.cut(self._owner, [link for link in links if link not in kept])
 
-    def mend(self) -> None:
+    def reconnect(self) -> None:
         """Restore the links that this fault has cut."""
-        self._check()
-        self.cluster.network.mend(self._owner)
+        self._raise_if_healed()
+        self.cluster.network.remove_cut(self._owner)
 
     def hold(self, matches: Callable[[SimTask], bool]) -> None:
         """Suspend the matching threads until ``release`` is called."""
-        self._check()
+        self._raise_if_healed()
         self.cluster.scheduler.hold(self._owner, matches)
 
     def release(self) -> None:
         """Resume the threads that ``hold`` suspended."""
-        self._check()
+        self._raise_if_healed()
         self.cluster.scheduler.unhold(self._owner)
 
-    def note(self, *what: object) -> None:
+    def record(self, *what: object) -> None:
         """Record an event in the scheduler's trace."""
-        self.cluster.scheduler.note(*what)
+        self.cluster.scheduler.record(*what)
 
-    def _check(self) -> None:
-        if self.over:
-            raise Relented
+    def _raise_if_healed(self) -> None:
+        if self.healed:
+            raise FaultHealed
 
 
-class Adversary(Fault):
+class TargetedFault(Fault):
     """A fault that, while it is active, repeatedly waits for a specific situation and then acts."""
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
-        self._plot = Plot(cluster, self)
+        self._script = FaultScript(cluster, self)
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
-        self._plot = script = Plot(cluster, self)
+        self._script = script = FaultScript(cluster, self)
         cluster.scheduler.spawn(f"fault-{self.name}-armed", partial(self._run, script, rng))
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
-        self._plot.over = True
+        self._script.healed = True
         cluster.scheduler.unhold(self)
-        cluster.network.mend(self)
+        cluster.network.remove_cut(self)
         self.repair(cluster)
         cluster.revive_all()
 
-    def _run(self, script: Plot, rng: random.Random) -> None:
+    def _run(self, script: FaultScript, rng: random.Random) -> None:
         try:
             while True:
-                script.pause(0.0)
+                script.sleep(0.0)
                 self.act(script, rng)
-        except Relented:
+        except FaultHealed:
             pass
         except Violation as violation:
             script.cluster.scheduler.fail(violation)
 
     @abstractmethod
-    def act(self, script: Plot, rng: random.Random) -> None:
+    def act(self, script: FaultScript, rng: random.Random) -> None:
         """Run one round of the fault. Called repeatedly on the fault's own thread until it is healed."""
 
     def repair(self, cluster: SimCluster) -> None:
@@ -202,15 +202,15 @@ def _last_term(server: SimServer) -> int:
     return _term_at(server, server.disk.last_index)
 
 
-def _holds_alone(first: SimServer, rest: list[SimServer]) -> bool:
+def _is_ahead_of(first: SimServer, rest: list[SimServer]) -> bool:
     return _has_uncommitted(first) and all(one.disk.last_index < first.disk.last_index for one in rest)
 
 
-def _next_leader(script: Plot) -> SimServer:
+def _wait_for_leader(script: FaultScript) -> SimServer:
     """Wait until the cluster has a leader and return it."""
     leader = script.wait(script.cluster.current_leader)
     if leader is None:
-        raise Relented
+        raise FaultHealed
     return leader
 
 

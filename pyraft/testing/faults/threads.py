@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 from ...errors import RaftError
 from .replication import OldSessionReplies
 from .targeted import (
-    Adversary,
-    Plot,
-    Relented,
+    FaultHealed,
+    FaultScript,
+    TargetedFault,
     _last_term,
     _leader_after,
-    _next_leader,
     _others,
     _term,
+    _wait_for_leader,
     leads,
 )
 
@@ -34,49 +34,49 @@ class OldStreamReplies(OldSessionReplies):
 
     name = "old stream replies"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, leader = script.cluster, _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, leader = script.cluster, _wait_for_leader(script)
         peer = rng.choice(_others(cluster, leader))
-        held = self._catch_answer(script, rng, leader, peer)
+        held = self._catch_response_task(script, rng, leader, peer)
         if held is None:
             return
-        script.note("holds", held.name)
+        script.record("holds", held.name)
         script.hold(lambda task: task is held)
         # Long enough for the leader to abandon the pipeline.
-        script.pause(2.2 * cluster.config.election_timeout)
-        script.wait(lambda: self._waits_for_answers(leader, peer), 0.5)
+        script.sleep(2.2 * cluster.config.election_timeout)
+        script.wait(lambda: self._has_requests_in_flight(leader, peer), 0.5)
         script.release()
-        script.pause(rng.choice([0.0, 0.1, 0.5]))
+        script.sleep(rng.choice([0.0, 0.1, 0.5]))
 
     @staticmethod
-    def _waits_for_answers(leader: SimServer, peer: SimServer) -> bool:
+    def _has_requests_in_flight(leader: SimServer, peer: SimServer) -> bool:
         session = leader.sessions.get(peer.id)
         return session is not None and session.state == "replicate" and session.in_flight > 0
 
 
-class HeldReplicator(Adversary):
+class HeldReplicator(TargetedFault):
     """A replicator is suspended between two log reads until another leader has overwritten the log's tail."""
 
     name = "held replicator"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, old = script.cluster, _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, old = script.cluster, _wait_for_leader(script)
         term = _term(old)
         held = self._catch_sender(script, rng, old)
         if held is None:
             return
-        script.note("holds", held.name)
+        script.record("holds", held.name)
         script.hold(lambda task: task is held)
         end = old.disk.last_index
         script.cut_off(old)
         script.wait(lambda: _leader_after(_others(cluster, old), term), 6.0)
-        script.mend()
+        script.reconnect()
         script.wait(lambda: _last_term(old) > term and old.disk.last_index > end, 2.0)
-        script.pause(rng.choice([0.0, 0.02]))
+        script.sleep(rng.choice([0.0, 0.02]))
         script.release()
-        script.pause(rng.choice([0.05, 0.5]))
+        script.sleep(rng.choice([0.05, 0.5]))
 
-    def _catch_sender(self, script: Plot, rng: random.Random, leader: SimServer) -> SimTask | None:
+    def _catch_sender(self, script: FaultScript, rng: random.Random, leader: SimServer) -> SimTask | None:
         """Return one of the leader's replicator threads that is about to send entries, or None."""
         scheduler, group = script.cluster.scheduler, leader.group
 
@@ -85,16 +85,20 @@ class HeldReplicator(Adversary):
             return next((task for task in tasks if "-repl-" in task.name and task.slot >= 0), None)
 
         for _ in range(20):
-            if not script.wait(find, 0.5, look_every=1e-5):
+            if not script.wait(find, 0.5, min_wait=1e-5):
                 return None
-            script.wait(lambda: None, rng.random() * 2e-5, look_every=5e-6)
+            script.wait(lambda: None, rng.random() * 2e-5, min_wait=5e-6)
             found = find()
-            if found is not None and leads(leader) and (rng.random() < 0.2 or _has_news(leader, found)):
+            if (
+                found is not None
+                and leads(leader)
+                and (rng.random() < 0.2 or _has_entries_to_send(leader, found))
+            ):
                 return found
         return None
 
 
-def _has_news(leader: SimServer, task: SimTask) -> bool:
+def _has_entries_to_send(leader: SimServer, task: SimTask) -> bool:
     """Return whether this replicator's peer is missing an entry, which the replicator will read next.
 
     Inspecting the thread's stack would be more precise, but compiled code has no Python frames.
@@ -106,63 +110,63 @@ def _has_news(leader: SimServer, task: SimTask) -> bool:
     )
 
 
-class StopBeforeCommands(Adversary):
+class StopBeforeCommands(TargetedFault):
     """Commands are submitted after a shutdown was requested but before the main thread has noticed it."""
 
     name = "stop before commands"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, server = script.cluster, _next_leader(script)
-        script.pause(rng.expovariate(1.0) * 0.3)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, server = script.cluster, _wait_for_leader(script)
+        script.sleep(rng.expovariate(1.0) * 0.3)
         raft, group = server.raft, server.group
         if raft is None or not server.is_serving or server.fsm_delay or cluster.scheduler.is_holding:
             return
-        script.note("stops before commands", server.id)
+        script.record("stops before commands", server.id)
         script.hold(lambda task: task.group is group and task.name.endswith("-main"))
         cluster.scheduler.spawn("fault-release", partial(self._release, script, server))
         cluster.stop(server)
-        script.pause(rng.choice([0.1, 0.5]))
+        script.sleep(rng.choice([0.1, 0.5]))
         script.revive(server)
-        script.pause(rng.choice([0.1, 1.0]))
+        script.sleep(rng.choice([0.1, 1.0]))
 
-    def _release(self, script: Plot, server: SimServer) -> None:
+    def _release(self, script: FaultScript, server: SimServer) -> None:
         """Resume the main thread once proposals are queued, or after a timeout."""
         raft = server.raft
-        with suppress(Relented):
-            script.pause(0.002)
+        with suppress(FaultHealed):
+            script.sleep(0.002)
             script.wait(lambda: raft is None or len(raft._proposals) > 0, 0.5)
-            script.pause(0.001)
+            script.sleep(0.001)
         script.cluster.scheduler.unhold(self)
 
 
-class StopWithBacklog(Adversary):
+class StopWithBacklog(TargetedFault):
     """The leader is shut down while callers are waiting for commands that are committed but not yet applied."""
 
     name = "stop with backlog"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, server = script.cluster, _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, server = script.cluster, _wait_for_leader(script)
         raft = server.raft
         if raft is None or server.fsm_delay:
             return
         server.fsm_delay = rng.choice([0.005, 0.02, 0.1])
         backlog = rng.choice([1, 2, 5])
         script.wait(lambda: raft.commit_index >= raft.applied_index + backlog, 1.0)
-        script.pause(rng.random() * 0.02)
+        script.sleep(rng.random() * 0.02)
         if server.is_serving and not server.is_frozen and not cluster.scheduler.is_holding:
-            script.note("stops with a backlog", server.id, raft.commit_index - raft.applied_index)
+            script.record("stops with a backlog", server.id, raft.commit_index - raft.applied_index)
             cluster.stop(server)
         server.fsm_delay = 0.0
-        script.pause(rng.choice([0.1, 0.5]))
+        script.sleep(rng.choice([0.1, 0.5]))
         script.revive(server)
-        script.pause(rng.choice([0.1, 1.0]))
+        script.sleep(rng.choice([0.1, 1.0]))
 
     def repair(self, cluster: SimCluster) -> None:
         for server in cluster.servers.values():
             server.fsm_delay = 0.0
 
 
-class CutWithChange(Adversary):
+class CutWithChange(TargetedFault):
     """The leader is partitioned with a membership change that only a minority has stored.
 
     The change usually follows shortly after another one, and a later leader discards it.
@@ -170,8 +174,8 @@ class CutWithChange(Adversary):
 
     name = "cut with a change"
 
-    def act(self, script: Plot, rng: random.Random) -> None:
-        cluster, leader = script.cluster, _next_leader(script)
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, leader = script.cluster, _wait_for_leader(script)
         raft, term = leader.raft, _term(leader)
         others = rng.sample(_others(cluster, leader), len(cluster.servers) - 1)
         if raft is None or len(others) < 2:
@@ -183,7 +187,7 @@ class CutWithChange(Adversary):
         if rng.random() < 0.7 and (allies or not cluster.checker.members.is_voter(first.id)):
             self._change(script, leader, first)
             script.wait(lambda: raft.commit_index == raft.last_index, 0.3)
-        script.pause(rng.choice([0.0, 0.0, 0.2]))
+        script.sleep(rng.choice([0.0, 0.0, 0.2]))
         script.cut_off(leader, *allies)
         self._change(script, leader, others[-2])
         if rng.random() < 0.5:
@@ -191,21 +195,21 @@ class CutWithChange(Adversary):
         found = script.wait(lambda: _leader_after(others[len(allies) :], term), 8.0)
         if found is not None and rng.random() < 0.4:
             self._change(script, found, leader)  # before the new leader has committed an entry
-        script.pause(rng.choice([0.02, 0.3]))
+        script.sleep(rng.choice([0.02, 0.3]))
         if rng.random() < 0.4:  # a restart makes them reload the configuration from disk
             for one in (leader, *allies):
                 script.crash(one)
             script.revive(leader, *allies)
-        script.mend()
+        script.reconnect()
         script.wait(lambda: _last_term(leader) > term, 2.0)
         if rng.random() < 0.5:
             script.let_win(leader, cluster.servers.values())
-            script.pause(1.0)
-            script.mend()
-        script.pause(rng.choice([0.1, 0.5]))
+            script.sleep(1.0)
+            script.reconnect()
+        script.sleep(rng.choice([0.1, 0.5]))
 
     @staticmethod
-    def _change(script: Plot, leader: SimServer, other: SimServer) -> None:
+    def _change(script: FaultScript, leader: SimServer, other: SimServer) -> None:
         """Ask the leader to demote ``other`` if it is a voter, and to promote it otherwise."""
         raft = leader.raft
         if raft is None or not leader.is_serving:
@@ -218,13 +222,13 @@ class CutWithChange(Adversary):
                 else:
                     raft.add_voter(other.id, other.address, timeout=2.0).result(3.0)
 
-        script.note("asks for a change", leader.id, other.id)
+        script.record("asks for a change", leader.id, other.id)
         cluster = script.cluster
         cluster.askers.append(cluster.scheduler.spawn(f"user-{leader.id}-changes", ask, leader.group))
-        script.pause(0.02)
+        script.sleep(0.02)
 
 
-TRAPS: tuple[type[Adversary], ...] = (
+THREAD_FAULTS: tuple[type[TargetedFault], ...] = (
     OldStreamReplies,
     HeldReplicator,
     StopBeforeCommands,

@@ -12,24 +12,24 @@ from typing import Any, BinaryIO, Protocol
 
 from ...core.state.node_state import is_empty
 from ...errors import RaftError
-from ...fsm import FSM, BatchingFSM, refuse_coroutines
+from ...fsm import FSM, BatchingFSM, check_plain_methods
 from ...log import Log
 from ...raft import Raft, bootstrap_cluster
 from ...runtime.limits import Limits
-from ..checkers.invariants import Judge
+from ..checkers.invariants import InvariantChecker
 from ..checkers.state import ClusterView
 from ..sim.network import SimTransport
-from ..sim.runtime import SimRuntime, UnseenRuntime
+from ..sim.runtime import SimRuntime, UntracedRuntime
 from ..sim.server import SimServer
-from ..sim.stores import DraftReader, SimSnapshotStore, SimStore, SnapshotReader
-from ..sim.tasks import Group
+from ..sim.stores import SimSnapshotStore, SimStore, SnapshotReader, StagedSnapshotReader
+from ..sim.tasks import TaskGroup
 from ..sim_kv import CommandRefused
 
 
 class BootContext(ClusterView, Protocol):
     """The part of a simulated cluster that is needed to start a server."""
 
-    checker: Judge
+    checker: InvariantChecker
     limits: Limits
     make_fsm: Callable[[], FSM]
     refusal: Callable[[bytes], CommandRefused | None]
@@ -37,8 +37,8 @@ class BootContext(ClusterView, Protocol):
 
 def bootstrap(cluster: BootContext, server: SimServer) -> None:
     """Write the initial configuration to the server's disk."""
-    runtime = SimRuntime(cluster.scheduler, Group(f"{server.id}-bootstrap"), server.clock)
-    store = SimStore(server.disk, runtime, is_servers=True)
+    runtime = SimRuntime(cluster.scheduler, TaskGroup(f"{server.id}-bootstrap"), server.clock)
+    store = SimStore(server.disk, runtime, used_by_server=True)
     transport = SimTransport(cluster.network, runtime, server.address)
     config = replace(cluster.config, local_id=server.id)
     bootstrap_cluster(
@@ -46,20 +46,20 @@ def bootstrap(cluster: BootContext, server: SimServer) -> None:
     )
 
 
-def boot(cluster: BootContext, server: SimServer, group: Group) -> None:
+def boot(cluster: BootContext, server: SimServer, group: TaskGroup) -> None:
     """Open and start the server's Raft node. Runs on a thread of the server's process."""
-    kind = SimRuntime if cluster.scheduler.lines is None else UnseenRuntime
+    kind = SimRuntime if cluster.scheduler.lines is None else UntracedRuntime
     runtime = kind(cluster.scheduler, group, server.clock)
-    runtime.room = server.disk.room
+    runtime.disk_space = server.disk.disk_space
     runtime.limits = cluster.limits
     fsm = cluster.make_fsm()
-    refuse_coroutines(fsm)
+    check_plain_methods(fsm)
     cluster.scheduler.guard_modules(kind.__module__ for kind in type(fsm).__mro__)
     watch_fsm(cluster, server, fsm, runtime)
     cluster.checker.starting(server)
     config = replace(cluster.config, local_id=server.id)
     try:
-        store = SimStore(server.disk, runtime, is_servers=True)
+        store = SimStore(server.disk, runtime, used_by_server=True)
         transport = SimTransport(cluster.network, runtime, server.address)
         raft = Raft.__new__(Raft)
         snapshots = SimSnapshotStore(server.disk, runtime)
@@ -115,7 +115,9 @@ def watch_fsm(cluster: BootContext, server: SimServer, fsm: FSM, runtime: SimRun
         if isinstance(source, SnapshotReader):
             cluster.checker.restored(server, source.meta)
         else:
-            cluster.checker.tried_out(server, source.meta if isinstance(source, DraftReader) else None)
+            cluster.checker.restore_staged(
+                server, source.meta if isinstance(source, StagedSnapshotReader) else None
+            )
         runtime.enter()
 
     fsm.restore = restore  # type: ignore[method-assign]

@@ -16,16 +16,16 @@ from ...configuration import Server
 from ...errors import NothingNewToSnapshotError, RaftError, TransportError
 from ...messages import InstallSnapshotRequest
 from ...raft import Raft
-from ..checkers.futures import Kind
+from ..checkers.futures import ApiCallKind
 from ..sim.runtime import SimSignal
 from ..sim.server import SimServer
 from .cluster import BaseCluster
 
-Question = Callable[["Raft"], "Future[Any]"]
+ApiCall = Callable[["Raft"], "Future[Any]"]
 """A function that starts an operation and returns its future, such as ``lambda raft: raft.verify_leader()``."""
 
 
-class Reply:
+class ApiCallResult:
     """The outcome of one API call.
 
     Attributes:
@@ -42,21 +42,21 @@ class Reply:
         self.future: Any = None
         self.value: Any = None
         self.error: BaseException | None = TransportError("connection refused")
-        self.looked: Any = None
-        self.is_overtaken = False
-        self.asked_at = 0.0
-        self.looked_at = 0.0
+        self.observed: Any = None
+        self.raced_with_restore = False
+        self.called_at = 0.0
+        self.observed_at = 0.0
 
 
-def ask(
+def call_api(
     cluster: BaseCluster,
     server: SimServer,
-    kind: Kind,
-    question: Question,
-    patience: float,
+    kind: ApiCallKind,
+    call: ApiCall,
+    timeout: float,
     target: str | None = None,
-    look: Callable[[], Any] = lambda: None,
-) -> Reply:
+    observe: Callable[[], Any] = lambda: None,
+) -> ApiCallResult:
     """Run ``call`` on a thread of the server's process, and have the checker verify the result.
 
     Returns shortly after ``timeout`` virtual seconds at the latest, whatever happens to the server.
@@ -65,7 +65,7 @@ def ask(
         target: The ID of the intended leader, for a leadership transfer.
         observe: A callback invoked on the same thread immediately after a successful result.
     """
-    reply = Reply()
+    reply = ApiCallResult()
     raft = server.raft
     if raft is None or not server.is_up:
         return reply
@@ -73,37 +73,41 @@ def ask(
     server.callers[over] = None
 
     def work() -> None:
-        reply.asked_at, reply.error = cluster.now, TimeoutError("no response")
-        asked = cluster.checker.questions.asking(server, kind, target)
+        reply.called_at, reply.error = cluster.now, TimeoutError("no response")
+        asked = cluster.checker.api_calls.prepare(server, kind, target)
         try:
-            reply.future = future = question(raft)
-            cluster.checker.questions.asked(asked, future)
-            reply.value = future.result(patience)
-            reply.looked = look()
-            reply.looked_at = cluster.now
-            reply.is_overtaken = asked.is_done and asked.restores != cluster.checker.seen(server.id).restores
+            reply.future = future = call(raft)
+            cluster.checker.api_calls.track(asked, future)
+            reply.value = future.result(timeout)
+            reply.observed = observe()
+            reply.observed_at = cluster.now
+            reply.raced_with_restore = (
+                asked.is_done and asked.restores != cluster.checker.seen(server.id).restores
+            )
             reply.error = None
         except Exception as error:
             reply.error = error
         over.set()
 
     cluster.scheduler.spawn(f"user-{server.id}-{kind.value}", work, server.group)
-    if not over.wait(patience + 1.0) and not reply.asked_at:
+    if not over.wait(timeout + 1.0) and not reply.called_at:
         # The thread is paused, and may still make the call when it resumes.
         reply.error = TimeoutError("no response")
     server.callers.pop(over, None)
     return reply
 
 
-class Taken:
+class SnapshotProgress:
     """The progress of ``spawn_sender``. ``is_ready`` becomes True once the snapshot has been taken."""
 
-    is_due = False
+    is_ready = False
 
 
-def spawn_sender(cluster: BaseCluster, leader: SimServer, peer: SimServer, after: float = 0.0) -> Taken:
+def spawn_sender(
+    cluster: BaseCluster, leader: SimServer, peer: SimServer, after: float = 0.0
+) -> SnapshotProgress:
     """Make the leader take a snapshot and send it to ``peer`` ``after`` seconds later."""
-    taken, raft = Taken(), leader.raft
+    taken, raft = SnapshotProgress(), leader.raft
     if raft is None or not leader.is_serving:
         return taken
     work = partial(_send, cluster, raft, peer, taken, after)
@@ -111,7 +115,7 @@ def spawn_sender(cluster: BaseCluster, leader: SimServer, peer: SimServer, after
     return taken
 
 
-def _send(cluster: BaseCluster, raft: Raft, peer: SimServer, taken: Taken, after: float) -> None:
+def _send(cluster: BaseCluster, raft: Raft, peer: SimServer, taken: SnapshotProgress, after: float) -> None:
     """Take and send the snapshot. Runs on a thread of the leader's process."""
     node = raft._node.context
     leadership = node.leadership
@@ -121,7 +125,7 @@ def _send(cluster: BaseCluster, raft: Raft, peer: SimServer, taken: Taken, after
         with suppress(NothingNewToSnapshotError):
             raft.snapshot().result(3.0)
         meta, source = node.snapshots.open_newest()
-        taken.is_due = True
+        taken.is_ready = True
         cluster.scheduler.sleep(after)
         request = InstallSnapshotRequest(
             node.header,

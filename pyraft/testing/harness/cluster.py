@@ -18,7 +18,7 @@ from ...errors import ConfigError, CorruptStoreError, RaftError
 from ...fsm import FSM
 from ...log import Log
 from ...runtime.limits import Limits
-from ..checkers.invariants import Judge
+from ..checkers.invariants import InvariantChecker
 from ..checkers.linearizability import Operation, Restored
 from ..checkers.shutdown import ErrorLog
 from ..conformance.common import captured_bytes
@@ -33,14 +33,14 @@ from ..sim.policies import Policy
 from ..sim.runtime import SimClock, SimRuntime, SimSignal
 from ..sim.scheduler import Scheduler
 from ..sim.server import SimServer
-from ..sim.tasks import Group, SimTask, SimulationError
+from ..sim.tasks import SimTask, SimulationError, TaskGroup
 from ..sim.threads import one_cpu
 from ..sim.violation import Violation
 from ..sim_kv import CommandRefused, KvFsm
 from .boot import boot, bootstrap
 from .trace import Recorder
 
-_SLICE = 0.01  # virtual seconds between two polls of a condition
+_POLL_INTERVAL = 0.01  # virtual seconds between two polls of a condition
 
 FsmFactory = Callable[[], FSM]
 
@@ -64,7 +64,7 @@ class BaseCluster:
     ) -> None:
         self.seed = seed
         self.scheduler = Scheduler(seed, policy, preempt_lines, may_share_thread=fsm is KvFsm)
-        self.checker = Judge(self)
+        self.checker = InvariantChecker(self)
         self.judge = self.checker  # alias
         self._error_log = ErrorLog(self.scheduler, self.checker.logged_error)
         self._error_log.install()
@@ -79,7 +79,7 @@ class BaseCluster:
         self.restores: list[Restored] = []
         self.askers: list[SimTask] = []
         self._is_closed = False
-        self._faults_go_on = True
+        self._faults_active = True
         self.is_recovering = False
         self.clients_wait = False
         self.strikes: list[tuple[int, int]] = []
@@ -147,7 +147,7 @@ class BaseCluster:
                         f"seed {self.seed}: condition not met within {timeout:g} virtual s: "
                         f"{name}\n{self.describe()}"
                     )
-                self.run(_SLICE)
+                self.run(_POLL_INTERVAL)
 
     # -- inspection ------------------------------------------------------------------------------
 
@@ -189,7 +189,7 @@ class BaseCluster:
             )
         if self.current_leader() is None:
             standing = [one.id for one in self.servers.values() if one.is_serving]
-            told = self.checker.messages.refusals.lines(standing)
+            told = self.checker.messages.vote_responses.lines(standing)
             lines += ["no leader; latest vote responses:", *told] if told else []
         return "\n".join(lines)
 
@@ -209,18 +209,18 @@ class BaseCluster:
             if named.count(id) > 1:
                 raise ConfigError(f"{id} is listed more than once; put each server in only one group")
         self.network.partition(*[[self._server(one).address for one in group] for group in listed])
-        self.scheduler.note("partition", [[self._server(one).id for one in group] for group in listed])
+        self.scheduler.record("partition", [[self._server(one).id for one in group] for group in listed])
 
     def block(self, src: SimServer | str, dst: SimServer | str) -> None:
         """Drop messages from ``src`` to ``dst``. The opposite direction is unaffected."""
         self.network.block(self._server(src).address, self._server(dst).address)
-        self.scheduler.note("block", self._server(src).id, self._server(dst).id)
+        self.scheduler.record("block", self._server(src).id, self._server(dst).id)
 
     def heal(self) -> None:
         """Remove all partitions, one-way blocks and link delays."""
         self._check_open()
         self.network.heal()
-        self.scheduler.note("heal")
+        self.scheduler.record("heal")
 
     def crash(self, server: SimServer | str, power_loss: bool = False) -> None:
         """Kill a server's process. Do nothing if the server is already down.
@@ -231,7 +231,7 @@ class BaseCluster:
         server = self._server(server)
         if not server.is_up:
             return
-        self.scheduler.note("power loss" if power_loss else "crash", server.group.name)
+        self.scheduler.record("power loss" if power_loss else "crash", server.group.name)
         self.checker.crashing(server)
         self.thaw(server)
         transaction, cut = server.disk.in_flight, server.disk.counts["cut"]
@@ -239,12 +239,12 @@ class BaseCluster:
             server.disk.lose_power()
         else:
             server.disk.crash()
-        self.checker.scout.crashed(transaction, landed=server.disk.counts["cut"] == cut)
+        self.checker.coverage_observer.crashed(transaction, landed=server.disk.counts["cut"] == cut)
         self.scheduler.kill(server.group)
         if not power_loss:
             self.network.reset_connections(server.address)
         for caller in list(server.callers):
-            caller.happen()
+            caller.set_without_switch()
         server.callers.clear()
         server.raft = None
 
@@ -270,7 +270,7 @@ class BaseCluster:
         server = self._make_server(id)
         if self._recorder is not None:
             server.disk.watchers.append(self._recorder)
-        self.scheduler.note("add server", id)
+        self.scheduler.record("add server", id)
         self._start(server)
         return server
 
@@ -281,7 +281,7 @@ class BaseCluster:
         """
         server = self._server(server)
         self.crash(server, power_loss=True)
-        self.scheduler.note("renew", server.id)
+        self.scheduler.record("renew", server.id)
         server.disk.wipe()
         server.asks_first = False
         self.checker.renewed(server.id)
@@ -293,12 +293,12 @@ class BaseCluster:
         """Restart a non-member with a disk that contains ``values`` and the foreign log ``logs``."""
         server = self._server(server)
         self.crash(server, power_loss=True)
-        self.scheduler.note("another log", server.id)
+        self.scheduler.record("another log", server.id)
         server.asks_first = False
-        server.disk.bring(logs, values)
+        server.disk.replace_with(logs, values)
         pairs = zip(logs, self.checker.committed[1:], strict=False)
         same = sum(1 for _ in itertools.takewhile(lambda pair: pair[0].encoded == pair[1].encoded, pairs))
-        self.checker.strangers.comes(server.id, same)
+        self.checker.foreign_logs.add(server.id, same)
         self._start(server)
 
     def restart(self, server: SimServer | str) -> None:
@@ -326,7 +326,7 @@ class BaseCluster:
         raft, group = server.raft, server.group
         if raft is None or not server.is_up:
             return
-        self.scheduler.note("stop", group.name)
+        self.scheduler.record("stop", group.name)
         self.checker.stopping(server)
         over = SimSignal(self.world)
         server.callers[over] = None
@@ -349,7 +349,7 @@ class BaseCluster:
             )
         if not errors and not group.dead:
             self.scheduler.sleep(0.5)  # let the threads that wait on its futures resume
-            self.checker.ends.check_stopped(server, group)
+            self.checker.shutdowns.check_stopped(server, group)
 
     def freeze(self, server: SimServer | str) -> None:
         """Pause all of a server's threads, as SIGSTOP or a long VM pause would.
@@ -360,7 +360,7 @@ class BaseCluster:
         if not server.is_up:
             return
         server.is_frozen, server.frozen_at, server.frozen_clock = True, self.now, server.clock.read()
-        self.scheduler.note("freeze", server.id)
+        self.scheduler.record("freeze", server.id)
         self.scheduler.hold(("freeze", server.id), lambda task: task.group is server.group)
 
     def thaw(self, server: SimServer | str) -> None:
@@ -368,8 +368,8 @@ class BaseCluster:
         server = self._server(server)
         if server.is_frozen:
             server.is_frozen = False
-            self.checker.scout.thawed(self.checker.seen(server.id), self.now - server.frozen_at)
-            self.scheduler.note("thaw", server.id)
+            self.checker.coverage_observer.thawed(self.checker.seen(server.id), self.now - server.frozen_at)
+            self.scheduler.record("thaw", server.id)
             self.scheduler.unhold(("freeze", server.id))
 
     def slow_disk(self, server: SimServer | str, seconds: float, lasting: float = float("inf")) -> None:
@@ -377,7 +377,7 @@ class BaseCluster:
         delay.
         """
         check_seconds("seconds", seconds)
-        check_seconds("lasting", lasting, most=inf)
+        check_seconds("lasting", lasting, maximum=inf)
         disk = self._server(server).disk
         disk.slow_by = seconds
         disk.slow_until = self.now + lasting
@@ -400,7 +400,7 @@ class BaseCluster:
         """
         server = self._server(server)
         self.crash(server, power_loss=True)
-        self.scheduler.note("wipe", server.id)
+        self.scheduler.record("wipe", server.id)
         server.disk.wipe()
         server.asks_first, server.is_joining = not joining, joining
 
@@ -419,7 +419,7 @@ class BaseCluster:
         # Startup may need to write. If the disk is full or failing, leave the server down until the next
         # attempt.
         if server.boot_error is not None and server.disk.failed_writes == failed_writes:
-            self.checker.ends.check_refusal(server, server.boot_error)
+            self.checker.shutdowns.check_start_failure(server, server.boot_error)
             self.wipe(server)
             self._start(server)
 
@@ -428,18 +428,22 @@ class BaseCluster:
         if self.is_recovering:
             return
         for server in self.servers.values():
-            if not self._faults_go_on:
-                self._move_back(server)
-            if not server.is_serving and not server.is_frozen and not self.checker.roster.has_left(server):
+            if not self._faults_active:
+                self._restore_address(server)
+            if (
+                not server.is_serving
+                and not server.is_frozen
+                and not self.checker.voter_sets.has_left(server)
+            ):
                 self.revive(server)
 
-    def _move_back(self, server: SimServer) -> None:
+    def _restore_address(self, server: SimServer) -> None:
         """Move a server back to the address at which its peers expect it."""
-        address = self.checker.roster.sought_at(server.id, server.address)
+        address = self.checker.voter_sets.expected_address(server.id, server.address)
         if address != server.address:
             self.crash(server)
             server.address = address
-            self.scheduler.note("move", server.id, server.address)
+            self.scheduler.record("move", server.id, server.address)
 
     def written_anew(self, state: bytes) -> bytes:
         """Restore the snapshot ``state`` into a new state machine, and return that state machine's snapshot."""
@@ -480,9 +484,9 @@ class BaseCluster:
     def _start(self, server: SimServer) -> None:
         """Start a new incarnation of the server and wait for it to boot."""
         server.incarnation += 1
-        server.group = group = Group(f"{server.id}#{server.incarnation}")
+        server.group = group = TaskGroup(f"{server.id}#{server.incarnation}")
         server.raft, server.boot_error = None, None
-        self.scheduler.note("start", group.name)
+        self.scheduler.record("start", group.name)
         booting = self.scheduler.spawn(f"boot-{server.id}", partial(boot, self, server, group), group)
         booting.join()
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields, is_dataclass
 from typing import Any
 
-from ...core.state.node_state import BALLOT_KEY
+from ...core.state.node_state import HARD_STATE_KEY
 from ...log import Log, LogType
 from ...messages import (
     AnyRequest,
@@ -23,16 +23,16 @@ from ...messages import (
     RequestVoteRequest,
     RequestVoteResponse,
 )
-from ..checkers.state import ClusterView, ballot_in
+from ..checkers.state import ClusterView, stored_hard_state
 from ..sim.disk import StoredSnapshot, Transaction
 from ..sim.server import SimServer
 from ..sim.tasks import SimulationError
 
-_MOST = 400_000  # older events are discarded
+_MAX_EVENTS = 400_000  # older events are discarded
 
 
 @dataclass(slots=True)
-class Message:
+class TracedMessage:
     """A recorded message.
 
     Attributes:
@@ -44,14 +44,14 @@ class Message:
     number: int
     src: str
     dst: str
-    words: str
+    summary: str
     is_idle: bool
     sent: tuple[float, int]
     arrived: list[tuple[float, int]] = field(default_factory=list)
 
 
 @dataclass(slots=True)
-class Event:
+class TraceEvent:
     """A recorded event.
 
     Attributes:
@@ -60,13 +60,13 @@ class Event:
         server: The ID of the server concerned, or "" for a cluster-wide event.
     """
 
-    place: int
+    number: int
     time: float
     step: int
     kind: str
     server: str
-    words: str
-    message: Message | None = None
+    summary: str
+    message: TracedMessage | None = None
 
 
 class Recorder:
@@ -79,10 +79,10 @@ class Recorder:
 
     def __init__(self, until_step: int | None = None) -> None:
         """Create a recorder that optionally stops the simulation at the first event from ``until_step`` on."""
-        self.events: deque[Event] = deque(maxlen=_MOST)
+        self.events: deque[TraceEvent] = deque(maxlen=_MAX_EVENTS)
         self._until_step = until_step
         # Keyed by id(). Each value keeps the original message alive, so that its id() is not reused.
-        self._messages: dict[int, tuple[object, Message]] = {}
+        self._messages: dict[int, tuple[object, TracedMessage]] = {}
         self._published: dict[str, tuple[str, int]] = {}
         self._commits: dict[str, int] = {}
         self._count = 0
@@ -99,7 +99,7 @@ class Recorder:
         cluster.network.journal = self
         for server in cluster.servers.values():
             server.disk.watchers.append(self)
-        cluster.scheduler.events = _Tap(self._noted, cluster.scheduler.events)
+        cluster.scheduler.events = _Tap(self._on_scheduler_event, cluster.scheduler.events)
 
     # -- network events --------------------------------------------------------------------------
 
@@ -117,25 +117,25 @@ class Recorder:
 
         def arrived() -> None:
             known.arrived.append((self._scheduler.time, self._count))
-            self._add("arrived", known.dst, known.words, known)
+            self._add("arrived", known.dst, known.summary, known)
             arrive()
 
         return arrived
 
     def _sent(self, src: str, dst: str, message: AnyRequest | AnyResponse, idle: bool) -> None:
         source, target = src.split(":")[0], dst.split(":")[0]
-        self._look(source)
-        words = self._undisturbed(lambda: message_words(message))
+        self._poll_server(source)
+        words = self._without_preemption(lambda: format_message(message))
         sent = self._scheduler.time, self._count
-        known = Message(self._count, source, target, words, idle, sent)
+        known = TracedMessage(self._count, source, target, words, idle, sent)
         self._messages[id(message)] = message, known
         self._add("sent", source, words, known)
 
     # -- disk and scheduler events ---------------------------------------------------------------
 
     def disk_changed(self, server: str, transaction: Transaction) -> None:
-        self._look(server)
-        self._add("write", server, self._undisturbed(lambda: write_words(transaction)))
+        self._poll_server(server)
+        self._add("write", server, self._without_preemption(lambda: format_transaction(transaction)))
 
     def snapshot_kept(self, server: str, snapshot: StoredSnapshot) -> None:
         meta = snapshot.meta
@@ -144,7 +144,7 @@ class Recorder:
     def disk_wiped(self, server: str) -> None:
         """Do nothing, because the scheduler's event log already reports the wipe."""
 
-    def _noted(self, event: tuple[Any, ...]) -> None:
+    def _on_scheduler_event(self, event: tuple[Any, ...]) -> None:
         _, _, what, *details = event
         if what == "commit":  # a disk commit, which disk_changed() records in more detail
             return
@@ -158,12 +158,12 @@ class Recorder:
 
     # -- role and commit index changes -----------------------------------------------------------
 
-    def _look(self, id: str) -> None:
+    def _poll_server(self, id: str) -> None:
         server = self._cluster.servers[id]
         if server.raft is not None and server.is_up:
-            self._undisturbed(lambda: self._compare(server))
+            self._without_preemption(lambda: self._record_changes(server))
 
-    def _compare(self, server: SimServer) -> None:
+    def _record_changes(self, server: SimServer) -> None:
         raft = server.raft
         assert raft is not None
         role, term, commit = str(raft.state), raft.term, raft.commit_index
@@ -175,18 +175,20 @@ class Recorder:
             self._commits[server.group.name] = commit
             self._add("commit", server.id, f"commit index #{commit}")
 
-    def _undisturbed(self, look: Callable[[], Any]) -> Any:
+    def _without_preemption(self, call: Callable[[], Any]) -> Any:
         """Call a function that runs production code, with line preemption suspended."""
         scheduler = self._scheduler
-        before, scheduler.undisturbed = scheduler.undisturbed, True
+        before, scheduler.preemption_suspended = scheduler.preemption_suspended, True
         try:
-            return look()
+            return call()
         finally:
-            scheduler.undisturbed = before
+            scheduler.preemption_suspended = before
 
-    def _add(self, kind: str, server: str, words: str, message: Message | None = None) -> None:
+    def _add(self, kind: str, server: str, summary: str, message: TracedMessage | None = None) -> None:
         scheduler = self._scheduler
-        self.events.append(Event(self._count, scheduler.time, scheduler.steps, kind, server, words, message))
+        self.events.append(
+            TraceEvent(self._count, scheduler.time, scheduler.steps, kind, server, summary, message)
+        )
         self._count += 1
         if self._until_step is not None and scheduler.steps >= self._until_step:
             self._until_step = None
@@ -202,22 +204,22 @@ class ReachedStep(SimulationError):
 class _Tap(deque[tuple[Any, ...]]):
     """A replacement for the scheduler's event log that also passes each event to a callback."""
 
-    def __init__(self, tell: Callable[[tuple[Any, ...]], None], before: deque[tuple[Any, ...]]) -> None:
+    def __init__(self, callback: Callable[[tuple[Any, ...]], None], before: deque[tuple[Any, ...]]) -> None:
         super().__init__(before, before.maxlen)
-        self._tell = tell
+        self._callback = callback
 
     def append(self, event: tuple[Any, ...]) -> None:
         super().append(event)
-        self._tell(event)
+        self._callback(event)
 
 
-def message_words(message: AnyRequest | AnyResponse) -> str:
+def format_message(message: AnyRequest | AnyResponse) -> str:
     """Summarize a message, for example as ``append t3 after #4/t2: #5..#7/t3 c4``."""
     match message:
         case AppendEntriesRequest() if message.is_heartbeat:
             return f"heartbeat t{message.term}"
         case AppendEntriesRequest():
-            entries = f": {entry_words(message.entries)}" if message.entries else ""
+            entries = f": {format_entries(message.entries)}" if message.entries else ""
             before = f"#{message.prev_log_entry}/t{message.prev_log_term}"
             return f"append t{message.term} after {before}{entries} c{message.leader_commit_index}"
         case AppendEntriesResponse():
@@ -231,10 +233,10 @@ def message_words(message: AnyRequest | AnyResponse) -> str:
         case RequestPreVoteResponse():
             return f"pre-vote t{message.term} {'yes' if message.granted else 'no'}"
     name = type(message).__name__.removesuffix("Request")
-    return f"{name}{_numbers(message)}"
+    return f"{name}{_format_numeric_fields(message)}"
 
 
-def _numbers(message: object) -> str:
+def _format_numeric_fields(message: object) -> str:
     """Format a message's integer and boolean fields as ``name=value`` pairs."""
     if not is_dataclass(message):
         return ""
@@ -247,7 +249,7 @@ def is_idle(message: AnyRequest | AnyResponse) -> bool:
     return isinstance(message, AppendEntriesRequest) and not message.entries
 
 
-def entry_words(entries: Sequence[Log]) -> str:
+def format_entries(entries: Sequence[Log]) -> str:
     """Summarize entries, for example as ``#5..#7/t2``, followed by any types other than command."""
     first, last = entries[0], entries[-1]
     numbers = f"#{first.index}" if len(entries) == 1 else f"#{first.index}..#{last.index}"
@@ -256,16 +258,16 @@ def entry_words(entries: Sequence[Log]) -> str:
     return f"{numbers}/{terms}" + "".join(f" {kind}" for kind in kinds)
 
 
-def write_words(transaction: Transaction) -> str:
+def format_transaction(transaction: Transaction) -> str:
     """Summarize a transaction, for example as ``drop #5..#9, store #5/t4`` or ``state t4 vote n2``."""
     words = []
     if transaction.delete is not None:
         words.append(f"drop #{transaction.delete[0]}..#{transaction.delete[1]}")
     if transaction.logs:
-        words.append(f"store {entry_words(transaction.logs)}")
+        words.append(f"store {format_entries(transaction.logs)}")
     for key, _ in transaction.values:
-        if key == BALLOT_KEY:
-            ballot = ballot_in(transaction)
+        if key == HARD_STATE_KEY:
+            ballot = stored_hard_state(transaction)
             words.append(f"state t{ballot.term}" + (f" vote {ballot.voted_for}" if ballot.voted_for else ""))
         else:
             words.append(f"set {key.decode(errors='replace')}")

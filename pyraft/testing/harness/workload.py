@@ -19,7 +19,7 @@ from ...errors import NotLeaderError, RaftError
 from ...futures import ApplyFuture
 from ...log import Log
 from ...raft import Raft
-from ..checkers.futures import Outcome, leads_in
+from ..checkers.futures import CommandOutcome, leader_term
 from ..checkers.linearizability import Operation
 from ..sim.arguments import check_command
 from ..sim.runtime import SimSignal
@@ -28,7 +28,7 @@ from ..sim_kv import CommandRefused, draw_operation, encode_command
 from .cluster import BaseCluster
 
 
-class Patience(NamedTuple):
+class CallTimeouts(NamedTuple):
     """A caller's timeouts, in virtual seconds.
 
     Attributes:
@@ -37,8 +37,8 @@ class Patience(NamedTuple):
         is_short: Whether a healthy cluster could exceed these timeouts, so that a timeout indicates no bug.
     """
 
-    answers: float = 5.0
-    room: float = inf
+    results: float = 5.0
+    enqueue: float = inf
     is_short: bool = False
 
 
@@ -46,22 +46,22 @@ def submit_all(
     cluster: BaseCluster,
     server: SimServer,
     commands: Sequence[bytes | Log],
-    patience: Patience,
-) -> list[Outcome]:
+    timeouts: CallTimeouts,
+) -> list[CommandOutcome]:
     """Submit the commands on one thread of the server's process, then wait for all results.
 
     Returns shortly after the timeout at the latest, whatever happens to the server.
     """
-    outcomes = [Outcome(command, patience.is_short) for command in commands]
+    outcomes = [CommandOutcome(command, timeouts.is_short) for command in commands]
     raft, group = server.raft, server.group
     if raft is None or not server.is_up:
         return outcomes
     over = SimSignal(cluster.world)
     server.callers[over] = None
-    work = partial(_ask, cluster, server, raft, outcomes, patience, over)
+    work = partial(_submit_and_wait, cluster, server, raft, outcomes, timeouts, over)
     cluster.scheduler.spawn(f"user-{server.id}", work, group)
     began = cluster.now
-    is_over = over.wait(patience.answers + 1.0)
+    is_over = over.wait(timeouts.results + 1.0)
     server.callers.pop(over, None)
     for outcome in outcomes:
         # The thread is paused, and may still submit the command when it resumes.
@@ -72,55 +72,57 @@ def submit_all(
     return outcomes
 
 
-def _ask(
+def _submit_and_wait(
     cluster: BaseCluster,
     server: SimServer,
     raft: Raft,
-    outcomes: list[Outcome],
-    patience: Patience,
+    outcomes: list[CommandOutcome],
+    timeouts: CallTimeouts,
     over: SimSignal,
 ) -> None:
     """Submit the commands and fill in their outcomes. Runs on a thread of the server's process."""
     group, checker = server.group, cluster.checker
-    deadline = cluster.now + patience.answers
-    waiting: list[tuple[Outcome, ApplyFuture]] = []
+    deadline = cluster.now + timeouts.results
+    waiting: list[tuple[CommandOutcome, ApplyFuture]] = []
     for outcome in outcomes:
         outcome.asked_at = cluster.now
         outcome.fail(TimeoutError("no response"))
         # Earlier commands in the burst may have used up most of the timeout waiting for queue space.
-        outcome.in_haste |= deadline - cluster.now < patience.answers / 2
-        command, room = outcome.command, min(max(deadline - cluster.now, 0.0), patience.room)
-        led_in = leads_in(server)
+        outcome.in_haste |= deadline - cluster.now < timeouts.results / 2
+        command, room = outcome.command, min(max(deadline - cluster.now, 0.0), timeouts.enqueue)
+        led_in = leader_term(server)
         try:
             future = raft.apply_log(command, room) if isinstance(command, Log) else raft.apply(command, room)
         except Exception as error:
             outcome.fail(error)
             continue
-        checker.asked(server, group, command.data if isinstance(command, Log) else command, future, led_in)
-        future.add_done_callback(partial(_note_instant, cluster, outcome))
+        checker.command_submitted(
+            server, group, command.data if isinstance(command, Log) else command, future, led_in
+        )
+        future.add_done_callback(partial(_record_completion_time, cluster, outcome))
         waiting.append((outcome, future))
     for outcome, future in waiting:
         began = cluster.now
         try:
             outcome.value = future.result(max(deadline - cluster.now, 0.0))
             outcome.index = future.index
-            _note_instant(cluster, outcome, future)
+            _record_completion_time(cluster, outcome, future)
             outcome.error = None  # Set this last, because the client may read the outcome at any moment.
         except Exception as error:
             outcome.fail(error)
             outcome.gave_up = isinstance(error, TimeoutError) and not future.done()
             if future.has_raised and future.exception() is error:
                 outcome.has_raised = True
-                _note_instant(cluster, outcome, future)
+                _record_completion_time(cluster, outcome, future)
         checker.woken(server, outcome, began)
     over.set()
 
 
-def _note_instant(cluster: BaseCluster, outcome: Outcome, future: Future[Any]) -> None:
+def _record_completion_time(cluster: BaseCluster, outcome: CommandOutcome, future: Future[Any]) -> None:
     # Keep the earlier time: done callbacks run after waiters are woken.
     outcome.answered_at = outcome.answered_at or cluster.now
     if outcome.gave_up:
-        cluster.checker.scout.reached("answer after the caller gave up")
+        cluster.checker.coverage_observer.reached("answer after the caller gave up")
 
 
 class KvClient:
@@ -158,58 +160,58 @@ class KvClient:
         self._keys = keys
         self._burst = burst
         self._left_out = left_out
-        self._goes_on = True
-        self.begun = 0
+        self._is_running = True
+        self.last_started = 0
         self._seen: dict[str, str | None] = {}
         self._target: str | None = None
         self.task = cluster.scheduler.spawn(name, self._run)
 
     def stop(self) -> None:
         """Stop starting new operations."""
-        self._goes_on = False
+        self._is_running = False
 
     def _run(self) -> None:
         first = 1
         while True:
             rng = self._stream("pace", first)
             self._cluster.scheduler.sleep(rng.expovariate(self._rate))
-            if not self._goes_on:
+            if not self._is_running:
                 return
             target = rng.choice(list(self._cluster.servers))
             size = 1 if self._burst == 1 else 1 + int(rng.random() * self._burst)
             numbers = range(first, first + size)
             first += size
-            self.begun = first - 1
+            self.last_started = first - 1
             wanted = [(number, place) for place, number in enumerate(numbers) if number not in self._left_out]
             if wanted and not self._cluster.clients_wait:
-                self._ask(self._target or target, wanted, self._patience(first - size))
+                self._run_operations(self._target or target, wanted, self._draw_timeouts(first - size))
 
-    def _patience(self, number: int) -> Patience:
+    def _draw_timeouts(self, number: int) -> CallTimeouts:
         """Draw the timeouts for the burst that starts with operation ``number``."""
         if not self._haste:
-            return Patience()
+            return CallTimeouts()
         rng = self._stream("patience", number)
         if rng.random() >= self._haste:
-            return Patience()
+            return CallTimeouts()
         if self._burst > 1 and rng.random() < 0.7:
-            return Patience(room=rng.choice([0.0, 0.001, 0.02]), is_short=True)
-        return Patience(answers=rng.expovariate(1.0) * rng.choice([0.005, 0.1]), is_short=True)
+            return CallTimeouts(enqueue=rng.choice([0.0, 0.001, 0.02]), is_short=True)
+        return CallTimeouts(results=rng.expovariate(1.0) * rng.choice([0.005, 0.1]), is_short=True)
 
     def _stream(self, purpose: str, number: int) -> random.Random:
         return self._cluster.scheduler.random(f"{purpose}:{self._name}:{number}")
 
-    def _draw(self, number: int, place: int) -> tuple[str, tuple[str, ...]]:
+    def _draw(self, number: int, position: int) -> tuple[str, tuple[str, ...]]:
         """Draw ``(key, operation)`` for operation ``number``, at ``position`` in its burst."""
         rng = self._stream("client", number)
-        key = f"k{int(rng.random() * self._keys)}" if self._burst == 1 else f"b{place}"
+        key = f"k{int(rng.random() * self._keys)}" if self._burst == 1 else f"b{position}"
         return key, draw_operation(rng, f"{self._name}.{number}", self._seen.get(key))
 
-    def _ask(self, target: str, wanted: list[tuple[int, int]], patience: Patience) -> None:
+    def _run_operations(self, target: str, wanted: list[tuple[int, int]], timeouts: CallTimeouts) -> None:
         """Submit and record operations, given as (number, position in the burst) pairs."""
         cluster = self._cluster
         operations = [self._draw(number, place) for number, place in wanted]
         commands = [encode_command(key, operation) for key, operation in operations]
-        outcomes = self._submit(target, commands, patience)
+        outcomes = self._submit(target, commands, timeouts)
         for (key, operation), command, outcome in zip(operations, commands, outcomes, strict=True):
             error = outcome.error
             if error is None:
@@ -227,8 +229,10 @@ class KvClient:
                 cluster.checker.in_doubt(command)
                 cluster.history.append(Operation(self._name, key, operation, None, outcome.asked_at))
 
-    def _submit(self, target: str, commands: Sequence[bytes | Log], patience: Patience) -> list[Outcome]:
-        outcomes = submit_all(self._cluster, self._cluster.servers[target], commands, patience)
+    def _submit(
+        self, target: str, commands: Sequence[bytes | Log], timeouts: CallTimeouts
+    ) -> list[CommandOutcome]:
+        outcomes = submit_all(self._cluster, self._cluster.servers[target], commands, timeouts)
         last = outcomes[-1].error
         self._target = target if last is None else None
         if isinstance(last, NotLeaderError):
@@ -262,11 +266,11 @@ class CommandClient(KvClient):
         self._draw_command = draw_command
         super().__init__(cluster, name, rate, 1, burst, left_out, haste)
 
-    def _ask(self, target: str, wanted: list[tuple[int, int]], patience: Patience) -> None:
+    def _run_operations(self, target: str, wanted: list[tuple[int, int]], timeouts: CallTimeouts) -> None:
         commands = [self._draw_command(self._stream("client", number)) for number, _ in wanted]
         for command in commands:
             check_command(command)
-        for outcome in self._submit(target, commands, patience):
+        for outcome in self._submit(target, commands, timeouts):
             asked = Operation(self._name, None, outcome.command, None, outcome.asked_at)
             if outcome.error is None:
                 asked = replace(asked, output=outcome.value, returned=outcome.answered_at)

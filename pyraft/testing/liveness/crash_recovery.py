@@ -18,19 +18,21 @@ from ..harness.cluster import BaseCluster
 from ..sim.server import SimServer
 from ..sim.tasks import ServerDownError
 
-_PATIENCE = 2.0  # Virtual seconds.
+_TIMEOUT = 2.0  # Virtual seconds.
 _ELECTIONS = 10  # Election timeouts allowed for electing a new leader.
-_SNAPSHOT_WITHIN = 0.5  # Virtual seconds to wait for a snapshot write to start.
-_STEP_WITHIN = 0.05  # Virtual seconds to wait for the next durable step, if there is one.
-_MOST_ENTRIES = 6
-_FEW = 50  # A trailing_logs value that is small compared with the hundreds of entries in a run.
+_SNAPSHOT_TIMEOUT = 0.5  # Virtual seconds to wait for a snapshot write to start.
+_STEP_TIMEOUT = 0.05  # Virtual seconds to wait for the next durable step, if there is one.
+_MAX_ENTRIES = 6
+_SMALL_TRAILING_LOGS = (
+    50  # A trailing_logs value that is small compared with the hundreds of entries in a run.
+)
 _STEPS = (0, 1, 1, 2)
 """The durable steps at which a server may crash, counted from the first step of a scenario."""
-_OR_NONE = (*_STEPS, None, None)
+_STEPS_OR_NO_CRASH = (*_STEPS, None, None)
 """None means no crash: the running server must then do the work that startup would have done."""
 
 
-class HalfDone:
+class CrashRecoveryCheck:
     """Runs crash scenarios on a healthy cluster.
 
     The scenarios crash processes rather than machines, because the servers restart before the leader notices,
@@ -47,36 +49,36 @@ class HalfDone:
         """
         rng = self._cluster.scheduler.random("half done")
         ways = (self._with_lagging_log, self._with_complete_log, self._with_diverged_log)
-        if self._is_well():
+        if self._is_healthy():
             with suppress(RaftError, TimeoutError, ServerDownError):
-                self._let_logs_be_cut(rng)
+                self._enable_compaction(rng)
         for way in (
-            self._stands,
+            self._during_transfer,
             *rng.sample(ways, 2),
             self._during_local_snapshot,
             self._during_local_snapshot,
         ):
-            if not self._is_well():
+            if not self._is_healthy():
                 return
             try:
-                way(self._leader_at_work(), rng)
+                way(self._wait_for_leader(), rng)
             except (RaftError, TimeoutError, ServerDownError):
                 pass  # Leadership changed.
             finally:
                 self._cluster.scheduler.unhold(self)
                 self._cluster.heal()
                 self._cluster.revive_all()
-        if self._is_well():
+        if self._is_healthy():
             with suppress(RaftError, TimeoutError, ServerDownError):
-                self._is_back_at_once(self._leader_at_work(), rng)
+                self._restart_unnoticed(self._wait_for_leader(), rng)
 
-    def _is_well(self) -> bool:
+    def _is_healthy(self) -> bool:
         """Return whether there are at least three voters, all running with their state intact."""
         checker = self._cluster.checker
         voters = [self._cluster.servers[voter.id] for voter in checker.members.voters]
         return len(voters) > 2 and all(one.is_serving and not checker.is_lost(one) for one in voters)
 
-    def _leader_at_work(self) -> SimServer:
+    def _wait_for_leader(self) -> SimServer:
         """Return a leader whose log every voter has applied, so that it can tolerate the loss of one voter.
 
         Raises:
@@ -84,11 +86,11 @@ class HalfDone:
         """
         cluster = self._cluster
         voters = [cluster.servers[voter.id] for voter in cluster.checker.members.voters]
-        deadline = cluster.now + _PATIENCE + _ELECTIONS * cluster.config.election_timeout
+        deadline = cluster.now + _TIMEOUT + _ELECTIONS * cluster.config.election_timeout
         while cluster.now < deadline:
             leader = cluster.leader()
             with suppress(RaftError, TimeoutError, ServerDownError):
-                leader.raft.barrier(_PATIENCE).result(_PATIENCE)
+                leader.raft.barrier(_TIMEOUT).result(_TIMEOUT)
                 if self._have_applied(voters, leader.raft.last_index):
                     return leader
             cluster.run(0.01)
@@ -96,16 +98,16 @@ class HalfDone:
 
     def _have_applied(self, servers: list[SimServer], index: int) -> bool:
         return self._wait(
-            lambda: all(one.is_serving and one.raft.applied_index >= index for one in servers), _PATIENCE
+            lambda: all(one.is_serving and one.raft.applied_index >= index for one in servers), _TIMEOUT
         )
 
-    def _let_logs_be_cut(self, rng: Random) -> None:
+    def _enable_compaction(self, rng: Random) -> None:
         """Lower ``trailing_logs`` on all servers if it is too high for compaction ever to occur."""
         cluster, servers = self._cluster, list(self._cluster.servers.values())
-        is_everybody = len(servers) == len(cluster.checker.members.voters)
-        if cluster.config.trailing_logs <= _FEW or not is_everybody:
+        all_are_voters = len(servers) == len(cluster.checker.members.voters)
+        if cluster.config.trailing_logs <= _SMALL_TRAILING_LOGS or not all_are_voters:
             return
-        leader, trailing = self._leader_at_work(), rng.choice([0, 3])
+        leader, trailing = self._wait_for_leader(), rng.choice([0, 3])
         last = leader.raft.last_index
         if not self._have_applied(servers, last):
             return
@@ -114,12 +116,15 @@ class HalfDone:
         for server in servers:
             server.raft.reload_config(replace(server.raft.reloadable_config(), trailing_logs=trailing))
             server.raft.snapshot()
-        are_cut = self._wait(
-            lambda: all(one.disk.first_index > last - _FEW or not one.disk.first_index for one in servers),
-            _PATIENCE,
+        are_compacted = self._wait(
+            lambda: all(
+                one.disk.first_index > last - _SMALL_TRAILING_LOGS or not one.disk.first_index
+                for one in servers
+            ),
+            _TIMEOUT,
         )
         cluster.use_limits(limits)
-        if are_cut:
+        if are_compacted:
             cluster.config = replace(cluster.config, trailing_logs=trailing)
             return
         for server in servers:  # A server did not finish compacting, so restore the old setting.
@@ -129,68 +134,68 @@ class HalfDone:
 
     # -- elections ----------------------------------------------------------------------------------
 
-    def _stands(self, leader: SimServer, rng: Random) -> None:
+    def _during_transfer(self, leader: SimServer, rng: Random) -> None:
         """Crash a server during a leadership transfer.
 
         If the target's messages are dropped, its next write is another hard state. Otherwise it is log
         entries.
         """
-        cluster, target = self._cluster, self._any_other(leader, rng)
+        cluster, target = self._cluster, self._random_follower(leader, rng)
         seen, term = cluster.checker.seen(target.id), leader.raft.term
-        is_heard = rng.random() < 0.5
-        if not is_heard:
+        is_connected = rng.random() < 0.5
+        if not is_connected:
             others = [one for one in cluster.servers.values() if one is not target]
             cluster.network.cut(self, [(target.address, one.address) for one in others])
         leader.raft.leadership_transfer(target.id)
-        if is_heard:
-            self._die(rng.choice([leader, target]), rng.choice([0, 1]), _PATIENCE)
+        if is_connected:
+            self._crash_at_step(rng.choice([leader, target]), rng.choice([0, 1]), _TIMEOUT)
             return
-        self._wait(lambda: seen.ballot.term > term, _PATIENCE)
+        self._wait(lambda: seen.hard_state.term > term, _TIMEOUT)
         if not self._wait(lambda: target.disk.in_flight, 2 * cluster.config.election_timeout):
             # With pre-vote, the target starts another term only if its requests get through.
-            cluster.network.mend(self)
-        self._die(target, 0, _PATIENCE)
+            cluster.network.remove_cut(self)
+        self._crash_at_step(target, 0, _TIMEOUT)
 
     # -- installing the leader's snapshot -----------------------------------------------------------
 
     def _with_lagging_log(self, leader: SimServer, rng: Random) -> None:
         """Send a snapshot to a server whose log ends before it."""
-        server = self._any_other(leader, rng)
+        server = self._random_follower(leader, rng)
         self._commit_some(leader, rng)
         self._cluster.crash(server)
         self._commit_some(leader, rng)
-        self._gets_snapshot(leader, server, rng)
+        self._send_snapshot(leader, server, rng)
 
     def _with_complete_log(self, leader: SimServer, rng: Random) -> None:
         """Send a snapshot to a restarted server that has all its entries but does not know they are
         committed.
         """
-        server = self._any_other(leader, rng)
+        server = self._random_follower(leader, rng)
         self._commit_some(leader, rng)
-        self._wait(lambda: server.disk.last_index >= leader.raft.last_index, _PATIENCE)
+        self._wait(lambda: server.disk.last_index >= leader.raft.last_index, _TIMEOUT)
         self._cluster.crash(server)
-        self._gets_snapshot(leader, server, rng)
+        self._send_snapshot(leader, server, rng)
 
     def _with_diverged_log(self, leader: SimServer, rng: Random) -> None:
         """Send a snapshot or new entries to a former leader whose log is longer and has diverged."""
         cluster, term = self._cluster, leader.raft.term
         cluster.partition([leader])
-        for _ in range(2 * _MOST_ENTRIES):
+        for _ in range(2 * _MAX_ENTRIES):
             with suppress(RaftError):
                 leader.raft.barrier(0.0)
-        deadline = cluster.now + _PATIENCE + _ELECTIONS * cluster.config.election_timeout
-        while cluster.checker.known.committed_in[-1] <= term and cluster.now < deadline:
+        deadline = cluster.now + _TIMEOUT + _ELECTIONS * cluster.config.election_timeout
+        while cluster.checker.observed.committed_in[-1] <= term and cluster.now < deadline:
             cluster.run(0.01)
         successor = cluster.leader()
         if successor is leader:
             return
         if rng.random() < 0.6:
-            self._gets_snapshot(successor, leader, rng)
+            self._send_snapshot(successor, leader, rng)
             return
         cluster.heal()  # The new leader's entries replace the conflicting ones.
-        self._die(leader, rng.choice([0, 1]), _PATIENCE)
+        self._crash_at_step(leader, rng.choice([0, 1]), _TIMEOUT)
 
-    def _gets_snapshot(self, leader: SimServer, server: SimServer, rng: Random) -> None:
+    def _send_snapshot(self, leader: SimServer, server: SimServer, rng: Random) -> None:
         """Deliver the leader's snapshot before any entries, and possibly crash the receiver."""
         cluster, group, sender = self._cluster, leader.group, f"-repl-{server.id}"
         cluster.scheduler.hold(self, lambda task: task.group is group and sender in task.name)
@@ -198,57 +203,57 @@ class HalfDone:
         if not server.is_up:
             cluster.revive(server)
         spawn_sender(cluster, leader, server)
-        self._may_die(server, rng.choice(_OR_NONE))
+        self._maybe_crash(server, rng.choice(_STEPS_OR_NO_CRASH))
 
     # -- taking a local snapshot --------------------------------------------------------------------
 
     def _during_local_snapshot(self, leader: SimServer, rng: Random) -> None:
-        server = rng.choice([leader, self._any_other(leader, rng)])
+        server = rng.choice([leader, self._random_follower(leader, rng)])
         self._commit_some(leader, rng)
         self._have_applied([server], leader.raft.last_index)
         server.raft.snapshot()
-        self._may_die(server, rng.choice(_STEPS))
+        self._maybe_crash(server, rng.choice(_STEPS))
 
     # -- restarting while idle ----------------------------------------------------------------------
 
-    def _is_back_at_once(self, leader: SimServer, rng: Random) -> None:
+    def _restart_unnoticed(self, leader: SimServer, rng: Random) -> None:
         """Restart a server before its absence is noticed, without resetting its connections.
 
         No later command arrives to restore the volatile state that it lost.
         """
-        cluster, server = self._cluster, self._any_other(leader, rng)
+        cluster, server = self._cluster, self._random_follower(leader, rng)
         conditions = cluster.network.conditions
-        tells, conditions.knows_of_breaks = conditions.knows_of_breaks, 0.0
+        reset_probability, conditions.reset_probability = conditions.reset_probability, 0.0
         cluster.crash(server)
-        conditions.knows_of_breaks = tells
+        conditions.reset_probability = reset_probability
         cluster.revive(server)
 
     # -- helpers ------------------------------------------------------------------------------------
 
-    def _any_other(self, leader: SimServer, rng: Random) -> SimServer:
+    def _random_follower(self, leader: SimServer, rng: Random) -> SimServer:
         voters = self._cluster.checker.members.voters
         return self._cluster.servers[rng.choice([voter.id for voter in voters if voter.id != leader.id])]
 
     def _commit_some(self, leader: SimServer, rng: Random) -> None:
-        for _ in range(rng.randint(1, _MOST_ENTRIES)):
-            leader.raft.barrier(_PATIENCE).result(_PATIENCE)
+        for _ in range(rng.randint(1, _MAX_ENTRIES)):
+            leader.raft.barrier(_TIMEOUT).result(_TIMEOUT)
 
-    def _may_die(self, server: SimServer, step: int | None) -> None:
+    def _maybe_crash(self, server: SimServer, step: int | None) -> None:
         """Crash the server while it stores a snapshot (step 0) or during the ``step``-th write after that.
 
         If ``step`` is None, let the snapshot complete instead.
         """
         disk = server.disk
-        came = self._wait(lambda: disk.closing, _SNAPSHOT_WITHIN)
+        came = self._wait(lambda: disk.closing, _SNAPSHOT_TIMEOUT)
         if step is None or not came:
-            self._wait(lambda: not disk.closing, _SNAPSHOT_WITHIN)
-            self._cluster.run(_STEP_WITHIN)
+            self._wait(lambda: not disk.closing, _SNAPSHOT_TIMEOUT)
+            self._cluster.run(_STEP_TIMEOUT)
             return
         if step == 2:
-            self._let_entries_come()
-        self._die(server, step, _STEP_WITHIN)
+            self._append_after_snapshot()
+        self._crash_at_step(server, step, _STEP_TIMEOUT)
 
-    def _let_entries_come(self) -> None:
+    def _append_after_snapshot(self) -> None:
         """Append an entry after the snapshot that is being stored."""
         self._cluster.scheduler.unhold(self)
         leader = self._cluster.current_leader()
@@ -256,11 +261,11 @@ class HalfDone:
             with suppress(RaftError):
                 leader.raft.barrier(0.0)
 
-    def _die(self, server: SimServer, step: int, within: float) -> None:
+    def _crash_at_step(self, server: SimServer, step: int, within: float) -> None:
         """Crash the server during the write that follows ``step`` more writes, or after ``within`` seconds."""
         disk, seen = server.disk, self._cluster.checker.seen(server.id)
-        aim = seen.steps + step
-        self._wait(lambda: seen.steps >= aim and (disk.in_flight or disk.closing), within)
+        target_value = seen.steps + step
+        self._wait(lambda: seen.steps >= target_value and (disk.in_flight or disk.closing), within)
         self._cluster.crash(server)
 
     def _wait(self, condition: Callable[[], object], seconds: float) -> bool:

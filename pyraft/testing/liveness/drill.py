@@ -10,7 +10,7 @@ from ...errors import RaftError
 from ..harness.cluster import BaseCluster
 from ..sim.policies import Policy, PriorityPolicy
 from ..sim.server import SimServer
-from .latency import Crowds, Exercises
+from .latency import LatencyScenarios, LoadChecks
 
 _ROUNDS = 30
 _PATTERNS = ((1, 1, 0.00003), (1, 1, 0.003), (4, 1, 0.002), (1, 6, 0.001))
@@ -18,24 +18,24 @@ _PATTERNS = ((1, 1, 0.00003), (1, 1, 0.003), (4, 1, 0.002), (1, 6, 0.001))
 
 A wake-up is most easily lost when it arrives while an earlier one is being handled.
 """
-_CHANGES = (8, 20, 60)
+_PRIORITY_CHANGE_STEPS = (8, 20, 60)
 """The number of steps after which the running thread drops to the lowest priority."""
-_LONGEST = 5.0  # Seconds to wait for a barrier.
-_STREAMS_EACH = 3  # Streams that a leader may open to each peer, which may have just restarted.
+_TIMEOUT = 5.0  # Seconds to wait for a barrier.
+_MAX_STREAMS_PER_PEER = 3  # Streams that a leader may open to each peer, which may have just restarted.
 _LATENCY = 0.02  # Seconds, with a network and disks that take about a millisecond.
 _LONGER_LATENCY = 0.06  # Seconds, under line preemption or when commands wait for the state machine.
-_ROOMY = 1 << 20  # More bytes than the check ever has in flight.
+_AMPLE_BYTES = 1 << 20  # More bytes than the check ever has in flight.
 _ATTEMPTS = 5
 
 
-class Drill:
+class LatencyCheck:
     """Runs rounds of barriers against the leader, and then the checks in latency.py."""
 
-    def __init__(self, cluster: BaseCluster, broken: Callable[[str, str], None]) -> None:
+    def __init__(self, cluster: BaseCluster, on_violation: Callable[[str, str], None]) -> None:
         self._cluster = cluster
-        self._broken = broken
-        self._exercises = Exercises(cluster, broken)
-        self._crowds = Crowds(cluster, broken)
+        self._on_violation = on_violation
+        self._scenarios = LatencyScenarios(cluster, on_violation)
+        self._load = LoadChecks(cluster, on_violation)
 
     def check_latency(self) -> None:
         """Check that barriers on a healthy cluster complete within a few round trips.
@@ -50,32 +50,32 @@ class Drill:
             server.disk.conditions.commit_time = 0.0002
         for attempt in range(_ATTEMPTS):
             leader = cluster.leader()
-            if self._drill(leader, attempt):
+            if self._run_attempt(leader, attempt):
                 cluster.network.conditions.jitter = before
-                self._exercises.check_barrier(leader)
-                self._exercises.check_catching_up(leader)
-                self._exercises.check_failed_transfer(leader)
-                self._exercises.check_needless_candidate(cluster.leader())
-                self._crowds.check_crowd(cluster.leader())
-                self._crowds.check_snapshots(cluster.leader())
-                self._crowds.check_programs(cluster.leader())
-                self._exercises.check_readmission(cluster.leader())
+                self._scenarios.check_barrier(leader)
+                self._scenarios.check_catching_up(leader)
+                self._scenarios.check_failed_transfer(leader)
+                self._scenarios.check_needless_candidate(cluster.leader())
+                self._load.check_concurrent_reads(cluster.leader())
+                self._load.check_snapshots(cluster.leader())
+                self._load.check_app_rpcs(cluster.leader())
+                self._scenarios.check_readmission(cluster.leader())
                 return
-        self._broken("latency", "no leader stayed in place for a second on a healthy cluster")
+        self._on_violation("latency", "no leader stayed in place for a second on a healthy cluster")
         cluster.run(0)
 
-    def check_end_at_work(self) -> None:
+    def check_shutdown_under_load(self) -> None:
         """Shut down the leader, if there is one, while it has commands in flight."""
         leader = self._cluster.current_leader()
         if leader is not None:
-            self._exercises.check_end_at_work(leader)
+            self._scenarios.check_shutdown_under_load(leader)
 
     @property
     def _latency(self) -> float:
-        has_room = self._cluster.config.max_uncommitted_bytes >= _ROOMY
-        return _LATENCY if self._cluster.scheduler.lines is None and has_room else _LONGER_LATENCY
+        has_capacity = self._cluster.config.max_uncommitted_bytes >= _AMPLE_BYTES
+        return _LATENCY if self._cluster.scheduler.lines is None and has_capacity else _LONGER_LATENCY
 
-    def _drill(self, leader: SimServer, attempt: int) -> bool:
+    def _run_attempt(self, leader: SimServer, attempt: int) -> bool:
         """Run all rounds against ``leader``. Return False if it loses leadership."""
         scheduler = self._cluster.scheduler
         policy = scheduler.policy
@@ -90,8 +90,10 @@ class Drill:
         opened = cluster.network.streams_opened[leader.address]
         for number in range(_ROUNDS):
             if number % 4:
-                cluster.scheduler.policy = hasty = PriorityPolicy(rng.choice(_CHANGES))
-                hasty.seed(cluster.scheduler.random(f"drill:{attempt}:{number}"))
+                cluster.scheduler.policy = priority_policy = PriorityPolicy(
+                    rng.choice(_PRIORITY_CHANGE_STEPS)
+                )
+                priority_policy.seed(cluster.scheduler.random(f"drill:{attempt}:{number}"))
             else:
                 cluster.scheduler.policy = own_policy
             took: list[float] = []
@@ -99,31 +101,37 @@ class Drill:
             callers = 2 + int(rng.random() * 3)
             in_a_row, at_once, spread = rng.choice(_PATTERNS)
             if leader.raft is not None:
-                self._exercises.await_applied(leader, leader.raft.last_index + callers * in_a_row * at_once)
+                self._scenarios.await_applied(leader, leader.raft.last_index + callers * in_a_row * at_once)
             for _ in range(callers):
-                work = partial(self._ask, leader, rng.random() * spread, in_a_row, at_once, took, errors)
+                work = partial(
+                    self._submit_barriers, leader, rng.random() * spread, in_a_row, at_once, took, errors
+                )
                 cluster.scheduler.spawn(f"drill-{leader.id}", work, leader.group)
-            deadline = cluster.now + _LONGEST
+            deadline = cluster.now + _TIMEOUT
             while len(took) < callers * in_a_row and not errors and cluster.now < deadline:
                 cluster.run(0.002)
             if leader.raft is None or leader.raft.state is not RaftState.LEADER or errors:
                 return False
-            longest = max(took) if len(took) == callers * in_a_row else _LONGEST
+            longest = max(took) if len(took) == callers * in_a_row else _TIMEOUT
             if longest > self._latency:
-                self._broken("latency", f"a barrier on {leader.id} took {longest:.3f} s on a healthy cluster")
+                self._on_violation(
+                    "latency", f"a barrier on {leader.id} took {longest:.3f} s on a healthy cluster"
+                )
             self._check_followers(leader, leader.raft.last_index)
-            self._exercises.check_woken()
+            self._scenarios.check_woken()
             cluster.run(rng.choice([0.0, 0.0, 0.003, 0.05]))
         self._check_streams(leader, cluster.network.streams_opened[leader.address] - opened)
         return True
 
     def _check_streams(self, leader: SimServer, opened: int) -> None:
         """Check that the leader kept its replication streams open while the cluster was healthy."""
-        if opened > _STREAMS_EACH * (len(self._cluster.servers) - 1):
-            self._broken("latency", f"{leader.id} opened {opened} streams to its peers on a healthy cluster")
+        if opened > _MAX_STREAMS_PER_PEER * (len(self._cluster.servers) - 1):
+            self._on_violation(
+                "latency", f"{leader.id} opened {opened} streams to its peers on a healthy cluster"
+            )
             self._cluster.run(0)
 
-    def _ask(
+    def _submit_barriers(
         self,
         leader: SimServer,
         after: float,
@@ -140,40 +148,40 @@ class Drill:
         scheduler.sleep(after)
         try:
             for _ in range(in_a_row):
-                began = scheduler.time
-                for future in [raft.barrier(_LONGEST) for _ in range(at_once)]:
-                    future.result(_LONGEST)
-                took.append(scheduler.time - began)
+                started_at = scheduler.time
+                for future in [raft.barrier(_TIMEOUT) for _ in range(at_once)]:
+                    future.result(_TIMEOUT)
+                took.append(scheduler.time - started_at)
         except TimeoutError:
-            took.append(_LONGEST)
+            took.append(_TIMEOUT)
         except RaftError as error:
             errors.append(error)
 
     def _check_followers(self, leader: SimServer, last: int) -> None:
         """Check that followers receive entries immediately and apply them after about ``commit_timeout``."""
-        patience = {
+        timeout = {
             "last_index": self._latency,
             "applied_index": 2.2 * self._cluster.config.commit_timeout + self._latency,
         }
-        for what, seconds in patience.items():
-            behind = self._behind(what, last)
+        for description, seconds in timeout.items():
+            behind = self._behind(description, last)
             deadline = self._cluster.now + seconds
             while behind and self._cluster.now < deadline:
                 self._cluster.run(0.002)
-                behind = self._behind(what, last)
+                behind = self._behind(description, last)
             if leader.raft is None or leader.raft.state is not RaftState.LEADER:
                 return
             if behind:
-                self._broken(
+                self._on_violation(
                     "latency",
-                    f"the {what} of {', '.join(behind)} did not reach {last} within {seconds:.3f} s on a "
+                    f"the {description} of {', '.join(behind)} did not reach {last} within {seconds:.3f} s on a "
                     "healthy cluster",
                 )
                 self._cluster.run(0)
 
-    def _behind(self, what: str, last: int) -> list[str]:
+    def _behind(self, description: str, last: int) -> list[str]:
         return [
             server.id
-            for server in self._cluster.checker.roster.member_servers()
-            if server.raft is None or getattr(server.raft, what) < last
+            for server in self._cluster.checker.voter_sets.member_servers()
+            if server.raft is None or getattr(server.raft, description) < last
         ]

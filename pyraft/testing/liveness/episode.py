@@ -12,29 +12,31 @@ from ...core.state.node_state import RaftState
 from ..checkers.availability import can_elect
 from ..harness.cluster import BaseCluster
 from ..sim.server import SimServer
-from .final import AtRest
+from .final import QuiescenceCheck
 
-_LOOK_EVERY = 0.005  # Virtual seconds.
+_POLL_INTERVAL = 0.005  # Virtual seconds.
 _ELECTIONS = 40
 """Election timeouts allowed for electing a leader. Votes may split, or may not reach the candidate."""
 _ELECTIONS_WITHOUT_PRE_VOTE = 250
 """A voter that does not know the only viable candidate keeps voting for itself, and that candidate gets ahead
 of it in only about one election in ten.
 """
-_ANSWERS_WITHIN = 15  # Election timeouts. A leader abandons an unresponsive new voter after 10.
+_RESPONSE_ELECTION_TIMEOUTS = 15  # Election timeouts. A leader abandons an unresponsive new voter after 10.
 # Additional virtual seconds, because entries may be compacted and replicated one at a time.
-_RESTS_WITHIN = 15.0
-_LEADERS = 4  # Leaders allowed before one is stable, because a voter may have just moved to a later term.
+_QUIESCENCE_TIMEOUT = 15.0
+_MAX_LEADERS = 4  # Leaders allowed before one is stable, because a voter may have just moved to a later term.
 
 
-class Aftermath:
+class EpisodeChecks:
     """Waits for the conditions that must follow an episode, and reports any that time out."""
 
     def __init__(self, cluster: BaseCluster) -> None:
         self._cluster = cluster
-        self._at_rest = AtRest(cluster, cluster.checker.broken)
+        self._quiescence = QuiescenceCheck(cluster, cluster.checker.violate)
 
-    def check_leader(self, well: Callable[[], list[SimServer]], are_all: bool = False) -> SimServer | None:
+    def check_leader(
+        self, healthy: Callable[[], list[SimServer]], require_leader: bool = False
+    ) -> SimServer | None:
         """Wait until the healthy servers have a leader that has committed its entire log, and return it.
 
         Args:
@@ -45,8 +47,8 @@ class Aftermath:
         cluster = self._cluster
 
         def missing() -> Iterable[str]:
-            servers = well()
-            if self._leader_among(servers) is None and (are_all or self._can_elect(servers)):
+            servers = healthy()
+            if self._leader_among(servers) is None and (require_leader or self._can_elect(servers)):
                 ids = ", ".join(one.id for one in servers)
                 yield (
                     f"{ids} should be able to elect a leader, but no leader has committed its "
@@ -55,15 +57,15 @@ class Aftermath:
 
         elections = _ELECTIONS if cluster.config.pre_vote else _ELECTIONS_WITHOUT_PRE_VOTE
         self._await("I14", missing, elections * cluster.config.election_timeout)
-        return self._leader_among(well())
+        return self._leader_among(healthy())
 
-    def check_office(
-        self, well: Callable[[], list[SimServer]], disturb: Callable[[], None], leaders: int = _LEADERS
+    def check_stable_leader(
+        self, healthy: Callable[[], list[SimServer]], disturb: Callable[[], None], leaders: int = _MAX_LEADERS
     ) -> None:
         """Check that a leader with a quorum stays in place, regardless of other servers and of ``disturb``."""
         cluster = self._cluster
         for _ in range(leaders):
-            leader = self.check_leader(well)
+            leader = self.check_leader(healthy)
             if leader is None:
                 return
             raft, term = leader.raft, leader.raft.term
@@ -74,25 +76,25 @@ class Aftermath:
                 return
         self._fail("office", f"a quorum is healthy, but {leaders} consecutive leaders lost leadership")
 
-    def check_answers(self) -> None:
+    def check_calls_complete(self) -> None:
         """Check that every running server completes its pending calls, even if it cannot reach its peers."""
 
         def missing() -> Iterable[str]:
             for server in self._cluster.servers.values():
                 if server.is_serving and not server.is_frozen:
-                    yield from self._at_rest.unanswered(server)
+                    yield from self._quiescence.pending_calls(server)
 
-        self._await("I11", missing, self._time_to_answer)
+        self._await("I11", missing, self._response_timeout)
 
     def check_start(self, server: SimServer) -> None:
         """Check that a restarted server completes interrupted work without contact with other servers."""
-        self._await("start", lambda: self._at_rest.left_undone(server), _RESTS_WITHIN)
+        self._await("start", lambda: self._quiescence.outstanding_writes(server), _QUIESCENCE_TIMEOUT)
 
-    def check_rest(self, well: Callable[[], list[SimServer]]) -> SimServer | None:
+    def check_quiescence(self, healthy: Callable[[], list[SimServer]]) -> SimServer | None:
         """Wait until the healthy members have applied the leader's log and are quiescent. Return the leader."""
 
         def missing() -> Iterable[str]:
-            servers = well()
+            servers = healthy()
             leader = self._leader_among(servers)
             if leader is None:
                 if self._can_elect(servers):
@@ -102,39 +104,41 @@ class Aftermath:
                 if self._cluster.checker.members.find(server.id) is not None:
                     if server.raft.applied_index < leader.raft.last_index:
                         yield f"{server.id} has not applied entry {leader.raft.last_index}"
-                    yield from self._at_rest.wrong_with(server)
+                    yield from self._quiescence.server_problems(server)
 
-        self.check_leader(well)
-        self._await("rest", missing, _RESTS_WITHIN + self._time_to_answer)
-        return self._leader_among(well())
+        self.check_leader(healthy)
+        self._await("rest", missing, _QUIESCENCE_TIMEOUT + self._response_timeout)
+        return self._leader_among(healthy())
 
-    def check_nobody_lost(self) -> None:
+    def check_all_caught_up(self) -> None:
         """Check that every member that received an empty disk catches up and can vote again."""
         checker = self._cluster.checker
 
         def missing() -> Iterable[str]:
-            for server in checker.roster.member_servers():
+            for server in checker.voter_sets.member_servers():
                 if checker.is_lost(server):
                     yield f"{server.id} has not caught up after losing its disk"
 
-        self._await("rest", missing, _RESTS_WITHIN + self._time_to_answer)
+        self._await("rest", missing, _QUIESCENCE_TIMEOUT + self._response_timeout)
 
     @property
-    def _time_to_answer(self) -> float:
+    def _response_timeout(self) -> float:
         config = self._cluster.config
-        return _ANSWERS_WITHIN * max(config.election_timeout, 2 * config.commit_timeout)
+        return _RESPONSE_ELECTION_TIMEOUTS * max(config.election_timeout, 2 * config.commit_timeout)
 
     def _leader_among(self, servers: list[SimServer]) -> SimServer | None:
         """Return the leader among ``servers`` that has a quorum among them and has committed its log, if any."""
         checker, ids = self._cluster.checker, {one.id for one in servers}
         for server in servers:
             seen = checker.seen(server.id)
-            if seen.role is not RaftState.LEADER or seen.led_in != checker.last_term:
+            if seen.role is not RaftState.LEADER or seen.last_led_term != checker.last_term:
                 continue
             members = seen.disk.members
             has_majority = 2 * sum(voter.id in ids for voter in members.voters) > len(members.voters)
-            is_through = seen.commit == server.raft.last_index and seen.logs[-1].term == seen.led_in
-            if has_majority and is_through and members.is_voter(server.id):
+            has_committed_log = (
+                seen.commit == server.raft.last_index and seen.logs[-1].term == seen.last_led_term
+            )
+            if has_majority and has_committed_log and members.is_voter(server.id):
                 return server
         return None
 
@@ -144,22 +148,22 @@ class Aftermath:
     def _await(self, invariant: str, missing: Callable[[], Iterable[str]], seconds: float) -> None:
         cluster = self._cluster
         since = cluster.now
-        while (what := self._first_of(missing)) is not None:
+        while (description := self._first_unmet(missing)) is not None:
             if cluster.network.has_dead_snapshots:
                 since = cluster.now  # The sender can detect a dead snapshot stream only by a long timeout.
             if cluster.now - since > seconds:
-                self._fail(invariant, f"{seconds:g} s after an episode: {what}")
-            cluster.scheduler.sleep(_LOOK_EVERY)
+                self._fail(invariant, f"{seconds:g} s after an episode: {description}")
+            cluster.scheduler.sleep(_POLL_INTERVAL)
 
-    def _first_of(self, missing: Callable[[], Iterable[str]]) -> str | None:
+    def _first_unmet(self, missing: Callable[[], Iterable[str]]) -> str | None:
         """Return the first unmet condition. Preemption is suspended so that no server stops during the check."""
         scheduler = self._cluster.scheduler
-        before, scheduler.undisturbed = scheduler.undisturbed, True
+        before, scheduler.preemption_suspended = scheduler.preemption_suspended, True
         try:
             return next(iter(missing()), None)
         finally:
-            scheduler.undisturbed = before
+            scheduler.preemption_suspended = before
 
-    def _fail(self, invariant: str, what: str) -> None:
-        self._cluster.checker.broken(invariant, what)
+    def _fail(self, invariant: str, description: str) -> None:
+        self._cluster.checker.violate(invariant, description)
         self._cluster.scheduler.park()  # The run has ended.

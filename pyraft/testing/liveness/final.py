@@ -10,41 +10,43 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
 
-from ...core.rules.bootstrap import is_grown_up
+from ...core.rules.bootstrap import is_caught_up
 from ...core.rules.election import LogPosition
 from ...core.state.node_state import RaftState
 from ...errors import EnqueueTimeoutError, RaftError
-from ..checkers.futures import Kind
+from ..checkers.futures import ApiCallKind
 from ..conformance.common import captured_bytes
 from ..harness.cluster import BaseCluster
 from ..sim.server import SimServer
 from ..sim.tasks import ServerDownError
 from ..sim.violation import Violation
-from .crash_recovery import HalfDone
-from .drill import Drill
-from .latency import Crowds
-from .leadership import Offices, Survival
+from .crash_recovery import CrashRecoveryCheck
+from .drill import LatencyCheck
+from .latency import LoadChecks
+from .leadership import LeadershipChecks, MinorityLossChecks
 
-_READS_WITHIN = 10.0  # Virtual seconds, on a healthy cluster.
+_READ_TIMEOUT = 10.0  # Virtual seconds, on a healthy cluster.
 
-_WITHIN = 10.0  # Virtual seconds. A log may have thousands of entries that are compacted one at a time.
-_LOOK_EVERY = 0.02
-_TAKES_IT_WITHIN = 3.0
-_NOTHING_UNAPPLIED: Any = {"max_command_bytes": 1, "max_uncommitted_bytes": 1, "max_uncommitted_entries": 1}
+_QUIESCENCE_TIMEOUT = (
+    10.0  # Virtual seconds. A log may have thousands of entries that are compacted one at a time.
+)
+_POLL_INTERVAL = 0.02
+_BARRIER_TIMEOUT = 3.0
+_MINIMAL_LIMITS: Any = {"max_command_bytes": 1, "max_uncommitted_bytes": 1, "max_uncommitted_entries": 1}
 
 
-class EndChecks:
+class FinalChecks:
     """Drives a cluster through the final checks after its faults have healed."""
 
     def __init__(self, cluster: BaseCluster) -> None:
         self._cluster = cluster
         self._checker = cluster.checker
-        self._at_rest = AtRest(cluster, cluster.checker.broken)
-        self._survival = Survival(cluster, cluster.checker.broken)
-        self._offices = Offices(cluster, cluster.checker.broken)
-        self._crowds = Crowds(cluster, cluster.checker.broken)
-        self._half_done = HalfDone(cluster)
-        self._drill = Drill(cluster, cluster.checker.broken)
+        self._quiescence = QuiescenceCheck(cluster, cluster.checker.violate)
+        self._minority_loss = MinorityLossChecks(cluster, cluster.checker.violate)
+        self._leadership = LeadershipChecks(cluster, cluster.checker.violate)
+        self._load = LoadChecks(cluster, cluster.checker.violate)
+        self._crash_recovery = CrashRecoveryCheck(cluster)
+        self._latency = LatencyCheck(cluster, cluster.checker.violate)
 
     def check_liveness(self, timeout: float) -> None:
         """Check that a leader is elected and a new command succeeds (I14).
@@ -61,7 +63,7 @@ class EndChecks:
             if leader is not None and leader.raft is not None:
                 try:
                     leader.raft.barrier(1.0).result(2.0)
-                    self._checker.calm_since = cluster.now
+                    self._checker.healthy_since = cluster.now
                     return
                 except (RaftError, TimeoutError, ServerDownError):
                     pass  # An earlier fault may still crash a server.
@@ -73,7 +75,7 @@ class EndChecks:
 
     def check_latency(self) -> None:
         """Check that requests to a healthy cluster complete within a few round trips."""
-        self._drill.check_latency()
+        self._latency.check_latency()
 
     def check_equal_states(self, timeout: float) -> None:
         """Check that every server applies the entire log and reaches the same state (I14, I5).
@@ -87,7 +89,7 @@ class EndChecks:
         except TimeoutError as error:
             raise Violation("I14", "not every server caught up after the faults ended") from error
         states: dict[bytes, str] = {}
-        for server in self._checker.roster.member_servers():
+        for server in self._checker.voter_sets.member_servers():
             if server.fsm is not None:
                 states.setdefault(captured_bytes(server.fsm.snapshot()), server.id)
         if len(states) > 1:
@@ -106,7 +108,7 @@ class EndChecks:
         last = leader.raft.last_index
         return all(
             server.is_serving and server.raft is not None and server.raft.applied_index == last
-            for server in self._checker.roster.member_servers()
+            for server in self._checker.voter_sets.member_servers()
         )
 
     def check_reads(self) -> None:
@@ -115,39 +117,39 @@ class EndChecks:
         Raises:
             Violation: If a read fails.
         """
-        for server in self._checker.roster.member_servers():
+        for server in self._checker.voter_sets.member_servers():
             if server.raft is None:
                 continue
-            asked = self._checker.questions.asking(server, Kind.READ)
-            future = server.raft.read_index(_READS_WITHIN)
-            self._checker.questions.asked(asked, future)
+            call = self._checker.api_calls.prepare(server, ApiCallKind.READ)
+            future = server.raft.read_index(_READ_TIMEOUT)
+            self._checker.api_calls.track(call, future)
             try:
-                future.result(_READS_WITHIN + 1.0)
+                future.result(_READ_TIMEOUT + 1.0)
             except (RaftError, TimeoutError, ServerDownError) as error:
                 raise Violation(
                     "I14", f"a read on {server.id} failed on a healthy cluster: {error!r}"
                 ) from error
 
-    def check_rest(self) -> None:
+    def check_quiescence(self) -> None:
         """Check that the idle cluster becomes quiescent."""
-        self._at_rest.check()
+        self._quiescence.check()
 
-    def check_half_done(self) -> None:
+    def check_crash_recovery(self) -> None:
         """Crash servers between durable steps and restart them."""
-        self._half_done.check()
+        self._crash_recovery.check()
 
-    def check_survival(self) -> None:
+    def check_minority_loss(self) -> None:
         """Check that the cluster keeps working after it loses a minority of its voters."""
-        self._survival.check_without_hearing()
-        self._survival.check_without_the_dead()
+        self._minority_loss.check_one_way_partition()
+        self._minority_loss.check_permanent_failures()
 
-    def check_waking(self) -> None:
+    def check_resumed_leader(self) -> None:
         """Check that a deposed leader handles calls correctly when it resumes from a long pause."""
-        self._crowds.check_waking()
+        self._load.check_resumed_leader()
 
-    def check_offices(self) -> None:
+    def check_leadership(self) -> None:
         """Check that leadership is stable and can be transferred. This may remove servers from the cluster."""
-        self._offices.check()
+        self._leadership.check()
 
     def check_shutdown(self) -> None:
         """Check that every server shuts down on request and leaves no threads or pending futures (I12).
@@ -156,42 +158,42 @@ class EndChecks:
             Violation: If a server leaves any, or had stopped itself without a valid reason.
         """
         cluster = self._cluster
-        self._drill.check_end_at_work()
+        self._latency.check_shutdown_under_load()
         for server in cluster.servers.values():
             if server.raft is None or not server.is_up:
                 continue
-            self._checker.ends.check_failure(server)
+            self._checker.shutdowns.check_failure(server)
             server.raft.shutdown().result(60.0)
-            self._checker.ends.check_stopped(server, server.group)
+            self._checker.shutdowns.check_stopped(server, server.group)
 
 
-class AtRest:
+class QuiescenceCheck:
     """Checks that the members of an idle cluster have no work left."""
 
-    def __init__(self, cluster: BaseCluster, broken: Callable[[str, str], None]) -> None:
+    def __init__(self, cluster: BaseCluster, on_violation: Callable[[str, str], None]) -> None:
         self._cluster = cluster
-        self._broken = broken
+        self._on_violation = on_violation
 
     def check(self) -> None:
         """Wait until the cluster is quiescent, and report the first unmet condition on timeout."""
         cluster = self._cluster
-        deadline = cluster.now + _WITHIN + 2 * cluster.config.election_timeout
-        while (wrong := next(self._wrong(), None)) is not None:
+        deadline = cluster.now + _QUIESCENCE_TIMEOUT + 2 * cluster.config.election_timeout
+        while (wrong := next(self._cluster_problems(), None)) is not None:
             if cluster.now >= deadline:
-                self._broken("rest", f"the cluster is idle, but {wrong}")
-            cluster.run(_LOOK_EVERY)
+                self._on_violation("rest", f"the cluster is idle, but {wrong}")
+            cluster.run(_POLL_INTERVAL)
         self._check_unapplied()
 
     def _check_unapplied(self) -> None:
         """Check that the leader counts no unapplied entries: it must accept a barrier under minimal limits."""
         leader = self._cluster.leader()
         context = leader.raft._node.context
-        config, context.config = context.config, replace(context.config, **_NOTHING_UNAPPLIED)
+        config, context.config = context.config, replace(context.config, **_MINIMAL_LIMITS)
         try:
-            leader.raft.barrier(_TAKES_IT_WITHIN).result(_TAKES_IT_WITHIN)
+            leader.raft.barrier(_BARRIER_TIMEOUT).result(_BARRIER_TIMEOUT)
         except (TimeoutError, EnqueueTimeoutError):
             if leader.raft.state is RaftState.LEADER:
-                self._broken(
+                self._on_violation(
                     "rest",
                     f"the cluster is idle, but {leader.id} is still waiting for its state machine to "
                     "apply entries",
@@ -202,44 +204,44 @@ class AtRest:
         finally:
             context.config = config
 
-    def _wrong(self) -> Iterator[str]:
-        members = self._cluster.checker.roster.member_servers()
+    def _cluster_problems(self) -> Iterator[str]:
+        members = self._cluster.checker.voter_sets.member_servers()
         for server in members:
             if server.is_serving:
-                yield from self.wrong_with(server)
+                yield from self.server_problems(server)
         if all(server.is_serving for server in members):
-            yield from self._of_new_disks()
+            yield from self._wiped_disk_problems()
 
-    def _of_new_disks(self) -> Iterator[str]:
+    def _wiped_disk_problems(self) -> Iterator[str]:
         """Yield a message for each member that lost its disk and cannot vote yet.
 
         Catching up requires all other members to be reachable, but must not require a new command.
         """
         checker = self._cluster.checker
-        for server in checker.roster.member_servers():
-            newborn = checker.seen(server.id).ballot.newborn
-            if newborn is not None and not newborn.has_joined:
+        for server in checker.voter_sets.member_servers():
+            catch_up = checker.seen(server.id).hard_state.catch_up
+            if catch_up is not None and not catch_up.is_joining:
                 yield f"{server.id} lost its disk and cannot vote yet"
 
-    def wrong_with(self, server: SimServer) -> Iterator[str]:
+    def server_problems(self, server: SimServer) -> Iterator[str]:
         """Yield a message for each sign that the server is not quiescent."""
-        yield from self.left_undone(server)
-        yield from self._of_counters(server)
-        yield from self.unanswered(server)
+        yield from self.outstanding_writes(server)
+        yield from self._counter_problems(server)
+        yield from self.pending_calls(server)
 
-    def left_undone(self, server: SimServer) -> Iterator[str]:
+    def outstanding_writes(self, server: SimServer) -> Iterator[str]:
         """Yield a message for each outstanding write that the server can complete without its peers."""
-        yield from self._of_log(server)
-        yield from self._of_its_past(server)
+        yield from self._compaction_problems(server)
+        yield from self._catch_up_problems(server)
 
-    def unanswered(self, server: SimServer) -> Iterator[str]:
+    def pending_calls(self, server: SimServer) -> Iterator[str]:
         """Yield messages for the calls and commands that are still pending on the server."""
-        for question in self._cluster.checker.questions.open(server.group):
-            yield f"a {question} call on {server.id} is still pending"
+        for kind in self._cluster.checker.api_calls.pending_kinds(server.group):
+            yield f"a {kind} call on {server.id} is still pending"
         if commands := self._cluster.checker.futures.pending(server.group):
             yield f"{commands} commands on {server.id} are still pending"
 
-    def _of_log(self, server: SimServer) -> Iterator[str]:
+    def _compaction_problems(self, server: SimServer) -> Iterator[str]:
         """Yield a message if the log retains more than ``trailing_logs`` entries that the snapshot covers."""
         first, snapshot = server.disk.first_index, server.raft._node.context.state.log.snapshot.index
         if first and first <= snapshot - self._cluster.config.trailing_logs:
@@ -248,15 +250,15 @@ class AtRest:
                 f"snapshot ends at {snapshot}"
             )
 
-    def _of_its_past(self, server: SimServer) -> Iterator[str]:
+    def _catch_up_problems(self, server: SimServer) -> Iterator[str]:
         """Yield a message if the server has reached its catch-up target but has not resumed voting."""
         state = server.raft._state
-        newborn, log = state.ballot.newborn, state.log
+        catch_up, log = state.hard_state.catch_up, state.log
         committed = LogPosition(log.term_at(state.commit_index) or 0, state.commit_index)
-        if newborn is not None and is_grown_up(newborn, committed, log.last):
+        if catch_up is not None and is_caught_up(catch_up, committed, log.last):
             yield f"{server.id} has reached its catch-up target and still cannot vote"
 
-    def _of_counters(self, server: SimServer) -> Iterator[str]:
+    def _counter_problems(self, server: SimServer) -> Iterator[str]:
         context = server.raft._node.context
         log, memory = context.state.log, context.state.log._recent
         counters = {
@@ -271,11 +273,11 @@ class AtRest:
                 if self._cluster.checker.members.find(peer) is not None
             },
             **{
-                f"bytes in flight to {peer}": session.carries()
+                f"bytes in flight to {peer}": session.in_flight_bytes()
                 for peer, session in server.sessions.items()
                 if self._cluster.checker.members.find(peer) is not None
             },
         }
-        for what, count in counters.items():
+        for description, count in counters.items():
             if count:
-                yield f"{server.id} counts {count} {what}"
+                yield f"{server.id} counts {count} {description}"

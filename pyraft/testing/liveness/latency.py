@@ -16,37 +16,37 @@ from ...errors import EnqueueTimeoutError, LeadershipTransferInProgressError, Ra
 from ...futures import ApplyFuture
 from ...log import LogType
 from ...raft import Raft
-from ..checkers.futures import Kind, leads_in
+from ..checkers.futures import ApiCallKind, leader_term
 from ..harness.cluster import BaseCluster
 from ..sim.server import SimServer
 from ..sim_kv import KvFsm, encode_command
 
 _LATENCY = 0.02  # Virtual seconds for a woken thread to run, even if other threads run first.
-_LOOK_EVERY = 0.00002
+_POLL_INTERVAL = 0.00002
 _RETURNS = 2
 _REPLAY = 0.2  # Seconds that a restarted server spends replaying its log.
 _SHORT_LOG = 500  # Entries that an empty server can receive in time, even in small batches.
-_AT_WORK = 6  # Commands in flight when a server is shut down.
-_SNAPSHOT_TAKES = 0.1
-_PATIENCE = 2.0  # Virtual seconds, in addition to the time that a leader needs to detect a dead stream.
+_COMMANDS_IN_FLIGHT = 6  # Commands in flight when a server is shut down.
+_SNAPSHOT_SECONDS = 0.1
+_TIMEOUT = 2.0  # Virtual seconds, in addition to the time that a leader needs to detect a dead stream.
 
-_CROWD = 15  # Consecutive reads.
-_READ_EVERY = 0.002  # Virtual seconds.
-_SLOW_ANSWER = 0.01  # Virtual seconds.
-_STEADY = 60  # Calls to make while the first ones are pending.
-_HASTE = 0.004  # A timeout in virtual seconds that is too short for any response.
-_TOO_MANY = 40  # More concurrent application RPCs than a server allows.
-_AS_MANY_AS_MAY_BE = 32
+_READS = 15  # Consecutive reads.
+_READ_INTERVAL = 0.002  # Virtual seconds.
+_LINK_DELAY = 0.01  # Virtual seconds.
+_STEADY_CALLS = 60  # Calls to make while the first ones are pending.
+_SHORT_TIMEOUT = 0.004  # A timeout in virtual seconds that is too short for any response.
+_OVERLOAD_RPCS = 40  # More concurrent application RPCs than a server allows.
+_MAX_RPCS = 32
 _NEW_PORT = 7009
 _ELECTIONS = 15  # Election timeouts allowed for electing a new leader.
 
 
-class Exercises:
+class LatencyScenarios:
     """The scenarios that ``LatencyCheck`` runs in addition to its rounds of barriers."""
 
-    def __init__(self, cluster: BaseCluster, broken: Callable[[str, str], None]) -> None:
+    def __init__(self, cluster: BaseCluster, on_violation: Callable[[str, str], None]) -> None:
         self._cluster = cluster
-        self._broken = broken
+        self._on_violation = on_violation
         self._waiting = 0
 
     def await_applied(self, server: SimServer, index: int) -> None:
@@ -73,17 +73,17 @@ class Exercises:
         deadline = scheduler.time + _LATENCY
         try:
             while raft.commit_index < index and scheduler.time < deadline:
-                scheduler.sleep(_LOOK_EVERY)
+                scheduler.sleep(_POLL_INTERVAL)
             if raft.commit_index < index:
                 return
-            began = scheduler.time
+            started_at = scheduler.time
             with suppress(TimeoutError, RaftError):
                 raft.wait_applied(index, 3 * _LATENCY)
-            took = scheduler.time - began
+            took = scheduler.time - started_at
         finally:
             self._waiting -= 1
         if took > 2 * _LATENCY and raft.applied_index >= index:
-            self._broken(
+            self._on_violation(
                 "latency",
                 f"the caller waiting for entry {index} on {server.id} resumed {took:.3f} s after the commit",
             )
@@ -94,16 +94,16 @@ class Exercises:
         if raft is None or not isinstance(leader.fsm, KvFsm):
             return
         leader.fsm_delay = 0.002
-        before = self._give_work(leader, raft)
+        before = self._submit_commands(leader, raft)
         try:
-            raft.barrier(_PATIENCE).result(_PATIENCE)
+            raft.barrier(_TIMEOUT).result(_TIMEOUT)
         except (RaftError, TimeoutError):
             return  # Leadership changed.
         finally:
             leader.fsm_delay = 0.0
         open_ = sum(not future.done() for future in before)
         if open_:
-            self._broken("I11", f"a barrier on {leader.id} completed before {open_} earlier commands")
+            self._on_violation("I11", f"a barrier on {leader.id} completed before {open_} earlier commands")
             self._cluster.run(0)
 
     def check_catching_up(self, leader: SimServer) -> None:
@@ -116,9 +116,9 @@ class Exercises:
             if not others or raft is None:
                 return
             server = rng.choice(others)
-            if not raft.get_configuration().result(_PATIENCE).is_voter(server.id):
+            if not raft.get_configuration().result(_TIMEOUT).is_voter(server.id):
                 continue
-            if rng.random() < 0.5 and self._may_miss_one(raft):
+            if rng.random() < 0.5 and self._tolerates_failure(raft):
                 self._check_idle_return(server, raft, misses_one=rng.random() < 0.5)
                 continue
             server.fsm_delay = _REPLAY / max(1, self._commands_to_replay(server))
@@ -126,16 +126,16 @@ class Exercises:
             cluster.revive(server)
             cluster.run(rng.random() * _REPLAY)
             try:
-                raft.barrier(_PATIENCE).result(_PATIENCE)
+                raft.barrier(_TIMEOUT).result(_TIMEOUT)
             except (RaftError, TimeoutError):
                 return  # Leadership changed. The new leader's first entry brings every server up to date.
             self._check_returned(server, raft)
             server.fsm_delay = 0.0
 
     @staticmethod
-    def _may_miss_one(leader: Raft) -> bool:
+    def _tolerates_failure(leader: Raft) -> bool:
         """Return whether the leader keeps its quorum without one of the voters."""
-        return len(leader.get_configuration().result(_PATIENCE).voters) > 2
+        return len(leader.get_configuration().result(_TIMEOUT).voters) > 2
 
     def _check_idle_return(self, server: SimServer, leader: Raft, misses_one: bool) -> None:
         """Check that a returning server receives and applies the entire log although no new command arrives."""
@@ -152,9 +152,9 @@ class Exercises:
             cluster.freeze(server)
         if misses_one:
             with suppress(RaftError, TimeoutError):
-                leader.barrier(_PATIENCE).result(_PATIENCE)
+                leader.barrier(_TIMEOUT).result(_TIMEOUT)
         cluster.run(4 * cluster.config.heartbeat_timeout)  # Let heartbeats fail so that the leader notices.
-        is_in_office = leader.term == term  # Otherwise another follower timed out in the meantime.
+        is_same_term = leader.term == term  # Otherwise another follower timed out in the meantime.
         if way == "crash":
             cluster.revive(server)
         elif way == "cut":
@@ -162,8 +162,8 @@ class Exercises:
         else:
             cluster.thaw(server)
         self._check_returned(server, leader)
-        if cluster.config.pre_vote and is_in_office:
-            self._check_office(leader, term, f"{server.id} was unavailable while {leader} was healthy")
+        if cluster.config.pre_vote and is_same_term:
+            self._check_same_term(leader, term, f"{server.id} was unavailable while {leader} was healthy")
 
     def _commands_to_replay(self, server: SimServer) -> int:
         """Return the number of committed commands after the server's snapshot."""
@@ -177,7 +177,7 @@ class Exercises:
         cluster, raft = self._cluster, leader.raft
         if raft is None:
             return
-        voters = raft.get_configuration().result(_PATIENCE).voters
+        voters = raft.get_configuration().result(_TIMEOUT).voters
         ids = [voter.id for voter in voters if voter.id != leader.id and voter.id in cluster.servers]
         if len(voters) < 3 or not ids:
             return  # The leader would lose its quorum without the target.
@@ -190,7 +190,7 @@ class Exercises:
         else:
             cluster.crash(target)
         future = raft.leadership_transfer(target.id)
-        deadline = cluster.now + 4 * cluster.config.election_timeout + _PATIENCE
+        deadline = cluster.now + 4 * cluster.config.election_timeout + _TIMEOUT
         while not future.done() and cluster.now < deadline:
             cluster.run(0.02)
         if is_held:
@@ -199,9 +199,9 @@ class Exercises:
         else:
             cluster.revive(target)
         try:
-            raft.barrier(_PATIENCE).result(_PATIENCE)
+            raft.barrier(_TIMEOUT).result(_TIMEOUT)
         except LeadershipTransferInProgressError as error:
-            self._broken(
+            self._on_violation(
                 "I14", f"{leader.id} still rejects commands after a failed leadership transfer: {error}"
             )
             cluster.run(0)
@@ -211,12 +211,12 @@ class Exercises:
     def _check_stays(self, leader: SimServer, raft: Raft, term: int) -> None:
         """Check that a transfer which was reported as failed does not cause an election later."""
         self._cluster.run(2 * self._cluster.config.election_timeout)
-        self._check_office(raft, term, f"{leader.id} failed to transfer leadership")
+        self._check_same_term(raft, term, f"{leader.id} failed to transfer leadership")
 
-    def _check_office(self, raft: Raft, term: int, why: str) -> None:
+    def _check_same_term(self, raft: Raft, term: int, why: str) -> None:
         """Check that the event described by ``why`` did not cause an election."""
         if raft.term != term:
-            self._broken("office", f"the term changed from {term} to {raft.term} after {why}")
+            self._on_violation("office", f"the term changed from {term} to {raft.term} after {why}")
             self._cluster.run(0)
 
     def check_needless_candidate(self, leader: SimServer) -> None:
@@ -224,16 +224,16 @@ class Exercises:
         cluster, raft = self._cluster, leader.raft
         rng = cluster.scheduler.random("needless candidate")
         others = [
-            one for one in cluster.checker.roster.member_servers() if one is not leader and one.is_serving
+            one for one in cluster.checker.voter_sets.member_servers() if one is not leader and one.is_serving
         ]
         if raft is None or not others or not cluster.config.pre_vote or rng.random() < 0.5:
             return
         cluster.run(cluster.config.heartbeat_timeout)  # Let recently started servers receive a heartbeat.
         term, candidate = raft.term, rng.choice(others)
         with suppress(RaftError, TimeoutError):
-            candidate.raft.campaign().result(_PATIENCE)
+            candidate.raft.campaign().result(_TIMEOUT)
         cluster.run(2 * cluster.config.election_timeout)
-        self._check_office(raft, term, f"{candidate.id} campaigned while {leader.id} was healthy")
+        self._check_same_term(raft, term, f"{candidate.id} campaigned while {leader.id} was healthy")
 
     def check_readmission(self, leader: SimServer) -> None:
         """Check that a removed server that has missed entries can be added back as a voter promptly."""
@@ -241,29 +241,29 @@ class Exercises:
         rng = cluster.scheduler.random("readmission")
         if raft is None or rng.random() < 0.5:
             return
-        voters = raft.get_configuration().result(_PATIENCE).voters
+        voters = raft.get_configuration().result(_TIMEOUT).voters
         others = [voter for voter in voters if voter.id != leader.id and voter.id in cluster.servers]
         if len(voters) < 3 or not others:
             return
-        if not cluster.checker.may_lose_one():
+        if not cluster.checker.can_lose_disk():
             # Sending old entries may expose a corrupt record, and two voters cannot tolerate a failure.
             return
         member = rng.choice(others)
-        server, seconds = cluster.servers[member.id], _PATIENCE + 4 * cluster.config.election_timeout
+        server, seconds = cluster.servers[member.id], _TIMEOUT + 4 * cluster.config.election_timeout
         try:
             term = raft.term
             raft.remove_server(member.id).result(seconds)
-            raft.barrier(_PATIENCE).result(_PATIENCE)
+            raft.barrier(_TIMEOUT).result(_TIMEOUT)
             cluster.run(rng.choice([0.0, 0.1, 2 * cluster.config.election_timeout]))
-            self._check_office(raft, term, f"{leader.id} removed {member.id}")
+            self._check_same_term(raft, term, f"{leader.id} removed {member.id}")
             is_short = raft.last_index < _SHORT_LOG  # Otherwise an empty server would not catch up in time.
-            if is_short and rng.random() < 0.5 and cluster.checker.roster.is_forgotten(server.id):
-                self._begin_anew(leader, raft, server)
+            if is_short and rng.random() < 0.5 and cluster.checker.voter_sets.is_forgotten(server.id):
+                self._rejoin_empty(leader, raft, server)
             if not server.is_serving:
                 cluster.revive(server)
             raft.add_voter(member.id, member.address, timeout=seconds).result(2 * seconds)
         except EnqueueTimeoutError as error:
-            self._broken("I14", f"{leader.id} removed {member.id} and failed to add it again: {error}")
+            self._on_violation("I14", f"{leader.id} removed {member.id} and failed to add it again: {error}")
             cluster.run(0)
         except (RaftError, TimeoutError):
             return  # Leadership changed.
@@ -271,19 +271,19 @@ class Exercises:
         cluster.revive(server)
         self._check_returned(server, raft)
 
-    def _begin_anew(self, leader: SimServer, raft: Raft, server: SimServer) -> None:
+    def _rejoin_empty(self, leader: SimServer, raft: Raft, server: SimServer) -> None:
         """Give a removed server an empty disk and partition it after its first entries. It must not campaign."""
         cluster = self._cluster
         cluster.renew(server)
-        raft.add_voter(server.id, server.address, timeout=_PATIENCE)
-        deadline = cluster.now + _PATIENCE
+        raft.add_voter(server.id, server.address, timeout=_TIMEOUT)
+        deadline = cluster.now + _TIMEOUT
         while server.disk.last_index < 1 and cluster.now < deadline:
             cluster.run(0.0002)
         cluster.partition([server])
         cluster.run(4 * cluster.config.election_timeout)
         cluster.heal()
 
-    def check_end_at_work(self, server: SimServer) -> None:
+    def check_shutdown_under_load(self, server: SimServer) -> None:
         """Check that a shutdown completes the futures of all queued and partly applied commands (I12)."""
         cluster, raft, group = self._cluster, server.raft, server.group
         if raft is None or not isinstance(server.fsm, KvFsm):
@@ -292,10 +292,10 @@ class Exercises:
         cluster.scheduler.hold(self, lambda task: task.group is group and task.name.endswith("-main"))
         if is_half_applied:
             server.fsm_delay = 0.005
-            self._give_work(server, raft)
+            self._submit_commands(server, raft)
             before = raft.last_index
             cluster.scheduler.unhold(self)
-            deadline = cluster.now + _PATIENCE
+            deadline = cluster.now + _TIMEOUT
             while raft.applied_index <= before and cluster.now < deadline:
                 cluster.run(0.001)
             future = raft.shutdown()
@@ -304,70 +304,70 @@ class Exercises:
             # The snapshot is taken while the main thread is held, so that thread sees the shutdown first.
             snapshot = raft.snapshot()
             future = raft.shutdown()
-            self._give_work(server, raft)
-            cluster.run(_SNAPSHOT_TAKES)
+            self._submit_commands(server, raft)
+            cluster.run(_SNAPSHOT_SECONDS)
             cluster.scheduler.unhold(self)
         future.result(60.0)
         server.fsm_delay = 0.0
-        cluster.checker.ends.check_stopped(server, group)
+        cluster.checker.shutdowns.check_stopped(server, group)
         if snapshot is not None and not snapshot.done():
-            self._broken("I12", f"{server.id} has shut down, but a snapshot request is still pending")
+            self._on_violation("I12", f"{server.id} has shut down, but a snapshot request is still pending")
             cluster.run(0)
 
-    def _give_work(self, server: SimServer, raft: Raft) -> list[ApplyFuture]:
+    def _submit_commands(self, server: SimServer, raft: Raft) -> list[ApplyFuture]:
         """Submit several read-only commands without waiting, and return their futures."""
         futures = []
-        for number in range(_AT_WORK):
+        for number in range(_COMMANDS_IN_FLIGHT):
             command = encode_command(f"{server.id}.{number}", ("get",))
             with suppress(RaftError):
-                led_in = leads_in(server)
+                led_in = leader_term(server)
                 futures.append(raft.apply(command, 0.0))
-                self._cluster.checker.asked(server, server.group, command, futures[-1], led_in)
+                self._cluster.checker.command_submitted(server, server.group, command, futures[-1], led_in)
         return futures
 
     def _check_returned(self, server: SimServer, leader: Raft) -> None:
         cluster, last = self._cluster, leader.last_index
-        patience = _PATIENCE + 4 * cluster.config.election_timeout
-        deadline = cluster.now + patience
+        timeout = _TIMEOUT + 4 * cluster.config.election_timeout
+        deadline = cluster.now + timeout
         while cluster.now < deadline:
             if server.raft is not None and server.raft.applied_index >= last:
                 return
             cluster.run(0.01)
         if leader.last_index == last and leader.leader_id is not None:
-            self._broken(
-                "latency", f"{server.id} has not applied entry {last} within {patience:g} s of its return"
+            self._on_violation(
+                "latency", f"{server.id} has not applied entry {last} within {timeout:g} s of its return"
             )
             cluster.run(0)
 
 
-class Crowds:
+class LoadChecks:
     """Checks that a server handles many concurrent calls."""
 
-    def __init__(self, cluster: BaseCluster, broken: Callable[[str, str], None]) -> None:
+    def __init__(self, cluster: BaseCluster, on_violation: Callable[[str, str], None]) -> None:
         self._cluster = cluster
-        self._broken = broken
+        self._on_violation = on_violation
 
-    def check_crowd(self, leader: SimServer) -> None:
+    def check_concurrent_reads(self, leader: SimServer) -> None:
         """Issue many reads on a follower with a slow link from the leader, while entries are being committed."""
         cluster, raft = self._cluster, leader.raft
         rng = cluster.scheduler.random("crowd")
         others = [
-            one for one in cluster.checker.roster.member_servers() if one is not leader and one.is_serving
+            one for one in cluster.checker.voter_sets.member_servers() if one is not leader and one.is_serving
         ]
         others = self._caught_up(leader, others)
         if raft is None or not others:
             return
         if rng.random() < 0.5:
-            self._check_steady_questions(leader, others)
+            self._check_steady_calls(leader, others)
             return
         server = rng.choice(others)
-        cluster.network.slow(leader.address, server.address, _SLOW_ANSWER)
+        cluster.network.slow(leader.address, server.address, _LINK_DELAY)
         reader = cluster.scheduler.spawn(
-            f"user-{server.id}-crowd", partial(self._crowd, server), server.group
+            f"user-{server.id}-crowd", partial(self._issue_reads, server), server.group
         )
         while not reader.ended:
             raft.barrier(0.0)
-            cluster.run(_READ_EVERY)
+            cluster.run(_READ_INTERVAL)
         cluster.network.slow(leader.address, server.address, 0.0)
 
     def _caught_up(self, leader: SimServer, others: list[SimServer]) -> list[SimServer]:
@@ -376,7 +376,7 @@ class Crowds:
         Other checks enforce how long catching up may take.
         """
         cluster = self._cluster
-        until = cluster.now + _PATIENCE
+        until = cluster.now + _TIMEOUT
 
         def is_behind(one: SimServer) -> bool:
             if one.raft is None or leader.raft is None:
@@ -384,57 +384,57 @@ class Crowds:
             return one.raft.applied_index < leader.raft.commit_index
 
         while cluster.now < until and any(map(is_behind, others)):
-            cluster.run(_READ_EVERY)
+            cluster.run(_READ_INTERVAL)
         return [one for one in others if not is_behind(one)]
 
-    def _crowd(self, server: SimServer) -> None:
+    def _issue_reads(self, server: SimServer) -> None:
         """Issue a series of reads. Runs on a thread of the server's process."""
-        questions = self._cluster.checker.questions
-        for _ in range(_CROWD):
-            asked = questions.asking(server, Kind.READ)
-            questions.asked(asked, server.raft.read_index(_PATIENCE))
-            self._cluster.scheduler.sleep(_READ_EVERY)
+        questions = self._cluster.checker.api_calls
+        for _ in range(_READS):
+            call = questions.prepare(server, ApiCallKind.READ)
+            questions.track(call, server.raft.read_index(_TIMEOUT))
+            self._cluster.scheduler.sleep(_READ_INTERVAL)
 
-    def _check_steady_questions(self, leader: SimServer, others: list[SimServer]) -> None:
+    def _check_steady_calls(self, leader: SimServer, others: list[SimServer]) -> None:
         """Check that a steady stream of calls over slow links does not starve the earliest calls."""
         cluster, peer = self._cluster, others[0]
         for one in others:
-            cluster.network.slow(leader.address, one.address, _SLOW_ANSWER)
-        whether_it_leads, patient_read = [], self._ask(peer, Kind.READ, _PATIENCE)
-        for _ in range(_STEADY):
-            whether_it_leads.append(self._ask(leader, Kind.VERIFY))
-            self._ask(peer, Kind.READ, _HASTE)
-            cluster.run(_READ_EVERY)
+            cluster.network.slow(leader.address, one.address, _LINK_DELAY)
+        verifications, patient_read = [], self._call(peer, ApiCallKind.READ, _TIMEOUT)
+        for _ in range(_STEADY_CALLS):
+            verifications.append(self._call(leader, ApiCallKind.VERIFY))
+            self._call(peer, ApiCallKind.READ, _SHORT_TIMEOUT)
+            cluster.run(_READ_INTERVAL)
         for one in others:
             cluster.network.slow(leader.address, one.address, 0.0)
-        seconds = _STEADY * _READ_EVERY
-        if not any(future.done() for future in whether_it_leads[:_CROWD]):
-            self._broken(
+        seconds = _STEADY_CALLS * _READ_INTERVAL
+        if not any(future.done() for future in verifications[:_READS]):
+            self._on_violation(
                 "latency",
                 f"{leader.id} completed none of its first verify_leader() calls within {seconds} s under a "
                 "steady stream of calls",
             )
         elif not patient_read.done():
-            self._broken(
+            self._on_violation(
                 "latency",
                 f"{peer.id} did not complete its first read within {seconds} s under a steady stream of "
                 "reads",
             )
         cluster.run(0)
 
-    def _ask(self, server: SimServer, kind: Kind, patience: float = 0.0) -> Future[Any]:
+    def _call(self, server: SimServer, kind: ApiCallKind, timeout: float = 0.0) -> Future[Any]:
         """Start a tracked ``read_index`` or ``verify_leader`` call and return its future."""
-        questions, raft = self._cluster.checker.questions, server.raft
-        asked = questions.asking(server, kind)
-        future: Future[Any] = raft.read_index(patience) if kind is Kind.READ else raft.verify_leader()
-        questions.asked(asked, future)
+        questions, raft = self._cluster.checker.api_calls, server.raft
+        call = questions.prepare(server, kind)
+        future: Future[Any] = raft.read_index(timeout) if kind is ApiCallKind.READ else raft.verify_leader()
+        questions.track(call, future)
         return future
 
     def check_snapshots(self, leader: SimServer) -> None:
         """Check that concurrent snapshot requests all complete."""
         cluster = self._cluster
         server = cluster.scheduler.random("snapshots").choice(
-            [one for one in cluster.checker.roster.member_servers() if one.is_serving] or [leader]
+            [one for one in cluster.checker.voter_sets.member_servers() if one.is_serving] or [leader]
         )
         if server.raft is None:
             return
@@ -442,38 +442,36 @@ class Crowds:
         cluster.run(0.0001)
         futures += [server.raft.snapshot() for _ in range(2)]
         if waiting := self._wait_for(futures):
-            self._broken("I11", f"{waiting} of 3 snapshot requests on {server.id} did not complete")
+            self._on_violation("I11", f"{waiting} of 3 snapshot requests on {server.id} did not complete")
             cluster.run(0)
 
-    def check_programs(self, leader: SimServer) -> None:
+    def check_app_rpcs(self, leader: SimServer) -> None:
         """Check that application RPCs regain their full capacity after an overload of requests that time out."""
         cluster, raft = self._cluster, leader.raft
         others = [
-            one for one in cluster.checker.roster.member_servers() if one is not leader and one.is_serving
+            one for one in cluster.checker.voter_sets.member_servers() if one is not leader and one.is_serving
         ]
         if raft is None or not others:
             return
         other = cluster.scheduler.random("programs").choice(others)
         other.raft.answer_with(lambda question: question)
-        self._wait_for([raft.ask(other.id, b"in haste", _HASTE) for _ in range(_TOO_MANY)])
-        cluster.run(_SLOW_ANSWER)  # Let the late responses arrive.
-        futures = [
-            raft.ask(other.id, str(number).encode(), _PATIENCE) for number in range(_AS_MANY_AS_MAY_BE)
-        ]
+        self._wait_for([raft.ask(other.id, b"in haste", _SHORT_TIMEOUT) for _ in range(_OVERLOAD_RPCS)])
+        cluster.run(_LINK_DELAY)  # Let the late responses arrive.
+        futures = [raft.ask(other.id, str(number).encode(), _TIMEOUT) for number in range(_MAX_RPCS)]
         self._wait_for(futures)
         for number, future in enumerate(futures):
-            said: object = "no response"
+            value: object = "no response"
             if future.done():
-                said = future.exception(0) or future.result(0)
-            if said != str(number).encode():
-                self._broken(
+                value = future.exception(0) or future.result(0)
+            if value != str(number).encode():
+                self._on_violation(
                     "I11",
                     f"application RPC {number} of {len(futures)} from {leader.id} to {other.id} returned "
-                    f"{said!r}",
+                    f"{value!r}",
                 )
                 cluster.run(0)
 
-    def check_waking(self) -> None:
+    def check_resumed_leader(self) -> None:
         """Pause the leader until its successor commits an entry, then issue reads to it as it resumes."""
         cluster, leader = self._cluster, self._cluster.leader()
         checker, term = cluster.checker, leader.raft.term
@@ -481,33 +479,36 @@ class Crowds:
         if len(voters) < 3 or not all(one.is_serving for one in voters):
             return
         futures = [
-            self._ask(leader, Kind.VERIFY),
-            self._ask_to_move(leader, voters),
+            self._call(leader, ApiCallKind.VERIFY),
+            self._request_address_change(leader, voters),
         ]  # These calls are in flight when the leader is paused.
         cluster.run(cluster.scheduler.random("waking").choice([0.0005, 0.001, 0.002]))
         cluster.freeze(leader)
-        deadline = cluster.now + _PATIENCE + _ELECTIONS * cluster.config.election_timeout
-        while checker.known.committed_in[-1] <= term and cluster.now < deadline:
-            cluster.run(_SLOW_ANSWER)
+        deadline = cluster.now + _TIMEOUT + _ELECTIONS * cluster.config.election_timeout
+        while checker.observed.committed_in[-1] <= term and cluster.now < deadline:
+            cluster.run(_LINK_DELAY)
         for _ in range(2):
-            futures += [self._ask(leader, Kind.READ, _PATIENCE), self._ask(leader, Kind.VERIFY)]
+            futures += [
+                self._call(leader, ApiCallKind.READ, _TIMEOUT),
+                self._call(leader, ApiCallKind.VERIFY),
+            ]
         cluster.thaw(leader)
         if waiting := self._wait_for(futures):
-            self._broken("I11", f"{waiting} calls on {leader.id} did not complete after it resumed")
+            self._on_violation("I11", f"{waiting} calls on {leader.id} did not complete after it resumed")
             cluster.run(0)
 
-    def _ask_to_move(self, leader: SimServer, voters: list[SimServer]) -> Future[Any]:
+    def _request_address_change(self, leader: SimServer, voters: list[SimServer]) -> Future[Any]:
         """Request an address change for another voter, which makes the leader probe the new address first."""
         moved = next(one for one in voters if one is not leader)
-        questions = self._cluster.checker.questions
-        asked = questions.asking(leader, Kind.CHANGE)
-        future = leader.raft.add_voter(moved.id, f"{moved.id}:{_NEW_PORT}", timeout=_PATIENCE)
-        questions.asked(asked, future)
+        questions = self._cluster.checker.api_calls
+        call = questions.prepare(leader, ApiCallKind.CHANGE)
+        future = leader.raft.add_voter(moved.id, f"{moved.id}:{_NEW_PORT}", timeout=_TIMEOUT)
+        questions.track(call, future)
         return future
 
     def _wait_for(self, futures: list[Any]) -> int:
         """Wait for the futures for a limited time, and return the number that are still pending."""
-        deadline = self._cluster.now + 2 * _PATIENCE
+        deadline = self._cluster.now + 2 * _TIMEOUT
         while not all(future.done() for future in futures) and self._cluster.now < deadline:
-            self._cluster.run(_READ_EVERY)
+            self._cluster.run(_READ_INTERVAL)
         return sum(not future.done() for future in futures)

@@ -8,7 +8,7 @@ from random import Random
 
 from ...core.state.node_state import RaftState
 from ...errors import RaftError
-from ..checkers.futures import Kind
+from ..checkers.futures import ApiCallKind
 from ..harness.cluster import BaseCluster
 from ..sim.server import SimServer
 from ..sim.tasks import ServerDownError
@@ -16,72 +16,76 @@ from ..sim.tasks import ServerDownError
 _TRIES = 4  # The scheduler may starve a thread during one attempt, but not during all of them.
 # Terms by which an isolated server must get ahead, so that others cannot reach its term by chance.
 _TERMS = 2
-_STANDS_WITHIN = 12  # Election timeouts.
-_PATIENCE = 2.0  # Virtual seconds.
+_CAMPAIGN_ELECTION_TIMEOUTS = 12  # Election timeouts.
+_TIMEOUT = 2.0  # Virtual seconds.
 
 _ELECTIONS = 30
 """Election timeouts allowed for electing a leader. Split votes are rare, and each costs two timeouts."""
 _SLACK = 2.0  # Virtual seconds.
-_ASK_FOR = 1.0
-_HANDS_CHANGED_WITHIN = 3.0
-_LEADERS = 4  # Leaders allowed before one is stable, because the scheduler may occasionally starve a thread.
+_CALL_TIMEOUT = 1.0
+_MEMBERSHIP_TIMEOUT = 3.0
+_MAX_LEADERS = (
+    4  # Leaders allowed before one is stable, because the scheduler may occasionally starve a thread.
+)
 
 
-class Offices:
+class LeadershipChecks:
     """Checks leadership on an idle cluster whose members are all running."""
 
-    def __init__(self, cluster: BaseCluster, broken: Callable[[str, str], None]) -> None:
+    def __init__(self, cluster: BaseCluster, on_violation: Callable[[str, str], None]) -> None:
         self._cluster = cluster
-        self._broken = broken
+        self._on_violation = on_violation
 
     def check(self) -> None:
         """Check that no server campaigns, then run one scenario, which may remove a server."""
         cluster, rng = self._cluster, self._cluster.scheduler.random("offices")
-        self._check_nobody_stands()
+        self._check_no_campaigns()
         others = [
-            one for one in cluster.checker.roster.member_servers() if cluster.checker.members.is_voter(one.id)
+            one
+            for one in cluster.checker.voter_sets.member_servers()
+            if cluster.checker.members.is_voter(one.id)
         ]
         if len(others) < 3 or not all(one.is_serving for one in others):
             return
         if cluster.config.pre_vote:  # Without pre-vote, an isolated server keeps increasing its term.
-            self.check_hands_over(rng)
+            self.check_transfer(rng)
         elif rng.random() < 0.5:
-            self._check_deaf(rng)
+            self._check_one_way_partition(rng)
         else:
             self._check_removed_meanwhile(rng)
 
-    def _check_nobody_stands(self) -> None:
+    def _check_no_campaigns(self) -> None:
         """Check that no server with a leader campaigns or requests pre-votes."""
         cluster = self._cluster
         for _ in range(_TRIES):
-            before = self._stood()
+            before = self._election_counts()
             cluster.run(3 * cluster.config.heartbeat_timeout)
-            if self._stood() == before:
+            if self._election_counts() == before:
                 return
         self._fail(
             "office",
             f"the cluster is idle, but a server campaigned in each of {_TRIES} consecutive intervals",
         )
 
-    def _stood(self) -> tuple[int, int]:
+    def _election_counts(self) -> tuple[int, int]:
         """Return the number of elections that members have lost, and the latest term with a leader.
 
         Non-members are excluded, because a server that never learns of its removal campaigns indefinitely.
         """
         checker = self._cluster.checker
-        return sum(checker.seen(one.id).stood_in_vain for one in checker.members.servers), checker.last_term
+        return sum(checker.seen(one.id).lost_elections for one in checker.members.servers), checker.last_term
 
-    def check_hands_over(self, rng: Random, to_anybody: bool = False) -> None:
+    def check_transfer(self, rng: Random, to_any_voter: bool = False) -> None:
         """Check that a leadership transfer succeeds, to a random voter or to one that the leader chooses."""
         cluster, error = self._cluster, ""
         for _ in range(_TRIES):
             leader = cluster.leader()
-            target = None if to_anybody else rng.choice(self._others(leader)).id
-            asked = cluster.checker.questions.asking(leader, Kind.TRANSFER, target)
+            target = None if to_any_voter else rng.choice(self._others(leader)).id
+            call = cluster.checker.api_calls.prepare(leader, ApiCallKind.TRANSFER, target)
             future = leader.raft.leadership_transfer(target)
-            cluster.checker.questions.asked(asked, future)
+            cluster.checker.api_calls.track(call, future)
             try:
-                future.result(_PATIENCE + 4 * cluster.config.election_timeout)
+                future.result(_TIMEOUT + 4 * cluster.config.election_timeout)
                 return
             except (RaftError, TimeoutError) as raised:
                 error = f"from {leader.id} to {target or 'any voter'}: {raised!r}"
@@ -89,15 +93,15 @@ class Offices:
             "transfer", f"{_TRIES} leadership transfers failed on a healthy cluster; the last was {error}"
         )
 
-    def _check_deaf(self, rng: Random) -> None:
+    def _check_one_way_partition(self, rng: Random) -> None:
         """Check that servers with a leader ignore a candidate that can send but not receive (§4.2.3)."""
         cluster, leader = self._cluster, self._cluster.leader()
-        deaf = rng.choice(self._others(leader))
-        cluster.scheduler.note("deaf", deaf.id)
+        isolated = rng.choice(self._others(leader))
+        cluster.scheduler.record("deaf", isolated.id)
         servers = cluster.servers.values()
-        cluster.network.cut(self, [(one.address, deaf.address) for one in servers if one is not deaf])
-        self._check_alone(leader, deaf, "cannot receive messages")
-        cluster.network.mend(self)
+        cluster.network.cut(self, [(one.address, isolated.address) for one in servers if one is not isolated])
+        self._check_term_is_ignored(leader, isolated, "cannot receive messages")
+        cluster.network.remove_cut(self)
 
     def _check_removed_meanwhile(self, rng: Random) -> None:
         """Check that the higher term of a server that was removed during a partition is ignored on its
@@ -106,7 +110,7 @@ class Offices:
         cluster, leader = self._cluster, self._cluster.leader()
         server = rng.choice(self._others(leader))
         cluster.partition([server])
-        if not self._stands_alone(leader, server):
+        if not self._wait_for_higher_term(leader, server):
             cluster.heal()
             return
         # Crash it so that no request to it stays pending and it is reachable as soon as it restarts.
@@ -114,69 +118,71 @@ class Offices:
         cluster.heal()
         cluster.run(2 * cluster.config.heartbeat_timeout)
         try:
-            leader.raft.remove_server(server.id).result(_PATIENCE + 4 * cluster.config.election_timeout)
+            leader.raft.remove_server(server.id).result(_TIMEOUT + 4 * cluster.config.election_timeout)
         except (RaftError, TimeoutError):
             return  # Leadership changed.
         cluster.revive(server)
-        self._check_alone(leader, server, "was removed while it was unavailable")
+        self._check_term_is_ignored(leader, server, "was removed while it was unavailable")
 
-    def _stands_alone(self, leader: SimServer, server: SimServer) -> bool:
+    def _wait_for_higher_term(self, leader: SimServer, server: SimServer) -> bool:
         """Wait until the term of ``server`` is ahead of the leader's. Return whether that happened in time."""
         cluster, config = self._cluster, self._cluster.config
-        aim = leader.raft.term + _TERMS
-        deadline = cluster.now + _PATIENCE + _STANDS_WITHIN * config.election_timeout
-        while cluster.checker.seen(server.id).ballot.term < aim and cluster.now < deadline:
+        target_value = leader.raft.term + _TERMS
+        deadline = cluster.now + _TIMEOUT + _CAMPAIGN_ELECTION_TIMEOUTS * config.election_timeout
+        while cluster.checker.seen(server.id).hard_state.term < target_value and cluster.now < deadline:
             cluster.run(config.heartbeat_timeout / 10)
-        return cluster.checker.seen(server.id).ballot.term >= aim
+        return cluster.checker.seen(server.id).hard_state.term >= target_value
 
-    def _check_alone(self, leader: SimServer, server: SimServer, why: str) -> None:
+    def _check_term_is_ignored(self, leader: SimServer, server: SimServer, why: str) -> None:
         """Check that the leader does not adopt the higher term of ``server``."""
         cluster = self._cluster
-        if not self._stands_alone(leader, server):
+        if not self._wait_for_higher_term(leader, server):
             return
-        term = cluster.checker.seen(server.id).ballot.term
+        term = cluster.checker.seen(server.id).hard_state.term
         cluster.run(2 * cluster.config.election_timeout)
         if leader.raft.term >= term:
             self._fail("office", f"{server.id} {why}, but {leader.id} adopted its term {term}")
 
     def _others(self, leader: SimServer) -> list[SimServer]:
         checker = self._cluster.checker
-        servers = checker.roster.member_servers()
+        servers = checker.voter_sets.member_servers()
         return [one for one in servers if one is not leader and checker.members.is_voter(one.id)]
 
-    def _fail(self, invariant: str, what: str) -> None:
-        self._broken(invariant, what)
+    def _fail(self, invariant: str, description: str) -> None:
+        self._on_violation(invariant, description)
         self._cluster.run(0)
 
 
-class Survival:
+class MinorityLossChecks:
     """Checks that the remaining quorum keeps working after the loss of a minority."""
 
-    def __init__(self, cluster: BaseCluster, broken: Callable[[str, str], None]) -> None:
+    def __init__(self, cluster: BaseCluster, on_violation: Callable[[str, str], None]) -> None:
         self._cluster = cluster
-        self._broken = broken
-        self._offices = Offices(cluster, broken)
+        self._on_violation = on_violation
+        self._leadership = LeadershipChecks(cluster, on_violation)
 
-    def check_without_hearing(self) -> None:
+    def check_one_way_partition(self) -> None:
         """Check for progress while one server, in any role, can send but not receive."""
         cluster, rng = self._cluster, self._cluster.scheduler.random("deaf")
         others = self._healthy()
         are_enough = (
-            len(cluster.checker.members.voters) > 2 and others == cluster.checker.roster.member_servers()
+            len(cluster.checker.members.voters) > 2 and others == cluster.checker.voter_sets.member_servers()
         )
         if not are_enough or rng.random() < 0.5:
             return
         leader = cluster.leader()
-        deaf = leader if rng.random() < 0.5 else rng.choice(others)
-        if not self._may_lose(deaf):  # A membership change may still be uncommitted after its leader failed.
+        isolated = leader if rng.random() < 0.5 else rng.choice(others)
+        if not self._may_lose(
+            isolated
+        ):  # A membership change may still be uncommitted after its leader failed.
             return
-        cluster.scheduler.note("deaf", deaf.id)
-        cluster.network.cut(self, [(one.address, deaf.address) for one in others if one is not deaf])
+        cluster.scheduler.record("deaf", isolated.id)
+        cluster.network.cut(self, [(one.address, isolated.address) for one in others if one is not isolated])
         cluster.run(rng.choice([0.0, 1.0, 4.0]) * cluster.config.election_timeout)
-        self._check_goes_on(f"while {deaf.id} could send but not receive")
-        cluster.network.mend(self)
+        self._check_progress(f"while {isolated.id} could send but not receive")
+        cluster.network.remove_cut(self)
 
-    def check_without_the_dead(self) -> None:
+    def check_permanent_failures(self) -> None:
         """Permanently crash successive leaders, as many as the cluster can tolerate, and check for progress."""
         cluster, rng = self._cluster, self._cluster.scheduler.random("dead")
         if rng.random() < 0.5:
@@ -188,20 +194,20 @@ class Survival:
             if not self._may_lose(leader):
                 return
             cluster.crash(leader, power_loss=True)
-            cluster.checker.scout.reached("leader lost for good")
+            cluster.checker.coverage_observer.reached("leader lost for good")
             when = f"after {leader.id} failed permanently"
-            self._check_goes_on(when)
+            self._check_progress(when)
             self._check_keeps_leader(when)
-            self._let_log_be_cut()
+            self._trigger_compaction()
             if rng.random() < 0.5:
-                self._offices.check_hands_over(rng, to_anybody=True)
+                self._leadership.check_transfer(rng, to_any_voter=True)
             elif not self._check_removal(leader.id):
                 return
 
-    def _let_log_be_cut(self) -> None:
+    def _trigger_compaction(self) -> None:
         """Take a snapshot. ``TimingChecker`` verifies that the failed servers do not prevent compaction."""
         with suppress(RaftError, TimeoutError, ServerDownError):  # Leadership may have changed.
-            self._cluster.leader().raft.snapshot().result(_ASK_FOR)
+            self._cluster.leader().raft.snapshot().result(_CALL_TIMEOUT)
         self._cluster.run(_SLACK)
 
     def _check_removal(self, lost: str) -> bool:
@@ -215,13 +221,13 @@ class Survival:
             if cluster.checker.members.find(lost) is None:
                 return True
             try:
-                cluster.leader().raft.remove_server(lost, timeout=_HANDS_CHANGED_WITHIN).result(
-                    _HANDS_CHANGED_WITHIN
+                cluster.leader().raft.remove_server(lost, timeout=_MEMBERSHIP_TIMEOUT).result(
+                    _MEMBERSHIP_TIMEOUT
                 )
             except (RaftError, TimeoutError, ServerDownError) as raised:
                 error = raised
             cluster.run(0.01)
-        self._broken(
+        self._on_violation(
             "I14", f"{lost} failed permanently, and the remaining servers cannot remove it: {error!r}"
         )
         cluster.run(0)
@@ -235,8 +241,8 @@ class Survival:
             return  # The remaining servers would not be a quorum of the new configuration.
         before = raft._state.configurations.latest_index
         with suppress(RaftError):
-            raft.demote_voter(rng.choice(others).id, timeout=_HANDS_CHANGED_WITHIN)
-        deadline = cluster.now + _HANDS_CHANGED_WITHIN
+            raft.demote_voter(rng.choice(others).id, timeout=_MEMBERSHIP_TIMEOUT)
+        deadline = cluster.now + _MEMBERSHIP_TIMEOUT
         while raft._state.configurations.latest_index == before and cluster.now < deadline:
             cluster.run(0.0002)
         cluster.run(rng.choice([0.0, 0.001, 0.01]))
@@ -246,8 +252,8 @@ class Survival:
         checker = self._cluster.checker
         left = [one for one in self._healthy() if one is not server]
         # The other servers may still receive this configuration.
-        in_force = server.raft._state.configurations.latest
-        configurations = [checker.members, in_force, *(checker.seen(one.id).disk.members for one in left)]
+        latest = server.raft._state.configurations.latest
+        configurations = [checker.members, latest, *(checker.seen(one.id).disk.members for one in left)]
         return all(
             2 * sum(configuration.is_voter(one.id) for one in left) > len(configuration.voters)
             for configuration in configurations
@@ -256,33 +262,35 @@ class Survival:
     def _healthy(self) -> list[SimServer]:
         """Return the running members whose durable state is intact."""
         checker = self._cluster.checker
-        return [one for one in checker.roster.member_servers() if one.is_serving and not checker.is_lost(one)]
+        return [
+            one for one in checker.voter_sets.member_servers() if one.is_serving and not checker.is_lost(one)
+        ]
 
     def _check_keeps_leader(self, when: str) -> None:
         """Check that the new leader stays in place, because its lease does not depend on the failed servers."""
         cluster = self._cluster
-        for _ in range(_LEADERS):
+        for _ in range(_MAX_LEADERS):
             raft = cluster.leader().raft
             term = raft.term
             cluster.run(3 * cluster.config.heartbeat_timeout)
             if raft.term == term and raft.state is RaftState.LEADER:
                 return
-        self._broken("office", f"{when}, {_LEADERS} consecutive leaders lost leadership")
+        self._on_violation("office", f"{when}, {_MAX_LEADERS} consecutive leaders lost leadership")
         cluster.run(0)
 
-    def _check_goes_on(self, when: str) -> None:
+    def _check_progress(self, when: str) -> None:
         cluster = self._cluster
-        patience = _SLACK + _ELECTIONS * cluster.config.election_timeout
-        deadline = cluster.now + patience
+        timeout = _SLACK + _ELECTIONS * cluster.config.election_timeout
+        deadline = cluster.now + timeout
         while cluster.now < deadline:
             leader = cluster.current_leader()
             if leader is not None:
                 with suppress(RaftError, TimeoutError, ServerDownError):
-                    leader.raft.barrier(_ASK_FOR).result(_ASK_FOR)
+                    leader.raft.barrier(_CALL_TIMEOUT).result(_CALL_TIMEOUT)
                     return
             cluster.run(0.01)
-        self._broken(
+        self._on_violation(
             "I14",
-            f"{when}, the remaining servers committed no command for {patience:g} s\n{cluster.describe()}",
+            f"{when}, the remaining servers committed no command for {timeout:g} s\n{cluster.describe()}",
         )
         cluster.run(0)

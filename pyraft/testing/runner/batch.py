@@ -18,16 +18,16 @@ from typing import Any, TextIO
 
 from ...errors import ConfigError
 from ..checkers.state import WINDOWS
-from .options import Options
-from .worker import Report, Worker
+from .options import ScenarioOptions
+from .worker import SeedReport, WorkerProcess
 
 _VERSION = 1
-_SAVE_EVERY = 2.0  # seconds
-_LOOK_EVERY = 0.25  # seconds
+_SAVE_INTERVAL = 2.0  # seconds
+_POLL_INTERVAL = 0.25  # seconds
 
-_WIDTH = 24
-_LINE_EVERY = 15.0  # seconds between progress lines when the output is not a terminal
-_STORY_LINES = 12
+_BAR_WIDTH = 24
+_PROGRESS_LINE_INTERVAL = 15.0  # seconds between progress lines when the output is not a terminal
+_DETAIL_LINES = 12
 
 
 @dataclass
@@ -52,7 +52,7 @@ class Totals:
     cpu_seconds: float = 0.0
     seconds: float = 0.0
 
-    def add(self, report: Report) -> None:
+    def add(self, report: SeedReport) -> None:
         """Add one seed's report to the totals."""
         self.seeds += 1
         self.steps += report.steps
@@ -92,7 +92,7 @@ class Plan:
     hang_after: float = 900.0
 
 
-class Campaign:
+class SeedBatch:
     """A batch of seeds that runs according to a ``Plan``.
 
     Attributes:
@@ -104,8 +104,8 @@ class Campaign:
     def __init__(
         self,
         plan: Plan,
-        options: Options,
-        on_report: Callable[[Report], None] = lambda report: None,
+        options: ScenarioOptions,
+        on_report: Callable[[SeedReport], None] = lambda report: None,
         on_tick: Callable[[], None] = lambda: None,
     ) -> None:
         """Prepare the batch, loading earlier progress from ``plan.resume`` if that file exists.
@@ -127,14 +127,14 @@ class Campaign:
         self._next = plan.first
         self._done_above: list[int] = []  # a heap of the finished seeds above _done_below
         self._done_below = plan.first  # all smaller seeds have finished
-        self._again: list[int] = []  # seeds waiting for their second run
+        self._reruns: list[int] = []  # seeds waiting for their second run
         self._digests: dict[int, int] = {}
-        self._began = self._saved = monotonic()
-        self._taken = 0
+        self._started_at = self._saved = monotonic()
+        self._seeds_started = 0
         if plan.keep is not None:
-            _make_folder(plan.keep)
+            _make_directory(plan.keep)
         if plan.resume is not None:
-            _make_folder(plan.resume.absolute().parent)
+            _make_directory(plan.resume.absolute().parent)
             self._read(plan.resume)
             self._save()
         self._earlier_seconds = self.totals.seconds
@@ -147,59 +147,59 @@ class Campaign:
 
     def run(self) -> None:
         """Run until the plan is complete or ``stop`` is called, then stop all worker processes."""
-        self._began = monotonic()
-        workers: list[Worker] = []
+        self._started_at = monotonic()
+        workers: list[WorkerProcess] = []
         try:
             for number in range(self._plan.jobs):
-                workers.append(Worker(number, self._options, self._plan.hang_after))
+                workers.append(WorkerProcess(number, self._options, self._plan.hang_after))
             self._serve(workers)
         finally:
             for worker in workers:
-                worker.end()
-            self._note_time()
+                worker.kill()
+            self._update_elapsed()
             self._save()
 
-    def _serve(self, workers: list[Worker]) -> None:
+    def _serve(self, workers: list[WorkerProcess]) -> None:
         for worker in workers:
-            self._give_work(worker)
+            self._assign_work(worker)
         while not self.is_stopped and any(worker.seed is not None for worker in workers):
             by_connection: dict[Any, int] = {
                 worker.connection: place for place, worker in enumerate(workers) if worker.seed is not None
             }
-            for ready in wait(list(by_connection), _LOOK_EVERY):
+            for ready in wait(list(by_connection), _POLL_INTERVAL):
                 place = by_connection[ready]
                 worker = workers[place]
-                again, report = worker.again, worker.report()
+                again, report = worker.is_rerun, worker.report()
                 if not worker.is_alive:
-                    worker = workers[place] = worker.renewed()
-                self._take_in(report, again)
-                self._give_work(worker)
+                    worker = workers[place] = worker.respawn()
+                self._handle_report(report, again)
+                self._assign_work(worker)
                 for other in workers:
                     if other.seed is None:
-                        self._give_work(other)
-            self._note_time()
+                        self._assign_work(other)
+            self._update_elapsed()
             self._on_tick()
-            if monotonic() - self._saved >= _SAVE_EVERY:
+            if monotonic() - self._saved >= _SAVE_INTERVAL:
                 self._save()
 
-    def _give_work(self, worker: Worker) -> None:
-        if self._again:
-            worker.run(self._again.pop(0), again=True)
+    def _assign_work(self, worker: WorkerProcess) -> None:
+        if self._reruns:
+            worker.run(self._reruns.pop(0), is_rerun=True)
             return
-        if self._is_over():
+        if self._should_stop():
             return
         seed = next(self._seeds, None)
         if seed is not None:
-            self._taken += 1
+            self._seeds_started += 1
             worker.run(seed)
 
-    def _is_over(self) -> bool:
+    def _should_stop(self) -> bool:
         plan = self._plan
         if plan.fail_fast and self.totals.failures:
             return True
-        if plan.budget is None or self._taken < plan.at_least:
+        if plan.budget is None or self._seeds_started < plan.at_least:
             return False
-        return monotonic() - self._began >= plan.budget
+        return monotonic() - self._started_at >= plan.budget
 
     def _remaining(self) -> Iterator[int]:
         done = set(self._done_above)
@@ -209,23 +209,23 @@ class Campaign:
                 yield seed
             seed += 1
 
-    def _take_in(self, report: Report, again: bool) -> None:
-        if again:
+    def _handle_report(self, report: SeedReport, is_rerun: bool) -> None:
+        if is_rerun:
             self._compare(report)
             return
         self.totals.add(report)
         every = self._plan.compare_every
         if every and report.seed % every == 0 and report.digest:
             self._digests[report.seed] = report.digest
-            self._again.append(report.seed)
+            self._reruns.append(report.seed)
         heapq.heappush(self._done_above, report.seed)
         while self._done_above and self._done_above[0] <= self._done_below:
             self._done_below = max(self._done_below, heapq.heappop(self._done_above) + 1)
         if report.failure:
-            self._keep(report)
+            self._save_failure(report)
         self._on_report(report)
 
-    def _compare(self, report: Report) -> None:
+    def _compare(self, report: SeedReport) -> None:
         self.totals.compared += 1
         self.totals.cpu_seconds += report.cpu_seconds
         self.totals.steps += report.steps
@@ -238,19 +238,19 @@ class Campaign:
             "on the second"
         )
         scenario = self._options.scenario(report.seed).to_json()
-        failed = Report(report.seed, failure=what, story=what, scenario=scenario)
+        failed = SeedReport(report.seed, failure=what, details=what, scenario=scenario)
         self.totals.failures[report.seed] = what
-        self._keep(failed)
+        self._save_failure(failed)
         self._on_report(failed)
 
-    def _keep(self, report: Report) -> None:
+    def _save_failure(self, report: SeedReport) -> None:
         folder = self._plan.keep
         if folder is not None:
             (folder / f"seed-{report.seed}.json").write_text(report.scenario + "\n", encoding="utf-8")
-            (folder / f"seed-{report.seed}.txt").write_text(report.story + "\n", encoding="utf-8")
+            (folder / f"seed-{report.seed}.txt").write_text(report.details + "\n", encoding="utf-8")
 
-    def _note_time(self) -> None:
-        self.totals.seconds = self._earlier_seconds + monotonic() - self._began
+    def _update_elapsed(self) -> None:
+        self.totals.seconds = self._earlier_seconds + monotonic() - self._started_at
 
     # -- resume file -----------------------------------------------------------------------------
 
@@ -262,7 +262,7 @@ class Campaign:
             return
         state = {
             "version": _VERSION,
-            "options": self._options.words(),
+            "options": self._options.to_args(),
             "done_below": self._done_below,
             "done_above": sorted(self._done_above),
             "totals": vars(self.totals),
@@ -287,7 +287,7 @@ class Campaign:
             below, above = int(state["done_below"]), [int(seed) for seed in state["done_above"]]
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise ConfigError(f"{path} is not a valid resume file: {error!r}") from error
-        if options != self._options.words():
+        if options != self._options.to_args():
             raise ConfigError(
                 f"{path} was written by a run with other options ({options.strip() or 'none'}). Use the "
                 "same options or a different file"
@@ -297,30 +297,30 @@ class Campaign:
         heapq.heapify(self._done_above)
 
 
-def _make_folder(folder: Path) -> None:
+def _make_directory(folder: Path) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise ConfigError(f"failed to create directory {folder}: {error}") from error
 
 
-class Progress:
+class ProgressDisplay:
     """A progress display: an updating bar on a terminal, and periodic lines otherwise."""
 
-    def __init__(self, options: Options, out: TextIO | None = None) -> None:
+    def __init__(self, options: ScenarioOptions, out: TextIO | None = None) -> None:
         self._options = options
         self._out = sys.stdout if out is None else out
         self._is_terminal = self._out.isatty()
         self._shown = monotonic()
         self._bar = ""
 
-    def report(self, report: Report) -> None:
+    def report(self, report: SeedReport) -> None:
         """Print the report if the seed failed."""
         if not report.failure:
             return
-        again = f"--seed {report.seed}{self._options.words()}"
-        lines = report.story.rstrip().split("\n")
-        described = [line for line in lines if line.strip()][-_STORY_LINES:]
+        again = f"--seed {report.seed}{self._options.to_args()}"
+        lines = report.details.rstrip().split("\n")
+        described = [line for line in lines if line.strip()][-_DETAIL_LINES:]
         self._print(
             f"seed {report.seed} failed: {report.failure}\n"
             + "".join(f"  | {line}\n" for line in described)
@@ -328,13 +328,13 @@ class Progress:
             + f"  shrink:   python -m pyraft.testing shrink {again}"
         )
 
-    def tick(self, campaign: Campaign) -> None:
+    def tick(self, batch: SeedBatch) -> None:
         """Update the display if the refresh interval has passed."""
         now = monotonic()
-        if now - self._shown < (0.2 if self._is_terminal else _LINE_EVERY):
+        if now - self._shown < (0.2 if self._is_terminal else _PROGRESS_LINE_INTERVAL):
             return
         self._shown = now
-        line = _progress(campaign)
+        line = _progress(batch)
         if self._is_terminal:
             self._out.write("\r" + line.ljust(len(self._bar)))
             self._bar = line
@@ -353,13 +353,13 @@ class Progress:
         print(text, file=self._out, flush=True)
 
 
-def _progress(campaign: Campaign) -> str:
-    totals, planned = campaign.totals, campaign.planned
+def _progress(batch: SeedBatch) -> str:
+    totals, planned = batch.totals, batch.planned
     failed = f", {len(totals.failures)} failed" if totals.failures else ""
     if planned is None:
         return f"{totals.seeds} seeds{failed}, {_speeds(totals)}"
-    filled = int(_WIDTH * min(totals.seeds / max(planned, 1), 1.0))
-    bar = "#" * filled + "." * (_WIDTH - filled)
+    filled = int(_BAR_WIDTH * min(totals.seeds / max(planned, 1), 1.0))
+    bar = "#" * filled + "." * (_BAR_WIDTH - filled)
     return f"[{bar}] {totals.seeds}/{planned} seeds{failed}, {_speeds(totals)}"
 
 

@@ -9,16 +9,16 @@ from random import Random
 from typing import Any
 
 from ...errors import ConfigError
-from ..cluster import check_go_together
+from ..cluster import check_compatible
 from ..faults.episodes import Episodes
 from ..faults.profiles import KINDS
 from ..scenario import KIND_OF, OF_SHORT_COMMANDS, ClientSpec, FaultSpec, Scenario, draw_scenario
 
-_LASTING = [0.1, 0.5, 2.0, 5.0]
+_FAULT_DURATIONS = [0.1, 0.5, 2.0, 5.0]
 
 
 @dataclass(frozen=True)
-class Options:
+class ScenarioOptions:
     """Overrides for the scenario drawn from a seed. None leaves the choice to the seed.
 
     Attributes:
@@ -52,7 +52,7 @@ class Options:
             changes["clients"] = self._clients(drawn)
         if self.faults is not None and not has_episodes:
             changes["faults"] = _faults(self.faults, seed)
-            check_go_together([KIND_OF[fault.kind] for fault in changes["faults"]])
+            check_compatible([KIND_OF[fault.kind] for fault in changes["faults"]])
         if self.fsm:  # Drop the size limits drawn for KvFsm, because the user's commands may be longer.
             changes["config"] = {
                 name: value for name, value in drawn.config.items() if name not in OF_SHORT_COMMANDS
@@ -72,11 +72,11 @@ class Options:
         rate = drawn.clients[0].rate if self.rate is None else self.rate
         return (ClientSpec(rate, drawn.clients[0].keys),) * count
 
-    def words(self) -> str:
+    def to_args(self) -> str:
         """Format the non-default options as command-line arguments, each preceded by a space."""
         words: list[str] = []
         for name, value in vars(self).items():
-            if value is None or value == vars(Options())[name]:
+            if value is None or value == vars(ScenarioOptions())[name]:
                 continue
             if name == "config":
                 value = ",".join(value) or "default"
@@ -108,14 +108,14 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def read_options(arguments: argparse.Namespace) -> Options:
+def read_options(arguments: argparse.Namespace) -> ScenarioOptions:
     """Build and validate the options from parsed arguments.
 
     Raises:
         ConfigError: If an option is invalid.
     """
     config = arguments.config
-    options = Options(
+    options = ScenarioOptions(
         servers=arguments.servers,
         seconds=arguments.seconds,
         clients=arguments.clients,
@@ -140,7 +140,7 @@ def _faults(names: tuple[str, ...], seed: int) -> tuple[FaultSpec, ...]:
     rng = Random(f"rates/{seed}")
     # With all faults enabled, use longer intervals so that the cluster can still make progress.
     every = [15.0, 30.0, 60.0] if names == ("all",) else [3.0, 8.0, 20.0]
-    rates = {kind.name: (rng.choice(every), rng.choice(_LASTING)) for kind in KINDS}
+    rates = {kind.name: (rng.choice(every), rng.choice(_FAULT_DURATIONS)) for kind in KINDS}
     if names == ("all",):
         return tuple(FaultSpec(name, *rates[name]) for name in rates)
     typed = {name.replace(" ", "-"): name for name in KIND_OF}

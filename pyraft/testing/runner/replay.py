@@ -18,18 +18,18 @@ from dataclasses import dataclass, replace
 
 from ...fsm import FSM
 from ..checkers.linearizability import Operation
-from ..harness.trace import Event, Message, ReachedStep, Recorder
+from ..harness.trace import ReachedStep, Recorder, TracedMessage, TraceEvent
 from ..scenario import RunResult, Scenario, run_scenario
 
-_TIME = 11  # width of the time column, in characters
-_NARROWEST = 22
-_WIDEST = 34
-_LINE = 118
+_TIME_WIDTH = 11  # width of the time column, in characters
+_MIN_COLUMN_WIDTH = 22
+_MAX_COLUMN_WIDTH = 34
+_LINE_WIDTH = 118
 
 
 def replay(
     scenario: Scenario,
-    tell: Callable[[str], None],
+    emit: Callable[[str], None],
     fsm: Callable[[], FSM] | None = None,
     messages: bool = False,
     until_step: int | None = None,
@@ -43,25 +43,27 @@ def replay(
     """
     recorder = Recorder(until_step)
     result = run_scenario(scenario, fsm, recorder)
-    tell(headline(scenario))
+    emit(headline(scenario))
     if recorder.dropped:
-        tell(f"(the first {recorder.dropped} events were discarded)")
+        emit(f"(the first {recorder.dropped} events were discarded)")
     for event in recorder.events:
         line = _line(event, messages)
         if line:
-            tell(line)
-    for line in ending(result):
-        tell(line)
+            emit(line)
+    for line in format_outcome(result):
+        emit(line)
     return result
 
 
-def story(scenario: Scenario, fsm: Callable[[], FSM] | None = None, most_rows: int = 90) -> list[str]:
+def replay_as_diagram(
+    scenario: Scenario, fsm: Callable[[], FSM] | None = None, max_rows: int = 90
+) -> list[str]:
     """Run ``scenario`` and return the lines of its sequence diagram, followed by the outcome."""
     recorder = Recorder()
     result = run_scenario(scenario, fsm, recorder)
     servers = [f"n{number}" for number in range(1, scenario.servers + 1)]
-    drawn = diagram(servers, recorder.events, result.history, most_rows)
-    return [headline(scenario), *drawn, *ending(result)]
+    drawn = diagram(servers, recorder.events, result.history, max_rows)
+    return [headline(scenario), *drawn, *format_outcome(result)]
 
 
 def headline(scenario: Scenario) -> str:
@@ -76,7 +78,7 @@ def headline(scenario: Scenario) -> str:
     )
 
 
-def ending(result: RunResult) -> list[str]:
+def format_outcome(result: RunResult) -> list[str]:
     """Return the lines that describe a run's outcome, including the servers' states if it failed."""
     failure = result.failure
     moment = f"at {result.virtual_seconds:.6f} virtual s, step {result.steps}, digest {result.digest:016x}"
@@ -90,27 +92,27 @@ def ending(result: RunResult) -> list[str]:
     return [f"FAILED {moment}", f"{type(failure).__name__}: {failure}", *because, *notes]
 
 
-def _line(event: Event, messages: bool) -> str:
+def _line(event: TraceEvent, messages: bool) -> str:
     who = event.server or "-"
     begin = f"{event.time:11.6f} {event.step:8d}  {who:4}"
     match event.kind:
         case "sent" if messages and event.message is not None:
             message = event.message
             fate = "" if message.arrived else "  (never arrives)"
-            return f"{begin} -> {message.dst}: {event.words}{fate}"
+            return f"{begin} -> {message.dst}: {event.summary}{fate}"
         case "arrived" if messages and event.message is not None:
-            return f"{begin} <- {event.message.src}: {event.words}"
+            return f"{begin} <- {event.message.src}: {event.summary}"
         case "sent" | "arrived":
             return ""
         case "write":
-            return f"{begin} disk: {event.words}" if messages else ""
+            return f"{begin} disk: {event.summary}" if messages else ""
         case "role":
-            return f"{begin} is {event.words}"
+            return f"{begin} is {event.summary}"
         case "failure":
-            return f"{begin} !! {event.words[:200]}"
+            return f"{begin} !! {event.summary[:200]}"
         case "fault":
-            return f"{begin} ** {event.words}"
-    return f"{begin} {event.words}"
+            return f"{begin} ** {event.summary}"
+    return f"{begin} {event.summary}"
 
 
 @dataclass
@@ -118,15 +120,15 @@ class _Row:
     time: float
     order: float
     text: str
-    is_turn: bool
+    is_key_event: bool
     """Whether the row is kept when the diagram is shortened, as role changes, faults and crashes are."""
 
 
 def diagram(
     servers: Sequence[str],
-    events: Iterable[Event],
+    events: Iterable[TraceEvent],
     history: Sequence[Operation] = (),
-    most_rows: int = 90,
+    max_rows: int = 90,
 ) -> list[str]:
     """Return the lines of a sequence diagram.
 
@@ -135,114 +137,119 @@ def diagram(
         max_rows: The approximate maximum number of rows.
     """
     drawing = _Drawing(servers)
-    rows = drawing.rows([event for event in events if _matters(event)])
+    rows = drawing.rows([event for event in events if _is_shown(event)])
     rows += [row for operation in history for row in _operation_rows(operation)]
     rows.sort(key=lambda row: (row.time, row.order))
-    return [drawing.head(), *(row.text for row in _shortened(rows, most_rows))]
+    return [drawing.head(), *(row.text for row in _shortened(rows, max_rows))]
 
 
-def _matters(event: Event) -> bool:
+def _is_shown(event: TraceEvent) -> bool:
     message = event.message
     if message is None:
-        return not (event.kind == "note" and event.words.startswith(("commit", "failure")))
-    return not message.is_idle or message.words.startswith("no ")
+        return not (event.kind == "note" and event.summary.startswith(("commit", "failure")))
+    return not message.is_idle or message.summary.startswith("no ")
 
 
-def _shortened(rows: list[_Row], most: int) -> list[_Row]:
-    if len(rows) <= most:
+def _shortened(rows: list[_Row], max_rows: int) -> list[_Row]:
+    if len(rows) <= max_rows:
         return rows
-    end = rows[-(most * 2 // 3) :]
+    end = rows[-(max_rows * 2 // 3) :]
     before = rows[: len(rows) - len(end)]
-    turns = [row for row in before if row.is_turn][-(most // 3) :]
-    gap = f"{'':{_TIME}}... {len(before) - len(turns)} lines omitted; only key events are shown above ..."
+    turns = [row for row in before if row.is_key_event][-(max_rows // 3) :]
+    gap = (
+        f"{'':{_TIME_WIDTH}}... {len(before) - len(turns)} lines omitted; only key events are shown above ..."
+    )
     return [*turns, _Row(0.0, 0.0, gap, False), *end]
 
 
 class _Drawing:
     def __init__(self, servers: Sequence[str]) -> None:
         self._servers = list(servers)
-        width = (_LINE - _TIME) // max(len(self._servers), 1)
-        self._width = min(max(width, _NARROWEST), _WIDEST)
+        width = (_LINE_WIDTH - _TIME_WIDTH) // max(len(self._servers), 1)
+        self._width = min(max(width, _MIN_COLUMN_WIDTH), _MAX_COLUMN_WIDTH)
 
     def head(self) -> str:
-        return f"{'time':{_TIME}}" + "".join(f"{server:{self._width}}" for server in self._servers).rstrip()
+        return (
+            f"{'time':{_TIME_WIDTH}}"
+            + "".join(f"{server:{self._width}}" for server in self._servers).rstrip()
+        )
 
-    def rows(self, events: Sequence[Event]) -> list[_Row]:
+    def rows(self, events: Sequence[TraceEvent]) -> list[_Row]:
         drawn: list[_Row] = []
-        busy = self._busy_places(events)
+        busy = self._activity_by_server(events)
         for event in events:
             message = event.message
             if message is None:
-                drawn.append(self._happening(event))
+                drawn.append(self._event_row(event))
             elif event.kind == "sent":
                 drawn += self._sending(event, message, busy)
             else:
                 drawn.append(self._arrival(event, message, busy))
         return drawn
 
-    def _busy_places(self, events: Sequence[Event]) -> dict[str, list[int]]:
+    def _activity_by_server(self, events: Sequence[TraceEvent]) -> dict[str, list[int]]:
         """Return, for each server, the numbers of its displayed events other than sends."""
         busy: dict[str, list[int]] = {server: [] for server in self._servers}
         for event in events:
             if event.kind != "sent" and event.server:
-                busy[event.server].append(event.place)
+                busy[event.server].append(event.number)
         return busy
 
-    def _is_direct(self, message: Message, busy: dict[str, list[int]]) -> bool:
+    def _is_direct(self, message: TracedMessage, busy: dict[str, list[int]]) -> bool:
         """Return whether one arrow can show both send and arrival, because the sender does nothing in
         between.
         """
         sent, arrived = message.sent[1], message.arrived[0][1]
         return not any(sent < place < arrived for place in busy[message.src])
 
-    def _sending(self, event: Event, message: Message, busy: dict[str, list[int]]) -> list[_Row]:
+    def _sending(self, event: TraceEvent, message: TracedMessage, busy: dict[str, list[int]]) -> list[_Row]:
         if not message.arrived:
-            return [self._row(event, self._arrow(message, message.words, lost=True))]
+            return [self._row(event, self._arrow(message, message.summary, lost=True))]
         if self._is_direct(message, busy):
             return []  # the arrow is drawn at the arrival
-        words = f"o m{message.number} to {message.dst}: {message.words}"
-        return [self._row(event, self._beside(message.src, words))]
+        words = f"o m{message.number} to {message.dst}: {message.summary}"
+        return [self._row(event, self._in_column(message.src, words))]
 
-    def _arrival(self, event: Event, message: Message, busy: dict[str, list[int]]) -> _Row:
-        words = message.words
-        if event.place != message.arrived[0][1]:
+    def _arrival(self, event: TraceEvent, message: TracedMessage, busy: dict[str, list[int]]) -> _Row:
+        words = message.summary
+        if event.number != message.arrived[0][1]:
             words = f"duplicate m{message.number} {words}"
         elif not self._is_direct(message, busy):
             words = f"m{message.number} {words}"
         return self._row(event, self._arrow(message, words))
 
-    def _happening(self, event: Event) -> _Row:
-        is_turn = event.kind in ("role", "fault", "note", "failure")
+    def _event_row(self, event: TraceEvent) -> _Row:
+        is_key_event = event.kind in ("role", "fault", "note", "failure")
         if not event.server:
             mark = "!!" if event.kind == "failure" else "=="
-            first = event.words.split("\\n")[0].split("\n")[0]
-            return self._row(event, f"{mark} {first} {mark}"[: _LINE - _TIME], is_turn)
+            first = event.summary.split("\\n")[0].split("\n")[0]
+            return self._row(event, f"{mark} {first} {mark}"[: _LINE_WIDTH - _TIME_WIDTH], is_key_event)
         words = {
-            "role": f"* is {event.words}",
-            "write": f"[{event.words}]",
-            "commit": f": {event.words}",
-        }.get(event.kind, f"== {event.words} ==")
-        return self._row(event, self._beside(event.server, words), is_turn)
+            "role": f"* is {event.summary}",
+            "write": f"[{event.summary}]",
+            "commit": f": {event.summary}",
+        }.get(event.kind, f"== {event.summary} ==")
+        return self._row(event, self._in_column(event.server, words), is_key_event)
 
-    def _row(self, event: Event, text: str, is_turn: bool = False) -> _Row:
-        return _Row(event.time, event.place, f"{event.time:<{_TIME}.6f}{text}".rstrip(), is_turn)
+    def _row(self, event: TraceEvent, text: str, is_key_event: bool = False) -> _Row:
+        return _Row(event.time, event.number, f"{event.time:<{_TIME_WIDTH}.6f}{text}".rstrip(), is_key_event)
 
     def _column(self, server: str) -> int:
         return self._servers.index(server) * self._width
 
-    def _beside(self, server: str, words: str) -> str:
+    def _in_column(self, server: str, text: str) -> str:
         """Return a row with text in a server's column. Long text overwrites the columns to its right."""
         line = list(self._lifelines())
         column = self._column(server)
-        line[column : column + len(words)] = words[: _LINE - _TIME - column]
+        line[column : column + len(text)] = text[: _LINE_WIDTH - _TIME_WIDTH - column]
         return "".join(line)
 
-    def _arrow(self, message: Message, words: str, lost: bool = False) -> str:
+    def _arrow(self, message: TracedMessage, text: str, lost: bool = False) -> str:
         line = list(self._lifelines())
         src, dst = self._column(message.src), self._column(message.dst)
         left, right = min(src, dst), max(src, dst)
         room = right - left - 5
-        label = words if len(words) <= room else words[: max(room - 2, 0)] + ".."
+        label = text if len(text) <= room else text[: max(room - 2, 0)] + ".."
         body = label.center(right - left - 1, "-")
         line[left + 1 : right] = body
         tip = "x" if lost else ">" if dst > src else "<"
@@ -256,9 +263,9 @@ class _Drawing:
 def _operation_rows(operation: Operation) -> list[_Row]:
     asked = " ".join(str(word) for word in operation.input)
     who = f"{operation.client} {operation.key}"
-    asking = f"{operation.call:<{_TIME}.6f}({who}: {asked})"
+    asking = f"{operation.call:<{_TIME_WIDTH}.6f}({who}: {asked})"
     rows = [_Row(operation.call, 0.0, asking, False)]
     if operation.returned != float("inf"):
-        answer = f"{operation.returned:<{_TIME}.6f}({who}: {asked} -> {operation.output!r})"
+        answer = f"{operation.returned:<{_TIME_WIDTH}.6f}({who}: {asked} -> {operation.output!r})"
         rows.append(_Row(operation.returned, 1e18, answer, False))
     return rows

@@ -17,15 +17,15 @@ from ...errors import ConfigError
 from ...fsm import FSM
 from ..scenario import RunResult, Scenario, run_scenario
 
-_FINEST = 6  # bisect the schedule down to ranges of 2 ** -6 of its length
+_MAX_BISECT_DEPTH = 6  # bisect the schedule down to ranges of 2 ** -6 of its length
 _FOREVER = 10**9  # more decisions than any run makes
-_ROUNDS = 3
-_SHORT = 0.1  # virtual seconds; shorter runs are not worth truncating
+_MAX_ROUNDS = 3
+_MIN_SECONDS = 0.1  # virtual seconds; shorter runs are not worth truncating
 _T = TypeVar("_T")
 
 
 @dataclass
-class Shrunk:
+class ShrinkResult:
     """The result of shrinking.
 
     Attributes:
@@ -41,7 +41,7 @@ class Shrunk:
     is_done: bool
 
 
-class _TimeIsUp(Exception):
+class _TimeLimitReached(Exception):
     pass
 
 
@@ -49,8 +49,8 @@ def shrink(
     scenario: Scenario,
     fsm: Callable[[], FSM] | None = None,
     seconds: float = 300.0,
-    tell: Callable[[str], None] = lambda line: None,
-) -> Shrunk:
+    emit: Callable[[str], None] = lambda line: None,
+) -> ShrinkResult:
     """Search for the smallest scenario that fails in the same way as ``scenario``.
 
     Args:
@@ -60,7 +60,7 @@ def shrink(
     Raises:
         ConfigError: If the scenario does not fail.
     """
-    return _Shrinker(scenario, fsm, seconds, tell).run()
+    return _Shrinker(scenario, fsm, seconds, emit).run()
 
 
 class _Shrinker:
@@ -69,10 +69,10 @@ class _Shrinker:
         scenario: Scenario,
         fsm: Callable[[], FSM] | None,
         seconds: float,
-        tell: Callable[[str], None],
+        emit: Callable[[str], None],
     ) -> None:
         self._fsm = fsm
-        self._tell = tell
+        self._emit = emit
         self._until = monotonic() + seconds
         self._tries = 1
         self._best = scenario
@@ -81,29 +81,29 @@ class _Shrinker:
         if not self._invariant:
             raise ConfigError(f"seed {scenario.seed} passes, so there is nothing to shrink")
 
-    def run(self) -> Shrunk:
-        self._tell(f"fails with {self._invariant!r}: {size_words(self._best, self._result)}")
+    def run(self) -> ShrinkResult:
+        self._emit(f"fails with {self._invariant!r}: {format_size(self._best, self._result)}")
         is_done = False
         try:
-            for _ in range(_ROUNDS):
+            for _ in range(_MAX_ROUNDS):
                 before = self._best
                 for part in (
                     self._cut_tail,
                     self._drop_kinds,
                     self._drop_servers,
-                    self._drop_strikes,
+                    self._drop_injections,
                     self._drop_clients,
                     self._drop_operations,
                     self._drop_settings,
-                    self._calm_schedule,
+                    self._drop_switches,
                 ):
                     part()
                 if self._best == before:
                     break
             is_done = True
-        except _TimeIsUp:
-            self._tell("time limit reached")
-        return Shrunk(self._best, self._result, self._tries, is_done)
+        except _TimeLimitReached:
+            self._emit("time limit reached")
+        return ShrinkResult(self._best, self._result, self._tries, is_done)
 
     # -- reductions ------------------------------------------------------------------------------
 
@@ -113,7 +113,7 @@ class _Shrinker:
             self._try("duration", seconds=ends + 0.001)
             return
         whole = self._best.seconds
-        if whole < _SHORT:
+        if whole < _MIN_SECONDS:
             return
         for share in (0.1, 0.2, 0.35, 0.5, 0.7, 0.85):
             if self._try("duration", seconds=whole * share):
@@ -126,7 +126,7 @@ class _Shrinker:
         faults = self._best.faults
         self._minimize(range(len(faults)), without_others)
 
-    def _drop_strikes(self) -> None:
+    def _drop_injections(self) -> None:
         faults = self._best.faults
 
         def only(kept: Sequence[tuple[int, int]]) -> bool:
@@ -136,7 +136,7 @@ class _Shrinker:
             )
 
         struck = list(self._result.strikes)
-        if struck and self._try_equal("injections that occurred", only, struck):
+        if struck and self._pin_items("injections that occurred", only, struck):
             self._minimize(struck, only)
             self._drop_kinds()  # drop the kinds that have no injections left
 
@@ -169,7 +169,7 @@ class _Shrinker:
             for operation in range(1, last + 1)
             if spec.only is None or operation in spec.only
         ]
-        if begun and self._try_equal("operations that were started", only, begun):
+        if begun and self._pin_items("operations that were started", only, begun):
             self._minimize(begun, only)
 
     def _drop_servers(self) -> None:
@@ -186,23 +186,23 @@ class _Shrinker:
             for name in list(self._best.config):
                 self._try("settings", config={n: v for n, v in self._best.config.items() if n != name})
 
-    def _calm_schedule(self) -> None:
+    def _drop_switches(self) -> None:
         if self._best.calm:
             return
         if self._try("thread switches", calm=((0, _FOREVER),)):
             return
         decisions = 2 * self._result.steps
-        self._calm(0, decisions // 2, 1)
-        self._calm(decisions // 2, _FOREVER, 1, decisions)
+        self._drop_switches_in(0, decisions // 2, 1)
+        self._drop_switches_in(decisions // 2, _FOREVER, 1, decisions)
 
-    def _calm(self, first: int, end: int, depth: int, until: int | None = None) -> None:
-        stretches = _joined([*self._best.calm, (first, end)])
-        if self._try("thread switches", calm=stretches) or depth >= _FINEST:
+    def _drop_switches_in(self, first: int, end: int, depth: int, until: int | None = None) -> None:
+        stretches = _merge_ranges([*self._best.calm, (first, end)])
+        if self._try("thread switches", calm=stretches) or depth >= _MAX_BISECT_DEPTH:
             return
         middle = (first + (end if until is None else until)) // 2
         if first < middle < end:
-            self._calm(first, middle, depth + 1)
-            self._calm(middle, end, depth + 1, until)
+            self._drop_switches_in(first, middle, depth + 1)
+            self._drop_switches_in(middle, end, depth + 1, until)
 
     # -- helpers ---------------------------------------------------------------------------------
 
@@ -224,11 +224,11 @@ class _Shrinker:
                     return
                 parts = min(2 * parts, len(left))
 
-    def _try_equal(self, what: str, only: Callable[[Sequence[_T]], bool], items: Sequence[_T]) -> bool:
+    def _pin_items(self, what: str, only: Callable[[Sequence[_T]], bool], items: Sequence[_T]) -> bool:
         """Restrict the scenario to the items that occurred, and return whether it still fails the same way."""
         if only(items):
             return True
-        self._tell(f"restricting the run to the {what} changes the failure; not reducing them")
+        self._emit(f"restricting the run to the {what} changes the failure; not reducing them")
         return False
 
     def _try(self, what: str, **changes: object) -> bool:
@@ -240,17 +240,17 @@ class _Shrinker:
         if candidate == self._best:
             return False
         if monotonic() >= self._until:
-            raise _TimeIsUp
+            raise _TimeLimitReached
         self._tries += 1
         result = run_scenario(candidate, self._fsm)
         if result.invariant != self._invariant:
             return False
         self._best, self._result = candidate, result
-        self._tell(f"{self._tries:5} runs, reduced {what}: {size_words(candidate, result)}")
+        self._emit(f"{self._tries:5} runs, reduced {what}: {format_size(candidate, result)}")
         return True
 
 
-def _joined(stretches: Sequence[tuple[int, int]]) -> tuple[tuple[int, int], ...]:
+def _merge_ranges(stretches: Sequence[tuple[int, int]]) -> tuple[tuple[int, int], ...]:
     joined: list[tuple[int, int]] = []
     for first, end in sorted(stretches):
         if joined and joined[-1][1] >= first:
@@ -260,7 +260,7 @@ def _joined(stretches: Sequence[tuple[int, int]]) -> tuple[tuple[int, int], ...]
     return tuple(joined)
 
 
-def size_of(scenario: Scenario, result: RunResult) -> dict[str, float]:
+def measure_size(scenario: Scenario, result: RunResult) -> dict[str, float]:
     """Return a scenario's size in each dimension that shrinking can reduce."""
     strikes = len(result.strikes)
     operations = sum(
@@ -277,6 +277,6 @@ def size_of(scenario: Scenario, result: RunResult) -> dict[str, float]:
     }
 
 
-def size_words(scenario: Scenario, result: RunResult) -> str:
+def format_size(scenario: Scenario, result: RunResult) -> str:
     """Return a one-line summary of a scenario's size."""
-    return ", ".join(f"{number:g} {what}" for what, number in size_of(scenario, result).items())
+    return ", ".join(f"{number:g} {what}" for what, number in measure_size(scenario, result).items())

@@ -19,11 +19,11 @@ from time import perf_counter, process_time
 from typing import Any
 
 from ..scenario import Scenario, run_scenario
-from .options import Options
+from .options import ScenarioOptions
 
 
 @dataclass(frozen=True)
-class Report:
+class SeedReport:
     """The result of running one seed.
 
     Attributes:
@@ -42,7 +42,7 @@ class Report:
     operations: int = 0
     coverage: dict[str, int] | None = None
     failure: str = ""
-    story: str = ""
+    details: str = ""
     scenario: str = ""
 
 
@@ -51,7 +51,7 @@ def usable_cpus() -> int:
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
-class Worker:
+class WorkerProcess:
     """A handle to a worker process.
 
     Attributes:
@@ -60,10 +60,10 @@ class Worker:
         is_rerun: Whether the seed is running a second time, to check determinism.
     """
 
-    def __init__(self, number: int, options: Options, hang_after: float) -> None:
+    def __init__(self, number: int, options: ScenarioOptions, hang_after: float) -> None:
         self.number = number
         self.seed: int | None = None
-        self.again = False
+        self.is_rerun = False
         self._options = options
         self._hang_after = hang_after
         # A fork would copy this process's idle simulation workers and their locks, but not their threads.
@@ -75,36 +75,38 @@ class Worker:
         self._process.start()
         theirs.close()
 
-    def run(self, seed: int, again: bool = False) -> None:
+    def run(self, seed: int, is_rerun: bool = False) -> None:
         """Start running ``seed``."""
-        self.seed, self.again = seed, again
+        self.seed, self.is_rerun = seed, is_rerun
         self.connection.send(seed)
 
-    def report(self) -> Report:
+    def report(self) -> SeedReport:
         """Wait for the current seed's report. If the process has died, return a report of that failure."""
         seed, self.seed = self.seed, None
         assert seed is not None
         try:
-            report: Report = self.connection.recv()
+            report: SeedReport = self.connection.recv()
         except (EOFError, OSError):
             self._process.join(10)
             what = (
                 f"the worker process died with exit code {self._process.exitcode} (if it hung, see its "
                 "stack traces above)"
             )
-            return Report(seed, failure=what, story=what, scenario=self._options.scenario(seed).to_json())
+            return SeedReport(
+                seed, failure=what, details=what, scenario=self._options.scenario(seed).to_json()
+            )
         return report
 
     @property
     def is_alive(self) -> bool:
         return self._process.is_alive()
 
-    def renewed(self) -> Worker:
+    def respawn(self) -> WorkerProcess:
         """Kill this worker and return a replacement."""
-        self.end()
-        return Worker(self.number, self._options, self._hang_after)
+        self.kill()
+        return WorkerProcess(self.number, self._options, self._hang_after)
 
-    def end(self) -> None:
+    def kill(self) -> None:
         """Kill the process and release its resources."""
         self.connection.close()
         self._process.kill()
@@ -112,7 +114,7 @@ class Worker:
         self._process.close()
 
 
-def _work(connection: Connection[Any, Any], number: int, options: Options, hang_after: float) -> None:
+def _work(connection: Connection[Any, Any], number: int, options: ScenarioOptions, hang_after: float) -> None:
     # Ctrl-C reaches the entire process group. The parent is responsible for stopping this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -139,12 +141,12 @@ def _work(connection: Connection[Any, Any], number: int, options: Options, hang_
             return
 
 
-def run_seed(scenario: Scenario) -> Report:
+def run_seed(scenario: Scenario) -> SeedReport:
     """Run a scenario and return its report."""
     began, cpu_began = perf_counter(), process_time()
     result = run_scenario(scenario)
     failure = result.failure
-    return Report(
+    return SeedReport(
         seed=scenario.seed,
         digest=result.digest,
         steps=result.steps,
@@ -154,7 +156,7 @@ def run_seed(scenario: Scenario) -> Report:
         operations=result.operations,
         coverage=result.coverage,
         failure="" if failure is None else describe(failure),
-        story="" if failure is None else "".join(traceback.format_exception(failure)),
+        details="" if failure is None else "".join(traceback.format_exception(failure)),
         scenario="" if failure is None else scenario.to_json(),
     )
 

@@ -12,19 +12,19 @@ from ...log import Log, LogType
 from .policies import Policy
 
 
-def check_seconds(what: str, seconds: Any, *, most: float = 1e9) -> None:
+def check_seconds(name: str, seconds: Any, *, maximum: float = 1e9) -> None:
     """Raise ConfigError unless ``seconds`` is a number between 0 and ``maximum``."""
-    if type(seconds) in (float, int) and 0 <= seconds <= most:
+    if type(seconds) in (float, int) and 0 <= seconds <= maximum:
         return  # Fast path: every time slice of a run calls this function.
     is_number = isinstance(seconds, int | float) and not isinstance(seconds, bool)
-    if not is_number or isnan(seconds) or not 0 <= seconds <= most:
-        raise ConfigError(f"{what} must be between 0 and {most:g} seconds, got {seconds!r}")
+    if not is_number or isnan(seconds) or not 0 <= seconds <= maximum:
+        raise ConfigError(f"{name} must be between 0 and {maximum:g} seconds, got {seconds!r}")
 
 
-def check_count(what: str, number: Any, example: int) -> None:
+def check_count(name: str, number: Any, example: int) -> None:
     """Raise ConfigError unless ``number`` is a positive integer."""
     if isinstance(number, bool) or not isinstance(number, int) or number < 1:
-        raise ConfigError(f"{what} must be a positive integer such as {example}, got {number!r}")
+        raise ConfigError(f"{name} must be a positive integer such as {example}, got {number!r}")
 
 
 def check_rate(rate: Any) -> None:
@@ -34,17 +34,17 @@ def check_rate(rate: Any) -> None:
         raise ConfigError(f"rate must be a positive number of operations per second, got {rate!r}")
 
 
-def check_probability(what: str, probability: Any) -> None:
+def check_probability(name: str, probability: Any) -> None:
     """Raise ConfigError unless ``probability`` is a number between 0 and 1."""
     is_number = isinstance(probability, int | float) and not isinstance(probability, bool)
     if not is_number or not 0 <= probability <= 1:
-        raise ConfigError(f"{what} must be a probability between 0 and 1, got {probability!r}")
+        raise ConfigError(f"{name} must be a probability between 0 and 1, got {probability!r}")
 
 
-def check_callable(what: str, function: Any, returns: str) -> None:
+def check_callable(name: str, function: Any, returns: str) -> None:
     """Raise ConfigError unless ``function`` is callable."""
     if not callable(function):
-        raise ConfigError(f"{what} must be a function that returns {returns}, got {function!r}")
+        raise ConfigError(f"{name} must be a function that returns {returns}, got {function!r}")
 
 
 def check_command(command: Any) -> None:

@@ -30,35 +30,35 @@ from types import FrameType
 from typing import Any, Protocol
 
 
-class Simulated(Protocol):
+class GuardedTask(Protocol):
     """The task that runs on a simulated thread, as seen by the guards."""
 
     @property
     def killed(self) -> bool:
         """Whether the task's server has crashed."""
 
-    def refuse(self, why: str) -> None:
+    def reject(self, message: str) -> None:
         """Raise an error with the given message, unless the task has been killed."""
 
 
-_TIME = (
+_TIME_ADVICE = (
     "real time differs between runs. In a state machine, take the time from the command or from "
     "log.appended_at; elsewhere, use Runtime.now()"
 )
-_WAITING = (
+_BLOCKING_ADVICE = (
     "this call blocks the entire simulation. Wait on a Runtime signal or inbox instead; to simulate "
     "slowness, use the SlowFsm and SlowDisk faults"
 )
-_THREADS = (
+_THREADS_ADVICE = (
     "the scheduler cannot control real threads, locks or queues. Create them with the Runtime (spawn, "
     "lock, signal, inbox); a state machine is called by a single thread and does not need them"
 )
-_CHANCE = (
+_RANDOM_ADVICE = (
     "unseeded random numbers differ between runs. In a state machine, take them from the command or from a "
     "random.Random seeded from the command; elsewhere, use Runtime.random()"
 )
 
-_HELPERS = (
+_WRAPPER_MODULES = (
     "threading",
     "queue",
     "random",
@@ -71,22 +71,22 @@ _HELPERS = (
 )
 """Standard library modules that act on behalf of their caller. A guarded call is attributed to that caller."""
 
-_simulated: dict[int, Simulated] = {}
+_task_by_thread: dict[int, GuardedTask] = {}
 
 
-def watch_thread(task: Simulated) -> None:
+def register_thread(task: GuardedTask) -> None:
     """Register the current thread as running ``task``, so that the guards apply to it."""
-    _simulated[get_ident()] = task
+    _task_by_thread[get_ident()] = task
 
 
-def unwatch_thread() -> None:
+def unregister_thread() -> None:
     """Stop applying the guards to the current thread."""
-    _simulated.pop(get_ident(), None)
+    _task_by_thread.pop(get_ident(), None)
 
 
-def simulated() -> Simulated | None:
+def current_task() -> GuardedTask | None:
     """Return the task that the current thread runs, or None outside a simulation."""
-    return _simulated.get(get_ident())
+    return _task_by_thread.get(get_ident())
 
 
 def _without_argument(arguments: tuple[Any, ...]) -> bool:
@@ -103,9 +103,9 @@ def _guard(name: str, original: Any, why: str, when: Callable[[tuple[Any, ...]],
 
     @wraps(original)
     def guard(*args: Any, **kwargs: Any) -> Any:
-        task = _simulated.get(get_ident())
+        task = _task_by_thread.get(get_ident())
         if task is not None and (when is None or when(args)):
-            _judge(name, why, task, sys._getframe(1))
+            _check_call(name, why, task, sys._getframe(1))
         return original(*args, **kwargs)
 
     return guard
@@ -118,9 +118,9 @@ class _GuardedType:
         self._name, self._original, self._why = name, original, why
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        task = _simulated.get(get_ident())
+        task = _task_by_thread.get(get_ident())
         if task is not None:
-            _judge(self._name, self._why, task, sys._getframe(1))
+            _check_call(self._name, self._why, task, sys._getframe(1))
         return self._original(*args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:
@@ -142,34 +142,34 @@ class _GuardedType:
         return other | self._original
 
 
-def _judge(name: str, why: str, task: Simulated, caller: FrameType | None) -> None:
-    while caller is not None and _module_of(caller).partition(".")[0] in _HELPERS:
+def _check_call(name: str, why: str, task: GuardedTask, caller: FrameType | None) -> None:
+    while caller is not None and _module_name(caller).partition(".")[0] in _WRAPPER_MODULES:
         caller = caller.f_back
-    if caller is None or _is_innocent(caller):
+    if caller is None or _is_exempt(caller):
         return
     code = caller.f_code
     place = f"{code.co_filename}:{caller.f_lineno} in {code.co_name}"
-    task.refuse(f"{name}() was called inside a simulation, at {place}: {why}")
+    task.reject(f"{name}() was called inside a simulation, at {place}: {why}")
 
 
-def _is_innocent(caller: FrameType) -> bool:
-    module = _module_of(caller)
+def _is_exempt(caller: FrameType) -> bool:
+    module = _module_name(caller)
     if module.startswith("pyraft.testing.") or module.partition(".")[0] in sys.stdlib_module_names:
         return True
     above: FrameType | None = caller
     while above is not None:
-        root = _module_of(above).partition(".")[0]
+        root = _module_name(above).partition(".")[0]
         if root == "logging" or above.f_code.co_filename.startswith("<frozen importlib"):
             return True
         above = above.f_back
     return False
 
 
-def _module_of(frame: FrameType) -> str:
+def _module_name(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__", ""))
 
 
-def _named(owner: Any, names: Iterable[str], why: str, when: Any = None) -> Iterator[_Patch]:
+def _make_patches(owner: Any, names: Iterable[str], why: str, when: Any = None) -> Iterator[_Patch]:
     prefix = owner.__name__ if not isinstance(owner, type) else f"{owner.__module__}.{owner.__name__}"
     for name in names:
         if hasattr(owner, name):
@@ -180,66 +180,66 @@ def _named(owner: Any, names: Iterable[str], why: str, when: Any = None) -> Iter
 _Patch = tuple[Any, str, Any, Any]
 """The owner, the attribute name, the original value, and the guard that replaces it."""
 
-_OF_THE_SHARED_GENERATOR = [
+_GLOBAL_RANDOM_FUNCTIONS = [
     name
     for name in random.__all__
     if isinstance(getattr(getattr(random, name), "__self__", None), random.Random)
 ]
 _PATCHES: list[_Patch] = [
-    *_named(time, ["time", "time_ns", "monotonic", "monotonic_ns"], _TIME),
-    *_named(time, ["localtime", "gmtime", "ctime"], _TIME, _without_argument),
-    *_named(time, ["sleep"], _WAITING),
-    *_named(_thread, ["start_new_thread", "allocate_lock"], _THREADS),
-    *_named(threading, ["Lock", "RLock"], _THREADS),
-    *_named(threading.Thread, ["start", "join"], _THREADS),
-    *_named(threading.Condition, ["wait"], _WAITING),
-    *_named(threading.Event, ["wait"], _WAITING),
-    *_named(queue, ["SimpleQueue"], _THREADS),
-    *_named(queue.Queue, ["get", "put"], _THREADS),
-    *_named(random, [*_OF_THE_SHARED_GENERATOR, "_urandom"], _CHANCE),
-    *_named(random.Random, ["seed"], _CHANCE, _without_seed),
-    *_named(os, ["urandom", "getrandom"], _CHANCE),
-    *_named(uuid, ["uuid1", "uuid4"], _CHANCE),
+    *_make_patches(time, ["time", "time_ns", "monotonic", "monotonic_ns"], _TIME_ADVICE),
+    *_make_patches(time, ["localtime", "gmtime", "ctime"], _TIME_ADVICE, _without_argument),
+    *_make_patches(time, ["sleep"], _BLOCKING_ADVICE),
+    *_make_patches(_thread, ["start_new_thread", "allocate_lock"], _THREADS_ADVICE),
+    *_make_patches(threading, ["Lock", "RLock"], _THREADS_ADVICE),
+    *_make_patches(threading.Thread, ["start", "join"], _THREADS_ADVICE),
+    *_make_patches(threading.Condition, ["wait"], _BLOCKING_ADVICE),
+    *_make_patches(threading.Event, ["wait"], _BLOCKING_ADVICE),
+    *_make_patches(queue, ["SimpleQueue"], _THREADS_ADVICE),
+    *_make_patches(queue.Queue, ["get", "put"], _THREADS_ADVICE),
+    *_make_patches(random, [*_GLOBAL_RANDOM_FUNCTIONS, "_urandom"], _RANDOM_ADVICE),
+    *_make_patches(random.Random, ["seed"], _RANDOM_ADVICE, _without_seed),
+    *_make_patches(os, ["urandom", "getrandom"], _RANDOM_ADVICE),
+    *_make_patches(uuid, ["uuid1", "uuid4"], _RANDOM_ADVICE),
 ]
-_GUARD_OF = {id(original): guard for owner, _, original, guard in _PATCHES if not isinstance(owner, type)}
+_GUARD_BY_ID = {id(original): guard for owner, _, original, guard in _PATCHES if not isinstance(owner, type)}
 
 _lock = _thread.allocate_lock()
 _simulations = 0
 
 
-def bound_early(modules: Iterable[str]) -> list[_Patch]:
+def find_imported_names(modules: Iterable[str]) -> list[_Patch]:
     """Return patches for the names in ``modules`` that ``from ... import`` bound to a guarded function."""
     return [
-        (module, name, value, _GUARD_OF[id(value)])
+        (module, name, value, _GUARD_BY_ID[id(value)])
         for module in map(sys.modules.get, modules)
-        if module is not None and not _is_of_python(module.__name__)
+        if module is not None and not _is_stdlib_or_pyraft(module.__name__)
         for name, value in list(vars(module).items())
-        if id(value) in _GUARD_OF
+        if id(value) in _GUARD_BY_ID
     ]
 
 
-def _is_of_python(module: str) -> bool:
+def _is_stdlib_or_pyraft(module: str) -> bool:
     return module.startswith("pyraft.") or module.partition(".")[0] in sys.stdlib_module_names
 
 
-def set_up_guards(early: Iterable[_Patch]) -> None:
+def install_guards(early: Iterable[_Patch]) -> None:
     """Install the guards. Each call must be paired with a call to ``remove_guards``."""
     global _simulations
     with _lock:
         _simulations += 1
         if _simulations == 1:
-            _put_guards(_PATCHES)
-        _put_guards(early)
+            _apply_patches(_PATCHES)
+        _apply_patches(early)
 
 
-def take_down_guards(early: Iterable[_Patch]) -> None:
+def remove_guards(early: Iterable[_Patch]) -> None:
     """Undo one call to ``install_guards``."""
     global _simulations
     with _lock:
         _simulations -= 1
         if not _simulations:
-            _take_guards(_PATCHES)
-        _take_guards(early)
+            _revert_patches(_PATCHES)
+        _revert_patches(early)
 
 
 @contextmanager
@@ -249,20 +249,20 @@ def guarded() -> Iterator[None]:
     Installed guards cost real threads almost nothing, whereas installing and removing them repeatedly is
     slow.
     """
-    set_up_guards(())
+    install_guards(())
     try:
         yield
     finally:
-        take_down_guards(())
+        remove_guards(())
 
 
-def _put_guards(patches: Iterable[_Patch]) -> None:
+def _apply_patches(patches: Iterable[_Patch]) -> None:
     for owner, name, original, guard in patches:
         if getattr(owner, name, None) is original:  # Leave the attribute alone if other code has patched it.
             setattr(owner, name, guard)
 
 
-def _take_guards(patches: Iterable[_Patch]) -> None:
+def _revert_patches(patches: Iterable[_Patch]) -> None:
     for owner, name, original, guard in patches:
         if getattr(owner, name, None) is guard:
             setattr(owner, name, original)

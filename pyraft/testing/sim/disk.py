@@ -24,7 +24,7 @@ from ...log import Log, LogType, decode_log
 from ...snapshots.base import SnapshotMeta
 from .scheduler import Scheduler
 
-_SLOW_BEGINNING = 0.05  # virtual seconds
+_MAX_SNAPSHOT_CREATE_DELAY = 0.05  # virtual seconds
 _RECORD = struct.Struct(">QI")  # index, checksum of the entry's bytes
 _DISK_BYTES = 10**12
 
@@ -56,7 +56,7 @@ class StoredSnapshot:
     is_damaged: bool = False
 
     @property
-    def age(self) -> tuple[int, int, int]:
+    def sort_key(self) -> tuple[int, int, int]:
         """A sort key that is larger for newer snapshots."""
         number = int(self.meta.id.rpartition("-")[2])  # compared numerically: 10 is newer than 9
         return self.meta.term, self.meta.index, number
@@ -124,7 +124,7 @@ class SimDisk:
         self.watchers = list(watchers)
         self.slow_until = 0.0
         self.slow_by = 0.0
-        self.lands = 0.5
+        self.survival_probability = 0.5
         self.is_full = False
         self.is_truncated = False
         self.sync = Sync.FULL
@@ -145,14 +145,14 @@ class SimDisk:
         }
         self.snapshots: list[StoredSnapshot] = []  # newest first
         self.closing: list[StoredSnapshot] = []
-        self.snapshots_begun = 0
+        self.snapshots_created = 0
         self._scheduler = scheduler
         self._random: random.Random = scheduler.random(f"disk:{server}")
         self._entries: dict[int, bytes] = {}
         self._configurations: list[int] = []
         self._first = 0
         self._last = 0
-        self.written_to = 0
+        self.max_index_written = 0
         self._values: dict[bytes, bytes] = {}
 
     # -- stored data -----------------------------------------------------------------------------
@@ -174,7 +174,7 @@ class SimDisk:
         """The number of commits that failed with a full disk or an I/O error."""
         return self.counts["full"] + self.counts["io_errors"]
 
-    def room(self) -> tuple[int, int]:
+    def disk_space(self) -> tuple[int, int]:
         """Return the free and total space in bytes, as ``Runtime.disk_room`` does."""
         return 0 if self.is_full else _DISK_BYTES, _DISK_BYTES
 
@@ -194,12 +194,12 @@ class SimDisk:
             raise LogNotFoundError(index)
         # Disable line preemption, or reading many entries would take longer than the RPC timeouts.
         scheduler = self._scheduler
-        before, scheduler.undisturbed = scheduler.undisturbed, True
+        before, scheduler.preemption_suspended = scheduler.preemption_suspended, True
         try:
-            values = _values_in(record, index)
+            values = _decode_record(record, index)
             log = None if values is None else Log(*values)
         finally:
-            scheduler.undisturbed = before
+            scheduler.preemption_suspended = before
         if log is None:
             raise CorruptStoreError(f"the record of entry {index} on {self.server}'s disk is corrupt")
         return log
@@ -209,15 +209,15 @@ class SimDisk:
     def commit(self, transaction: Transaction) -> None:
         """Apply ``transaction`` immediately. It is durable unless ``sync`` is weaker than ``FULL``."""
         scheduler = self._scheduler
-        before, scheduler.undisturbed = scheduler.undisturbed, True
+        before, scheduler.preemption_suspended = scheduler.preemption_suspended, True
         if self.sync is not Sync.FULL:
-            self._synced(0 if self.sync is Sync.NO_META else int(self._random.expovariate(0.2)))
+            self._mark_synced(0 if self.sync is Sync.NO_META else int(self._random.expovariate(0.2)))
             self._unsynced.append((transaction, self._content()))
         self._apply(transaction)
-        scheduler.undisturbed = before
+        scheduler.preemption_suspended = before
         self.counts["commits"] += 1
         if self.sync is Sync.FULL:
-            self._tell(transaction)
+            self._notify_watchers(transaction)
 
     def lose_power(self) -> None:
         """Simulate a power loss: crash, and in most cases also discard the unsynced commits."""
@@ -226,7 +226,7 @@ class SimDisk:
             self.counts["undone"] += len(self._unsynced)
             self._restore(self._unsynced[0][1])
             self._unsynced.clear()
-        self._synced(0)
+        self._mark_synced(0)
 
     def crash(self) -> None:
         """Simulate a crash, deciding at random whether each in-flight write survives."""
@@ -235,7 +235,7 @@ class SimDisk:
         transaction, self.in_flight = self.in_flight, None
         if transaction is None:
             return
-        if self._random.random() < self.lands:
+        if self._random.random() < self.survival_probability:
             self.counts["landed"] += 1
             self.commit(transaction)
         else:
@@ -243,26 +243,28 @@ class SimDisk:
 
     # -- snapshots -------------------------------------------------------------------------------
 
-    def beginning_takes(self) -> float:
+    def draw_snapshot_create_time(self) -> float:
         """Draw the time it takes to create a snapshot file.
 
         It is occasionally long enough for the state machine to apply more entries in the meantime.
         """
-        return self._random.random() * _SLOW_BEGINNING if self._random.random() < 0.25 else 0.0
+        return self._random.random() * _MAX_SNAPSHOT_CREATE_DELAY if self._random.random() < 0.25 else 0.0
 
     def keep_snapshot(self, stored: StoredSnapshot, retain: int = 2) -> None:
         """Make ``stored`` durable immediately, and delete all but the newest ``retain`` snapshots."""
-        self.snapshots = sorted([*self.snapshots, stored], key=lambda kept: kept.age, reverse=True)[:retain]
+        self.snapshots = sorted([*self.snapshots, stored], key=lambda kept: kept.sort_key, reverse=True)[
+            :retain
+        ]
         for watcher in self.watchers:
             watcher.snapshot_kept(self.server, stored)
 
     def settle_snapshot(self, stored: StoredSnapshot) -> None:
         """Decide at random whether a snapshot whose close was interrupted is stored completely or not at all."""
         self.closing.remove(stored)
-        if self._random.random() < self.lands:
+        if self._random.random() < self.survival_probability:
             self.keep_snapshot(stored)
 
-    def damage_snapshot(self) -> str:
+    def corrupt_snapshot(self) -> str:
         """Corrupt the newest snapshot and return its ID, or "" if there is no snapshot."""
         if not self.snapshots:
             return ""
@@ -282,7 +284,7 @@ class SimDisk:
         for watcher in self.watchers:
             watcher.disk_wiped(self.server)
 
-    def bring(self, logs: Sequence[Log], values: Sequence[tuple[bytes, bytes]]) -> None:
+    def replace_with(self, logs: Sequence[Log], values: Sequence[tuple[bytes, bytes]]) -> None:
         """Replace the disk with one that contains ``logs`` and ``values``. Watchers see only the wipe."""
         self.wipe()
         watchers, self.watchers = self.watchers, []
@@ -298,7 +300,7 @@ class SimDisk:
         if not self._entries:
             return 0
         if index is None:
-            index = self._any_index()
+            index = self._random_index()
         record = bytearray(self._entries[index])
         record[int(self._random.random() * len(record))] ^= 1 << int(self._random.random() * 8)
         self._entries[index] = bytes(record)
@@ -313,7 +315,7 @@ class SimDisk:
         """
         if len(self._entries) < 2:
             return 0
-        index = self._any_index() if index is None else index
+        index = self._random_index() if index is None else index
         other = index - 1 if index > self._first else index + 1
         self._entries[index] = self._entries[other]
         self.counts["misdirected"] += 1
@@ -327,12 +329,12 @@ class SimDisk:
         """
         if not self._entries:
             return 0
-        index = self._any_index() if index is None else index
+        index = self._random_index() if index is None else index
         self._entries[index] = bytes(len(self._entries[index]))
         self.counts["lost_writes"] += 1
         return index
 
-    def commit_takes(self) -> float:
+    def draw_commit_time(self) -> float:
         """Draw the duration of the next commit."""
         rng, conditions = self._random, self.conditions
         seconds = rng.expovariate(1.0) * conditions.commit_time
@@ -343,23 +345,23 @@ class SimDisk:
             seconds += self.slow_by
         return seconds
 
-    def return_takes(self) -> float:
+    def draw_return_delay(self) -> float:
         """Draw the delay between a commit becoming durable and the call returning."""
         return self._random.expovariate(1.0) * self.conditions.late_return
 
-    def draws(self, probability: float) -> bool:
+    def happens_with(self, probability: float) -> bool:
         """Return True with the given probability."""
         return probability > 0 and self._random.random() < probability
 
-    def _any_index(self) -> int:
+    def _random_index(self) -> int:
         return self._first + int(self._random.random() * (self._last - self._first + 1))
 
-    def _synced(self, but: int) -> None:
+    def _mark_synced(self, keep: int) -> None:
         """Mark all but the last ``keep`` commits as durable, and report them to the watchers."""
-        while len(self._unsynced) > but:
-            self._tell(self._unsynced.pop(0)[0])
+        while len(self._unsynced) > keep:
+            self._notify_watchers(self._unsynced.pop(0)[0])
 
-    def _tell(self, transaction: Transaction) -> None:
+    def _notify_watchers(self, transaction: Transaction) -> None:
         for watcher in self.watchers:
             watcher.disk_changed(self.server, transaction)
 
@@ -377,7 +379,7 @@ class SimDisk:
             for index in range(first, last + 1):
                 self._entries.pop(index, None)
             self._configurations = [i for i in self._configurations if not first <= i <= last]
-            self._find_ends()
+            self._update_bounds()
         for log in transaction.logs:
             encoded, index = log.encoded, log.index
             self._entries[index] = _RECORD.pack(index, zlib.crc32(encoded, index)) + encoded
@@ -386,11 +388,11 @@ class SimDisk:
             first, last = transaction.logs[0].index, transaction.logs[-1].index
             self._first = min(self._first or first, first)
             self._last = max(self._last, last)
-            self.written_to = max(self.written_to, last)
+            self.max_index_written = max(self.max_index_written, last)
         for key, value in transaction.values:
             self._values[key] = value
 
-    def _find_ends(self) -> None:
+    def _update_bounds(self) -> None:
         """Move the first and last index inward to entries that exist."""
         while self._first <= self._last and self._first not in self._entries:
             self._first += 1
@@ -409,7 +411,7 @@ class SimDisk:
 
 
 @lru_cache(maxsize=4096)
-def _values_in(record: bytes, index: int) -> tuple[int, int, LogType, bytes, bytes, None, bytes] | None:
+def _decode_record(record: bytes, index: int) -> tuple[int, int, LogType, bytes, bytes, None, bytes] | None:
     """Decode a record into the fields of a ``Log``, or return None if its checksum or index is wrong.
 
     The cache holds fields rather than entries so that every read returns a new ``Log``, as a real store does.

@@ -31,8 +31,8 @@ from .tasks import SchedulerView
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_HOME = str(Path(__file__).parents[2]) + os.sep
-_NOT_SIMULATED = tuple(f"{_HOME}{folder}{os.sep}" for folder in ("testing", "store"))
+_PACKAGE_DIR = str(Path(__file__).parents[2]) + os.sep
+_NOT_SIMULATED = tuple(f"{_PACKAGE_DIR}{folder}{os.sep}" for folder in ("testing", "store"))
 """The simulator itself and the built-in state machines are never preempted. Like users' state machines, the
 latter hold real locks that the scheduler cannot see.
 """
@@ -48,11 +48,11 @@ _CACHED = tuple(
 IS_TRACED = sys.version_info < (3, 12)
 """Whether line preemption uses ``sys.settrace``, which also slows down code outside pyraft."""
 
-_DELAYS = 0.03
+_DELAY_PROBABILITY = 0.03
 """The probability that a preempted thread sleeps instead of yielding for a single step."""
-_DELAY = 0.0005  # mean, in virtual seconds: about 500 steps of other threads
+_MEAN_DELAY = 0.0005  # mean, in virtual seconds: about 500 steps of other threads
 
-_QUIET = {
+_NON_PREEMPTIBLE = {
     id(code): code for code in (logging.LoggerAdapter.log.__code__, logging.Logger._log.__code__, *_CACHED)
 }
 """Functions whose calls, including their callees, are never preempted.
@@ -65,10 +65,10 @@ did earlier, which must not affect the schedule either.
 
 def is_production(filename: str) -> bool:
     """Return whether a file belongs to the library code under simulation."""
-    return filename.startswith(_HOME) and not filename.startswith(_NOT_SIMULATED)
+    return filename.startswith(_PACKAGE_DIR) and not filename.startswith(_NOT_SIMULATED)
 
 
-def unseen(call: Callable[P, T]) -> Callable[P, T]:
+def untraced(call: Callable[P, T]) -> Callable[P, T]:
     """Wrap ``call`` so that it runs with tracing disabled, which is faster under ``sys.settrace``.
 
     The function must not execute any line that could be preempted.
@@ -100,23 +100,23 @@ class LinePreemption(ABC):
         self._probability = probability
         self._random = scheduler.random("lines")
         # For each thread, the frame of the call that must not be preempted.
-        self._quiet: dict[int, FrameType] = {}
+        self._protected_frames: dict[int, FrameType] = {}
 
     @abstractmethod
-    def begin(self) -> None:
+    def enable(self) -> None:
         """Enable preemption for the calling thread, which must be running a task."""
 
     @abstractmethod
-    def end(self) -> None:
+    def disable(self) -> None:
         """Disable preemption for the calling thread."""
 
-    def _stand_aside(self) -> None:
+    def _preempt(self) -> None:
         if self._scheduler.current.ident != get_ident():
             return
         closing = sys.exception()
         try:
-            if self._random.random() < _DELAYS:
-                self._scheduler.sleep(self._random.expovariate(1.0) * _DELAY)
+            if self._random.random() < _DELAY_PROBABILITY:
+                self._scheduler.sleep(self._random.expovariate(1.0) * _MEAN_DELAY)
             else:
                 self._scheduler.switch(may_be_traced=False)  # code called by a tracer is not traced
         except BaseException:
@@ -136,25 +136,25 @@ class _TracedLines(LinePreemption):
         self._codes: list[CodeType] = []
         self._trace = self._tracer()
 
-    def begin(self) -> None:
+    def enable(self) -> None:
         sys.settrace(self._trace)
 
-    def end(self) -> None:
+    def disable(self) -> None:
         sys.settrace(None)
-        self._quiet.pop(get_ident(), None)
+        self._protected_frames.pop(get_ident(), None)
 
     def _tracer(self) -> Callable[[FrameType, str, Any], Any]:
         """Build the trace function. It runs about ten times per step, so it uses closures for speed."""
-        scheduler, quiet = self._scheduler, self._quiet
+        scheduler, quiet = self._scheduler, self._protected_frames
         draw, probability = self._random.random, self._probability
         # Keyed by id(), because the code objects of identical functions compare equal.
         known: dict[int, Any] = {}
 
         def on_event(frame: FrameType, event: str, argument: Any) -> Any:
-            if event != "line" or scheduler.undisturbed or (quiet and get_ident() in quiet):
+            if event != "line" or scheduler.preemption_suspended or (quiet and get_ident() in quiet):
                 return on_event
             if draw() < probability:
-                self._stand_aside()
+                self._preempt()
             return on_event
 
         def on_quiet(frame: FrameType, event: str, argument: Any) -> Any:
@@ -168,7 +168,7 @@ class _TracedLines(LinePreemption):
 
         def on_unknown(frame: FrameType) -> Any:
             code = frame.f_code
-            if id(code) in _QUIET:
+            if id(code) in _NON_PREEMPTIBLE:
                 frame.f_trace_lines = False
                 return on_quiet if quiet.setdefault(get_ident(), frame) is frame else None
             self._codes.append(code)
@@ -184,12 +184,12 @@ if sys.version_info >= (3, 12):
     class _MonitoredLines(LinePreemption):
         """Line preemption based on ``sys.monitoring``, which adds overhead only to pyraft's code."""
 
-        def begin(self) -> None:
+        def enable(self) -> None:
             _monitor.attach(self)
 
-        def end(self) -> None:
+        def disable(self) -> None:
             _monitor.detach()
-            self._quiet.pop(get_ident(), None)
+            self._protected_frames.pop(get_ident(), None)
 
         def at_line(self) -> None:
             """Possibly switch threads before the current thread runs a line of production code.
@@ -198,18 +198,20 @@ if sys.version_info >= (3, 12):
                 Killed: If the task's server has crashed.
             """
             scheduler = self._scheduler
-            if scheduler.undisturbed or (self._quiet and self._is_quiet(sys._getframe())):
+            if scheduler.preemption_suspended or (
+                self._protected_frames and self._is_protected(sys._getframe())
+            ):
                 return
             if self._random.random() < self._probability:
-                self._stand_aside()
+                self._preempt()
 
-        def hush(self, frame: FrameType) -> None:
+        def protect(self, frame: FrameType) -> None:
             """Do not preempt the current thread until the call in ``frame`` returns."""
-            if not self._is_quiet(frame):
-                self._quiet[get_ident()] = frame
+            if not self._is_protected(frame):
+                self._protected_frames[get_ident()] = frame
 
-        def _is_quiet(self, frame: FrameType) -> bool:
-            quiet = self._quiet.get(get_ident())
+        def _is_protected(self, frame: FrameType) -> bool:
+            quiet = self._protected_frames.get(get_ident())
             if quiet is None:
                 return False
             above: FrameType | None = frame
@@ -217,13 +219,13 @@ if sys.version_info >= (3, 12):
                 if above is quiet:
                     return True
                 above = above.f_back
-            del self._quiet[get_ident()]
+            del self._protected_frames[get_ident()]
             return False
 
     class _Monitor:
         """The process-wide ``sys.monitoring`` subscription, active while any thread can be preempted."""
 
-        _FREE_FOR_ALL = (3, 4)  # tool IDs that Python does not reserve
+        _UNRESERVED_TOOL_IDS = (3, 4)  # tool IDs that Python does not reserve
 
         def __init__(self) -> None:
             self._lock = Lock()
@@ -252,7 +254,7 @@ if sys.version_info >= (3, 12):
 
         def _subscribe(self) -> None:
             monitoring = sys.monitoring
-            free = [tool for tool in self._FREE_FOR_ALL if monitoring.get_tool(tool) is None]
+            free = [tool for tool in self._UNRESERVED_TOOL_IDS if monitoring.get_tool(tool) is None]
             if not free:
                 raise ConfigError(
                     "preempt_lines needs a free sys.monitoring tool ID, but IDs 3 and 4 are in use by "
@@ -276,10 +278,10 @@ if sys.version_info >= (3, 12):
             monitoring.free_tool_id(self._tool)
 
         def _on_start(self, code: CodeType, offset: int) -> Any:
-            if id(code) in _QUIET:
+            if id(code) in _NON_PREEMPTIBLE:
                 preemption = self._by_thread.get(get_ident())
                 if preemption is not None:
-                    preemption.hush(sys._getframe(1))
+                    preemption.protect(sys._getframe(1))
                 return None
             if is_production(code.co_filename):
                 self._codes[id(code)] = code

@@ -30,13 +30,13 @@ from ...messages import (
 from ...transport._grpc.codec import METHODS, Method
 from ...transport._snapshot_stream import SnapshotReceiver, SnapshotSender
 from ...transport.base import AppendPipeline, IncomingRpc, RpcHandler, Transport
-from .rpc import SNAPSHOT_CHUNK_BYTES, Answer, Call, NetworkWatcher, SnapshotStream, Stream
+from .rpc import SNAPSHOT_CHUNK_BYTES, NetworkWatcher, RpcResult, SimCall, SimPipeline, SimSnapshotStream
 from .runtime import SimRuntime
 from .scheduler import Scheduler
 
 T = TypeVar("T")
 
-_DECODED = 1000  # decoded messages to cache
+_DECODE_CACHE_SIZE = 1000  # decoded messages to cache
 
 
 class NetworkJournal(Protocol):
@@ -47,7 +47,7 @@ class NetworkJournal(Protocol):
 
 
 @dataclass
-class Conditions:
+class NetworkConditions:
     """The network's latency and reliability. Probabilities are per message, and delays are one-way seconds."""
 
     delay: float = 0.0005
@@ -59,7 +59,7 @@ class Conditions:
     lateness: float = 0.0
     """The probability of an extra delay of up to ``late_by``, long enough for the message to become stale."""
     late_by: float = 3.0
-    knows_of_breaks: float = 0.7
+    reset_probability: float = 0.7
     """The probability that an end of a broken stream receives a connection reset."""
 
 
@@ -76,7 +76,7 @@ class SimNetwork:
 
     def __init__(self, scheduler: Scheduler, watchers: Iterable[NetworkWatcher] = ()) -> None:
         self.scheduler = scheduler
-        self.conditions = Conditions()
+        self.conditions = NetworkConditions()
         self.counts = {
             "sent": 0,
             "lost": 0,
@@ -92,18 +92,20 @@ class SimNetwork:
         self.journal: NetworkJournal | None = None
         self._random: random.Random = scheduler.random("network")
         self._transports: dict[str, SimTransport] = {}
-        self._group_of: dict[str, int] = {}
+        self._group_by_address: dict[str, int] = {}
         self._one_way: list[tuple[str, str]] = []
         self._slow: dict[tuple[str, str], float] = {}
         self._cuts: dict[object, frozenset[tuple[str, str]]] = {}
         self._decoded: dict[tuple[Callable[[bytes], Any], bytes], Any] = {}
-        self._world = 0  # Incremented by lose_all(). Messages sent in an earlier epoch are dropped.
+        self._epoch = 0  # Incremented by lose_all(). Messages sent in an earlier epoch are dropped.
 
     # -- used by tests and faults ----------------------------------------------------------------
 
     def partition(self, *groups: Iterable[str]) -> None:
         """Let servers reach only their own group. Addresses not listed form one additional group."""
-        self._group_of = {address: number for number, group in enumerate(groups, 1) for address in group}
+        self._group_by_address = {
+            address: number for number, group in enumerate(groups, 1) for address in group
+        }
 
     def block(self, src: str, dst: str) -> None:
         """Drop messages from ``src`` to ``dst``. The opposite direction is unaffected."""
@@ -112,11 +114,11 @@ class SimNetwork:
     def cut(self, owner: object, links: Iterable[tuple[str, str]]) -> None:
         """Drop messages on ``links``, given as (source, destination) pairs.
 
-        The cut lasts until ``mend(owner)`` is called or the same owner makes another cut.
+        The cut lasts until ``remove_cut(owner)`` is called or the same owner makes another cut.
         """
         self._cuts[owner] = frozenset(links)
 
-    def mend(self, owner: object) -> None:
+    def remove_cut(self, owner: object) -> None:
         """Remove the cut made by ``owner``, leaving other cuts in place."""
         self._cuts.pop(owner, None)
 
@@ -125,16 +127,16 @@ class SimNetwork:
         source = self._transports.get(src)
         if source is None:
             return
-        copy = Call(source, dst, METHODS[type(request)])
-        arrive = copy.made_of(request)
+        copy = SimCall(source, dst, METHODS[type(request)])
+        arrive = copy.prepare_delivery(request)
         self.counts["again"] += 1
         self.scheduler.call_at(
-            self.scheduler.time + seconds, partial(self._arrive, self._world, src, dst, arrive)
+            self.scheduler.time + seconds, partial(self._arrive, self._epoch, src, dst, arrive)
         )
 
     def lose_all(self) -> None:
         """Drop every in-flight message that is not part of a stream."""
-        self._world += 1
+        self._epoch += 1
 
     def slow(self, src: str, dst: str, seconds: float) -> None:
         """Delay messages from ``src`` to ``dst`` by an extra ``seconds``. Pass 0 to remove the delay."""
@@ -142,14 +144,14 @@ class SimNetwork:
 
     def heal(self) -> None:
         """Remove all partitions, blocks, cuts and link delays. ``conditions`` is unchanged."""
-        self._group_of = {}
+        self._group_by_address = {}
         self._one_way = []
         self._slow = {}
         self._cuts = {}
 
     def reachable(self, src: str, dst: str) -> bool:
         """Return whether messages from ``src`` can currently reach ``dst``."""
-        groups = self._group_of
+        groups = self._group_by_address
         if groups and groups.get(src, 0) != groups.get(dst, 0):
             return False
         link = (src, dst)
@@ -157,7 +159,7 @@ class SimNetwork:
             return False
         return link not in self._one_way
 
-    def is_quick(self, src: str, dst: str) -> bool:
+    def is_link_healthy(self, src: str, dst: str) -> bool:
         """Return whether the link from ``src`` to ``dst`` is open and has no extra delay."""
         return not self._slow.get((src, dst)) and self.reachable(src, dst)
 
@@ -168,7 +170,7 @@ class SimNetwork:
         """
         for transport in self._transports.values():
             for reset in transport.connections_to(address):
-                seconds = self.tells_of_break()
+                seconds = self.draw_reset_delay()
                 if seconds is not None and self.reachable(address, transport.local_address):
                     self.scheduler.call_at(self.scheduler.time + seconds, reset)
 
@@ -181,7 +183,7 @@ class SimNetwork:
             raise TransportError(f"address {transport.local_address} is already in use on this network")
         self._transports[transport.local_address] = transport
 
-    def is_taken_by(self, transport: SimTransport) -> bool:
+    def owns_address(self, transport: SimTransport) -> bool:
         """Return whether ``transport`` still owns its address, rather than a later incarnation."""
         return self._transports.get(transport.local_address) is transport
 
@@ -193,14 +195,14 @@ class SimNetwork:
     @property
     def has_dead_snapshots(self) -> bool:
         """Whether any server is still sending a snapshot over a dead connection."""
-        return any(transport.is_sending_in_vain for transport in self._transports.values())
+        return any(transport.has_dead_snapshot_stream for transport in self._transports.values())
 
-    def is_snapshot_coming_to(self, address: str) -> bool:
+    def is_receiving_snapshot(self, address: str) -> bool:
         """Return whether the server at ``address`` is receiving or installing a snapshot."""
         transport = self._transports.get(address)
         return transport is not None and transport.is_receiving_snapshot
 
-    def transit(self, src: str, dst: str) -> float | None:
+    def draw_delay(self, src: str, dst: str) -> float | None:
         """Draw the delay of the next message on a link, or return None if the message is lost."""
         conditions, rng = self.conditions, self._random
         self.counts["sent"] += 1
@@ -215,51 +217,55 @@ class SimNetwork:
             seconds += rng.random() * conditions.late_by
         return seconds
 
-    def decoded(self, decode: Callable[[bytes], T], payload: bytes) -> T:
+    def decode_cached(self, decode: Callable[[bytes], T], payload: bytes) -> T:
         """Return ``decode(payload)``, using a cache because heartbeats and responses repeat often."""
-        if self.scheduler.lines is not None and not self.scheduler.undisturbed:
+        if self.scheduler.lines is not None and not self.scheduler.preemption_suspended:
             # With line preemption, a cache hit would skip lines and make the schedule depend on the cache.
             return decode(payload)
         known: T | None = self._decoded.get((decode, payload))
         if known is None:
             known = decode(payload)
             if not getattr(known, "entries", ()):  # servers must not share Log objects
-                if len(self._decoded) >= _DECODED:
+                if len(self._decoded) >= _DECODE_CACHE_SIZE:
                     self._decoded.clear()
                 self._decoded[decode, payload] = known
         return known
 
-    def followed(self, message: object, arrive: Callable[[], None]) -> Callable[[], None]:
+    def track_delivery(self, message: object, arrive: Callable[[], None]) -> Callable[[], None]:
         """Wrap the delivery callback ``arrive`` so that it notifies the journal, if there is one."""
         return arrive if self.journal is None else self.journal.follow(message, arrive)
 
-    def carry(
-        self, src: str, dst: str, payload: bytes, arrive: Callable[[], None], may_double: bool = True
+    def send(
+        self, src: str, dst: str, payload: bytes, arrive: Callable[[], None], may_duplicate: bool = True
     ) -> None:
         """Send a message that is not part of a stream. It may be lost, duplicated or reordered."""
         scheduler = self.scheduler
         scheduler.mix(zlib.crc32(payload))
         copies = 1
-        if may_double and self.conditions.duplication and self._random.random() < self.conditions.duplication:
+        if (
+            may_duplicate
+            and self.conditions.duplication
+            and self._random.random() < self.conditions.duplication
+        ):
             self.counts["duplicated"] += 1
             copies = 2
         for _ in range(copies):
-            seconds = self.transit(src, dst)
+            seconds = self.draw_delay(src, dst)
             if seconds is not None:
                 scheduler.call_at(
-                    scheduler.time + seconds, partial(self._arrive, self._world, src, dst, arrive)
+                    scheduler.time + seconds, partial(self._arrive, self._epoch, src, dst, arrive)
                 )
 
-    def _arrive(self, world: int, src: str, dst: str, arrive: Callable[[], None]) -> None:
+    def _arrive(self, epoch: int, src: str, dst: str, arrive: Callable[[], None]) -> None:
         # Reachability is checked on arrival, so that a partition also drops in-flight messages.
-        if world == self._world and self.reachable(src, dst):
+        if epoch == self._epoch and self.reachable(src, dst):
             arrive()
         else:
             self.counts["blocked"] += 1
 
-    def tells_of_break(self) -> float | None:
+    def draw_reset_delay(self) -> float | None:
         """Draw the delay until one end of a broken stream receives a reset, or return None if it never does."""
-        if self._random.random() < self.conditions.knows_of_breaks:
+        if self._random.random() < self.conditions.reset_probability:
             return self._random.expovariate(1.0) * 0.05
         return None
 
@@ -280,10 +286,10 @@ class SimTransport(Transport):
         self._address = address
         self._handler: RpcHandler | None = None
         self._closed = False
-        self._calls: dict[Call, None] = {}
-        self._streams: dict[Stream, None] = {}
-        self._snapshots_out: dict[SnapshotStream, None] = {}
-        self._snapshots_in: dict[SnapshotStream, None] = {}
+        self._calls: dict[SimCall, None] = {}
+        self._streams: dict[SimPipeline, None] = {}
+        self._snapshots_out: dict[SimSnapshotStream, None] = {}
+        self._snapshots_in: dict[SimSnapshotStream, None] = {}
         network.join(self)
 
     @property
@@ -307,14 +313,14 @@ class SimTransport(Transport):
         self.runtime.enter()
         if self._closed:
             raise TransportError(f"the transport at {self._address} is closed")
-        call = Call(self, peer.address, METHODS[type(request)])
+        call = SimCall(self, peer.address, METHODS[type(request)])
         self._calls[call] = None
         call.send(request)
         try:
-            call.answered.wait(timeout)
+            call.done.wait(timeout)
         finally:
             self._calls.pop(call, None)
-        call.given_up = True
+        call.abandoned = True
         if isinstance(call.outcome, RaftError):
             kind = NotDeliveredError if isinstance(call.outcome, NotDeliveredError) else TransportError
             raise kind(
@@ -335,7 +341,7 @@ class SimTransport(Transport):
         self.runtime.enter()
         if self._closed:
             raise TransportError(f"the transport at {self._address} is closed")
-        stream = Stream(self, peer, on_reply, on_error)
+        stream = SimPipeline(self, peer, on_reply, on_error)
         self._streams[stream] = None
         self.network.streams_opened[self._address] += 1
         return stream
@@ -353,15 +359,15 @@ class SimTransport(Transport):
         if self._closed:
             raise TransportError(f"{what}: the transport at {self._address} is closed")
         chunk_bytes = self.network.snapshot_chunk_bytes
-        stream: SnapshotStream | None = None
+        stream: SimSnapshotStream | None = None
 
         def is_over_or_dead() -> bool:
             assert stream is not None
-            stream.look()
+            stream.check_connection()
             return is_over()
 
         sender = SnapshotSender(self.runtime, what, request, source, timeout, is_over_or_dead, chunk_bytes)
-        stream = SnapshotStream(self, peer, request, sender)
+        stream = SimSnapshotStream(self, peer, request, sender)
         self._snapshots_out[stream] = None
         try:
             return stream.run()
@@ -374,12 +380,12 @@ class SimTransport(Transport):
         for call in list(self._calls):
             call.finish(TransportError(f"the transport at {self._address} was closed"))
         for stream in list(self._streams):
-            stream.break_off(f"the transport at {self._address} was closed")
+            stream.fail(f"the transport at {self._address} was closed")
         for one in list(self._snapshots_out):
             one.break_at_sender(f"the transport at {self._address} was closed")
         for one in list(self._snapshots_in):
             one.break_at_receiver(f"the transport at {self._address} was closed")
-        if self.network.is_taken_by(self):
+        if self.network.owns_address(self):
             self.network.reset_connections(self._address)
         self.runtime.scheduler.switch()
 
@@ -388,7 +394,7 @@ class SimTransport(Transport):
         src: str,
         method: Method,
         payload: bytes,
-        respond: Callable[[Request, Answer], None],
+        respond: Callable[[Request, RpcResult], None],
         is_abandoned: Callable[[], bool],
     ) -> None:
         """Decode an incoming request and pass it to the handler. Runs on a task of this server."""
@@ -396,11 +402,11 @@ class SimTransport(Transport):
         handler = self._handler
         if handler is None or self._closed:
             return
-        request = self.network.decoded(method.decode_request, payload)
+        request = self.network.decode_cached(method.decode_request, payload)
         handler.receive(IncomingRpc(request, partial(respond, request), len(payload), is_abandoned))
 
     def receive_snapshot(
-        self, request: InstallSnapshotRequest, stream: SnapshotStream, receiver: SnapshotReceiver
+        self, request: InstallSnapshotRequest, stream: SimSnapshotStream, receiver: SnapshotReceiver
     ) -> InstallSnapshotResponse | RaftError | None:
         """Pass an incoming snapshot to the handler and return the response. Runs on a task of this server."""
         self.runtime.enter()
@@ -421,16 +427,16 @@ class SimTransport(Transport):
         resets: list[Callable[[], None]] = [
             partial(call.finish, TransportError(reason)) for call in self._calls if call.dst == address
         ]
-        resets += [partial(stream.break_off, reason) for stream in self._streams if stream.dst == address]
+        resets += [partial(stream.fail, reason) for stream in self._streams if stream.dst == address]
         resets += [partial(one.break_at_sender, reason) for one in self._snapshots_out if one.dst == address]
         resets += [partial(one.break_at_receiver, reason) for one in self._snapshots_in if one.src == address]
         return resets
 
     @property
-    def is_sending_in_vain(self) -> bool:
+    def has_dead_snapshot_stream(self) -> bool:
         """Whether this transport is sending a snapshot over a dead connection."""
         return self.is_serving and any(not stream.is_alive for stream in self._snapshots_out)
 
-    def forget_stream(self, stream: Stream) -> None:
+    def forget_stream(self, stream: SimPipeline) -> None:
         """Unregister a stream that has ended."""
         self._streams.pop(stream, None)

@@ -92,7 +92,7 @@ class PriorityPolicy(Policy):
         self._priorities: dict[int, float] = {}
         self._lowest = 0.0
         self._until_change = change_every
-        self._among: list[SimTask] = []  # the candidates of the previous choice
+        self._last_candidates: list[SimTask] = []  # the candidates of the previous choice
         self._chosen: SimTask | None = None  # the previous choice; None after a priority change
 
     @property
@@ -107,7 +107,7 @@ class PriorityPolicy(Policy):
                 self._lowest -= 1.0
                 self._priorities[current.number] = self._lowest
                 self._chosen = None
-        if self._chosen is not None and runnable == self._among:
+        if self._chosen is not None and runnable == self._last_candidates:
             return self._chosen
         priorities, chosen, highest = self._priorities, runnable[0], -inf
         for task in runnable:  # This loop runs at every step, so it avoids a function call per task.
@@ -118,22 +118,22 @@ class PriorityPolicy(Policy):
                 priorities[task.number] = priority
             if priority > highest:
                 chosen, highest = task, priority
-        self._chosen, self._among = chosen, [*runnable]
+        self._chosen, self._last_candidates = chosen, [*runnable]
         return chosen
 
     def __repr__(self) -> str:
         return f"PriorityPolicy({self._change_every})"
 
 
-class CalmPolicy(Policy):
+class NoPreemptionPolicy(Policy):
     """A wrapper that suppresses another policy's thread switches during given ranges of decisions.
 
     The wrapped policy is still consulted in those ranges, so that its later random draws do not shift.
     """
 
-    def __init__(self, policy: Policy, stretches: Sequence[tuple[int, int]]) -> None:
+    def __init__(self, policy: Policy, ranges: Sequence[tuple[int, int]]) -> None:
         self._policy = policy
-        self._stretches = sorted(stretches, reverse=True)  # the next range is last
+        self._ranges = sorted(ranges, reverse=True)  # the next range is last
         self._decisions = 0
 
     def seed(self, rng: random.Random) -> None:
@@ -143,7 +143,7 @@ class CalmPolicy(Policy):
         number = self._decisions
         self._decisions += 1
         chosen = self._policy.choose(runnable, current)
-        stretches = self._stretches
+        stretches = self._ranges
         while stretches and stretches[-1][1] <= number:
             stretches.pop()
         if stretches and stretches[-1][0] <= number:
@@ -151,7 +151,7 @@ class CalmPolicy(Policy):
         return chosen
 
     def __repr__(self) -> str:
-        return f"{self._policy!r}, no preemption in {len(self._stretches)} ranges"
+        return f"{self._policy!r}, no preemption in {len(self._ranges)} ranges"
 
 
 POLICIES: dict[str, type[Policy]] = {kind.name: kind for kind in (RandomPolicy, StickyPolicy, PriorityPolicy)}

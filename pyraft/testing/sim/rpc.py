@@ -36,7 +36,7 @@ from ...transport.base import AppendPipeline
 from .runtime import SimRuntime, SimSignal
 from .scheduler import Scheduler
 
-Answer = Response | RaftError
+RpcResult = Response | RaftError
 R = TypeVar("R")
 
 _PROBE_SECONDS = 10.0
@@ -65,16 +65,16 @@ class NetworkView(Protocol):
 
     def reachable(self, src: str, dst: str) -> bool: ...
 
-    def transit(self, src: str, dst: str) -> float | None: ...
+    def draw_delay(self, src: str, dst: str) -> float | None: ...
 
-    def tells_of_break(self) -> float | None: ...
+    def draw_reset_delay(self) -> float | None: ...
 
-    def decoded(self, decode: Callable[[bytes], R], payload: bytes) -> R: ...
+    def decode_cached(self, decode: Callable[[bytes], R], payload: bytes) -> R: ...
 
-    def followed(self, message: object, arrive: Callable[[], None]) -> Callable[[], None]: ...
+    def track_delivery(self, message: object, arrive: Callable[[], None]) -> Callable[[], None]: ...
 
-    def carry(
-        self, src: str, dst: str, payload: bytes, arrive: Callable[[], None], may_double: bool = True
+    def send(
+        self, src: str, dst: str, payload: bytes, arrive: Callable[[], None], may_duplicate: bool = True
     ) -> None: ...
 
 
@@ -94,18 +94,18 @@ class TransportView(Protocol):
         src: str,
         method: Method,
         payload: bytes,
-        respond: Callable[[Request, Answer], None],
+        respond: Callable[[Request, RpcResult], None],
         is_abandoned: Callable[[], bool],
     ) -> None: ...
 
     def receive_snapshot(
-        self, request: InstallSnapshotRequest, stream: SnapshotStream, receiver: SnapshotReceiver
+        self, request: InstallSnapshotRequest, stream: SimSnapshotStream, receiver: SnapshotReceiver
     ) -> InstallSnapshotResponse | RaftError | None: ...
 
-    def forget_stream(self, stream: Stream) -> None: ...
+    def forget_stream(self, stream: SimPipeline) -> None: ...
 
 
-def encode_answer(encode: Callable[[R], bytes], answer: R | RaftError) -> tuple[bool, bytes]:
+def encode_result(encode: Callable[[R], bytes], answer: R | RaftError) -> tuple[bool, bytes]:
     """Encode a response or an error as ``(is_error, payload)``."""
     if isinstance(answer, UnsupportedProtocolError):
         return True, b"U" + str(answer).encode()
@@ -114,22 +114,22 @@ def encode_answer(encode: Callable[[R], bytes], answer: R | RaftError) -> tuple[
     return False, encode(answer)
 
 
-def decode_answer(
+def decode_result(
     network: NetworkView, decode: Callable[[bytes], R], is_error: bool, payload: bytes
 ) -> R | RaftError:
     if not is_error:
-        return network.decoded(decode, payload)
+        return network.decode_cached(decode, payload)
     text = payload[1:].decode()
     return UnsupportedProtocolError(text) if payload[:1] == b"U" else TransportError(text)
 
 
-class Call:
+class SimCall:
     """A unary RPC whose caller is waiting for the response."""
 
     def __init__(self, source: TransportView, dst: str, method: Method) -> None:
-        self.answered = SimSignal(source.runtime)
-        self.outcome: Answer | None = None
-        self.given_up = False
+        self.done = SimSignal(source.runtime)
+        self.outcome: RpcResult | None = None
+        self.abandoned = False
         self._source = source
         self._network = source.network
         self._src = source.local_address
@@ -137,7 +137,7 @@ class Call:
         self._method = method
         self._payload = b""
 
-    def made_of(self, request: Request) -> Callable[[], None]:
+    def prepare_delivery(self, request: Request) -> Callable[[], None]:
         """Encode ``request`` and return the callback that delivers it."""
         self._payload = self._method.encode_request(request)
         return self._arrive
@@ -146,13 +146,13 @@ class Call:
         self._payload = self._method.encode_request(request)
         for watcher in self._network.watchers:
             watcher.request_sent(self._src, self.dst, request)
-        arrive = self._network.followed(request, self._arrive)
+        arrive = self._network.track_delivery(request, self._arrive)
         # Application RPCs are delivered at most once, and only to the incarnation that was connected.
         if isinstance(request, AskRequest):
             arrive = partial(self._arrive_where_connected, self._network.serving(self.dst), arrive)
-            self._network.carry(self._src, self.dst, self._payload, arrive, may_double=False)
+            self._network.send(self._src, self.dst, self._payload, arrive, may_duplicate=False)
             return
-        self._network.carry(self._src, self.dst, self._payload, arrive)
+        self._network.send(self._src, self.dst, self._payload, arrive)
 
     def _arrive_where_connected(self, target: TransportView | None, arrive: Callable[[], None]) -> None:
         if target is self._network.serving(self.dst):
@@ -162,7 +162,7 @@ class Call:
         target = self._network.serving(self.dst)
         if target is None:
             refused = NotDeliveredError("connection refused")
-            self._network.carry(self.dst, self._src, b"", partial(self.finish, refused))
+            self._network.send(self.dst, self._src, b"", partial(self.finish, refused))
             return
         target.runtime.scheduler.spawn(
             f"net-{self.dst}-from-{self._src}",
@@ -170,35 +170,35 @@ class Call:
                 target.receive, self._src, self._method, self._payload, self._respond, self._is_abandoned
             ),
             target.runtime.group,
-            is_ours=True,
+            is_internal=True,
         )
 
     def _is_abandoned(self) -> bool:
         # The cancellation travels over the network too, so a partition hides it from the receiver.
-        return self.given_up and self._network.reachable(self._src, self.dst)
+        return self.abandoned and self._network.reachable(self._src, self.dst)
 
-    def _respond(self, request: Request, answer: Answer) -> None:
+    def _respond(self, request: Request, answer: RpcResult) -> None:
         scheduler = self._network.scheduler
         scheduler.switch()
-        is_error, payload = encode_answer(self._method.encode_response, answer)
+        is_error, payload = encode_result(self._method.encode_response, answer)
         if not isinstance(answer, RaftError):
             for watcher in self._network.watchers:
                 watcher.response_sent(self.dst, self._src, request, answer)
 
         def arrive() -> None:
-            self.finish(decode_answer(self._network, self._method.decode_response, is_error, payload))
+            self.finish(decode_result(self._network, self._method.decode_response, is_error, payload))
 
-        self._network.carry(self.dst, self._src, payload, self._network.followed(answer, arrive))
+        self._network.send(self.dst, self._src, payload, self._network.track_delivery(answer, arrive))
         scheduler.switch()
 
-    def finish(self, outcome: Answer) -> None:
+    def finish(self, outcome: RpcResult) -> None:
         """Wake the caller with ``outcome``, unless the call already has one. Safe to call between steps."""
         if self.outcome is None and not self._source.runtime.group.dead:
             self.outcome = outcome
-            self.answered.happen()
+            self.done.set_without_switch()
 
 
-class Lane:
+class OrderedChannel:
     """One direction of a stream. A single task of the receiving server processes its messages in order.
 
     Attributes:
@@ -215,7 +215,7 @@ class Lane:
         self._arrived: deque[Callable[[], None]] = deque()
         self._working = False
 
-    def carry(
+    def send(
         self, payload: bytes, receiver: Callable[[], SimRuntime | None], work: Callable[[], None]
     ) -> None:
         """Send one message, unless an earlier message was lost."""
@@ -223,7 +223,7 @@ class Lane:
         scheduler.mix(zlib.crc32(payload))
         if self.is_broken:
             return
-        seconds = network.transit(self._src, self._dst)
+        seconds = network.draw_delay(self._src, self._dst)
         if seconds is None:
             self._lose()
             return
@@ -241,7 +241,7 @@ class Lane:
         if not self._working:
             self._working = True
             name = f"net-{self._dst}-stream-{self._src}"
-            runtime.scheduler.spawn(name, self._work, runtime.group, is_ours=True)
+            runtime.scheduler.spawn(name, self._work, runtime.group, is_internal=True)
 
     def _work(self) -> None:
         while self._arrived:
@@ -255,16 +255,16 @@ class Lane:
         self._on_break()
 
 
-class Slot:
+class ResponseSlot:
     """A placeholder that keeps a pipelined request's response in order."""
 
-    __slots__ = ("answer",)
+    __slots__ = ("response",)
 
     def __init__(self) -> None:
-        self.answer: Answer | None = None
+        self.response: RpcResult | None = None
 
 
-class Stream(AppendPipeline):
+class SimPipeline(AppendPipeline):
     def __init__(
         self,
         source: TransportView,
@@ -279,11 +279,11 @@ class Stream(AppendPipeline):
         self._on_error = on_error
         self._network = source.network
         src, dst = source.local_address, peer.address
-        self._there = Lane(source.network, src, dst, self._lost_a_message)
-        self._back = Lane(source.network, dst, src, self._lost_a_message)
+        self._forward = OrderedChannel(source.network, src, dst, self._on_message_lost)
+        self._reverse = OrderedChannel(source.network, dst, src, self._on_message_lost)
         # The transport that received the first message. Like a connection, the stream stays bound to it.
         self._target: TransportView | None = None
-        self._slots: deque[Slot] = deque()  # the receiver's pending requests, in arrival order
+        self._slots: deque[ResponseSlot] = deque()  # the receiver's pending requests, in arrival order
         self._ended = False
         self._failure = ""
 
@@ -297,19 +297,19 @@ class Stream(AppendPipeline):
             watcher.request_sent(src, dst, request)
 
         def work() -> None:
-            target, slot = self._target, Slot()
+            target, slot = self._target, ResponseSlot()
             assert target is not None
             self._slots.append(slot)
             target.receive(src, PIPELINE, payload, partial(self._respond, slot), lambda: self._ended)
 
-        self._there.carry(payload, self._receiver, self._network.followed(request, work))
+        self._forward.send(payload, self._receiver_runtime, self._network.track_delivery(request, work))
         self._source.runtime.scheduler.switch()
 
     def close(self) -> None:
         self._source.runtime.enter()
         self._end()
 
-    def break_off(self, reason: str) -> None:
+    def fail(self, reason: str) -> None:
         """Report to the sender that the stream has failed. Safe to call between steps."""
         if self._failure or self._ended:
             return
@@ -317,10 +317,10 @@ class Stream(AppendPipeline):
         runtime = self._source.runtime
         if not runtime.group.dead:
             runtime.scheduler.spawn(
-                f"net-{self._source.local_address}-broken", self._report, runtime.group, is_ours=True
+                f"net-{self._source.local_address}-broken", self._report, runtime.group, is_internal=True
             )
 
-    def _receiver(self) -> SimRuntime | None:
+    def _receiver_runtime(self) -> SimRuntime | None:
         serving = self._network.serving(self._peer.address)
         if self._target is None:
             self._target = serving
@@ -328,28 +328,28 @@ class Stream(AppendPipeline):
             return None
         return serving.runtime
 
-    def _respond(self, slot: Slot, request: Request, answer: Answer) -> None:
+    def _respond(self, slot: ResponseSlot, request: Request, answer: RpcResult) -> None:
         scheduler = self._network.scheduler
         scheduler.switch()
         src, dst = self._peer.address, self._source.local_address
         if not isinstance(answer, RaftError):
             for watcher in self._network.watchers:
                 watcher.response_sent(src, dst, request, answer)
-        slot.answer = answer
-        while self._slots and self._slots[0].answer is not None:
-            due = self._slots.popleft().answer
+        slot.response = answer
+        while self._slots and self._slots[0].response is not None:
+            due = self._slots.popleft().response
             assert due is not None
-            is_error, payload = encode_answer(PIPELINE.encode_response, due)
-            work = partial(self._answered, is_error, payload)
-            self._back.carry(payload, self._asker, self._network.followed(due, work))
+            is_error, payload = encode_result(PIPELINE.encode_response, due)
+            work = partial(self._on_response, is_error, payload)
+            self._reverse.send(payload, self._sender_runtime, self._network.track_delivery(due, work))
         scheduler.switch()
 
-    def _asker(self) -> SimRuntime | None:
+    def _sender_runtime(self) -> SimRuntime | None:
         runtime = self._source.runtime
         return None if runtime.group.dead else runtime
 
-    def _answered(self, is_error: bool, payload: bytes) -> None:
-        answer = decode_answer(self._network, PIPELINE.decode_response, is_error, payload)
+    def _on_response(self, is_error: bool, payload: bytes) -> None:
+        answer = decode_result(self._network, PIPELINE.decode_response, is_error, payload)
         if self._ended or self._failure:
             return
         if isinstance(answer, AppendEntriesResponse):
@@ -358,11 +358,11 @@ class Stream(AppendPipeline):
             self._failure = str(answer)
             self._report()
 
-    def _lost_a_message(self) -> None:
-        seconds = self._network.tells_of_break()
+    def _on_message_lost(self) -> None:
+        seconds = self._network.draw_reset_delay()
         if seconds is not None:
             scheduler = self._network.scheduler
-            scheduler.call_at(scheduler.time + seconds, partial(self.break_off, "the connection was reset"))
+            scheduler.call_at(scheduler.time + seconds, partial(self.fail, "the connection was reset"))
 
     def _report(self) -> None:
         self._source.runtime.enter()
@@ -378,7 +378,7 @@ class Stream(AppendPipeline):
         return f"pipeline to {self._peer.id} at {self._peer.address}: {reason}"
 
 
-class SnapshotStream:
+class SimSnapshotStream:
     """A snapshot transfer. Chunks flow to the receiver; flow-control credits and the response flow back."""
 
     def __init__(
@@ -390,8 +390,8 @@ class SnapshotStream:
         self._network = source.network
         self._request = request
         self._sender = sender
-        self._there = Lane(source.network, self.src, self.dst, self._lost_a_message)
-        self._back = Lane(source.network, self.dst, self.src, self._lost_a_message)
+        self._forward = OrderedChannel(source.network, self.src, self.dst, self._on_message_lost)
+        self._reverse = OrderedChannel(source.network, self.dst, self.src, self._on_message_lost)
         # The transport that received the first message. Like a connection, the stream stays bound to it.
         self._target: TransportView | None = None
         self._receiver: SnapshotReceiver | None = None
@@ -401,17 +401,17 @@ class SnapshotStream:
         first = encode_install_snapshot(self._request)
         for watcher in self._network.watchers:
             watcher.request_sent(self.src, self.dst, self._request)
-        begin = self._network.followed(self._request, partial(self._begin, first))
-        self._there.carry(first, self._there_runtime, begin)
+        begin = self._network.track_delivery(self._request, partial(self._on_start, first))
+        self._forward.send(first, self._receiver_runtime, begin)
         for _ in range(CHUNKS_AHEAD):
-            self._sender.make_room()
+            self._sender.grant_credit()
         try:
-            return self._sender.run(self._carry, self._close)
+            return self._sender.run(self._send_chunk, self._close)
         except RaftError:
-            self._there.carry(b"", self._there_runtime, self._cancelled)
+            self._forward.send(b"", self._receiver_runtime, self._on_cancel)
             raise
 
-    def look(self) -> None:
+    def check_connection(self) -> None:
         """Fail the transfer once a real transport would notice the dead connection. Runs on the sender's
         task.
         """
@@ -428,47 +428,49 @@ class SnapshotStream:
     @property
     def is_alive(self) -> bool:
         """Whether both ends can still acknowledge each other's data."""
-        if self._there.is_broken or self._back.is_broken:
+        if self._forward.is_broken or self._reverse.is_broken:
             return False
         if self._target is None:
             return True  # nothing has arrived yet
-        return self._network.serving(self.dst) is self._target and self._has_way()
+        return self._network.serving(self.dst) is self._target and self._is_reachable()
 
     def _is_reset(self) -> bool:
         """Return whether the destination is reachable but has restarted since the connection was opened."""
         there = self._network.serving(self.dst)
-        return self._target is not None and there not in (None, self._target) and self._has_way()
+        return self._target is not None and there not in (None, self._target) and self._is_reachable()
 
-    def _has_way(self) -> bool:
+    def _is_reachable(self) -> bool:
         src, dst, network = self.src, self.dst, self._network
         return network.reachable(src, dst) and network.reachable(dst, src)
 
     def break_at_sender(self, reason: str) -> None:
         """Report to the sender that the stream has failed. Safe to call between steps."""
-        self._tell(self._source.runtime, partial(self._sender.fail, reason))
+        self._notify(self._source.runtime, partial(self._sender.fail, reason))
 
     def break_at_receiver(self, reason: str) -> None:
         """Report to the receiver that the stream has failed. Safe to call between steps."""
         if self._target is not None and self._receiver is not None:
-            self._tell(self._target.runtime, partial(self._receiver.fail, reason))
+            self._notify(self._target.runtime, partial(self._receiver.fail, reason))
 
-    def _tell(self, runtime: SimRuntime, news: Callable[[], None]) -> None:
+    def _notify(self, runtime: SimRuntime, callback: Callable[[], None]) -> None:
         if not runtime.group.dead:
-            runtime.scheduler.spawn(f"net-{self.dst}-snapshot-broken", news, runtime.group, is_ours=True)
+            runtime.scheduler.spawn(
+                f"net-{self.dst}-snapshot-broken", callback, runtime.group, is_internal=True
+            )
 
     # -- sender side -----------------------------------------------------------------------------
 
-    def _carry(self, data: bytes) -> None:
+    def _send_chunk(self, data: bytes) -> None:
         payload = encode_snapshot_chunk(data)
-        self._there.carry(payload, self._there_runtime, partial(self._arrived, payload))
+        self._forward.send(payload, self._receiver_runtime, partial(self._on_chunk, payload))
         self._network.scheduler.switch()
 
     def _close(self) -> None:
-        self._there.carry(b"", self._there_runtime, self._ended)
+        self._forward.send(b"", self._receiver_runtime, self._on_end)
         self._network.scheduler.switch()
 
-    def _answered(self, is_error: bool, payload: bytes) -> None:
-        answer = decode_answer(self._network, decode_install_snapshot_response, is_error, payload)
+    def _on_response(self, is_error: bool, payload: bytes) -> None:
+        answer = decode_result(self._network, decode_install_snapshot_response, is_error, payload)
         if isinstance(answer, RaftError):
             refusal = TransportError(f"{self._sender.what}: {answer}")
             refusal.__cause__ = answer
@@ -478,11 +480,11 @@ class SnapshotStream:
 
     # -- receiver side ---------------------------------------------------------------------------
 
-    def _begin(self, payload: bytes) -> None:
+    def _on_start(self, payload: bytes) -> None:
         target = self._target
         assert target is not None
         request, data = decode_install_snapshot(payload)
-        receiver = self._receiver = SnapshotReceiver(target.runtime, request.size, self._taken)
+        receiver = self._receiver = SnapshotReceiver(target.runtime, request.size, self._on_chunk_consumed)
         if data:
             receiver.put(data)
         target.runtime.spawn(
@@ -499,41 +501,41 @@ class SnapshotStream:
         if not isinstance(answer, RaftError):
             for watcher in self._network.watchers:
                 watcher.response_sent(self.dst, self.src, request, answer)
-        is_error, payload = encode_answer(encode_install_snapshot_response, answer)
-        answered = self._network.followed(answer, partial(self._answered, is_error, payload))
-        self._back.carry(payload, self._back_runtime, answered)
+        is_error, payload = encode_result(encode_install_snapshot_response, answer)
+        answered = self._network.track_delivery(answer, partial(self._on_response, is_error, payload))
+        self._reverse.send(payload, self._sender_runtime, answered)
         self._network.scheduler.switch()
 
-    def _arrived(self, payload: bytes) -> None:
+    def _on_chunk(self, payload: bytes) -> None:
         assert self._receiver is not None
         self._receiver.put(decode_snapshot_chunk(payload))
 
-    def _ended(self) -> None:
+    def _on_end(self) -> None:
         assert self._receiver is not None
         self._receiver.close()
 
-    def _cancelled(self) -> None:
+    def _on_cancel(self) -> None:
         if self._receiver is not None:
             self._receiver.fail("the sender canceled the transfer")
 
-    def _taken(self) -> None:
-        self._back.carry(b"", self._back_runtime, self._sender.make_room)
+    def _on_chunk_consumed(self) -> None:
+        self._reverse.send(b"", self._sender_runtime, self._sender.grant_credit)
 
     # -- both sides ------------------------------------------------------------------------------
 
-    def _there_runtime(self) -> SimRuntime | None:
+    def _receiver_runtime(self) -> SimRuntime | None:
         serving = self._network.serving(self.dst)
         if self._target is None:
             self._target = serving
         return serving.runtime if serving is not None and serving is self._target else None
 
-    def _back_runtime(self) -> SimRuntime | None:
+    def _sender_runtime(self) -> SimRuntime | None:
         runtime = self._source.runtime
         return None if runtime.group.dead else runtime
 
-    def _lost_a_message(self) -> None:
+    def _on_message_lost(self) -> None:
         for tell in (self.break_at_sender, self.break_at_receiver):
-            seconds = self._network.tells_of_break()
+            seconds = self._network.draw_reset_delay()
             if seconds is not None:
                 scheduler = self._network.scheduler
                 scheduler.call_at(scheduler.time + seconds, partial(tell, "the connection was reset"))

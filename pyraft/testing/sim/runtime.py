@@ -17,11 +17,11 @@ from types import TracebackType
 from typing import Any
 
 from ...runtime.threads import Inbox, Runtime, Signal, Task
-from .line_preemption import unseen
+from .line_preemption import untraced
 from .scheduler import _EPOCH_NS, _EPSILON, Scheduler
-from .tasks import Group, Killed, SimTask, SimulationError, _of_the_living
+from .tasks import Killed, SimTask, SimulationError, TaskGroup, _is_from_live_task
 
-logging.getLogger("pyraft").addFilter(_of_the_living)  # a crashed process must not log
+logging.getLogger("pyraft").addFilter(_is_from_live_task)  # a crashed process must not log
 
 
 class SimClock:
@@ -47,7 +47,7 @@ class SimClock:
         """Return the current reading of the monotonic clock."""
         return self._base_local + (self._scheduler.time - self._base_true) * self.rate
 
-    def true_instant(self, local: float) -> float:
+    def to_true_time(self, local: float) -> float:
         """Return the true virtual time at which the clock will read ``local``."""
         return self._base_true + (local - self._base_local) / self.rate + _EPSILON
 
@@ -71,15 +71,15 @@ class SimRuntime(Runtime):
     """The runtime of one incarnation of a server. All runtimes in a simulation share one scheduler."""
 
     def __init__(
-        self, scheduler: Scheduler, group: Group | None = None, clock: SimClock | None = None
+        self, scheduler: Scheduler, group: TaskGroup | None = None, clock: SimClock | None = None
     ) -> None:
         self.scheduler = scheduler
         self.group = scheduler.world if group is None else group
         self.clock = SimClock(scheduler) if clock is None else clock
-        self.room: Callable[[], tuple[int, int] | None] = lambda: None
+        self.disk_space: Callable[[], tuple[int, int] | None] = lambda: None
 
     def disk_room(self, directory: str) -> tuple[int, int] | None:
-        return self.room()
+        return self.disk_space()
 
     def now(self) -> float:
         # Switch before and after the read, because the thread may act on a stale value.
@@ -88,13 +88,13 @@ class SimRuntime(Runtime):
         if self.clock.held_after_read is None:
             self.scheduler.switch()
         else:
-            self._be_held()
+            self._delay_after_read()
         return local
 
     def through_sleep(self) -> float:
         self.scheduler.switch()
         seconds = self.clock.read() + self.clock.slept
-        self._be_held()
+        self._delay_after_read()
         return seconds
 
     def measured(self) -> float:
@@ -103,16 +103,16 @@ class SimRuntime(Runtime):
     def wall_time_ns(self) -> int:
         self.scheduler.switch()
         wall = _EPOCH_NS + int((self.clock.read() + self.clock.wall_offset) * 1e9)
-        self._be_held()
+        self._delay_after_read()
         return wall
 
-    def _be_held(self) -> None:
+    def _delay_after_read(self) -> None:
         """Let time pass between reading a clock and using the value."""
         scheduler = self.scheduler
         draw = self.clock.held_after_read
-        seconds = draw() if draw is not None and not scheduler.undisturbed else 0.0
+        seconds = draw() if draw is not None and not scheduler.preemption_suspended else 0.0
         if seconds > 0:
-            scheduler.hold_up(seconds)
+            scheduler.delay(seconds)
         else:
             scheduler.switch()
 
@@ -121,7 +121,7 @@ class SimRuntime(Runtime):
 
     def spawn(self, name: str, run: Callable[[], None]) -> Task:
         self.enter()
-        task = self.scheduler.spawn(name, run, self.group, is_ours=True)
+        task = self.scheduler.spawn(name, run, self.group, is_internal=True)
         self.scheduler.switch()
         return task
 
@@ -132,7 +132,7 @@ class SimRuntime(Runtime):
         return task
 
     def inbox(self, name: str) -> Inbox:
-        return SimInbox(self) if self.scheduler.lines is None else _UnseenInbox(self)
+        return SimInbox(self) if self.scheduler.lines is None else _UntracedInbox(self)
 
     def signal(self) -> Signal:
         self.scheduler.switch()  # The caller has typically just checked a condition and is about to wait.
@@ -140,20 +140,22 @@ class SimRuntime(Runtime):
 
     def after_callers(self, call: Callable[[], None]) -> bool:
         scheduler = self.scheduler
-        draw = scheduler.callers
-        if draw is None or scheduler.undisturbed:
+        draw = scheduler.draw_caller_delay
+        if draw is None or scheduler.preemption_suspended:
             return False
         self.enter()  # the fault may be healed during this switch
         seconds = draw()
         if seconds is None:
             return False
-        scheduler.note("callers on their way", self.group.name, seconds)
+        scheduler.record("callers on their way", self.group.name, seconds)
         if seconds < inf:
-            scheduler.spawn(f"user-{self.group.name}-back", partial(self._come, seconds, call), self.group)
+            scheduler.spawn(
+                f"user-{self.group.name}-back", partial(self._call_after, seconds, call), self.group
+            )
         scheduler.switch()
         return True
 
-    def _come(self, seconds: float, call: Callable[[], None]) -> None:
+    def _call_after(self, seconds: float, call: Callable[[], None]) -> None:
         self.scheduler.sleep(seconds)
         call()
 
@@ -162,10 +164,10 @@ class SimRuntime(Runtime):
 
     def must_not_wait(self) -> str | None:
         task = self.scheduler.current
-        return f"this is pyraft's own thread {task.name}" if task.is_ours else None
+        return f"this is pyraft's own thread {task.name}" if task.is_internal else None
 
     def on_own_thread(self) -> bool:
-        return self.scheduler.current.is_ours
+        return self.scheduler.current.is_internal
 
     def sleep(self, seconds: float) -> None:
         """Suspend the current task for ``seconds``, measured by this server's clock."""
@@ -184,31 +186,31 @@ class SimRuntime(Runtime):
             self.group.check_alive()
 
 
-class UnseenRuntime(SimRuntime):
+class UntracedRuntime(SimRuntime):
     """A ``SimRuntime`` with less tracing overhead, for runs with line preemption."""
 
-    now = unseen(SimRuntime.now)  # type: ignore[arg-type]
+    now = untraced(SimRuntime.now)  # type: ignore[arg-type]
 
 
 class SimSignal(Signal):
     """A signal that parks the waiting task."""
 
-    __slots__ = ("_happened", "_runtime", "_waiter")
+    __slots__ = ("_is_set", "_runtime", "_waiter")
 
     def __init__(self, runtime: SimRuntime) -> None:
         self._runtime = runtime
-        self._happened = False
+        self._is_set = False
         self._waiter: SimTask | None = None
 
     def set(self) -> None:
         self._runtime.scheduler.switch()
-        self.happen()
+        self.set_without_switch()
         self._runtime.scheduler.switch()
 
-    def happen(self) -> None:
+    def set_without_switch(self) -> None:
         """Set the signal without a switch point, for callbacks that run between steps."""
-        if not self._happened:
-            self._happened = True
+        if not self._is_set:
+            self._is_set = True
             if self._waiter is not None:
                 self._runtime.scheduler.wake(self._waiter)
 
@@ -219,7 +221,7 @@ class SimSignal(Signal):
         until = None
         if timeout is not None:
             until = scheduler.time + max(timeout, 0.0) / runtime.clock.rate
-        while not self._happened:
+        while not self._is_set:
             self._waiter = scheduler.current
             woken = scheduler.park(until, runtime.group)
             self._waiter = None  # Otherwise a late set() would wake the task from an unrelated wait.
@@ -227,7 +229,7 @@ class SimSignal(Signal):
                 break
             if runtime.group.dead:
                 runtime.group.check_alive()
-        return self._happened
+        return self._is_set
 
 
 class SimInbox(Inbox):
@@ -284,7 +286,7 @@ class SimInbox(Inbox):
         until = None
         while not self._queue:
             if deadline is not None:
-                until = runtime.clock.true_instant(deadline)
+                until = runtime.clock.to_true_time(deadline)
             self._waiter = scheduler.current
             woken = scheduler.park(until)
             self._waiter = None
@@ -298,11 +300,11 @@ class SimInbox(Inbox):
             dispose(self._queue.popleft())
 
 
-class _UnseenInbox(SimInbox):
+class _UntracedInbox(SimInbox):
     """A ``SimInbox`` with less tracing overhead. ``put`` is still traced because it may invoke a callback."""
 
     __slots__ = ()
-    take = unseen(SimInbox.take)  # type: ignore[arg-type]
+    take = untraced(SimInbox.take)  # type: ignore[arg-type]
 
 
 class SimLock(AbstractContextManager[Any]):
@@ -321,7 +323,7 @@ class SimLock(AbstractContextManager[Any]):
         me = scheduler.current
         while self._owner is not None:
             me.waits_for = self
-            self._refuse_deadlock(me)
+            self._check_deadlock(me)
             self._waiting.append(me)
             scheduler.park(None, runtime.group)
             me.waits_for = None
@@ -345,7 +347,7 @@ class SimLock(AbstractContextManager[Any]):
             scheduler.wake(self._waiting.popleft())
         scheduler.switch()
 
-    def _refuse_deadlock(self, me: SimTask) -> None:
+    def _check_deadlock(self, me: SimTask) -> None:
         holder = self._owner
         while holder is not None:
             if holder is me:

@@ -22,11 +22,11 @@ from sys import gettrace, settrace
 from threading import get_ident
 from typing import Any
 
-from .determinism import bound_early, set_up_guards, take_down_guards
+from .determinism import find_imported_names, install_guards, remove_guards
 from .line_preemption import IS_TRACED, line_preemption
 from .policies import Policy, RandomPolicy
-from .tasks import _MASK, DriverTurn, Group, Killed, SimTask, SimulationError, _raise_in_thread
-from .threads import Workers, quickest_workers
+from .tasks import _MASK, DriverToken, Killed, SimTask, SimulationError, TaskGroup, _raise_in_thread
+from .threads import ThreadWorkerPool, fastest_worker_pool
 
 _STEP = 1e-6
 """Virtual seconds per step. Nonzero, so that a loop that never waits cannot stop the clock."""
@@ -72,14 +72,14 @@ class Scheduler:
         self.steps = 0
         self.digest = seed & _MASK
         self.failure: BaseException | None = None
-        self.undisturbed = False
-        self.patience = 20.0
+        self.preemption_suspended = False
+        self.watchdog_timeout = 20.0
         self.events: deque[tuple[Any, ...]] = deque(maxlen=keep_events)
-        self.world = Group("world")
+        self.world = TaskGroup("world")
         self.policy = RandomPolicy() if policy is None else policy
         self.policy.seed(self.random("schedule"))
         self.lines = line_preemption(self, preempt_lines) if preempt_lines > 0 else None
-        self._workers = quickest_workers(self) if may_share_thread else Workers()
+        self._workers = fastest_worker_pool(self) if may_share_thread else ThreadWorkerPool()
         self._streams: dict[str, int] = {}
         self._runnable: list[SimTask] = []
         self._tasks: dict[int, SimTask] = {}
@@ -91,7 +91,7 @@ class Scheduler:
         self._driver_ready = False
         self._stuck: dict[int, SimTask] = {}  # abandoned tasks, by thread identifier
         self._guarded_modules: list[str] = []
-        self._bound_early: list[Any] = []
+        self._imported_names: list[Any] = []
         self._killer: SimTask | None = None
         self._driver = SimTask(self, 0, "driver", self.world, lambda: None, False)
         self._driver.ident = get_ident()
@@ -110,16 +110,16 @@ class Scheduler:
         return self.random(f"{stream}/{count}")
 
     def spawn(
-        self, name: str, run: Callable[[], None], group: Group | None = None, is_ours: bool = False
+        self, name: str, run: Callable[[], None], group: TaskGroup | None = None, is_internal: bool = False
     ) -> SimTask:
         """Create a runnable task without switching to it."""
         self._spawned += 1
-        task = SimTask(self, self._spawned, name, group or self.world, run, is_ours)
+        task = SimTask(self, self._spawned, name, group or self.world, run, is_internal)
         for matches in self._rules.values():
             if matches(task):
                 task.holds += 1
-                task.held(self.time)
-        task.prepare(self._workers.take(task))
+                task.start_hold(self.time)
+        task.prepare(self._workers.assign(task))
         self._tasks[task.number] = task.group.tasks[task.number] = task
         self._make_runnable(task)
         return task
@@ -137,13 +137,13 @@ class Scheduler:
         """
         self.park(self.time + max(seconds, 0.0))
 
-    def hold_up(self, seconds: float) -> None:
+    def delay(self, seconds: float) -> None:
         """Sleep for ``seconds``, and record the time as a delay caused by a fault or a slow operation."""
         task = self.current
         task.held_until = self.time + max(seconds, 0.0)
-        task.held(self.time)
+        task.start_hold(self.time)
         self.sleep(seconds)
-        task.let_go(self.time)
+        task.end_hold(self.time)
 
     def wait_until(self, condition: Callable[[], object], until: float | None = None) -> bool:
         """Suspend the current task until ``condition()`` is true, or return False at virtual time ``until``.
@@ -163,7 +163,7 @@ class Scheduler:
         finally:
             self._watches.remove(watch)
 
-    def tasks(self, group: Group | None = None) -> list[SimTask]:
+    def tasks(self, group: TaskGroup | None = None) -> list[SimTask]:
         """Return the unfinished tasks, oldest first."""
         return list((self._tasks if group is None else group.tasks).values())
 
@@ -174,7 +174,7 @@ class Scheduler:
         for task in self._tasks.values():
             if matches(task):
                 task.holds += 1
-                task.held(self.time)
+                task.start_hold(self.time)
                 if task.slot >= 0 and task is not self.current:
                     self._remove_runnable(task)
                     task.wants_to_run = True
@@ -188,11 +188,11 @@ class Scheduler:
         for task in self._tasks.values():
             if matches(task):
                 task.holds -= 1
-                task.let_go(self.time)
+                task.end_hold(self.time)
                 if not task.holds and task.wants_to_run:
                     self._make_runnable(task)
 
-    callers: Callable[[], float | None] | None = None
+    draw_caller_delay: Callable[[], float | None] | None = None
     """An optional function that draws the seconds until application threads that just received a result
     submit again.
 
@@ -212,13 +212,13 @@ class Scheduler:
         """Whether any hold rule is active."""
         return bool(self._rules)
 
-    def kill(self, group: Group) -> None:
+    def kill(self, group: TaskGroup) -> None:
         """Kill every task in ``group`` immediately. Their cleanup code has no effect on the simulation."""
         group.dead = True
         for task in self.tasks(group):
             task.killed = True
         for task in self.tasks(group):
-            if task is not self.current and not task.given_up:
+            if task is not self.current and not task.abandoned:
                 self._unwind(task)
         for task in [self._driver, *self.tasks()]:
             if task.waits_in is group:
@@ -233,16 +233,16 @@ class Scheduler:
         """Stop the simulation and make the driver raise ``error``. Only the first failure is kept."""
         if self.failure is None:
             self.failure = error
-            self.note("failure", repr(error))
+            self.record("failure", repr(error))
             self._driver_ready = True
 
     def guard_modules(self, names: Iterable[str]) -> None:
         """Also guard the names that these modules bound with ``from ... import`` (see ``determinism.py``)."""
         new = [name for name in names if name not in self._guarded_modules]
         self._guarded_modules += new
-        self._bound_early = [*self._bound_early, *bound_early(new)]
+        self._imported_names = [*self._imported_names, *find_imported_names(new)]
 
-    def note(self, *event: Any) -> None:
+    def record(self, *event: Any) -> None:
         """Record an event for failure reports."""
         self.events.append((self.time, self.current.name, *event))
 
@@ -281,7 +281,7 @@ class Scheduler:
                 raise Killed
             return
         if get_ident() != me.ident:
-            self._turn_away()
+            self._reject_foreign_thread()
         if me.killed:
             raise Killed
         self.steps += 1
@@ -293,16 +293,16 @@ class Scheduler:
         if timers and timers[0][0] <= self.time:
             self._fire_due()
         if self._driver_ready:
-            self._hand_over(me, self._driver)
+            self._switch_to(me, self._driver)
             return
         runnable = self._runnable
         if len(runnable) > 1:
             chosen = self.policy.choose(runnable, me)
             self.digest = ((self.digest ^ chosen.number) * 0x100000001B3) & _MASK
             if chosen is not me:
-                self._hand_over(me, chosen)
+                self._switch_to(me, chosen)
 
-    def park(self, until: float | None = None, group: Group | None = None) -> bool:
+    def park(self, until: float | None = None, group: TaskGroup | None = None) -> bool:
         """Suspend the current task until it is woken (True) or virtual time reaches ``until`` (False).
 
         If ``group`` is given, killing that group also wakes the task.
@@ -315,7 +315,7 @@ class Scheduler:
                 settrace(tracer)
         me = self.current
         if get_ident() != me.ident:
-            self._turn_away()
+            self._reject_foreign_thread()
         if me.killed:
             raise Killed
         if me is not self._driver:
@@ -334,12 +334,12 @@ class Scheduler:
             heapq.heappush(self._timers, (until, self._timer_number, me, me.serial))
         if me is self._driver and self.failure is not None:
             self._driver_ready = True
-        to = self._next()
+        to = self._choose_next()
         if me is self._driver:
             if to is not me:
-                self._let_run(to)
+                self._run_guarded(to)
         elif to is not me:
-            self._hand_over(me, to)
+            self._switch_to(me, to)
         me.parked = False
         me.waits_in = None
         if me is self._driver:
@@ -357,7 +357,7 @@ class Scheduler:
 
     def task_ended(self, task: SimTask) -> Any:
         """Remove a finished task and return the run token of the next one."""
-        if task.given_up:
+        if task.abandoned:
             self._stuck.pop(task.ident, None)
             return None  # the task lost the run token when it was abandoned
         if task.slot >= 0:
@@ -365,76 +365,76 @@ class Scheduler:
         del self._tasks[task.number], task.group.tasks[task.number]
         task.retire()
         killer, self._killer = self._killer, None
-        self.current = killer if killer is not None else self._next()
-        return self.current.baton
+        self.current = killer if killer is not None else self._choose_next()
+        return self.current.run_token
 
-    def _hand_over(self, me: SimTask, to: SimTask) -> None:
+    def _switch_to(self, me: SimTask, to: SimTask) -> None:
         self.current = to
-        to.turns += 1
-        me.worker.hand_over(to.baton)
+        to.times_scheduled += 1
+        me.worker.switch_to(to.run_token)
         if me.killed:
             raise Killed
 
-    def _let_run(self, to: SimTask) -> None:
+    def _run_guarded(self, to: SimTask) -> None:
         """Run tasks, starting with ``to``, with the guards installed until control returns to the driver."""
         # Tasks may replace the list with a longer one; remove exactly the guards that were installed.
-        early = self._bound_early
-        set_up_guards(early)
+        early = self._imported_names
+        install_guards(early)
         try:
-            to.turns += 1
-            self._lend(to)
+            to.times_scheduled += 1
+            self._yield_from_driver(to)
         finally:
-            take_down_guards(early)
+            remove_guards(early)
 
-    def _lend(self, to: SimTask) -> None:
+    def _yield_from_driver(self, to: SimTask) -> None:
         """Pass the run token from the driver to a task, and wait until it comes back.
 
         Ctrl-C or a test timeout can raise an exception after any call here. By then a task already holds the
         token, so the exception is recorded as the run's failure and the task continues to its next step.
         """
-        turn = self._driver.baton = DriverTurn()
+        turn = self._driver.run_token = DriverToken()
         self.current = to
         try:
-            to.worker.bell.release()
+            to.worker.wakeup.release()
         except BaseException as error:
             self.fail(error)
-        while not turn.has_come:
+        while not turn.is_released:
             try:
-                self._wait_for(turn)
+                self._wait_for_token(turn)
             except BaseException as error:
                 self.fail(error)
 
-    def _wait_for(self, turn: DriverTurn) -> None:
+    def _wait_for_token(self, token: DriverToken) -> None:
         """Wait for the driver's token, abandoning the current task if it takes no step for ``patience``
         seconds.
         """
         steps, idle = self.steps, 0.0
         # Count short waits instead of elapsed time, so that a process that was suspended does not appear
         # stuck.
-        poll = min(self.patience, 1.0)
-        while not turn.wait(poll):
+        poll = min(self.watchdog_timeout, 1.0)
+        while not token.wait(poll):
             if self.steps != steps:
                 steps, idle = self.steps, 0.0
                 continue
             idle += poll
-            if idle >= self.patience and self.current is not self._driver:
-                self._give_up(self.current)
-                turn.has_come = True
+            if idle >= self.watchdog_timeout and self.current is not self._driver:
+                self._abandon(self.current)
+                token.is_released = True
 
-    def _give_up(self, task: SimTask) -> None:
+    def _abandon(self, task: SimTask) -> None:
         """Take the run token from a task that blocks or loops outside the scheduler's control."""
         self.fail(
             SimulationError(
                 f"blocked outside the simulation's control: {task.name} has not taken a step for "
-                f"{self.patience:g} real seconds. It is waiting on an object that the Runtime did not "
+                f"{self.watchdog_timeout:g} real seconds. It is waiting on an object that the Runtime did not "
                 f"create, or is in an infinite loop, at\n{task.stack()}\nAll threads:\n{self.stacks()}"
             )
         )
         self._stuck[task.ident] = task
-        self._workers.give_up()
+        self._workers.abandon()
         for lost in [task, *self._tasks.values()]:
             if lost.ident == task.ident:  # includes all greenlets on the same thread
-                lost.killed = lost.ended = lost.given_up = True
+                lost.killed = lost.ended = lost.abandoned = True
                 lost._joiners.clear()
                 if lost.slot >= 0:
                     self._remove_runnable(lost)
@@ -443,7 +443,7 @@ class Scheduler:
         _raise_in_thread(task.ident, Killed)
         self.current = self._driver
 
-    def _turn_away(self) -> None:
+    def _reject_foreign_thread(self) -> None:
         if get_ident() in self._stuck:
             raise Killed
         raise SimulationError(
@@ -451,10 +451,10 @@ class Scheduler:
             "create threads inside it with the Runtime, not with threading"
         )
 
-    def _next(self) -> SimTask:
+    def _choose_next(self) -> SimTask:
         """Choose the next task, advancing virtual time until one is runnable."""
         if self._watches:
-            self._look()
+            self._check_conditions()
         timers, runnable = self._timers, self._runnable
         while True:
             if timers and timers[0][0] <= self.time:
@@ -473,20 +473,20 @@ class Scheduler:
             self.time = timers[0][0]
             self.digest = ((self.digest ^ hash(self.time)) * 0x100000001B3) & _MASK
 
-    def _look(self) -> None:
+    def _check_conditions(self) -> None:
         """Wake the tasks in ``wait_until`` whose conditions are now true."""
-        before, self.undisturbed = self.undisturbed, True
+        before, self.preemption_suspended = self.preemption_suspended, True
         for task, condition in self._watches:
             try:
                 if task.parked and condition():
                     self.wake(task)
             except Exception as error:
                 self.fail(error)
-        self.undisturbed = before
+        self.preemption_suspended = before
 
     def _fire_due(self) -> None:
         timers, now = self._timers, self.time
-        before, self.undisturbed = self.undisturbed, True
+        before, self.preemption_suspended = self.preemption_suspended, True
         while timers and timers[0][0] <= now:
             _, _, what, serial = heapq.heappop(timers)
             if serial < 0:
@@ -498,7 +498,7 @@ class Scheduler:
                 what.timed_out = True
                 what.parked = False
                 self._make_runnable(what)
-        self.undisturbed = before
+        self.preemption_suspended = before
 
     def _make_runnable(self, task: SimTask) -> None:
         if task is self._driver:
@@ -522,10 +522,10 @@ class Scheduler:
         me = self.current
         before, self._killer = self._killer, me
         if me is self._driver:
-            self._lend(task)
+            self._yield_from_driver(task)
         else:
             self.current = task
-            me.worker.hand_over(task.baton)
+            me.worker.switch_to(task.run_token)
         self._killer = before
         if task.number in self._tasks:
             raise SimulationError(f"{task.name} kept running after its server crashed\n{task.stack()}")

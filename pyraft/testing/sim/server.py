@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from ...configuration import Configuration
-from ...core.state.leadership import Session
+from ...core.state.leadership import PeerReplication
 from ...core.state.node_state import RaftState
 from ...raft import Raft
 from .disk import SimDisk
 from .runtime import SimClock, SimSignal
-from .tasks import Group
+from .tasks import TaskGroup
 
 
 class SimServer:
@@ -32,7 +32,7 @@ class SimServer:
         self.address = f"{id}:7000"
         self.disk = disk
         self.clock = clock
-        self.group = Group(f"{id}#0")
+        self.group = TaskGroup(f"{id}#0")
         self.group.dead = True
         self.incarnation = 0
         # Typed as Any because a test knows when its server is up and which state machine it runs.
@@ -63,10 +63,10 @@ class SimServer:
         return self.is_up and self.raft is not None and self.raft.state is not RaftState.SHUTDOWN
 
     @property
-    def sessions(self) -> Mapping[str, Session]:
+    def sessions(self) -> Mapping[str, PeerReplication]:
         """The leader's replication state for each peer, keyed by ID. Empty if the server is not the leader."""
         leadership = self.raft._node.context.leadership if self.raft is not None and self.is_up else None
-        return {} if leadership is None else leadership.sessions
+        return {} if leadership is None else leadership.peers
 
     def __repr__(self) -> str:
         state = self.raft.state if self.raft is not None and self.is_up else "down"

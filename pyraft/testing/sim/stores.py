@@ -22,7 +22,7 @@ from ...errors import (
     StoreFullError,
 )
 from ...log import Log
-from ...logstore._lmdb.records import LARGEST_INDEX
+from ...logstore._lmdb.records import MAX_INDEX
 from ...logstore.base import LogStore, StableStore
 from ...snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
 from ...snapshots.inmem import VERSION
@@ -40,7 +40,7 @@ _RETAIN = 2
 class SimStore(LogStore, StableStore):
     """One incarnation's log and stable store on a ``SimDisk``. Every call is a switch point."""
 
-    def __init__(self, disk: SimDisk, runtime: SimRuntime, is_servers: bool = False) -> None:
+    def __init__(self, disk: SimDisk, runtime: SimRuntime, used_by_server: bool = False) -> None:
         """Open the store on ``disk``.
 
         Args:
@@ -55,8 +55,8 @@ class SimStore(LogStore, StableStore):
         self.directory = f"disk of {disk.server}"
         self._disk = disk
         self._runtime = runtime
-        self._is_servers = is_servers
-        self._latched: str | None = None
+        self._used_by_server = used_by_server
+        self._write_error: str | None = None
         self._staged = 0
         self._closed = False
 
@@ -74,7 +74,7 @@ class SimStore(LogStore, StableStore):
 
     def get_logs(self, first: int, last: int, max_bytes: int) -> list[Log]:
         self._enter()
-        if self._is_servers and self._reaches_beyond_the_disk(first, last):
+        if self._used_by_server and self._reads_unwritten_entries(first, last):
             self._runtime.scheduler.fail(
                 Violation(
                     "I9", f"{self._disk.server} requested entry {last} from its log store before writing it"
@@ -93,14 +93,16 @@ class SimStore(LogStore, StableStore):
             raise LogNotFoundError(first)
         return logs
 
-    def _reaches_beyond_the_disk(self, first: int, last: int) -> bool:
+    def _reads_unwritten_entries(self, first: int, last: int) -> bool:
         """Return whether a read extends past the last entry ever written.
 
         A newly installed snapshot becomes the end of the log before the old entries are deleted, so reads up
         to a snapshot's index are legitimate.
         """
         disk = self._disk
-        return last > disk.written_to >= first > 0 and all(last > kept.meta.index for kept in disk.snapshots)
+        return last > disk.max_index_written >= first > 0 and all(
+            last > kept.meta.index for kept in disk.snapshots
+        )
 
     def configuration_indexes(self) -> tuple[int, ...]:
         """Return the indexes of the configuration entries in the log, in ascending order."""
@@ -154,26 +156,28 @@ class SimStore(LogStore, StableStore):
     def _commit(self, transaction: Transaction) -> None:
         runtime, disk = self._runtime, self._disk
         self._enter()
-        if self._latched is not None:
-            raise StorageError(f"the store rejects writes because an earlier write failed: {self._latched}")
-        if disk.is_full or disk.draws(disk.conditions.full):
+        if self._write_error is not None:
+            raise StorageError(
+                f"the store rejects writes because an earlier write failed: {self._write_error}"
+            )
+        if disk.is_full or disk.happens_with(disk.conditions.full):
             disk.counts["full"] += 1
-            self._latched = "the disk was full"
+            self._write_error = "the disk was full"
             raise StoreFullError(f"no space left on {disk.server}'s disk")
         disk.in_flight = transaction
-        runtime.scheduler.hold_up(disk.commit_takes())
-        if disk.draws(disk.conditions.io_error):
+        runtime.scheduler.delay(disk.draw_commit_time())
+        if disk.happens_with(disk.conditions.io_error):
             disk.counts["io_errors"] += 1
-            self._latched = "input/output error"
+            self._write_error = "input/output error"
             disk.crash()  # as in a crash, the write may or may not survive
             raise StorageError(
                 f"input/output error on {disk.server}'s disk: the commit may or may not have been written"
             )
         disk.in_flight = None
         disk.commit(transaction)
-        runtime.scheduler.note("commit", describe(transaction))
+        runtime.scheduler.record("commit", describe(transaction))
         if disk.conditions.late_return:
-            runtime.scheduler.hold_up(disk.return_takes())
+            runtime.scheduler.delay(disk.draw_return_delay())
         else:
             runtime.scheduler.switch()
 
@@ -181,7 +185,7 @@ class SimStore(LogStore, StableStore):
 def _check_ascending(logs: Sequence[Log]) -> None:
     previous = 0
     for log in logs:
-        if not previous < log.index <= LARGEST_INDEX:
+        if not previous < log.index <= MAX_INDEX:
             raise ConfigError(
                 f"entry {log.index} cannot follow entry {previous}: indexes must be positive and ascending"
             )
@@ -201,7 +205,7 @@ class SnapshotReader(io.BytesIO):
         self.meta = stored.meta
 
 
-class DraftReader(io.BytesIO):
+class StagedSnapshotReader(io.BytesIO):
     """A reader for a staged snapshot that is not yet stored. ``meta`` gives its intended log position."""
 
     def __init__(self, data: bytes, meta: SnapshotMeta) -> None:
@@ -228,9 +232,9 @@ class SimSnapshotStore(SnapshotStore):
         self._runtime.enter()
         if version != VERSION:
             raise ConfigError(f"snapshot version must be {VERSION}, got {version!r}")
-        self._runtime.scheduler.hold_up(self._disk.beginning_takes())
-        self._disk.snapshots_begun += 1
-        id = f"{term}-{index}-{self._disk.snapshots_begun}"
+        self._runtime.scheduler.delay(self._disk.draw_snapshot_create_time())
+        self._disk.snapshots_created += 1
+        id = f"{term}-{index}-{self._disk.snapshots_created}"
         meta = SnapshotMeta(id, index, term, configuration, configuration_index, 0, version)
         return _SimSink(self._disk, self._runtime, meta)
 
@@ -254,7 +258,7 @@ class _SimSink(SnapshotSink):
         self._runtime = runtime
         self._meta = meta
         self._parts: list[bytes] = []
-        self._is_over = self._is_cancelled = False
+        self._is_finished = self._is_cancelled = False
 
     @property
     def id(self) -> str:
@@ -262,7 +266,7 @@ class _SimSink(SnapshotSink):
 
     def write(self, data: bytes) -> int:
         self._runtime.enter()
-        if self._is_over:
+        if self._is_finished:
             raise StorageError(f"snapshot {self.id} is closed or cancelled")
         if self._disk.is_full:
             raise StoreFullError(f"no space left for a snapshot on {self._disk.server}'s disk")
@@ -271,25 +275,25 @@ class _SimSink(SnapshotSink):
 
     def read_back(self) -> BinaryIO:
         self._runtime.enter()
-        if self._is_over:
+        if self._is_finished:
             raise StorageError(f"snapshot {self.id} is closed or cancelled")
-        return DraftReader(b"".join(self._parts), self._meta)
+        return StagedSnapshotReader(b"".join(self._parts), self._meta)
 
     def close(self) -> None:
         disk, runtime = self._disk, self._runtime
         runtime.enter()
         if self._is_cancelled:
             raise RaftError(f"snapshot {self.id} was cancelled")
-        if self._is_over:
+        if self._is_finished:
             return
-        self._is_over = True
+        self._is_finished = True
         data, meta = b"".join(self._parts), self._meta
         stored = StoredSnapshot(replace(meta, size=len(data), lineage=self.lineage), data)
         if disk.is_full:
             raise StoreFullError(f"no space left for a snapshot on {disk.server}'s disk")
         disk.closing.append(stored)
-        runtime.scheduler.hold_up(disk.commit_takes())
-        if stored not in disk.closing or disk.draws(disk.conditions.io_error):
+        runtime.scheduler.delay(disk.draw_commit_time())
+        if stored not in disk.closing or disk.happens_with(disk.conditions.io_error):
             if stored in disk.closing:
                 disk.settle_snapshot(stored)
             raise StorageError(
@@ -297,11 +301,11 @@ class _SimSink(SnapshotSink):
             )
         disk.closing.remove(stored)
         disk.keep_snapshot(stored, _RETAIN)
-        runtime.scheduler.note("snapshot", meta.id, len(data))
+        runtime.scheduler.record("snapshot", meta.id, len(data))
         runtime.scheduler.switch()
 
     def cancel(self) -> None:
         self._runtime.enter()
-        if not self._is_over:
-            self._is_over = self._is_cancelled = True
+        if not self._is_finished:
+            self._is_finished = self._is_cancelled = True
             self._parts.clear()

@@ -12,7 +12,7 @@ from types import FrameType
 from typing import Any, Protocol
 
 from ...runtime.threads import Task
-from .determinism import simulated
+from .determinism import current_task
 
 _MASK = (1 << 64) - 1
 
@@ -29,7 +29,7 @@ class ServerDownError(SimulationError):
     """An object of a crashed server was used from outside. Use the restarted server's object instead."""
 
 
-class Group:
+class TaskGroup:
     """Tasks that are killed together: one incarnation of a server, or everything outside the servers.
 
     Attributes:
@@ -56,7 +56,7 @@ class Group:
         return f"<Group {self.name}{' (dead)' if self.dead else ''}>"
 
 
-class DriverTurn:
+class DriverToken:
     """The driver's run token. A new one is created for each wait.
 
     If an exception such as KeyboardInterrupt interrupts the wait, the driver cannot know whether it had just
@@ -64,25 +64,25 @@ class DriverTurn:
     is never reused.
     """
 
-    __slots__ = ("_lock", "has_come")
+    __slots__ = ("_lock", "is_released")
 
     def __init__(self) -> None:
-        self.has_come = False
+        self.is_released = False
         self._lock = Lock()
         self._lock.acquire()
 
     def release(self) -> None:
         """Allow the driver to run."""
-        self.has_come = True
+        self.is_released = True
         self._lock.release()
 
     def wait(self, timeout: float) -> bool:
         """Wait up to ``timeout`` real seconds, and return whether the token has been released."""
         self._lock.acquire(timeout=timeout)
-        return self.has_come
+        return self.is_released
 
 
-class Worker(Protocol):
+class TaskWorker(Protocol):
     """A thread or greenlet that runs tasks one after another.
 
     Attributes:
@@ -92,10 +92,10 @@ class Worker(Protocol):
     """
 
     ident: int
-    baton: Any
-    bell: Lock
+    run_token: Any
+    wakeup: Lock
 
-    def hand_over(self, baton: Any) -> None:
+    def switch_to(self, run_token: Any) -> None:
         """Resume the owner of ``run_token``, which may be the driver, and wait to be resumed."""
 
     def retire(self) -> None:
@@ -108,9 +108,9 @@ class Worker(Protocol):
 class LineHooks(Protocol):
     """Turns line preemption on and off for the task that is running."""
 
-    def begin(self) -> None: ...
+    def enable(self) -> None: ...
 
-    def end(self) -> None: ...
+    def disable(self) -> None: ...
 
 
 class OwnedLock(Protocol):
@@ -124,7 +124,7 @@ class SchedulerView(Protocol):
 
     time: float
     current: SimTask
-    undisturbed: bool
+    preemption_suspended: bool
 
     @property
     def lines(self) -> LineHooks | None: ...
@@ -154,24 +154,24 @@ class SimTask(Task):
         worker: The worker that runs the task. The driver has none.
     """
 
-    worker: Worker
+    worker: TaskWorker
 
     def __init__(
         self,
         scheduler: SchedulerView,
         number: int,
         name: str,
-        group: Group,
+        group: TaskGroup,
         run: Callable[[], None],
-        is_ours: bool,
+        is_internal: bool,
     ) -> None:
         self.number = number
         self.name = name
         self.group = group
-        self.is_ours = is_ours
+        self.is_internal = is_internal
         self.ident = 0
-        self.baton: Any = None
-        self.turns = 0  # number of times the scheduler switched to this task
+        self.run_token: Any = None
+        self.times_scheduled = 0  # number of times the scheduler switched to this task
         self.slot = -1  # index in the list of runnable tasks, or -1
         self.holds = 0  # number of hold rules that keep the task from running
         self.held_until = 0.0  # virtual time at which the current delay ends, if known
@@ -185,21 +185,21 @@ class SimTask(Task):
         self.parked = False
         self.killed = False
         self.ended = False
-        self.given_up = False  # the task blocked or looped outside the scheduler's control
+        self.abandoned = False  # the task blocked or looped outside the scheduler's control
         self.waits_for: OwnedLock | None = None
-        self.waits_in: Group | None = None  # the group that owns the object being waited on
+        self.waits_in: TaskGroup | None = None  # the group that owns the object being waited on
         self._scheduler = scheduler
         self._run: Callable[[], None] | None = run
         self._joiners: list[SimTask] = []
 
-    def held(self, now: float) -> None:
+    def start_hold(self, now: float) -> None:
         """Record that a hold rule or a delay holds the task from ``now`` on."""
         if not self._held_by:
             self._held_since = now
         self._held_by += 1
         self.was_ever_held = True
 
-    def let_go(self, now: float) -> None:
+    def end_hold(self, now: float) -> None:
         """Record that one hold rule or delay has ended."""
         self._held_by -= 1
         if not self._held_by:
@@ -214,9 +214,9 @@ class SimTask(Task):
         """Return the total virtual seconds for which the task has been held."""
         return self._held_before + (now - self._held_since if self._held_by else 0.0)
 
-    def prepare(self, worker: Worker) -> None:
+    def prepare(self, worker: TaskWorker) -> None:
         """Assign the task to ``worker``, which is waiting for its run token."""
-        self.worker, self.baton, self.ident = worker, worker.baton, worker.ident
+        self.worker, self.run_token, self.ident = worker, worker.run_token, worker.ident
 
     def execute(self) -> Any:
         """Run the task to completion on its worker.
@@ -231,25 +231,25 @@ class SimTask(Task):
         try:
             if not self.killed:
                 if lines is not None:
-                    lines.begin()
+                    lines.enable()
                 run()
         except Killed:
             pass
         except BaseException as error:
-            scheduler.fail(_died_of(self, error))
+            scheduler.fail(_as_simulation_error(self, error))
         finally:
             if lines is not None:
-                lines.end()
+                lines.disable()
         return scheduler.task_ended(self)
 
-    def refuse(self, why: str) -> None:
+    def reject(self, message: str) -> None:
         """Fail the simulation because the task made a call that cannot be simulated.
 
         Raises:
             SimulationError: Always, unless the task's server has crashed. The driver raises it too.
         """
         if not self.killed:
-            error = SimulationError(why)
+            error = SimulationError(message)
             self._scheduler.fail(error)
             raise error
 
@@ -283,12 +283,12 @@ class SimTask(Task):
         return f"<SimTask {self.number} {self.name}>"
 
 
-def _of_the_living(record: logging.LogRecord) -> bool:
-    task = simulated()
+def _is_from_live_task(record: logging.LogRecord) -> bool:
+    task = current_task()
     return task is None or not task.killed
 
 
-def _died_of(task: SimTask, error: BaseException) -> BaseException:
+def _as_simulation_error(task: SimTask, error: BaseException) -> BaseException:
     if isinstance(error, SimulationError):
         return error
     failure = SimulationError(f"thread {task.name} died with {error!r}")

@@ -20,21 +20,21 @@ from threading import Lock, Thread
 from types import FrameType
 from typing import Any
 
-from .determinism import unwatch_thread, watch_thread
+from .determinism import register_thread, unregister_thread
 from .line_preemption import IS_TRACED
-from .tasks import DriverTurn, SchedulerView, SimTask, Worker
+from .tasks import DriverToken, SchedulerView, SimTask, TaskWorker
 
 
-class Workers:
+class ThreadWorkerPool:
     """A pool that runs each task on a real thread. Idle threads are shared by all simulations in the process."""
 
-    def take(self, task: SimTask) -> Worker:
+    def assign(self, task: SimTask) -> TaskWorker:
         """Return a worker that starts ``task`` when it receives the run token."""
         worker = _idle_workers.pop() if _idle_workers else _ThreadWorker()
         worker.task = task
         return worker
 
-    def give_up(self) -> None:
+    def abandon(self) -> None:
         """Abandon the running task's thread, which will never pass the run token on."""
 
     def close(self) -> None:
@@ -43,37 +43,37 @@ class Workers:
 
 class _ThreadWorker:
     def __init__(self) -> None:
-        self.baton = self.bell = Lock()
-        self.baton.acquire()
+        self.run_token = self.wakeup = Lock()
+        self.run_token.acquire()
         self.task: SimTask | None = None
         thread = Thread(target=self._main, name="pyraft-sim-worker", daemon=True)
         thread.start()
         self.ident = thread.ident or 0
 
-    def hand_over(self, baton: Any) -> None:
-        baton.release()
-        self.baton.acquire()
+    def switch_to(self, run_token: Any) -> None:
+        run_token.release()
+        self.run_token.acquire()
 
     def retire(self) -> None:
-        unwatch_thread()
+        unregister_thread()
         _idle_workers.append(self)
 
     def frame(self) -> FrameType | None:
         return sys._current_frames().get(self.ident)
 
     def _main(self) -> None:
-        settle_this_thread()
-        self.baton.acquire()
+        tune_current_thread()
+        self.run_token.acquire()
         while (baton := self._run_task()) is not None:
-            self.hand_over(baton)
-        unwatch_thread()
+            self.switch_to(baton)
+        unregister_thread()
 
     def _run_task(self) -> Any:
         """Run the assigned task. This is a separate method so that an idle thread keeps no reference to it."""
         # Clear the field first, because this worker may be assigned its next task as this one finishes.
         task, self.task = self.task, None
         assert task is not None
-        watch_thread(task)
+        register_thread(task)
         return task.execute()
 
 
@@ -81,13 +81,13 @@ _idle_workers: list[_ThreadWorker] = []
 _cpu: int | None = None
 
 
-def settle_this_thread() -> None:
+def tune_current_thread() -> None:
     """Tune the calling thread's OS scheduling for fast token passing."""
-    _pin_this_thread()
-    _never_interrupt_others()
+    _pin_current_thread()
+    _use_batch_scheduling()
 
 
-def _pin_this_thread() -> None:
+def _pin_current_thread() -> None:
     """Pin the calling thread to one CPU, which makes token passing 3 to 14 times faster."""
     global _cpu
     if not hasattr(os, "sched_setaffinity"):
@@ -101,7 +101,7 @@ def _pin_this_thread() -> None:
         pass  # a container may forbid this, which only costs speed
 
 
-def _never_interrupt_others() -> None:
+def _use_batch_scheduling() -> None:
     """Use batch scheduling, so that a thread that passes the run token keeps the CPU until it blocks.
 
     Otherwise the woken thread preempts it, finds the GIL held, and yields the CPU again, which takes three
@@ -119,7 +119,7 @@ def one_cpu() -> Iterator[None]:
     if before == {_cpu}:
         before = None  # Already pinned. The code that pinned the thread restores its affinity.
     else:
-        _pin_this_thread()
+        _pin_current_thread()
     try:
         yield
     finally:
@@ -127,27 +127,27 @@ def one_cpu() -> Iterator[None]:
             os.sched_setaffinity(0, before)
 
 
-def quickest_workers(scheduler: SchedulerView) -> Workers:
+def fastest_worker_pool(scheduler: SchedulerView) -> ThreadWorkerPool:
     """Return a greenlet pool if greenlet is installed and no tracing prevents it, otherwise a thread pool."""
     try:
         import greenlet
     except ImportError:
-        return Workers()
+        return ThreadWorkerPool()
     if sys.gettrace() is not None or (scheduler.lines is not None and not IS_TRACED):
-        return Workers()
-    return Greenlets(scheduler, greenlet)
+        return ThreadWorkerPool()
+    return GreenletWorkerPool(scheduler, greenlet)
 
 
-class Greenlets(Workers):
+class GreenletWorkerPool(ThreadWorkerPool):
     """A pool that runs each of the scheduler's tasks on a greenlet."""
 
     def __init__(self, scheduler: SchedulerView, greenlet: Any) -> None:
         self._scheduler = scheduler
         self._greenlet = greenlet
-        self._kind = _GreenWorker if scheduler.lines is None else _TracedWorker
+        self._kind = _GreenletWorker if scheduler.lines is None else _TracedWorker
         self._carrier: _Carrier | None = None
 
-    def take(self, task: SimTask) -> Worker:
+    def assign(self, task: SimTask) -> TaskWorker:
         carrier = self._carrier
         if carrier is None:
             carrier = self._carrier = _Carrier(self._scheduler, self._greenlet)
@@ -155,13 +155,13 @@ class Greenlets(Workers):
         worker.task = task
         return worker
 
-    def give_up(self) -> None:
+    def abandon(self) -> None:
         self._carrier = None
 
     def close(self) -> None:
         carrier, self._carrier = self._carrier, None
         if carrier is not None:
-            carrier.end()
+            carrier.stop()
 
 
 class _Carrier:
@@ -173,13 +173,13 @@ class _Carrier:
 
     def __init__(self, scheduler: SchedulerView, greenlet: Any) -> None:
         self.greenlet = greenlet
-        self.idle: list[_GreenWorker] = []
+        self.idle: list[_GreenletWorker] = []
         self.home: Any = None
-        self.bell = Lock()
-        self.bell.acquire()
+        self.wakeup = Lock()
+        self.wakeup.acquire()
         self._scheduler = scheduler
-        self._is_over = False
-        has_home = DriverTurn()
+        self._is_stopped = False
+        has_home = DriverToken()
         self.thread = Thread(target=self._main, args=(has_home,), name="pyraft-sim-carrier", daemon=True)
         self.thread.start()
         has_home.wait(-1)
@@ -188,8 +188,8 @@ class _Carrier:
     def killed(self) -> bool:
         return self._running.killed
 
-    def refuse(self, why: str) -> None:
-        self._running.refuse(why)
+    def reject(self, message: str) -> None:
+        self._running.reject(message)
 
     @property
     def _running(self) -> SimTask:
@@ -197,85 +197,85 @@ class _Carrier:
         task: SimTask = self.greenlet.getcurrent().task
         return task
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Stop the thread. All tasks must have finished."""
-        self._is_over = True
-        self.bell.release()
+        self._is_stopped = True
+        self.wakeup.release()
         self.thread.join()
 
-    def _main(self, turn: DriverTurn | None) -> None:
-        settle_this_thread()
+    def _main(self, turn: DriverToken | None) -> None:
+        tune_current_thread()
         self.home = self.greenlet.getcurrent()
         while turn is not None:
             turn.release()
-            self.bell.acquire()
-            if self._is_over:
+            self.wakeup.acquire()
+            if self._is_stopped:
                 break
-            watch_thread(self)
-            turn = self._let_run(self._scheduler.current.baton)
-            unwatch_thread()
+            register_thread(self)
+            turn = self._run_greenlets(self._scheduler.current.run_token)
+            unregister_thread()
         while self.idle:
-            self.idle.pop().baton.switch()  # a greenlet without a task exits
+            self.idle.pop().run_token.switch()  # a greenlet without a task exits
 
     @staticmethod
-    def _let_run(baton: Any) -> DriverTurn | None:
+    def _run_greenlets(run_token: Any) -> DriverToken | None:
         """Run greenlets until the driver is next, and return its token, or None if an abandoned task
         finished.
 
         All greenlets are started from here, because a greenlet inherits the recursion depth of its starter.
         """
-        while baton is not None and type(baton) is not DriverTurn:
-            baton = baton.switch()
-        turn: DriverTurn | None = baton
+        while run_token is not None and type(run_token) is not DriverToken:
+            run_token = run_token.switch()
+        turn: DriverToken | None = run_token
         return turn
 
 
-class _GreenWorker:
+class _GreenletWorker:
     def __init__(self, carrier: _Carrier) -> None:
         self.ident = carrier.thread.ident or 0
-        self.baton = carrier.greenlet.greenlet(self._main, carrier.home)
-        self.bell = carrier.bell
+        self.run_token = carrier.greenlet.greenlet(self._main, carrier.home)
+        self.wakeup = carrier.wakeup
         self.task: SimTask | None = None
         self._carrier = carrier
 
-    def hand_over(self, baton: Any) -> None:
-        if type(baton) is DriverTurn or not baton:  # a greenlet is falsy until it starts
-            self._carrier.home.switch(baton)
+    def switch_to(self, run_token: Any) -> None:
+        if type(run_token) is DriverToken or not run_token:  # a greenlet is falsy until it starts
+            self._carrier.home.switch(run_token)
         else:
-            baton.switch()
+            run_token.switch()
 
     def retire(self) -> None:
         self._carrier.idle.append(self)
 
     def frame(self) -> FrameType | None:
-        if not self.baton:
+        if not self.run_token:
             return None  # the greenlet has not started
-        waiting: FrameType | None = self.baton.gr_frame
+        waiting: FrameType | None = self.run_token.gr_frame
         return waiting or sys._current_frames().get(self.ident)
 
     def _main(self) -> None:
         while self.task is not None:
-            self.baton.task, self.task = self.task, None
-            baton = self.baton.task.execute()
+            self.run_token.task, self.task = self.task, None
+            baton = self.run_token.task.execute()
             if baton is None:
                 break
-            self.hand_over(baton)
-        self.baton.task = None
+            self.switch_to(baton)
+        self.run_token.task = None
 
 
-class _TracedWorker(_GreenWorker):
+class _TracedWorker(_GreenletWorker):
     """A greenlet worker that saves and restores the tracing state, which Python keeps per thread.
 
     That state consists of the trace function and whether a call to it is in progress.
     """
 
-    def hand_over(self, baton: Any) -> None:
+    def switch_to(self, run_token: Any) -> None:
         tracer = sys.gettrace()
         if tracer is not None:
             sys.settrace(None)
-        if type(baton) is DriverTurn or not baton:
-            sys.call_tracing(self._carrier.home.switch, (baton,))
+        if type(run_token) is DriverToken or not run_token:
+            sys.call_tracing(self._carrier.home.switch, (run_token,))
         else:
-            sys.call_tracing(baton.switch, ())
+            sys.call_tracing(run_token.switch, ())
         if tracer is not None:
             sys.settrace(tracer)

@@ -19,27 +19,27 @@ from ..tls import Tls
 from .codec import INSTALL_SNAPSHOT, PIPELINE, Method, decode_install_snapshot_response, encode_snapshot_chunk
 
 _PING = "/grpc.health.v1.Health/Check"
-TAKES_EARLY_ANSWER = ("pyraft-takes-early-answer", "1")
+ACCEPTS_EARLY_RESPONSE = ("pyraft-takes-early-answer", "1")
 """Metadata by which a snapshot sender announces that it can read a response before it has sent the last byte.
 
 Go senders cannot.
 """
 
 
-class _Owner(Protocol):
+class _GrpcClientOwner(Protocol):
     """The part of ``GrpcTransport`` that outbound streams use."""
 
     _runtime: Runtime
 
     @property
     def local_address(self) -> str: ...
-    def bytes_of(
+    def encode_cached(
         self, request: AppendEntriesRequest, encode: Callable[[AppendEntriesRequest], bytes]
     ) -> bytes: ...
-    def _explain(self, what: str, error: grpc.RpcError) -> RaftError: ...
+    def _convert_error(self, what: str, error: grpc.RpcError) -> RaftError: ...
 
 
-class _Connection:
+class _Channel:
     """A channel with a cache of its RPC stubs, which cost more to create than to call."""
 
     def __init__(self, channel: grpc.Channel) -> None:
@@ -53,19 +53,21 @@ class _Connection:
         return call
 
 
-class Peer:
+class PeerChannels:
     """The control and bulk connections to one address."""
 
     def __init__(self, address: str, new_channel: Callable[[str], grpc.Channel]) -> None:
         self.address = address
         self.used_at = 0.0
-        self.misses = 0
+        self.timeouts = 0
         self.silent_since = 0.0
-        self.streams: set[GrpcPipeline | Upload] = set()
+        self.streams: set[GrpcPipeline | GrpcUpload] = set()
         self._new_channel = new_channel
-        self._control = _Connection(new_channel(address))
-        self._bulk = _Connection(new_channel(address))
-        self._pinged: Any = None  # Keep a reference: gRPC cancels an RPC whose future is garbage collected.
+        self._control = _Channel(new_channel(address))
+        self._bulk = _Channel(new_channel(address))
+        self._ping_future: Any = (
+            None  # Keep a reference: gRPC cancels an RPC whose future is garbage collected.
+        )
         self.tls: Tls | None = None  # The settings that the channels were created with.
         self._old: list[grpc.Channel] = []
 
@@ -76,7 +78,7 @@ class Peer:
     @property
     def is_uploading(self) -> bool:
         """Whether a snapshot upload is in flight."""
-        return any(isinstance(stream, Upload) for stream in list(self.streams))
+        return any(isinstance(stream, GrpcUpload) for stream in list(self.streams))
 
     def unary(self, method: Method, bulk: bool) -> Any:
         return (self._bulk if bulk else self._control).unary(method.path)
@@ -84,13 +86,13 @@ class Peer:
     def renew(self) -> None:
         """Open new channels with the current certificates. RPCs in flight continue on the previous channels."""
         old, self._old = self._old, [self._control.channel, self._bulk.channel]
-        self._control, self._bulk = (_Connection(self._new_channel(self.address)) for _ in range(2))
+        self._control, self._bulk = (_Channel(self._new_channel(self.address)) for _ in range(2))
         for channel in old:
             channel.close()
 
     def renew_control(self) -> None:
         """Replace the control connection, failing the RPCs that are in flight on it."""
-        old, self._control = self._control, _Connection(self._new_channel(self.address))
+        old, self._control = self._control, _Channel(self._new_channel(self.address))
         old.channel.close()
 
     def stream(self, requests: Iterator[bytes], on_received: Callable[[bytes], Any]) -> Any:
@@ -99,7 +101,7 @@ class Peer:
 
     def upload(self, messages: Iterator[bytes]) -> Any:
         call: Any = self._bulk.channel.stream_unary(f"/{PIPELINE.service}/{INSTALL_SNAPSHOT}")
-        return call.future(messages, metadata=(TAKES_EARLY_ANSWER,))
+        return call.future(messages, metadata=(ACCEPTS_EARLY_RESPONSE,))
 
     def ping(self) -> None:
         """Send an RPC on the bulk connection to force a TCP acknowledgment. The response is ignored.
@@ -108,7 +110,7 @@ class Peer:
         """
         call: Any = self._bulk.unary(_PING)
         with suppress(ValueError):  # The channel is closed.
-            self._pinged = call.future(b"", timeout=DEAD_SECONDS)
+            self._ping_future = call.future(b"", timeout=DEAD_SECONDS)
 
     def close(self) -> None:
         """Close all channels, failing the RPCs and streams in flight."""
@@ -126,8 +128,8 @@ class Peer:
 class GrpcPipeline(AppendPipeline):
     def __init__(
         self,
-        transport: _Owner,
-        connections: Peer,
+        transport: _GrpcClientOwner,
+        connections: PeerChannels,
         peer: Server,
         on_reply: Callable[[AppendEntriesResponse], None],
         on_error: Callable[[RaftError], None],
@@ -152,7 +154,7 @@ class GrpcPipeline(AppendPipeline):
     def send(self, request: AppendEntriesRequest) -> None:
         if self._ended or self._closed:
             raise TransportError(f"{self._what}: the pipeline is {'closed' if self._closed else 'broken'}")
-        self._outbox.put(self._transport.bytes_of(request, PIPELINE.encode_request))
+        self._outbox.put(self._transport.encode_cached(request, PIPELINE.encode_request))
 
     def close(self) -> None:
         self._closed = True
@@ -173,7 +175,7 @@ class GrpcPipeline(AppendPipeline):
         except TransportError as error:
             self._failure = error
             return None  # Returning None from a deserializer fails the RPC.
-        self._connections.misses = 0
+        self._connections.timeouts = 0
         self._on_reply(response)
         return data
 
@@ -187,7 +189,7 @@ class GrpcPipeline(AppendPipeline):
             if self._failure is not None:
                 error = TransportError(f"{self._what}: invalid response: {self._failure}")
             else:
-                error = self._transport._explain(self._what, cause)
+                error = self._transport._convert_error(self._what, cause)
             error.__cause__ = cause
         finally:
             self._stop_sending()
@@ -197,12 +199,14 @@ class GrpcPipeline(AppendPipeline):
             self._on_error(error)
 
 
-class Upload:
+class GrpcUpload:
     """A snapshot upload to a peer."""
 
     task: Task | None = None  # An upload uses only gRPC's threads.
 
-    def __init__(self, transport: _Owner, connections: Peer, first: bytes, sender: SnapshotSender) -> None:
+    def __init__(
+        self, transport: _GrpcClientOwner, connections: PeerChannels, first: bytes, sender: SnapshotSender
+    ) -> None:
         self._transport = transport
         self._connections = connections
         self._sender = sender
@@ -232,7 +236,7 @@ class Upload:
         message: bytes | None = first
         while message is not None:
             yield message
-            self._sender.make_room()
+            self._sender.grant_credit()
             message = self._outbox.get()
 
     def _done(self, call: Any) -> None:
@@ -243,11 +247,11 @@ class Upload:
         except grpc.FutureCancelledError:
             return  # Canceled by run(), which reports the reason.
         except grpc.RpcError as cause:
-            error = self._transport._explain(what, cause)
+            error = self._transport._convert_error(what, cause)
             error.__cause__ = cause
             self._sender.finish(error)
         except TransportError as error:
             self._sender.fail(f"invalid response: {error}")
         else:
-            self._connections.misses = 0
+            self._connections.timeouts = 0
             self._sender.finish(response)

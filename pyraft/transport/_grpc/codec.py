@@ -42,17 +42,17 @@ from .. import raft_transport_pb2 as pb
 from .entries import (
     decode_append_entries,
     decode_append_entries_response,
+    decode_header,
     encode_append_entries,
     encode_append_entries_response,
     header_field,
     header_message,
-    header_of,
     parse,
 )
 
-_LARGEST_SNAPSHOT_BYTES = 2**60
+_MAX_SNAPSHOT_BYTES = 2**60
 """One exbibyte. No disk is that large, so a larger size indicates a corrupt request."""
-_NEWEST_SNAPSHOT_VERSION = 1
+_MAX_SNAPSHOT_VERSION = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,9 +74,9 @@ class Method:
         return f"/{self.service}/{self.name}"
 
     @property
-    def is_ours(self) -> bool:
+    def is_extension(self) -> bool:
         """Whether this method is a pyraft extension that Go servers do not implement."""
-        return self.service == _OURS
+        return self.service == _EXTENSION_SERVICE
 
 
 # ── Votes ──
@@ -97,7 +97,7 @@ def _encode_vote_request(request: RequestVoteRequest) -> bytes:
 def _decode_vote_request(data: bytes) -> RequestVoteRequest:
     message = parse(pb.RequestVoteRequest, data)
     return RequestVoteRequest(
-        header_of(message, message.candidate),
+        decode_header(message, message.candidate),
         message.term,
         message.last_log_index,
         message.last_log_term,
@@ -114,7 +114,7 @@ def _encode_vote_response(response: RequestVoteResponse) -> bytes:
 
 def _decode_vote_response(data: bytes) -> RequestVoteResponse:
     message = parse(pb.RequestVoteResponse, data)
-    return RequestVoteResponse(header_of(message), message.term, message.granted)
+    return RequestVoteResponse(decode_header(message), message.term, message.granted)
 
 
 def _encode_pre_vote_request(request: RequestPreVoteRequest) -> bytes:
@@ -130,7 +130,7 @@ def _encode_pre_vote_request(request: RequestPreVoteRequest) -> bytes:
 def _decode_pre_vote_request(data: bytes) -> RequestPreVoteRequest:
     message = parse(pb.RequestPreVoteRequest, data)
     return RequestPreVoteRequest(
-        header_of(message), message.term, message.last_log_index, message.last_log_term, message.lineage
+        decode_header(message), message.term, message.last_log_index, message.last_log_term, message.lineage
     )
 
 
@@ -142,7 +142,7 @@ def _encode_pre_vote_response(response: RequestPreVoteResponse) -> bytes:
 
 def _decode_pre_vote_response(data: bytes) -> RequestPreVoteResponse:
     message = parse(pb.RequestPreVoteResponse, data)
-    return RequestPreVoteResponse(header_of(message), message.term, message.granted)
+    return RequestPreVoteResponse(decode_header(message), message.term, message.granted)
 
 
 # ── Other unary RPCs ──
@@ -160,11 +160,11 @@ def _encode_timeout_now_request(request: TimeoutNowRequest) -> bytes:
 
 def _decode_timeout_now_request(data: bytes) -> TimeoutNowRequest:
     message = parse(pb.TimeoutNowRequest, data)
-    return TimeoutNowRequest(header_of(message), message.term)
+    return TimeoutNowRequest(decode_header(message), message.term)
 
 
 def _decode_timeout_now_response(data: bytes) -> TimeoutNowResponse:
-    return TimeoutNowResponse(header_of(parse(pb.TimeoutNowResponse, data)))
+    return TimeoutNowResponse(decode_header(parse(pb.TimeoutNowResponse, data)))
 
 
 def _encode_standing_request(request: StandingRequest) -> bytes:
@@ -175,7 +175,7 @@ def _encode_standing_request(request: StandingRequest) -> bytes:
 
 def _decode_standing_request(data: bytes) -> StandingRequest:
     message = parse(pb.StandingRequest, data)
-    return StandingRequest(header_of(message), _decode_members(message.first_members))
+    return StandingRequest(decode_header(message), _decode_members(message.first_members))
 
 
 def _encode_standing_response(response: StandingResponse) -> bytes:
@@ -191,7 +191,7 @@ def _encode_standing_response(response: StandingResponse) -> bytes:
 def _decode_standing_response(data: bytes) -> StandingResponse:
     message = parse(pb.StandingResponse, data)
     return StandingResponse(
-        header_of(message),
+        decode_header(message),
         message.term,
         message.last_log,
         _decode_members(message.configuration),
@@ -211,7 +211,7 @@ def _decode_members(data: bytes) -> Configuration:
 
 
 def _decode_read_index_request(data: bytes) -> ReadIndexRequest:
-    return ReadIndexRequest(header_of(parse(pb.ReadIndexRequest, data)))
+    return ReadIndexRequest(decode_header(parse(pb.ReadIndexRequest, data)))
 
 
 def _encode_read_index_response(response: ReadIndexResponse) -> bytes:
@@ -222,7 +222,7 @@ def _encode_read_index_response(response: ReadIndexResponse) -> bytes:
 
 def _decode_read_index_response(data: bytes) -> ReadIndexResponse:
     message = parse(pb.ReadIndexResponse, data)
-    return ReadIndexResponse(header_of(message), message.term, message.index)
+    return ReadIndexResponse(decode_header(message), message.term, message.index)
 
 
 def _encode_ask_request(request: AskRequest) -> bytes:
@@ -233,7 +233,7 @@ def _encode_ask_request(request: AskRequest) -> bytes:
 
 def _decode_ask_request(data: bytes) -> AskRequest:
     message = parse(pb.AskRequest, data)
-    return AskRequest(header_of(message), message.to, message.data)
+    return AskRequest(decode_header(message), message.to, message.data)
 
 
 def _encode_ask_response(response: AskResponse) -> bytes:
@@ -244,17 +244,17 @@ def _encode_ask_response(response: AskResponse) -> bytes:
 
 def _decode_ask_response(data: bytes) -> AskResponse:
     message = parse(pb.AskResponse, data)
-    return AskResponse(header_of(message), message.data, message.refusal)
+    return AskResponse(decode_header(message), message.data, message.refusal)
 
 
 INSTALL_SNAPSHOT = "InstallSnapshot"
 """The name of the snapshot method in the ``RaftTransport`` service."""
 
 
-_RAFT, _OURS = "RaftTransport", "PyRaft"
+_RAFT_SERVICE, _EXTENSION_SERVICE = "RaftTransport", "PyRaft"
 
 PIPELINE = Method(
-    _RAFT,
+    _RAFT_SERVICE,
     "AppendEntriesPipeline",
     encode_append_entries,
     decode_append_entries,
@@ -265,7 +265,7 @@ PIPELINE = Method(
 
 METHODS: dict[type[Request], Method] = {
     AppendEntriesRequest: Method(
-        _RAFT,
+        _RAFT_SERVICE,
         "AppendEntries",
         encode_append_entries,
         decode_append_entries,
@@ -273,7 +273,7 @@ METHODS: dict[type[Request], Method] = {
         decode_append_entries_response,
     ),
     RequestVoteRequest: Method(
-        _RAFT,
+        _RAFT_SERVICE,
         "RequestVote",
         _encode_vote_request,
         _decode_vote_request,
@@ -281,7 +281,7 @@ METHODS: dict[type[Request], Method] = {
         _decode_vote_response,
     ),
     RequestPreVoteRequest: Method(
-        _RAFT,
+        _RAFT_SERVICE,
         "RequestPreVote",
         _encode_pre_vote_request,
         _decode_pre_vote_request,
@@ -289,7 +289,7 @@ METHODS: dict[type[Request], Method] = {
         _decode_pre_vote_response,
     ),
     TimeoutNowRequest: Method(
-        _RAFT,
+        _RAFT_SERVICE,
         "TimeoutNow",
         _encode_timeout_now_request,
         _decode_timeout_now_request,
@@ -297,7 +297,7 @@ METHODS: dict[type[Request], Method] = {
         _decode_timeout_now_response,
     ),
     StandingRequest: Method(
-        _OURS,
+        _EXTENSION_SERVICE,
         "Standing",
         _encode_standing_request,
         _decode_standing_request,
@@ -305,7 +305,7 @@ METHODS: dict[type[Request], Method] = {
         _decode_standing_response,
     ),
     ReadIndexRequest: Method(
-        _OURS,
+        _EXTENSION_SERVICE,
         "ReadIndex",
         _encode_header_only,
         _decode_read_index_request,
@@ -313,7 +313,7 @@ METHODS: dict[type[Request], Method] = {
         _decode_read_index_response,
     ),
     AskRequest: Method(
-        _OURS,
+        _EXTENSION_SERVICE,
         "Ask",
         _encode_ask_request,
         _decode_ask_request,
@@ -356,7 +356,7 @@ def decode_install_snapshot(data: bytes) -> tuple[InstallSnapshotRequest, bytes]
     """
     message = parse(pb.InstallSnapshotRequest, data)
     check_size(message.size)
-    if not 0 <= message.snapshot_version <= _NEWEST_SNAPSHOT_VERSION:
+    if not 0 <= message.snapshot_version <= _MAX_SNAPSHOT_VERSION:
         raise TransportError(
             f"unknown snapshot version {message.snapshot_version}: the sender runs a newer version; upgrade "
             "this server"
@@ -371,7 +371,7 @@ def decode_install_snapshot(data: bytes) -> tuple[InstallSnapshotRequest, bytes]
         what = "configuration" if has_configuration else "peers"
         raise TransportError(f"failed to decode {what}: {error}") from error
     request = InstallSnapshotRequest(
-        header_of(message, message.leader),
+        decode_header(message, message.leader),
         message.term,
         message.last_log_index,
         message.last_log_term,
@@ -411,9 +411,9 @@ def encode_install_snapshot_response(response: InstallSnapshotResponse) -> bytes
 def decode_install_snapshot_response(data: bytes) -> InstallSnapshotResponse:
     """Decode the response to a snapshot, raising ``TransportError`` if it is malformed."""
     message = parse(pb.InstallSnapshotResponse, data)
-    return InstallSnapshotResponse(header_of(message), message.term, message.success, message.foreign)
+    return InstallSnapshotResponse(decode_header(message), message.term, message.success, message.foreign)
 
 
 def check_size(size: int) -> None:
-    if not 0 <= size <= _LARGEST_SNAPSHOT_BYTES:
+    if not 0 <= size <= _MAX_SNAPSHOT_BYTES:
         raise TransportError(f"invalid snapshot size: {size} bytes")

@@ -19,12 +19,12 @@ from ...log import Log, LogType, uvarint
 from ...messages import AppendEntriesRequest, AppendEntriesResponse, RpcHeader
 from .. import raft_transport_pb2 as pb
 
-_LEAST_ENTRY_BYTES = 6
+_MIN_ENTRY_BYTES = 6
 """The minimum encoded size of an entry that has an index and a term."""
-_FREE_ENTRIES = 256
+_UNCHECKED_ENTRIES = 256
 _LOG_TYPES = {int(member): member for member in LogType}
 
-_LONGEST_NAMES = 4096
+_MAX_HEADER_BYTES = 4096
 """The maximum combined size in bytes of a server's ID and address."""
 
 
@@ -71,7 +71,7 @@ def decode_append_entries(data: bytes) -> AppendEntriesRequest:
                 f"unknown entry type {unknown}: the sender runs a newer version; upgrade this server"
             ) from unknown
     return AppendEntriesRequest(
-        header_of(message, message.leader),
+        decode_header(message, message.leader),
         message.term,
         message.prev_log_entry,
         message.prev_log_term,
@@ -88,7 +88,7 @@ def _raw_entries(data: bytes) -> Sequence[bytes]:
     An empty entry takes 2 bytes on the wire but 150 in memory, so a corrupt request could exhaust memory.
     """
     entries: Sequence[bytes] = parse(pb.RawEntries, data, "AppendEntriesRequest").entries
-    if (len(entries) - _FREE_ENTRIES) * _LEAST_ENTRY_BYTES > len(data):
+    if (len(entries) - _UNCHECKED_ENTRIES) * _MIN_ENTRY_BYTES > len(data):
         raise TransportError(
             f"too many entries for the message size: {len(entries)} entries in {len(data)} bytes"
         )
@@ -123,7 +123,7 @@ def encode_append_entries_response(response: AppendEntriesResponse) -> bytes:
 def decode_append_entries_response(data: bytes) -> AppendEntriesResponse:
     message = parse(pb.AppendEntriesResponse, data)
     return AppendEntriesResponse(
-        header_of(message),
+        decode_header(message),
         message.term,
         message.last_log,
         message.success,
@@ -148,7 +148,7 @@ def header_message(header: RpcHeader) -> pb.RPCHeader:
     )
 
 
-def header_of(message: Any, sender: bytes = b"") -> RpcHeader:
+def decode_header(message: Any, sender: bytes = b"") -> RpcHeader:
     """Return the header of ``message``.
 
     Older servers send no ID, and some send their address only in a separate field, passed as ``sender``.
@@ -160,7 +160,7 @@ def header_of(message: Any, sender: bytes = b"") -> RpcHeader:
 @lru_cache(maxsize=256)
 def _header_values(id_: bytes, addr: bytes, protocol_version: int) -> RpcHeader:
     # Headers are cached, and a peer could send a new one each time.
-    if len(id_) + len(addr) > _LONGEST_NAMES:
+    if len(id_) + len(addr) > _MAX_HEADER_BYTES:
         raise TransportError(f"the sender's ID and address are too long: {len(id_) + len(addr)} bytes")
     try:
         return RpcHeader((id_ or addr).decode(), addr.decode(), protocol_version)

@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 
 from .._snapshot_stream import DEAD_SECONDS
-from ..network import UNUSED_SECONDS
+from ..network import IDLE_SECONDS
 from ..tls import Certificates, Tls, contexts
 
 _CONNECT_SECONDS = 1.5
@@ -20,8 +20,8 @@ It must not exceed ``_RECONNECT_AFTER_SECONDS`` in ``grpc_transport``.
 """
 _RARE_PINGS_MS = 2 * 60 * 60 * 1000
 
-_LEVEL = "GRPC_VERBOSITY"
-_OF_USERS = (_LEVEL, "GRPC_TRACE")
+_VERBOSITY_VARIABLE = "GRPC_VERBOSITY"
+_LOGGING_VARIABLES = (_VERBOSITY_VARIABLE, "GRPC_TRACE")
 
 
 def server_credentials(certificates: Certificates) -> grpc.ServerCredentials:
@@ -32,14 +32,14 @@ def server_credentials(certificates: Certificates) -> grpc.ServerCredentials:
             [(tls.private_key, tls.certificate)], root_certificates=tls.ca, require_client_auth=True
         )
     contexts(tls)  # Validate now; gRPC would not report invalid dynamic credentials.
-    shown = tls
+    presented = tls
 
     def renewed() -> Any:
-        nonlocal shown
+        nonlocal presented
         current = certificates.current()
-        if current is shown:
+        if current is presented:
             return None
-        shown = current
+        presented = current
         return _certificate_configuration(current)
 
     return grpc.dynamic_ssl_server_credentials(
@@ -78,7 +78,7 @@ def channel_options(max_message_bytes: int, keepalive: float | None) -> _Options
         ("grpc.min_reconnect_backoff_ms", int(_CONNECT_SECONDS * 1000)),
         ("grpc.max_reconnect_backoff_ms", 500),
         # Otherwise gRPC keeps reconnecting to a removed peer forever.
-        ("grpc.client_idle_timeout_ms", int(UNUSED_SECONDS * 1000)),
+        ("grpc.client_idle_timeout_ms", int(IDLE_SECONDS * 1000)),
         ("grpc.dns_min_time_between_resolutions_ms", 500),  # A restarted peer may have a new IP address.
     ]
     if keepalive is None:
@@ -109,11 +109,11 @@ def quiet_core() -> Iterator[None]:
     Real failures are still reported through RPC errors. The core reads GRPC_VERBOSITY only during
     initialization, so the variable is removed afterward and child processes do not inherit it.
     """
-    if any(name in os.environ for name in _OF_USERS):
+    if any(name in os.environ for name in _LOGGING_VARIABLES):
         yield
         return
-    os.environ[_LEVEL] = "NONE"
+    os.environ[_VERBOSITY_VARIABLE] = "NONE"
     try:
         yield
     finally:
-        os.environ.pop(_LEVEL, None)
+        os.environ.pop(_VERBOSITY_VARIABLE, None)

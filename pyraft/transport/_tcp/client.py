@@ -19,67 +19,67 @@ from ...messages import AppendEntriesRequest, AppendEntriesResponse, InstallSnap
 from ...runtime.threads import Runtime
 from .._snapshot_stream import CHUNKS_AHEAD, DEAD_SECONDS, SnapshotSender
 from ..base import AppendPipeline, PossibleProtocolMismatchError
-from .codec import APPEND_ENTRIES, INSTALL_SNAPSHOT, Call, encode_request, read_answer
-from .connection import Connection
+from .codec import APPEND_ENTRIES, INSTALL_SNAPSHOT, RpcType, encode_request, read_result
+from .connection import TcpConnection
 from .reader import MessageReader
 
 _log = logging.getLogger(__name__)
 
 
-FOR_EVER = 1e6
-_HUNG_UP_OFTEN = 2
-_STRANGER_SECONDS = 10.0
+FOREVER = 1e6
+_UNSUPPORTED_AFTER_CLOSES = 2
+_UNSUPPORTED_SECONDS = 10.0
 """How long to stop sending pyraft's extension RPCs to a peer that repeatedly closed the connection on them."""
 
 
-class _Owner(Protocol):
+class _TcpClientOwner(Protocol):
     """The part of ``TcpTransport`` that outbound connections use."""
 
     _runtime: Runtime
     _timeout: float
     _max_pool: int
 
-    def bytes_of(
+    def encode_cached(
         self, request: AppendEntriesRequest, encode: Callable[[AppendEntriesRequest], bytes]
     ) -> bytes: ...
-    def _connection(self, *, peer_host: str, timeout: float) -> Connection: ...
+    def _connection(self, *, peer_host: str, timeout: float) -> TcpConnection: ...
     def _submit(self, job: Callable[[], None]) -> None: ...
-    def _why_closed(self, otherwise: str = ...) -> str: ...
+    def _close_reason(self, otherwise: str = ...) -> str: ...
 
 
-class HungUpError(PossibleProtocolMismatchError):
+class PeerClosedError(PossibleProtocolMismatchError):
     """The peer closed the connection instead of responding."""
 
 
 class NotConnectedError(Exception):
     """Connecting to the peer failed with the error ``cause``, so nothing was sent."""
 
-    def __init__(self, why: OSError) -> None:
-        super().__init__(str(why))
-        self.why = why
+    def __init__(self, cause: OSError) -> None:
+        super().__init__(str(cause))
+        self.cause = cause
 
 
-class _Client:
+class _PooledConnection:
     """An outbound connection and its message reader."""
 
-    def __init__(self, runtime: Runtime, connection: Connection) -> None:
+    def __init__(self, runtime: Runtime, connection: TcpConnection) -> None:
         self.connection = connection
         self.reader = MessageReader(self._fill)
         self._runtime = runtime
         self._deadline = 0.0
 
-    def exchange(self, call: Call, data: bytes, deadline: float) -> Any:
+    def exchange(self, call: RpcType, data: bytes, deadline: float) -> Any:
         self._deadline = deadline
         try:
             self.connection.send(data, deadline)
-            is_there = self.reader.begin()
+            has_response = self.reader.start_message()
         except BlockingIOError as error:
             raise TimeoutError("the peer is not accepting data") from error
         except (ConnectionResetError, BrokenPipeError, ConnectionAbortedError) as error:
-            raise HungUpError(f"the connection was lost ({error})") from error
-        if not is_there:
-            raise HungUpError("the peer closed the connection")
-        return read_answer(self.reader, call)
+            raise PeerClosedError(f"the connection was lost ({error})") from error
+        if not has_response:
+            raise PeerClosedError("the peer closed the connection")
+        return read_result(self.reader, call)
 
     def _fill(self, in_message: bool) -> bytes:
         left = self._deadline - self._runtime.now()
@@ -88,10 +88,10 @@ class _Client:
         return self.connection.receive(left)
 
 
-class Pool:
+class ConnectionPool:
     """The active and idle connections to one address."""
 
-    def __init__(self, transport: _Owner, address: str) -> None:
+    def __init__(self, transport: _TcpClientOwner, address: str) -> None:
         self._transport = transport
         self._runtime = transport._runtime
         self._address = address
@@ -99,70 +99,70 @@ class Pool:
         self._lock = self._runtime.lock()
         self._closed = False
         self.used_at = 0.0
-        self._used: set[Connection] = set()
-        self._idle: list[_Client] = []
+        self._used: set[TcpConnection] = set()
+        self._idle: list[_PooledConnection] = []
         # Both lists are indexed by Call.is_newer: 0 for extensions that all pyraft versions support, 1 for
         # newer ones.
-        self._hung_up = [0, 0]
-        self._stranger_until = [0.0, 0.0]
+        self._closes = [0, 0]
+        self._unsupported_until = [0.0, 0.0]
 
     @property
     def is_in_use(self) -> bool:
         return bool(self._used)
 
-    def is_stranger_to(self, call: Call) -> bool:
+    def is_unsupported(self, call: RpcType) -> bool:
         """Return whether the peer recently appeared not to support ``call``, so that it is too early to
         retry.
         """
         now = self._runtime.now()
         return any(
-            self._hung_up[kind] >= _HUNG_UP_OFTEN and now < self._stranger_until[kind]
+            self._closes[kind] >= _UNSUPPORTED_AFTER_CLOSES and now < self._unsupported_until[kind]
             for kind in range(1 + call.is_newer)
         )
 
-    def hung_up_on(self, call: Call) -> None:
+    def record_close(self, call: RpcType) -> None:
         """Record that the peer closed the connection on ``call``.
 
         A single occurrence does not mark the RPC as unsupported, because the peer may simply have stopped.
         """
-        if call.is_ours:
-            self._hung_up[call.is_newer] += 1
-            self._stranger_until[call.is_newer] = self._runtime.now() + _STRANGER_SECONDS
+        if call.is_extension:
+            self._closes[call.is_newer] += 1
+            self._unsupported_until[call.is_newer] = self._runtime.now() + _UNSUPPORTED_SECONDS
 
-    def knows(self, call: Call) -> None:
+    def record_support(self, call: RpcType) -> None:
         """Record that the peer supports ``call``."""
-        self._hung_up[call.is_newer] = 0
+        self._closes[call.is_newer] = 0
 
-    def may_have_changed(self) -> None:
+    def reset_support(self) -> None:
         """Forget which RPCs the peer supports, because it may have been replaced or upgraded."""
-        self._hung_up = [0, 0]
+        self._closes = [0, 0]
 
-    def take(self, deadline: float, anew: bool = False) -> _Client:
+    def acquire(self, deadline: float, fresh: bool = False) -> _PooledConnection:
         """Return a connection for one RPC, reusing an idle connection unless ``fresh`` is set.
 
         Raises:
             TimeoutError: No connection was established by ``deadline``.
             OSError: Connecting failed.
         """
-        while not anew:
+        while not fresh:
             with self._lock:
                 if not self._idle:
                     break
                 client = self._idle.pop()
                 self._used.add(client.connection)
-            if client.connection.is_quiet:
+            if client.connection.is_idle:
                 return client
-            self.give_back(client, False)
-            self.may_have_changed()  # The peer closed the connection, so it may have restarted.
+            self.release(client, False)
+            self.reset_support()  # The peer closed the connection, so it may have restarted.
         connection = self.new()
         try:
             self.connect(connection, deadline)
         except BaseException:
             self.drop(connection)
             raise
-        return _Client(self._runtime, connection)
+        return _PooledConnection(self._runtime, connection)
 
-    def give_back(self, client: _Client, is_whole: bool) -> None:
+    def release(self, client: _PooledConnection, reusable: bool) -> None:
         """Return a connection to the pool, or close it.
 
         Args:
@@ -170,13 +170,13 @@ class Pool:
         """
         with self._lock:
             self._used.discard(client.connection)
-            keep = is_whole and not self._closed and len(self._idle) < self._transport._max_pool
+            keep = reusable and not self._closed and len(self._idle) < self._transport._max_pool
             if keep:
                 self._idle.append(client)
         if not keep:
             client.connection.close()
 
-    def new(self, timeout: float = 0.0) -> Connection:
+    def new(self, timeout: float = 0.0) -> TcpConnection:
         """Create an unconnected connection that ``close`` will abort.
 
         Args:
@@ -192,11 +192,11 @@ class Pool:
             self._used.add(connection)
         return connection
 
-    def connect(self, connection: Connection, deadline: float) -> None:
-        connection.connect(self._lookup.find(deadline), deadline)
+    def connect(self, connection: TcpConnection, deadline: float) -> None:
+        connection.connect(self._lookup.resolve(deadline), deadline)
         connection.handshake(deadline)
 
-    def drop(self, connection: Connection) -> None:
+    def drop(self, connection: TcpConnection) -> None:
         with self._lock:
             self._used.discard(connection)
         connection.close()
@@ -220,8 +220,8 @@ class Pool:
 class TcpPipeline(AppendPipeline):
     def __init__(
         self,
-        transport: _Owner,
-        pool: Pool,
+        transport: _TcpClientOwner,
+        pool: ConnectionPool,
         peer: Server,
         on_reply: Callable[[AppendEntriesResponse], None],
         on_error: Callable[[RaftError], None],
@@ -237,16 +237,16 @@ class TcpPipeline(AppendPipeline):
         self._closed = False
         self._waiting: list[bytes] | None = []  # Requests queued until the connection is established.
         self._sent_at: deque[float] = deque()
-        self._heard_at = self._runtime.now()
+        self._last_response_at = self._runtime.now()
         try:
             self._connection = pool.new()
         except OSError as error:
-            raise TransportError(f"{self._what}: {transport._why_closed(str(error))}") from error
+            raise TransportError(f"{self._what}: {transport._close_reason(str(error))}") from error
 
     def send(self, request: AppendEntriesRequest) -> None:
         if self._ended or self._closed:
             raise TransportError(f"{self._what}: the pipeline is {'closed' if self._closed else 'broken'}")
-        data = self._transport.bytes_of(request, encode_request)
+        data = self._transport.encode_cached(request, encode_request)
         self._sent_at.append(self._runtime.now())
         if self._waiting is not None:
             with self._lock:
@@ -276,7 +276,7 @@ class TcpPipeline(AppendPipeline):
         self._ended = True
         self._pool.drop(self._connection)
         if not self._closed:
-            self._on_error(TransportError(f"{self._what}: {transport._why_closed(reason)}"))
+            self._on_error(TransportError(f"{self._what}: {transport._close_reason(reason)}"))
 
     def _open(self) -> None:
         with self._lock:
@@ -287,17 +287,17 @@ class TcpPipeline(AppendPipeline):
     def _read(self) -> str:
         """Pass each response to ``on_reply``, and return the reason why the stream ended."""
         reader = MessageReader(self._fill)
-        while reader.begin():
-            answer = read_answer(reader, APPEND_ENTRIES)
-            if isinstance(answer, str):
-                return f"the peer returned an error: {answer}"
+        while reader.start_message():
+            response = read_result(reader, APPEND_ENTRIES)
+            if isinstance(response, str):
+                return f"the peer returned an error: {response}"
             if not self._sent_at:
                 return "received a response without a matching request"
             self._sent_at.popleft()
-            self._heard_at = self._runtime.now()
+            self._last_response_at = self._runtime.now()
             if self._closed:
                 break
-            self._on_reply(answer)
+            self._on_reply(response)
         return "the peer closed the stream"
 
     def _fill(self, in_message: bool) -> bytes:
@@ -306,16 +306,23 @@ class TcpPipeline(AppendPipeline):
             try:
                 return self._connection.receive(timeout / 4)
             except TimeoutError:
-                since = max(self._sent_at[0], self._heard_at) if self._sent_at else self._runtime.now()
+                since = (
+                    max(self._sent_at[0], self._last_response_at) if self._sent_at else self._runtime.now()
+                )
                 if in_message or self._runtime.now() - since > timeout:
                     raise TimeoutError(f"no response within {timeout:g} s") from None
 
 
-class Upload:
+class TcpUpload:
     """A snapshot upload to a peer. One thread writes the data while another waits for the response."""
 
     def __init__(
-        self, transport: _Owner, pool: Pool, first: bytes, sender: SnapshotSender, timeout: float
+        self,
+        transport: _TcpClientOwner,
+        pool: ConnectionPool,
+        first: bytes,
+        sender: SnapshotSender,
+        timeout: float,
     ) -> None:
         self._transport = transport
         self._pool = pool
@@ -323,12 +330,12 @@ class Upload:
         self._sender = sender
         self._timeout = timeout
         self._outbox: SimpleQueue[bytes | None] = SimpleQueue()
-        self._sign_due_since: float | None = None
+        self._ack_due_since: float | None = None
         try:
             # Longer than for other RPCs, because the peer's disk may stall.
             self._connection = pool.new(timeout)
         except OSError as error:
-            raise TransportError(f"{sender.what}: {transport._why_closed(str(error))}") from error
+            raise TransportError(f"{sender.what}: {transport._close_reason(str(error))}") from error
 
     def run(self) -> InstallSnapshotResponse:
         try:
@@ -337,17 +344,17 @@ class Upload:
             self._connection.abort()
             self._outbox.put(None)
 
-    def look(self) -> None:
+    def check_connection(self) -> None:
         """Fail the upload if the connection is dead. Called several times per second by the thread in
         ``run``.
         """
-        silent, now = self._connection.unanswered(), self._transport._runtime.now()
+        silent, now = self._connection.seconds_without_ack(), self._transport._runtime.now()
         if silent is None:
-            self._sign_due_since = None
+            self._ack_due_since = None
             return
-        if self._sign_due_since is None:
-            self._sign_due_since = now  # Earlier silence does not count, because no acknowledgment was due.
-        if min(silent, now - self._sign_due_since) >= DEAD_SECONDS:
+        if self._ack_due_since is None:
+            self._ack_due_since = now  # Earlier silence does not count, because no acknowledgment was due.
+        if min(silent, now - self._ack_due_since) >= DEAD_SECONDS:
             self._fail(
                 f"the connection is dead: no TCP acknowledgment from the peer's host for {DEAD_SECONDS:g} s"
             )
@@ -364,24 +371,24 @@ class Upload:
             self._pool.drop(self._connection)
             return
         for _ in range(CHUNKS_AHEAD):
-            self._sender.make_room()
+            self._sender.grant_credit()
         # The reader thread reports connection errors, after the peer's response if there is one.
         with suppress(OSError):
             for data in iter(self._outbox.get, None):
                 self._connection.send(data)
-                self._sender.make_room()
+                self._sender.grant_credit()
 
     def _read(self) -> None:
-        reader = MessageReader(lambda _: self._connection.receive(FOR_EVER))
+        reader = MessageReader(lambda _: self._connection.receive(FOREVER))
         try:
-            if not reader.begin():
+            if not reader.start_message():
                 self._fail("the peer closed the stream")
                 return
-            answer = read_answer(reader, INSTALL_SNAPSHOT)
-            if isinstance(answer, str):
-                self._fail(f"the peer returned an error: {answer}")
+            response = read_result(reader, INSTALL_SNAPSHOT)
+            if isinstance(response, str):
+                self._fail(f"the peer returned an error: {response}")
             else:
-                self._sender.finish(answer)
+                self._sender.finish(response)
         except OSError as error:
             self._fail(f"the connection was lost ({error})")
         except TransportError as error:
@@ -390,7 +397,7 @@ class Upload:
             self._pool.drop(self._connection)
 
     def _fail(self, reason: str) -> None:
-        self._sender.fail(self._transport._why_closed(reason))
+        self._sender.fail(self._transport._close_reason(reason))
 
 
 class HostLookup:
@@ -405,9 +412,9 @@ class HostLookup:
         self._address = address
         self._lock = runtime.lock()
         self._closed = False
-        self._under_way: Future[list[Any]] | None = None
+        self._in_flight: Future[list[Any]] | None = None
 
-    def find(self, deadline: float) -> list[Any]:
+    def resolve(self, deadline: float) -> list[Any]:
         """Resolve the address and return the result of ``getaddrinfo``.
 
         Raises:
@@ -420,9 +427,9 @@ class HostLookup:
             raise OSError(str(error)) from error
         with suppress(socket.gaierror, ValueError):
             return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-        answer = self._ask(host, port)
+        future = self._start_lookup(host, port)
         try:
-            return answer.result(max(deadline - self._runtime.now(), 0.0))
+            return future.result(max(deadline - self._runtime.now(), 0.0))
         except CancelledError as error:
             raise ConnectionAbortedError("closed") from error
         except TimeoutError as error:
@@ -434,29 +441,31 @@ class HostLookup:
         """Wake all waiting callers. A lookup in flight finishes in the background."""
         with self._lock:
             self._closed = True
-            answer = self._under_way
-        if answer is not None:
-            answer.cancel()
+            future = self._in_flight
+        if future is not None:
+            future.cancel()
 
-    def _ask(self, host: str, port: int) -> Future[list[Any]]:
+    def _start_lookup(self, host: str, port: int) -> Future[list[Any]]:
         with self._lock:
             if self._closed:
                 raise ConnectionAbortedError("closed")
-            if self._under_way is None:
-                answer: Future[list[Any]] = Future()
+            if self._in_flight is None:
+                future: Future[list[Any]] = Future()
                 try:
-                    self._runtime.spawn(f"pyraft-lookup-{host}", partial(self._look_up, answer, host, port))
+                    self._runtime.spawn(
+                        f"pyraft-lookup-{host}", partial(self._run_lookup, future, host, port)
+                    )
                 except RuntimeError as error:  # The process cannot start another thread.
                     raise OSError(str(error)) from error
-                self._under_way = answer
-            return self._under_way
+                self._in_flight = future
+            return self._in_flight
 
-    def _look_up(self, answer: Future[list[Any]], host: str, port: int) -> None:
+    def _run_lookup(self, future: Future[list[Any]], host: str, port: int) -> None:
         try:
-            finish = partial(answer.set_result, socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+            finish = partial(future.set_result, socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
         except Exception as error:
-            finish = partial(answer.set_exception, error)
+            finish = partial(future.set_exception, error)
         with self._lock:
-            self._under_way = None
+            self._in_flight = None
         with suppress(InvalidStateError):  # The future was canceled by close().
             finish()

@@ -64,7 +64,7 @@ from .responses import (
     encode_standing_response,
     encode_vote_response,
 )
-from .values import APPEND_FIELDS, HEADER_FIELDS, header_in, number_in, pack
+from .values import APPEND_FIELDS, HEADER_FIELDS, get_header, get_uint, pack
 
 if TYPE_CHECKING:
     from .reader import MessageReader
@@ -74,7 +74,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class RpcType:
     """The type byte and codecs of one RPC type.
 
     The decoders raise ``TransportError`` for invalid fields, and no other exception.
@@ -91,7 +91,7 @@ class Call:
     response_fields: Sequence[bytes]
 
     @property
-    def is_ours(self) -> bool:
+    def is_extension(self) -> bool:
         """Whether this RPC is a pyraft extension that Go servers do not implement."""
         return self.number > 4
 
@@ -101,7 +101,7 @@ class Call:
         return self.number >= 0x72
 
     @property
-    def may_be_unknown(self) -> bool:
+    def may_be_unsupported(self) -> bool:
         """Whether some Go servers close the connection on this RPC. Pre-vote was added in hashicorp/raft 1.7."""
         return self.number >= 4
 
@@ -119,8 +119,8 @@ _SNAPSHOT_FIELDS = (
     b"Size",
 )
 
-_CALLS: dict[type[Any], Call] = {
-    AppendEntriesRequest: Call(
+_CALLS: dict[type[Any], RpcType] = {
+    AppendEntriesRequest: RpcType(
         0,
         "AppendEntries",
         encode_append_entries,
@@ -130,7 +130,7 @@ _CALLS: dict[type[Any], Call] = {
         decode_append_response,
         (*HEADER_FIELDS, b"Term", b"LastLog", b"Success", b"NoRetryBackoff"),
     ),
-    RequestVoteRequest: Call(
+    RequestVoteRequest: RpcType(
         1,
         "RequestVote",
         encode_vote,
@@ -140,7 +140,7 @@ _CALLS: dict[type[Any], Call] = {
         decode_vote_response,
         (*HEADER_FIELDS, b"Term", b"Peers", b"Granted"),
     ),
-    InstallSnapshotRequest: Call(
+    InstallSnapshotRequest: RpcType(
         2,
         "InstallSnapshot",
         encode_install_snapshot,
@@ -150,17 +150,17 @@ _CALLS: dict[type[Any], Call] = {
         decode_snapshot_response,
         (*HEADER_FIELDS, b"Term", b"Success"),
     ),
-    TimeoutNowRequest: Call(
+    TimeoutNowRequest: RpcType(
         3,
         "TimeoutNow",
         encode_timeout_now,
-        lambda fields: TimeoutNowRequest(header_in(fields), number_in(fields, b"Term")),
+        lambda fields: TimeoutNowRequest(get_header(fields), get_uint(fields, b"Term")),
         HEADER_FIELDS,
         encode_header_only,
-        lambda fields: TimeoutNowResponse(header_in(fields)),
+        lambda fields: TimeoutNowResponse(get_header(fields)),
         HEADER_FIELDS,
     ),
-    RequestPreVoteRequest: Call(
+    RequestPreVoteRequest: RpcType(
         4,
         "RequestPreVote",
         encode_pre_vote,
@@ -170,7 +170,7 @@ _CALLS: dict[type[Any], Call] = {
         decode_pre_vote_response,
         (*HEADER_FIELDS, b"Term", b"Granted"),
     ),
-    StandingRequest: Call(
+    StandingRequest: RpcType(
         0x70,
         "Standing",
         encode_standing_request,
@@ -180,17 +180,17 @@ _CALLS: dict[type[Any], Call] = {
         decode_standing_response,
         (*HEADER_FIELDS, b"Term", b"LastLog", b"Configuration"),
     ),
-    ReadIndexRequest: Call(
+    ReadIndexRequest: RpcType(
         0x71,
         "ReadIndex",
         encode_header_only,
-        lambda fields: ReadIndexRequest(header_in(fields)),
+        lambda fields: ReadIndexRequest(get_header(fields)),
         HEADER_FIELDS,
         encode_read_index_response,
         decode_read_index_response,
         (*HEADER_FIELDS, b"Term", b"Index"),
     ),
-    AskRequest: Call(
+    AskRequest: RpcType(
         0x72,
         "Ask",
         encode_ask_request,
@@ -207,7 +207,7 @@ APPEND_ENTRIES = _CALLS[AppendEntriesRequest]
 INSTALL_SNAPSHOT = _CALLS[InstallSnapshotRequest]
 
 
-def call_of(request: AnyRequest) -> Call:
+def rpc_type(request: AnyRequest) -> RpcType:
     """Return the RPC type of ``request``."""
     return _CALLS[type(request)]
 
@@ -229,8 +229,8 @@ def encode_request(request: AnyRequest) -> bytes:
     return data
 
 
-def read_request(reader: MessageReader) -> tuple[Call, Fields]:
-    """Read the next request and return its RPC type and the fields to pass to ``Call.decode_request``.
+def read_request(reader: MessageReader) -> tuple[RpcType, Fields]:
+    """Read the next request and return its RPC type and the fields to pass to ``RpcType.decode_request``.
 
     Raises:
         MalformedError: The request is malformed or has an unknown type.
@@ -244,14 +244,14 @@ def read_request(reader: MessageReader) -> tuple[Call, Fields]:
     return call, reader.fields(call.request_fields)
 
 
-def encode_answer(call: Call, answer: AnyResponse | RaftError) -> bytes:
+def encode_result(call: RpcType, response: AnyResponse | RaftError) -> bytes:
     """Encode a response as an empty error string and a struct, or an error as its message and nil."""
-    if isinstance(answer, RaftError):
-        return pack(str(answer) or type(answer).__name__) + b"\xc0"
-    return b"\xa0" + call.encode_response(answer)
+    if isinstance(response, RaftError):
+        return pack(str(response) or type(response).__name__) + b"\xc0"
+    return b"\xa0" + call.encode_response(response)
 
 
-def read_answer(reader: MessageReader, call: Call) -> Any:
+def read_result(reader: MessageReader, call: RpcType) -> Any:
     """Read the next response.
 
     Returns:

@@ -28,13 +28,13 @@ from ...runtime.threads import Runtime
 from ..base import PossibleProtocolMismatchError
 
 RECEIVE_BYTES = 64 * 1024
-_LONGEST_TIMEOUT = 10_000_000.0
+_MAX_TIMEOUT = 10_000_000.0
 _TCP_INFO = struct.Struct("=3xB20xI28xI")
 """Fields of Linux's struct tcp_info: unanswered probes, unacknowledged packets, milliseconds since the last
 ACK.
 """
 _TCP_RTO_MAX_MS = 44
-_LONGEST_PAUSE_MS = 5000
+_MAX_RTO_MS = 5000
 """The maximum retransmission timeout, which can be set on Linux 6.15 and later.
 
 By default the timeout doubles up to two minutes, during which a route that has recovered still appears dead.
@@ -43,14 +43,14 @@ _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 _KEEPALIVE = (("TCP_KEEPIDLE", 10), ("TCP_KEEPALIVE", 10), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3))
 """TCP keepalive settings: idle seconds, seconds between probes, and failed probes before the peer is dead."""
 
-_LAST_WORDS_SECONDS = 0.2
+_TLS_ALERT_SECONDS = 0.2
 
 
 class _HandshakeAbortedError(ConnectionAbortedError, PossibleProtocolMismatchError):
     """The peer closed the connection during the TLS handshake."""
 
 
-class Connection:
+class TcpConnection:
     """An inbound or outbound TCP connection."""
 
     def __init__(
@@ -101,7 +101,7 @@ class Connection:
                 # Split the time, because this address may silently drop packets.
                 sock.settimeout(left / (len(addresses) - number))
                 sock.connect(address)
-                _refuse_itself(sock)
+                _reject_self_connection(sock)
                 self._prepare(sock)
             except OSError as error:
                 failure = error
@@ -128,10 +128,10 @@ class Connection:
                 sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         if sys.platform == "linux":
             with suppress(OSError):  # Older kernels lack this option.
-                sock.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, _LONGEST_PAUSE_MS)
+                sock.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, _MAX_RTO_MS)
 
     @property
-    def is_quiet(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether the connection is open and has no unread data, so that it can be reused."""
         sock = self._sock
         if sock is None:
@@ -144,7 +144,7 @@ class Connection:
             pass
         return False
 
-    def unanswered(self) -> float | None:
+    def seconds_without_ack(self) -> float | None:
         """Return the seconds since the peer's last TCP acknowledgment, or None if no acknowledgment is due.
 
         A zero-window advertisement counts as an acknowledgment. On platforms other than Linux the result is
@@ -159,8 +159,8 @@ class Connection:
                 info = self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             except OSError:
                 return None
-        probes, on_their_way, milliseconds = _TCP_INFO.unpack(info)
-        is_due = on_their_way > 0 or probes > 1  # The loss of a single window probe is harmless.
+        probes, unacknowledged, milliseconds = _TCP_INFO.unpack(info)
+        is_due = unacknowledged > 0 or probes > 1  # The loss of a single window probe is harmless.
         return milliseconds / 1000 if is_due else None
 
     def receive(self, timeout: float, max_bytes: int = RECEIVE_BYTES) -> bytes:
@@ -193,21 +193,21 @@ class Connection:
             if self._writing:
                 self._backlog.append(data)
                 return
-            sent = self._send_at_once(data)
+            sent = self._send_nonblocking(data)
             if sent == len(data):
                 return
             self._backlog.append(memoryview(data)[sent:])
             self._writing = True
-        self._write_elsewhere()
+        self._write_in_background()
 
-    def _write_elsewhere(self) -> None:
+    def _write_in_background(self) -> None:
         try:
             self._submit(self._write)
         except RuntimeError:  # The workers have been shut down, or no thread can be started.
             self.abort()
             self._write_ended()
 
-    def _send_at_once(self, data: bytes) -> int:
+    def _send_nonblocking(self, data: bytes) -> int:
         assert self._sock is not None
         try:
             return self._sock.send(data, socket.MSG_DONTWAIT)
@@ -275,7 +275,7 @@ class Connection:
             if self._closed and self._sock is not None:
                 self._sock.close()
         if more:  # More data was queued after the writer last checked the backlog.
-            self._write_elsewhere()
+            self._write_in_background()
 
     def abort(self) -> None:
         """Shut down the connection and wake all threads that are blocked on it. Thread-safe."""
@@ -302,7 +302,7 @@ class Connection:
                 self._sock.shutdown(socket.SHUT_RDWR)
 
 
-def _refuse_itself(sock: socket.socket) -> None:
+def _reject_self_connection(sock: socket.socket) -> None:
     """Reject a TCP self-connection, in which the local and remote addresses are the same.
 
     This can happen when no process is listening on a local port and the kernel picks that same port as the
@@ -320,7 +320,7 @@ def _refuse_itself(sock: socket.socket) -> None:
 
 def set_timeout(sock: socket.socket, option: int, seconds: float) -> None:
     """Set the kernel timeout ``option``, SO_RCVTIMEO or SO_SNDTIMEO, of ``sock`` to ``seconds``."""
-    microseconds = max(int(min(seconds, _LONGEST_TIMEOUT) * 1_000_000), 1)  # 0 would disable the timeout.
+    microseconds = max(int(min(seconds, _MAX_TIMEOUT) * 1_000_000), 1)  # 0 would disable the timeout.
     value = divmod(microseconds, 1_000_000)
     try:
         sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", *value))
@@ -339,14 +339,14 @@ def listen(host: str, port: int) -> socket.socket:
     """
     where = f"{host}:{port}"
     try:
-        takes_both = host in ("", "::") and socket.has_dualstack_ipv6()
-        name = "::" if takes_both else host or None
+        dual_stack = host in ("", "::") and socket.has_dualstack_ipv6()
+        name = "::" if dual_stack else host or None
         found = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         family, kind, protocol, _, address = found[0]
         sock = socket.socket(family, kind, protocol)
         try:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            if takes_both:  # Override the system default.
+            if dual_stack:  # Override the system default.
                 sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
             sock.bind(address)
             sock.listen(128)
@@ -361,7 +361,7 @@ def listen(host: str, port: int) -> socket.socket:
     return sock
 
 
-class TlsConnection(Connection):
+class TlsConnection(TcpConnection):
     """A ``Connection`` encrypted with TLS. ``handshake`` must complete before any data is sent or received."""
 
     def __init__(
@@ -399,16 +399,16 @@ class TlsConnection(Connection):
             try:
                 self._tls.do_handshake()
             except ssl.SSLWantReadError:
-                is_over = False
+                done = False
             except ssl.SSLError:
                 with suppress(OSError):
                     # Send the TLS alert, so that the peer learns the reason.
                     super().send(self._outgoing.read())
                 raise
             else:
-                is_over = True
+                done = True
             super().send(self._outgoing.read())
-            if is_over:
+            if done:
                 return
             left = deadline - self._runtime.now()
             if left <= 0:
@@ -419,8 +419,8 @@ class TlsConnection(Connection):
             self._incoming.write(data)
 
     @property
-    def is_quiet(self) -> bool:
-        return not self._incoming.pending and not self._tls.pending() and super().is_quiet
+    def is_idle(self) -> bool:
+        return not self._incoming.pending and not self._tls.pending() and super().is_idle
 
     def receive(self, timeout: float, max_bytes: int = RECEIVE_BYTES) -> bytes:
         while True:
@@ -456,7 +456,7 @@ class TlsConnection(Connection):
             # The peer may have rejected this side's certificate, which it reports only after the handshake.
             # Reading raises its TLS alert, which is a more useful error.
             with suppress(TimeoutError, ConnectionResetError):
-                self.receive(_LAST_WORDS_SECONDS)
+                self.receive(_TLS_ALERT_SECONDS)
             raise
 
     def _encrypt(self, data: bytes) -> bytes:

@@ -91,7 +91,7 @@ _BETWEEN_BYTES = len(_BEFORE_INDEX) + 1
 
 def unpack_commands(
     block: bytes,
-    at_most: int,
+    max_entries: int,
     term: int,
     unpack_time: Callable[[bytes], int],
     pack: Callable[[int], bytes],
@@ -111,9 +111,9 @@ def unpack_commands(
     after = _BEFORE_TERM + pack(term) + _AFTER_TERM
     position, end = 0, len(block)
     head, appended_at, encode = b"", 0, EntryEncoder(term, 0)
-    while len(logs) < at_most:
+    while len(logs) < max_entries:
         if not head or not block.startswith(head, position):
-            head = _head_of_batch(block, position)
+            head = _batch_prefix(block, position)
             if not head:
                 break
             appended_at = unpack_time(head[len(_BEFORE_TIME_15) :][:_TIME_BYTES])
@@ -133,18 +133,18 @@ def unpack_commands(
         if not block.startswith(before, position):
             continue
         # A run of commands of equal length follows; unpack it with a single call.
-        had = len(logs)
-        run = memoryview(block)[position:][: size * min(at_most - had, (end - position) // size)]
-        form = _form(len(before), length, index_bytes, len(after))
+        run_start = len(logs)
+        run = memoryview(block)[position:][: size * min(max_entries - run_start, (end - position) // size)]
+        form = _entry_struct(len(before), length, index_bytes, len(after))
         for same, data, same_between, index, tail in form.iter_unpack(run):
             if same != before or same_between != between or tail != after:
                 break
             logs.append(Log(index, term, COMMAND, data, b"", appended_at, encode(index, COMMAND, data, b"")))
-        position += size * (len(logs) - had)
+        position += size * (len(logs) - run_start)
     return logs, position
 
 
-def _head_of_batch(block: bytes, position: int) -> bytes:
+def _batch_prefix(block: bytes, position: int) -> bytes:
     """Return the entry prefix up to the data header, which a batch shares, or ``b""`` if it is not at
     ``position``.
     """
@@ -169,6 +169,6 @@ def _data_at(block: bytes, position: int) -> tuple[int, int]:
 
 
 @lru_cache(maxsize=64)
-def _form(before: int, data: int, index: int, after: int) -> struct.Struct:
+def _entry_struct(before: int, data: int, index: int, after: int) -> struct.Struct:
     """Return the struct for one entry: prefix, data, the bytes before the index, index and suffix."""
     return struct.Struct(f">{before}s{data}s{_BETWEEN_BYTES}s{'H' if index == 2 else 'I'}{after}s")

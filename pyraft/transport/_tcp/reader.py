@@ -22,15 +22,15 @@ MAX_MESSAGE_BYTES = 64 * 3 * 1024 * 1024 + 64 * 1024
 A Go leader limits a message by entry count and not by size, and would resend a rejected message forever.
 """
 
-_LEAST_ENTRY_BYTES = 64
+_MIN_ENTRY_BYTES = 64
 """The size that each entry counts toward the message limit. The keys of a map-encoded entry alone are longer."""
-_LONGEST_CONTAINER = 64
-_FRUITLESS_TRIES = 4
+_MAX_CONTAINER_LENGTH = 64
+_MAX_BATCH_FAILURES = 4
 """How often the batch decoder may fail per message before it is skipped. Each attempt copies the buffered
 data.
 """
-_FREE_CONTAINERS = 256
-_LEAST_CONTAINER_BYTES = 16
+_UNCHECKED_CONTAINERS = 256
+_MIN_CONTAINER_BYTES = 16
 """The minimum average size of a list or map. A Go struct is larger, even when it is encoded as an array."""
 _FIRST_BUFFER_BYTES = 16 * 1024
 
@@ -64,14 +64,14 @@ class MessageReader:
             max_buffer_size=max_message_bytes + 4 * 1024 * 1024,
             max_str_len=max_message_bytes,
             max_bin_len=max_message_bytes,
-            max_array_len=_LONGEST_CONTAINER,
-            max_map_len=_LONGEST_CONTAINER,
-            max_ext_len=_LONGEST_CONTAINER,
-            object_hook=self._counted,
-            list_hook=self._counted,
+            max_array_len=_MAX_CONTAINER_LENGTH,
+            max_map_len=_MAX_CONTAINER_LENGTH,
+            max_ext_len=_MAX_CONTAINER_LENGTH,
+            object_hook=self._count_container,
+            list_hook=self._count_container,
         )
 
-    def begin(self) -> bool:
+    def start_message(self) -> bool:
         """Block until the next message starts and return True, or return False at the end of the stream."""
         self._start = self._unpacker.tell()
         self._containers = 0
@@ -107,7 +107,7 @@ class MessageReader:
 
     def header(self) -> tuple[bool, int | None]:
         """Read a map or array header and return ``(is_map, length)``. The length is None for nil."""
-        code = self._exactly(1)[0]
+        code = self._read_exactly(1)[0]
         if code == 0xC0:
             return False, None
         if 0x80 <= code <= 0x8F:
@@ -115,9 +115,9 @@ class MessageReader:
         if 0x90 <= code <= 0x9F:
             return False, code & 0x0F
         if code in (0xDC, 0xDE):
-            return code == 0xDE, int.from_bytes(self._exactly(2), "big")
+            return code == 0xDE, int.from_bytes(self._read_exactly(2), "big")
         if code in (0xDD, 0xDF):
-            return code == 0xDF, int.from_bytes(self._exactly(4), "big")
+            return code == 0xDF, int.from_bytes(self._read_exactly(4), "big")
         raise MalformedError(f"expected a map or an array, got type byte 0x{code:02x}")
 
     def raw(self, max_bytes: int) -> bytes:
@@ -128,19 +128,19 @@ class MessageReader:
             data = self._unpacker.read_bytes(min(self._fed - int(self._unpacker.tell()), max_bytes))
         return bytes(data)  # The pure-Python unpacker returns a bytearray before msgpack 1.2.4.
 
-    def _counted(self, container: Any) -> Any:
+    def _count_container(self, container: Any) -> Any:
         """Count a decoded list or map, and reject a message that has too many for its size.
 
         An empty container takes 1 byte on the wire but 60 in memory.
         """
         self._containers += 1
-        if (self._containers - _FREE_CONTAINERS) * _LEAST_CONTAINER_BYTES > self._fed - self._start:
+        if (self._containers - _UNCHECKED_CONTAINERS) * _MIN_CONTAINER_BYTES > self._fed - self._start:
             raise MalformedError(
                 f"too many lists and maps: {self._containers} in {self._fed - self._start} bytes"
             )
         return container
 
-    def _exactly(self, count: int) -> bytes:
+    def _read_exactly(self, count: int) -> bytes:
         data = self.raw(count)
         while len(data) < count:
             self._feed()
@@ -175,7 +175,7 @@ class MessageReader:
         never sent.
         """
         is_map, count = self.header()
-        if count is None or count > _LONGEST_CONTAINER:
+        if count is None or count > _MAX_CONTAINER_LENGTH:
             raise MalformedError(f"invalid number of struct fields: {count}")
         fields: Fields = {}
         for position in range(count):
@@ -190,9 +190,9 @@ class MessageReader:
         if is_map:
             raise MalformedError("expected an array of entries, got a map")
         entries: list[Fields | Log] = []
-        count, tries = count or 0, _FRUITLESS_TRIES
+        count, tries = count or 0, _MAX_BATCH_FAILURES
         while len(entries) < count:
-            if len(entries) * _LEAST_ENTRY_BYTES > self._max_message_bytes:
+            if len(entries) * _MIN_ENTRY_BYTES > self._max_message_bytes:
                 raise MalformedError(f"too many entries in one message: {count}")
             fields = self.fields(LOG_FIELDS)
             entries.append(fields)
@@ -202,13 +202,13 @@ class MessageReader:
                 tries -= not commands
         return entries
 
-    def _commands_after(self, fields: Fields, at_most: int) -> list[Log]:
+    def _commands_after(self, fields: Fields, max_entries: int) -> list[Log]:
         """Batch-decode the buffered commands that follow the entry ``fields`` and have the same term."""
         term = fields.get(b"Term")
         if type(term) is not int or term < 0:
             return []
         block = self.raw(self._fed - int(self._unpacker.tell()))
-        logs, used = unpack_commands(block, at_most, term, decode_time_bytes, pack)
+        logs, used = unpack_commands(block, max_entries, term, decode_time_bytes, pack)
         rest = block[used:]
         if rest:  # Feed the rest back, and move the start so that these bytes are not counted twice.
             self._feed_bytes(rest)
@@ -216,9 +216,9 @@ class MessageReader:
         return logs
 
 
-def reader_of(data: bytes) -> MessageReader:
+def bytes_reader(data: bytes) -> MessageReader:
     """Return a reader for a complete message in memory."""
     pieces = [data]
     reader = MessageReader(lambda _: pieces.pop() if pieces else b"")
-    reader.begin()
+    reader.start_message()
     return reader

@@ -20,27 +20,27 @@ from ...messages import (
     TimeoutNowResponse,
 )
 from .entries import pack_entries
-from .reader import MalformedError, reader_of
-from .responses import first_members_in, members_in
+from .reader import MalformedError, bytes_reader
+from .responses import first_members_field, get_configuration
 from .values import (
     LOG_FIELDS,
-    bytes_in,
     decode_time,
     encode_time,
-    header_in,
+    get_bool,
+    get_bytes,
+    get_header,
+    get_uint,
     header_map,
-    lineage_in,
-    number_in,
+    lineage_field,
     pack,
     pack_int,
-    truth_in,
 )
 
 if TYPE_CHECKING:
     from .values import Fields
 
-_LARGEST_SNAPSHOT_BYTES = 2**60
-_NEWEST_SNAPSHOT_VERSION = 1
+_MAX_SNAPSHOT_BYTES = 2**60
+_MAX_SNAPSHOT_VERSION = 1
 
 _LOG_TYPES = {int(member): member for member in LogType}
 
@@ -91,14 +91,14 @@ _APPEND_VERSION, _APPEND_TERM = pack("ProtocolVersion"), pack("Term")
 
 def decode_append_entries(fields: Fields) -> AppendEntriesRequest:
     return AppendEntriesRequest(
-        header_in(fields, b"Leader"),
-        number_in(fields, b"Term"),
-        number_in(fields, b"PrevLogEntry"),
-        number_in(fields, b"PrevLogTerm"),
+        get_header(fields, b"Leader"),
+        get_uint(fields, b"Term"),
+        get_uint(fields, b"PrevLogEntry"),
+        get_uint(fields, b"PrevLogTerm"),
         decode_entries(fields.get(b"Entries") or ()),
-        number_in(fields, b"LeaderCommitIndex"),
-        bytes_in(fields, b"Lineage"),
-        number_in(fields, b"Lease") if b"Lease" in fields else 0,  # Usually absent, so skip the call.
+        get_uint(fields, b"LeaderCommitIndex"),
+        get_bytes(fields, b"Lineage"),
+        get_uint(fields, b"Lease") if b"Lease" in fields else 0,  # Usually absent, so skip the call.
     )
 
 
@@ -113,7 +113,7 @@ def encode_vote(request: RequestVoteRequest) -> bytes:
             "LastLogIndex": request.last_log_index,
             "LastLogTerm": request.last_log_term,
             "LeadershipTransfer": request.leadership_transfer,
-            **lineage_in(request),
+            **lineage_field(request),
             "ProtocolVersion": header.protocol_version,
             "Term": request.term,
         }
@@ -122,12 +122,12 @@ def encode_vote(request: RequestVoteRequest) -> bytes:
 
 def decode_vote(fields: Fields) -> RequestVoteRequest:
     return RequestVoteRequest(
-        header_in(fields, b"Candidate"),
-        number_in(fields, b"Term"),
-        number_in(fields, b"LastLogIndex"),
-        number_in(fields, b"LastLogTerm"),
-        truth_in(fields, b"LeadershipTransfer"),
-        bytes_in(fields, b"Lineage"),
+        get_header(fields, b"Candidate"),
+        get_uint(fields, b"Term"),
+        get_uint(fields, b"LastLogIndex"),
+        get_uint(fields, b"LastLogTerm"),
+        get_bool(fields, b"LeadershipTransfer"),
+        get_bytes(fields, b"Lineage"),
     )
 
 
@@ -139,7 +139,7 @@ def encode_pre_vote(request: RequestPreVoteRequest) -> bytes:
             "ID": header.id or None,
             "LastLogIndex": request.last_log_index,
             "LastLogTerm": request.last_log_term,
-            **lineage_in(request),
+            **lineage_field(request),
             "ProtocolVersion": header.protocol_version,
             "Term": request.term,
         }
@@ -148,11 +148,11 @@ def encode_pre_vote(request: RequestPreVoteRequest) -> bytes:
 
 def decode_pre_vote(fields: Fields) -> RequestPreVoteRequest:
     return RequestPreVoteRequest(
-        header_in(fields),
-        number_in(fields, b"Term"),
-        number_in(fields, b"LastLogIndex"),
-        number_in(fields, b"LastLogTerm"),
-        bytes_in(fields, b"Lineage"),
+        get_header(fields),
+        get_uint(fields, b"Term"),
+        get_uint(fields, b"LastLogIndex"),
+        get_uint(fields, b"LastLogTerm"),
+        get_bytes(fields, b"Lineage"),
     )
 
 
@@ -167,7 +167,7 @@ def encode_timeout_now(request: TimeoutNowRequest) -> bytes:
     return pack({**header_map(request.header), **term})
 
 
-def encode_install_snapshot(request: InstallSnapshotRequest, takes_early_answer: bool = False) -> bytes:
+def encode_install_snapshot(request: InstallSnapshotRequest, early_response: bool = False) -> bytes:
     """Encode an InstallSnapshot request, which the snapshot data follows.
 
     Args:
@@ -194,7 +194,7 @@ def encode_install_snapshot(request: InstallSnapshotRequest, takes_early_answer:
         ("ProtocolVersion", header.protocol_version),
     ]
     later: list[tuple[str, Any]] = [("SnapshotVersion", request.snapshot_version)]
-    if takes_early_answer:
+    if early_response:
         later.append(("TakesEarlyAnswer", True))
     later.append(("Term", request.term))
     count = len(fields) + 1 + len(later)
@@ -207,67 +207,69 @@ def encode_install_snapshot(request: InstallSnapshotRequest, takes_early_answer:
 
 def decode_install_snapshot(fields: Fields) -> InstallSnapshotRequest:
     """Decode an InstallSnapshot request, raising ``TransportError`` if a field is invalid."""
-    version, size = number_in(fields, b"SnapshotVersion"), number_in(fields, b"Size")
+    version, size = get_uint(fields, b"SnapshotVersion"), get_uint(fields, b"Size")
     _check_size(size)
-    if version > _NEWEST_SNAPSHOT_VERSION:
+    if version > _MAX_SNAPSHOT_VERSION:
         raise TransportError(
             f"unknown snapshot version {version}: the sender runs a newer version; upgrade this server"
         )
     # Version 0 predates configurations: every listed peer is a voter as of the snapshot's index.
     try:
         configuration = (
-            decode_configuration(bytes_in(fields, b"Configuration"))
+            decode_configuration(get_bytes(fields, b"Configuration"))
             if version
-            else decode_peers(bytes_in(fields, b"Peers"))
+            else decode_peers(get_bytes(fields, b"Peers"))
         )
     except CorruptStoreError as error:
         raise TransportError(
             f"failed to decode {'configuration' if version else 'peers'}: {error}"
         ) from error
-    last_log_index = number_in(fields, b"LastLogIndex")
+    last_log_index = get_uint(fields, b"LastLogIndex")
     return InstallSnapshotRequest(
-        header_in(fields, b"Leader"),
-        number_in(fields, b"Term"),
+        get_header(fields, b"Leader"),
+        get_uint(fields, b"Term"),
         last_log_index,
-        number_in(fields, b"LastLogTerm"),
+        get_uint(fields, b"LastLogTerm"),
         configuration,
-        number_in(fields, b"ConfigurationIndex") if version else last_log_index,
+        get_uint(fields, b"ConfigurationIndex") if version else last_log_index,
         size,
         version,
-        bytes_in(fields, b"Lineage"),
+        get_bytes(fields, b"Lineage"),
     )
 
 
-def size_of_snapshot(fields: Fields) -> int:
+def snapshot_size(fields: Fields) -> int:
     """Return the number of bytes of snapshot data that follow the request.
 
     Raises:
         MalformedError: The size field is invalid.
     """
     try:
-        size = number_in(fields, b"Size")
+        size = get_uint(fields, b"Size")
         _check_size(size)
     except TransportError as error:
         raise MalformedError(str(error)) from error
     return size
 
 
-def takes_early_answer(fields: Fields) -> bool:
+def accepts_early_response(fields: Fields) -> bool:
     """Return whether the snapshot sender can read a response before it has sent all data. Go senders cannot."""
     return fields.get(b"TakesEarlyAnswer") is True
 
 
 def _check_size(size: int) -> None:
-    if not 0 <= size <= _LARGEST_SNAPSHOT_BYTES:
+    if not 0 <= size <= _MAX_SNAPSHOT_BYTES:
         raise TransportError(f"invalid snapshot size: {size} bytes")
 
 
 def encode_standing_request(request: StandingRequest) -> bytes:
-    return pack(dict(sorted((header_map(request.header) | first_members_in(request.first_members)).items())))
+    return pack(
+        dict(sorted((header_map(request.header) | first_members_field(request.first_members)).items()))
+    )
 
 
 def decode_standing_request(fields: Fields) -> StandingRequest:
-    return StandingRequest(header_in(fields), members_in(fields, b"FirstMembers"))
+    return StandingRequest(get_header(fields), get_configuration(fields, b"FirstMembers"))
 
 
 def encode_ask_request(request: AskRequest) -> bytes:
@@ -285,7 +287,7 @@ def encode_ask_request(request: AskRequest) -> bytes:
 
 def decode_ask_request(fields: Fields) -> AskRequest:
     return AskRequest(
-        header_in(fields), bytes_in(fields, b"To").decode(errors="replace"), bytes_in(fields, b"Data")
+        get_header(fields), get_bytes(fields, b"To").decode(errors="replace"), get_bytes(fields, b"Data")
     )
 
 
@@ -296,7 +298,7 @@ def encode_log(log: Log) -> bytes:
 
 def decode_log(data: bytes) -> Log:
     """Decode one log entry, raising ``TransportError`` if it is invalid."""
-    return decode_entries([reader_of(data).fields(LOG_FIELDS)])[0]
+    return decode_entries([bytes_reader(data).fields(LOG_FIELDS)])[0]
 
 
 def _log_map(log: Log) -> dict[str, Any]:
@@ -322,10 +324,10 @@ def decode_entries(entries: Sequence[Fields | Log]) -> list[Log]:
         if isinstance(fields, Log):
             logs.append(fields)
             continue
-        index, term = number_in(fields, b"Index"), number_in(fields, b"Term")
-        data, extensions = bytes_in(fields, b"Data"), bytes_in(fields, b"Extensions")
+        index, term = get_uint(fields, b"Index"), get_uint(fields, b"Term")
+        data, extensions = get_bytes(fields, b"Data"), get_bytes(fields, b"Extensions")
         appended_at = decode_time(fields.get(b"AppendedAt"))
-        kind = _LOG_TYPES.get(number_in(fields, b"Type"))
+        kind = _LOG_TYPES.get(get_uint(fields, b"Type"))
         if kind is None:
             raise TransportError(
                 f"unknown entry type {fields[b'Type']}: the sender runs a newer version; upgrade this server"

@@ -15,7 +15,7 @@ from ...messages import (
     RequestVoteResponse,
     StandingResponse,
 )
-from .values import bytes_in, header_in, header_map, number_in, pack, truth_in
+from .values import get_bool, get_bytes, get_header, get_uint, header_map, pack
 
 if TYPE_CHECKING:
     from .values import Fields
@@ -29,7 +29,7 @@ def encode_append_response(response: AppendEntriesResponse) -> bytes:
     return pack(
         {
             "Addr": header.addr or None,
-            **foreign_in(response),
+            **foreign_field(response),
             **hint,
             "ID": header.id or None,
             "LastLog": response.last_log,
@@ -42,22 +42,22 @@ def encode_append_response(response: AppendEntriesResponse) -> bytes:
     )
 
 
-def foreign_in(response: AppendEntriesResponse | InstallSnapshotResponse) -> dict[str, bool]:
+def foreign_field(response: AppendEntriesResponse | InstallSnapshotResponse) -> dict[str, bool]:
     """Return the ``Foreign`` key, a pyraft extension, or an empty dict if the flag is not set."""
     return {"Foreign": True} if response.foreign else {}
 
 
 def decode_append_response(fields: Fields) -> AppendEntriesResponse:
     return AppendEntriesResponse(
-        header_in(fields),
-        number_in(fields, b"Term"),
-        number_in(fields, b"LastLog"),
-        truth_in(fields, b"Success"),
-        truth_in(fields, b"NoRetryBackoff"),
-        number_in(fields, b"HintIndex"),
-        number_in(fields, b"HintTerm"),
-        truth_in(fields, b"Foreign"),
-        number_in(fields, b"PromisedMs") if b"PromisedMs" in fields else 0,
+        get_header(fields),
+        get_uint(fields, b"Term"),
+        get_uint(fields, b"LastLog"),
+        get_bool(fields, b"Success"),
+        get_bool(fields, b"NoRetryBackoff"),
+        get_uint(fields, b"HintIndex"),
+        get_uint(fields, b"HintTerm"),
+        get_bool(fields, b"Foreign"),
+        get_uint(fields, b"PromisedMs") if b"PromisedMs" in fields else 0,
     )
 
 
@@ -77,18 +77,18 @@ def encode_vote_response(response: RequestVoteResponse | RequestPreVoteResponse)
 
 
 def decode_vote_response(fields: Fields) -> RequestVoteResponse:
-    return RequestVoteResponse(header_in(fields), number_in(fields, b"Term"), truth_in(fields, b"Granted"))
+    return RequestVoteResponse(get_header(fields), get_uint(fields, b"Term"), get_bool(fields, b"Granted"))
 
 
 def decode_pre_vote_response(fields: Fields) -> RequestPreVoteResponse:
-    return RequestPreVoteResponse(header_in(fields), number_in(fields, b"Term"), truth_in(fields, b"Granted"))
+    return RequestPreVoteResponse(get_header(fields), get_uint(fields, b"Term"), get_bool(fields, b"Granted"))
 
 
 def encode_snapshot_response(response: InstallSnapshotResponse) -> bytes:
     return pack(
         {
             **header_map(response.header),
-            **foreign_in(response),
+            **foreign_field(response),
             "Success": response.success,
             "Term": response.term,
         }
@@ -97,10 +97,10 @@ def encode_snapshot_response(response: InstallSnapshotResponse) -> bytes:
 
 def decode_snapshot_response(fields: Fields) -> InstallSnapshotResponse:
     return InstallSnapshotResponse(
-        header_in(fields),
-        number_in(fields, b"Term"),
-        truth_in(fields, b"Success"),
-        truth_in(fields, b"Foreign"),
+        get_header(fields),
+        get_uint(fields, b"Term"),
+        get_bool(fields, b"Success"),
+        get_bool(fields, b"Foreign"),
     )
 
 
@@ -110,7 +110,7 @@ def encode_standing_response(response: StandingResponse) -> bytes:
         {
             "Addr": header.addr or None,
             "Configuration": encode_configuration(response.configuration),
-            **first_members_in(response.first_members),
+            **first_members_field(response.first_members),
             "ID": header.id or None,
             "LastLog": response.last_log,
             "ProtocolVersion": header.protocol_version,
@@ -121,20 +121,20 @@ def encode_standing_response(response: StandingResponse) -> bytes:
 
 def decode_standing_response(fields: Fields) -> StandingResponse:
     return StandingResponse(
-        header_in(fields),
-        number_in(fields, b"Term"),
-        number_in(fields, b"LastLog"),
-        members_in(fields, b"Configuration"),
-        members_in(fields, b"FirstMembers"),
+        get_header(fields),
+        get_uint(fields, b"Term"),
+        get_uint(fields, b"LastLog"),
+        get_configuration(fields, b"Configuration"),
+        get_configuration(fields, b"FirstMembers"),
     )
 
 
-def first_members_in(members: Configuration) -> dict[str, bytes]:
+def first_members_field(members: Configuration) -> dict[str, bytes]:
     return {"FirstMembers": encode_configuration(members)} if members.servers else {}
 
 
-def members_in(fields: Fields, name: bytes) -> Configuration:
-    encoded = bytes_in(fields, name)
+def get_configuration(fields: Fields, name: bytes) -> Configuration:
+    encoded = get_bytes(fields, name)
     try:
         return decode_configuration(encoded) if encoded else Configuration()
     except CorruptStoreError as error:
@@ -146,7 +146,7 @@ def encode_read_index_response(response: ReadIndexResponse) -> bytes:
 
 
 def decode_read_index_response(fields: Fields) -> ReadIndexResponse:
-    return ReadIndexResponse(header_in(fields), number_in(fields, b"Term"), number_in(fields, b"Index"))
+    return ReadIndexResponse(get_header(fields), get_uint(fields, b"Term"), get_uint(fields, b"Index"))
 
 
 def encode_ask_response(response: AskResponse) -> bytes:
@@ -163,5 +163,5 @@ def encode_ask_response(response: AskResponse) -> bytes:
 
 
 def decode_ask_response(fields: Fields) -> AskResponse:
-    refusal = bytes_in(fields, b"Refusal").decode(errors="replace")
-    return AskResponse(header_in(fields), bytes_in(fields, b"Data"), refusal)
+    refusal = get_bytes(fields, b"Refusal").decode(errors="replace")
+    return AskResponse(get_header(fields), get_bytes(fields, b"Data"), refusal)

@@ -11,16 +11,16 @@ import msgpack
 from ...errors import TransportError
 from ...messages import RequestPreVoteRequest, RequestVoteRequest, RpcHeader
 
-_LONGEST_NAMES = 4096
+_MAX_HEADER_BYTES = 4096
 """The maximum combined size in bytes of a server's ID and address."""
-_LARGEST_INT = 2**63 - 1
-_LARGEST_UINT = 2**64 - 1
+_MAX_INT = 2**63 - 1
+_MAX_UINT = 2**64 - 1
 
 Fields = dict[bytes, Any]
 
 
 _packers: list[Any] = []
-_KEPT_PACKER_BYTES = 1024 * 1024
+_MAX_POOLED_PACKER_BYTES = 1024 * 1024
 
 
 def pack(value: Any) -> bytes:
@@ -30,7 +30,7 @@ def pack(value: Any) -> bytes:
     except IndexError:
         packer = msgpack.Packer(use_bin_type=False)
     packed: bytes = packer.pack(value)
-    if len(packed) <= _KEPT_PACKER_BYTES:  # A packer's buffer never shrinks, so discard large ones.
+    if len(packed) <= _MAX_POOLED_PACKER_BYTES:  # A packer's buffer never shrinks, so discard large ones.
         _packers.append(packer)
     return packed
 
@@ -59,23 +59,23 @@ APPEND_FIELDS = (
 LOG_FIELDS = (b"Index", b"Term", b"Type", b"Data", b"Extensions", b"AppendedAt")
 
 
-def number_in(fields: Fields, name: bytes) -> int:
+def get_uint(fields: Fields, name: bytes) -> int:
     value = fields.get(name)
     if value is None:
         return 0
-    if type(value) is not int or not 0 <= value <= _LARGEST_UINT:
+    if type(value) is not int or not 0 <= value <= _MAX_UINT:
         raise TransportError(f"{name.decode()} must be an unsigned integer, got {value!r:.60}")
     return value
 
 
-def truth_in(fields: Fields, name: bytes) -> bool:
+def get_bool(fields: Fields, name: bytes) -> bool:
     value = fields.get(name, False)
     if value is not None and not isinstance(value, bool):
         raise TransportError(f"{name.decode()} must be a boolean, got {value!r:.60}")
     return bool(value)
 
 
-def bytes_in(fields: Fields, name: bytes) -> bytes:
+def get_bytes(fields: Fields, name: bytes) -> bytes:
     value = fields.get(name)
     if value is None:
         return b""
@@ -84,22 +84,22 @@ def bytes_in(fields: Fields, name: bytes) -> bytes:
     return value
 
 
-def header_in(fields: Fields, sender: bytes = b"") -> RpcHeader:
+def get_header(fields: Fields, sender: bytes = b"") -> RpcHeader:
     """Return the RPC header in ``fields``.
 
     Older servers send no ID, and some send their address only in the field named by ``sender``.
     """
     version = fields.get(b"ProtocolVersion") or 0
-    if type(version) is not int or abs(version) > _LARGEST_INT:
+    if type(version) is not int or abs(version) > _MAX_INT:
         raise TransportError(f"ProtocolVersion must be an integer, got {version!r:.60}")
-    addr = bytes_in(fields, b"Addr") or (bytes_in(fields, sender) if sender else b"")
-    return header_of(bytes_in(fields, b"ID") or addr, addr, version)
+    addr = get_bytes(fields, b"Addr") or (get_bytes(fields, sender) if sender else b"")
+    return _make_header(get_bytes(fields, b"ID") or addr, addr, version)
 
 
 @lru_cache(maxsize=256)
-def header_of(id_: bytes, addr: bytes, protocol_version: int) -> RpcHeader:
+def _make_header(id_: bytes, addr: bytes, protocol_version: int) -> RpcHeader:
     # Headers are cached, and a peer could send a new one each time.
-    if len(id_) + len(addr) > _LONGEST_NAMES:
+    if len(id_) + len(addr) > _MAX_HEADER_BYTES:
         raise TransportError(f"the sender's ID and address are too long: {len(id_) + len(addr)} bytes")
     try:
         return RpcHeader(id_.decode(), addr.decode(), protocol_version)
@@ -155,7 +155,7 @@ def _nanoseconds(stamp: Any) -> int:
     return int(stamp.seconds) * 1_000_000_000 + int(stamp.nanoseconds)
 
 
-def lineage_in(request: RequestVoteRequest | RequestPreVoteRequest) -> dict[str, bytes]:
+def lineage_field(request: RequestVoteRequest | RequestPreVoteRequest) -> dict[str, bytes]:
     """Return the ``Lineage`` key, a pyraft extension, or an empty dict if the request has no log checksum."""
     return {"Lineage": request.lineage} if request.lineage else {}
 

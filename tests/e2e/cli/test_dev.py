@@ -16,12 +16,12 @@ import pytest
 
 from pyraft import Config, Configuration, bootstrap_cluster
 from pyraft.cli import main
-from pyraft.cli.dev import check_kept
+from pyraft.cli.dev import check_existing_cluster
 from pyraft.logstore import LMDBStore
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.e2e.docs.test_docs import blocks_of
-from tests.support.clusters import PATIENCE, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_ports
 
 PROJECT = Path(__file__).parents[3]
@@ -53,7 +53,7 @@ def dev(folder):
         yield clients, output
     finally:
         process.send_signal(signal.SIGINT)
-        assert process.wait(PATIENCE) == 0
+        assert process.wait(WAIT_TIMEOUT) == 0
 
 
 def environment(clients):
@@ -98,7 +98,9 @@ def test_failed_start_is_reported_despite_the_log_of_an_earlier_run(tmp_path):
     (tmp_path / "n1.log").write_text(f"n1 serves clients at 127.0.0.1:{clients}, members at ...\n")
     ports = ["--clients-port", str(clients), "--members-port", str(members)]
     command = [sys.executable, "-m", "pyraft", "dev", str(tmp_path), "--servers", "1", *ports]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, env=environment(clients))
+    done = subprocess.run(
+        command, capture_output=True, text=True, timeout=WAIT_TIMEOUT, env=environment(clients)
+    )
     assert (done.returncode, done.stdout) == (1, "")
     assert "n1 did not start" in done.stderr
 
@@ -121,7 +123,7 @@ def test_documented_commands_print_the_documented_output_and_servers_exit(tmp_pa
                 ["bash", "-c", typed],
                 capture_output=True,
                 text=True,
-                timeout=PATIENCE,
+                timeout=WAIT_TIMEOUT,
                 env=environment(clients),
             )
             expected = re.escape(printed.strip()).replace(r"\.\.\.", ".*")
@@ -160,11 +162,11 @@ def test_options_that_conflict_with_the_existing_cluster_are_rejected(tmp_path, 
 
 def test_existing_cluster_may_have_lost_a_disk_or_a_member(tmp_path):
     create_existing_cluster(tmp_path, 7000)
-    check_kept(tmp_path, 3, 7000)
+    check_existing_cluster(tmp_path, 3, 7000)
     shutil.rmtree(tmp_path / "n2")
-    check_kept(tmp_path, 3, 7000)
-    check_kept(tmp_path, 2, 7000)
-    check_kept(tmp_path / "never", 3, 7000)
+    check_existing_cluster(tmp_path, 3, 7000)
+    check_existing_cluster(tmp_path, 2, 7000)
+    check_existing_cluster(tmp_path / "never", 3, 7000)
 
 
 def test_second_instance_in_the_same_directory_reports_the_pid_of_the_first(tmp_path, capsys, monkeypatch):

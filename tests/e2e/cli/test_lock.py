@@ -13,8 +13,8 @@ import pytest
 from pyraft.cli.main import main
 from pyraft.testing import KvFsm
 from tests.e2e.cli.test_serve_processes import environment
-from tests.support.clusters import PATIENCE, eventually
-from tests.support.http_clusters import ask, running
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import running, send_http
 from tests.support.terminals import in_terminal
 
 
@@ -33,7 +33,7 @@ def start(server, *arguments):
 
 def run(server, *arguments):
     with start(server, *arguments) as process:
-        out, error = process.communicate(timeout=PATIENCE)
+        out, error = process.communicate(timeout=WAIT_TIMEOUT)
         return process.returncode, out, error
 
 
@@ -80,19 +80,19 @@ def test_lock_loss_stops_the_child_and_child_exit_releases_the_lock(server):
         assert [holder.note for holder in server.fsm.fsm.holders("b")] == [b"one"]
         assert main(["lock", "--servers", server.clients, "b", "--wait", "0", "--", "true"]) == 1
         session = min(server.fsm.open)
-        assert ask(server, "DELETE", f"/v1/sessions/{session}").status == 204
-        assert first.wait(PATIENCE) == 4
+        assert send_http(server, "DELETE", f"/v1/sessions/{session}").status == 204
+        assert first.wait(WAIT_TIMEOUT) == 4
         assert has_ended(pid)
     with start(server, "b", "--", sys.executable, "-c", sleeper) as second:
         pid = second.stdout.readline()
         second.send_signal(signal.SIGTERM)
-        assert second.wait(PATIENCE) == 128 + signal.SIGTERM
+        assert second.wait(WAIT_TIMEOUT) == 128 + signal.SIGTERM
         assert has_ended(pid)
     assert not server.fsm.fsm.holders("b")
     with start(server, "b", "--ttl", "1", "--", sys.executable, "-c", sleeper) as third:
         pid = third.stdout.readline()
         third.kill()
-        third.wait(PATIENCE)
+        third.wait(WAIT_TIMEOUT)
         eventually(lambda: has_ended(pid), "the child exits when its parent is killed")
     assert main(["lock", "--servers", server.clients, "b", "--", "true"]) == 0
 
@@ -102,9 +102,9 @@ def test_lock_loss_is_reported_even_if_the_child_exits_before_the_notification(s
     with start(server, "d", "--ttl", "60", "--", sys.executable, "-c", sleeper) as process:
         pid = process.stdout.readline()
         session = max(server.fsm.open)
-        assert ask(server, "DELETE", f"/v1/sessions/{session}").status == 204
+        assert send_http(server, "DELETE", f"/v1/sessions/{session}").status == 204
         os.kill(int(pid), signal.SIGTERM)
-        assert process.wait(PATIENCE) == 4
+        assert process.wait(WAIT_TIMEOUT) == 4
 
 
 def test_ctrl_c_during_child_startup_stops_the_child(server, monkeypatch):
@@ -134,7 +134,7 @@ def test_ctrl_z_resumes_the_child_so_it_does_not_block_the_terminal_and_lock(ser
         ):
             os.write(terminal, typed)
             while expected not in printed:
-                assert select.select([terminal], [], [], PATIENCE)[0], printed
+                assert select.select([terminal], [], [], WAIT_TIMEOUT)[0], printed
                 try:
                     printed += os.read(terminal, 1 << 16)
                 except OSError:

@@ -23,8 +23,8 @@ from pyraft.server import Server
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.store import commands, extensions
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.support.clusters import PATIENCE, config, eventually
-from tests.support.http_clusters import ask
+from tests.support.clusters import WAIT_TIMEOUT, config, eventually
+from tests.support.http_clusters import send_http
 from tests.support.ports import free_ports
 from tests.unit.snapshots.helpers import begin
 
@@ -166,8 +166,8 @@ def test_recover_works_with_a_custom_state_machine(tmp_path, capsys, has_snapsho
     assert f"members: n1 at {address}\n" in pyraft(capsys, "check", tmp_path / "n1").out
     fsm = Counter()
     with Raft.open(tmp_path / "n1", id="n1", address=address, fsm=fsm, bootstrap=members) as raft:
-        raft.wait_for_leader(PATIENCE)
-        raft.barrier().result(PATIENCE)
+        raft.wait_for_leader(WAIT_TIMEOUT)
+        raft.barrier().result(WAIT_TIMEOUT)
         assert fsm.value == 42
         assert [one.id for one in raft.get_configuration().configuration.servers] == ["n1"]
 
@@ -241,7 +241,7 @@ def test_offline_commands_do_not_need_the_server_extra(tmp_path):
         "sys.exit(any(main([name, *sys.argv[1:]]) for name in ('log', 'check', 'recover')))"
     )
     command = [sys.executable, "-c", program, str(tmp_path)]
-    done = subprocess.run(command, input="yes\nyes\n", capture_output=True, text=True, timeout=PATIENCE)
+    done = subprocess.run(command, input="yes\nyes\n", capture_output=True, text=True, timeout=WAIT_TIMEOUT)
     assert done.returncode == 0, done.stderr
 
 
@@ -334,8 +334,10 @@ def test_recover_restores_a_cluster_after_quorum_loss(tmp_path, capsys, monkeypa
         )
 
     with server("n1", bootstrap=addresses) as first:
-        eventually(lambda: ask(first, "GET", "/v1/keys/colour").body == b"red", "n1 serves the old state")
+        eventually(
+            lambda: send_http(first, "GET", "/v1/keys/colour").body == b"red", "n1 serves the old state"
+        )
         with server("n2", join=addresses["n1"]) as second:
             eventually(
-                lambda: ask(second, "GET", "/v1/keys/colour?timeout=1").body == b"red", "n2 is a member"
+                lambda: send_http(second, "GET", "/v1/keys/colour?timeout=1").body == b"red", "n2 is a member"
             )

@@ -11,7 +11,7 @@ from pyraft import Client, OutcomeUnknownError
 from pyraft.cli import main
 from tests.e2e.cli.test_proxy_loses_a_response import BODIES, Proxy
 from tests.e2e.cli.test_requests import REFUSAL, proxy
-from tests.support.clusters import PATIENCE
+from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
 from tests.support.ports import free_ports
 
@@ -61,13 +61,13 @@ def test_client_treats_an_imitated_rejection_as_an_unknown_outcome(tmp_path, sta
     with running(tmp_path, 1) as (server,), LosingProxy(server).running() as lossy:
         lossy.lost = None
         with Client(lossy.address, follow=False, timeout=1.0) as client:
-            server.client().put("elected", b"").result(PATIENCE)
+            server.client().put("elected", b"").result(WAIT_TIMEOUT)
             lossy.lost = status, BODIES["imitation"]
             with pytest.raises(OutcomeUnknownError):
-                client.add("hits").result(PATIENCE)
+                client.add("hits").result(WAIT_TIMEOUT)
             lossy.lost = None
             # Reusing the first command's number would return its stored result and drop this write.
-            assert client.add("hits", 10).result(PATIENCE) == 11
+            assert client.add("hits", 10).result(WAIT_TIMEOUT) == 11
 
 
 def test_the_cli_starts_without_the_session_client_and_the_store():

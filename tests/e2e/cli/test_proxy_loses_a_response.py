@@ -12,7 +12,7 @@ import pytest
 
 from pyraft.cli import main
 from pyraft.server.http import protocol
-from tests.support.http_clusters import ask, running
+from tests.support.http_clusters import running, send_http
 
 STATUSES = [200, 202, 302, 307, 400, 401, 403, 404, 405, 408, 409, 410, 412, 413, 421, 422, 429, 499]
 STATUSES += [500, 501, 502, 503, 504, 507, 524]
@@ -59,7 +59,7 @@ class Proxy:
         if is_write:
             self.writes.append(path)
         if self.forwards_writes or not is_write:
-            answer = ask(self.server, method, path, body, **headers)
+            answer = send_http(self.server, method, path, body, **headers)
         if is_write and self.error:
             return *self.error, {"content-type": "application/json", "x-content-type-options": "nosniff"}
         kept = ("etag", "content-type", "pyraft-receipts")
@@ -104,7 +104,7 @@ class Proxy:
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
     with running(tmp_path_factory.mktemp("cluster"), 1) as (server,):
-        assert ask(server, "PUT", "/v1/keys/taken", b"x").status == 204
+        assert send_http(server, "PUT", "/v1/keys/taken", b"x").status == 204
         yield server
 
 
@@ -119,7 +119,7 @@ def test_an_applied_write_is_not_repeated_and_its_outcome_is_unknown(proxy, serv
     for count, status in enumerate(STATUSES, 1):
         proxy.error = status, BODIES[kind]
         assert proxy.run("add", kind) == 4, status
-        assert ask(server, "GET", f"/v1/keys/{kind}").body == b"%d" % count
+        assert send_http(server, "GET", f"/v1/keys/{kind}").body == b"%d" % count
 
 
 @pytest.mark.parametrize("arguments", WRITES, ids=" ".join)
@@ -151,13 +151,13 @@ def test_a_write_to_an_old_server_is_not_repeated_either(proxy, status):
 
 
 def test_a_server_with_too_many_connections_proves_that_it_rejected_the_write(server, monkeypatch, capsys):
-    monkeypatch.setattr(protocol, "MOST_CONNECTIONS", 0)
+    monkeypatch.setattr(protocol, "MAX_CONNECTIONS", 0)
     assert main(["add", "never", "--servers", server.clients, "--timeout", "0.3"]) == 3
     assert "too many connections" in capsys.readouterr().err
 
 
 def test_receipt_is_returned_only_on_request(server):
     """Released clients attribute a rejection to a proxy if it has any key other than ``error``."""
-    assert [*ask(server, "DELETE", "/v1/keys/missing").json] == ["error"]
-    answer = ask(server, "DELETE", "/v1/keys/missing?receipt=0123456789abcdef")
+    assert [*send_http(server, "DELETE", "/v1/keys/missing").json] == ["error"]
+    answer = send_http(server, "DELETE", "/v1/keys/missing?receipt=0123456789abcdef")
     assert json.loads(answer.body)["receipt"] == "0123456789abcdef 404"

@@ -13,8 +13,8 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from pyraft.cli import main
-from pyraft.cli.cluster import Cluster, token_of
-from pyraft.cli.exit_codes import End
+from pyraft.cli.cluster import ClusterClient, read_token
+from pyraft.cli.exit_codes import ExitError
 from pyraft.cli.main import make_parser
 from pyraft.configuration import Configuration
 from pyraft.snapshots.backup_file import save_backup
@@ -115,7 +115,7 @@ def test_html_response_is_not_treated_as_a_result(capsys):
 
 @pytest.mark.parametrize("token", ["", " \n"])
 def test_empty_token_is_treated_as_no_token(token):
-    assert token_of(make_parser().parse_args(["lock", "x", "true", "--token", token])) is None
+    assert read_token(make_parser().parse_args(["lock", "x", "true", "--token", token])) is None
 
 
 def test_cli_finds_a_member_that_accepts_its_token_during_rotation(capsys):
@@ -199,9 +199,9 @@ def test_watch_keeps_retrying_once_a_member_has_accepted_its_token(capsys):
     with proxy(401, 401, 401, 400, body=REFUSAL) as old:
         with proxy(200, body=event) as new:
             options = make_parser().parse_args(["watch", "--servers", f"{new},{old}"])
-            events = Cluster(options).follow("/v1/watch")
+            events = ClusterClient(options).watch("/v1/watch")
             assert next(events)["index"] == 7
-        with pytest.raises(End, match="it says no"):  # Raised by the 400; each 401 was retried.
+        with pytest.raises(ExitError, match="it says no"):  # Raised by the 400; each 401 was retried.
             next(events)
 
 

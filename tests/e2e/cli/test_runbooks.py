@@ -15,7 +15,7 @@ import pytest
 from pyraft.cli import main, serve
 from pyraft.cli.main import make_parser
 from tests.e2e.docs.test_docs import blocks_of
-from tests.support.clusters import PATIENCE, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_ports
 
 PROJECT = Path(__file__).parents[3]
@@ -67,14 +67,16 @@ class ProcessRunner:
 
     def stop_server(self, id):
         self.servers[id].kill()
-        self.servers.pop(id).wait(PATIENCE)
+        self.servers.pop(id).wait(WAIT_TIMEOUT)
 
     def run(self, command, printed, capsys):
         for id in self.stops.get(command, []):
             self.stop_server(id)
         name, *arguments = shlex.split(self.localize(command))
         if name == "curl":
-            done = subprocess.run([name, *arguments], capture_output=True, text=True, timeout=2 * PATIENCE)
+            done = subprocess.run(
+                [name, *arguments], capture_output=True, text=True, timeout=2 * WAIT_TIMEOUT
+            )
             assert (done.returncode, done.stdout) == (0, printed), done.stderr
             return
         assert name == "pyraft"

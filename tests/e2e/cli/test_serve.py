@@ -13,9 +13,16 @@ from itertools import chain
 import pytest
 
 from pyraft import Config
-from pyraft.cli.exit_codes import USAGE, End
+from pyraft.cli.exit_codes import USAGE, ExitError
 from pyraft.cli.main import make_parser
-from pyraft.cli.serve import _Lines, _open, _warn_alone, _warn_root, config_of, members_of
+from pyraft.cli.serve import (
+    _LogFormatter,
+    _open,
+    _warn_if_join_missing,
+    _warn_if_root,
+    parse_config,
+    parse_members,
+)
 from pyraft.configuration import Configuration
 from tests.support.terminals import in_terminal
 
@@ -75,18 +82,18 @@ def test_set_option_overrides_config_fields(tmp_path):
     ids=lambda value: value[0] if isinstance(value, list) else "",
 )
 def test_invalid_setting_is_a_usage_error_with_a_reason(texts, why):
-    with pytest.raises(End, match=why) as end:
-        config_of(texts)
+    with pytest.raises(ExitError, match=why) as end:
+        parse_config(texts)
     assert end.value.code == USAGE
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_root_is_warned_about_a_directory_owned_by_another_user(tmp_path, caplog):
     for directory in (tmp_path, tmp_path / "to come"):
-        _warn_root(str(directory))
+        _warn_if_root(str(directory))
     assert not caplog.records
     os.chown(tmp_path, 4242, 4242)
-    _warn_root(str(tmp_path))
+    _warn_if_root(str(tmp_path))
     assert f"`chown -R 4242 {tmp_path}`" in caplog.text
 
 
@@ -106,15 +113,15 @@ def test_server_bootstrapped_alone_is_advised_to_add_join_once_it_has_peers(
     """After a disk loss, the same command line would bootstrap a new, empty cluster."""
     options = make_parser().parse_args(["serve", str(tmp_path), "--id", "n1", *more])
     for members in ({}, {"n1": "h:1"}):
-        _warn_alone(options, Configuration.of_voters(members))
+        _warn_if_join_missing(options, Configuration.of_voters(members))
     assert not caplog.records
-    _warn_alone(options, Configuration.of_voters({"n1": "h:1", "n2": "h:2"}))
+    _warn_if_join_missing(options, Configuration.of_voters({"n1": "h:1", "n2": "h:2"}))
     assert ("Add --join h:2" in caplog.text) is is_warned
 
 
 def test_log_formatter_escapes_control_characters_from_peers():
     record = logging.LogRecord("pyraft", logging.WARNING, "", 0, "n2 says: %s", ("\x1b[2J\nn3 leads",), None)
-    assert _Lines("%(message)s").format(record) == "n2 says: \\x1b[2J\\nn3 leads"
+    assert _LogFormatter("%(message)s").format(record) == "n2 says: \\x1b[2J\\nn3 leads"
 
 
 def test_port_in_use_is_reported_while_stdin_is_held_open(tmp_path):
@@ -145,12 +152,12 @@ def test_port_in_use_is_reported_while_stdin_is_held_open(tmp_path):
     ids=["spaces", "newlines", "byte order mark", "quoted"],
 )
 def test_members_list_accepts_whitespace_newlines_and_quotes(text):
-    assert members_of(text) == {"n1": "10.0.0.1:7000", "n2": "10.0.0.2:7000"}
+    assert parse_members(text) == {"n1": "10.0.0.1:7000", "n2": "10.0.0.2:7000"}
 
 
 def test_members_list_without_the_local_id_is_rejected(tmp_path):
     arguments = ["serve", str(tmp_path), "--id", "n1", "--members", "N1=10.0.0.1:7000"]
-    with pytest.raises(End, match="lists 'N1' but not this server; add 'n1'"):
+    with pytest.raises(ExitError, match="lists 'N1' but not this server; add 'n1'"):
         _open(make_parser().parse_args(arguments))
 
 
@@ -158,7 +165,7 @@ def test_members_list_without_the_local_id_is_rejected(tmp_path):
 def test_empty_members_list_does_not_bootstrap_a_cluster(tmp_path, empty):
     """With an unset variable, three servers would bootstrap three clusters that all acknowledge writes."""
     arguments = ["serve", str(tmp_path / "n1"), "--id", "n1", "--clients", "127.0.0.1:0", "--members", empty]
-    with pytest.raises(End, match="each server would bootstrap its own cluster"):
+    with pytest.raises(ExitError, match="each server would bootstrap its own cluster"):
         _open(make_parser().parse_args(arguments))
     assert not os.listdir(tmp_path)
 
@@ -172,7 +179,7 @@ def test_volume_mounted_at_the_wrong_level_does_not_create_a_new_server(tmp_path
         _open(make_parser().parse_args(["serve", str(directory), "--id", id, *ports, *more])).stop()
 
     start(tmp_path / "volume" / first)
-    with pytest.raises(End, match="contains no server data, but the data of 'n1' is in '.*volume"):
+    with pytest.raises(ExitError, match="contains no server data, but the data of 'n1' is in '.*volume"):
         start(tmp_path / "volume" / then)
     start(tmp_path / "volume" / first)
     start(tmp_path / "volume" / then, "n2")

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.clusters import PATIENCE, eventually
-from tests.support.http_clusters import ask
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import send_http
 from tests.support.ports import free_ports
 
 PROJECT = Path(__file__).parents[3]
@@ -52,7 +52,7 @@ class Process:
 
     def kill(self):
         self.process.kill()
-        self.process.wait(PATIENCE)
+        self.process.wait(WAIT_TIMEOUT)
         self.process.stdin.close()
 
     def freeze(self):
@@ -74,7 +74,7 @@ def pyraft(*arguments, servers=(), code=0, text=None):
         input=text,
         capture_output=True,
         text=True,
-        timeout=PATIENCE * 2,
+        timeout=WAIT_TIMEOUT * 2,
         env=environment(PYRAFT_SERVERS=",".join(server.clients for server in servers) or "127.0.0.1:1"),
     )
     assert code in (None, done.returncode), f"{arguments}: {done.returncode}\n{done.stdout}{done.stderr}"
@@ -109,7 +109,9 @@ class Writer(threading.Thread):
             number += 1
             server = self.servers[number % len(self.servers)]
             try:
-                response = ask(server, "PUT", f"/v1/keys/{self.prefix}/{number}?timeout=3", b"%d" % number)
+                response = send_http(
+                    server, "PUT", f"/v1/keys/{self.prefix}/{number}?timeout=3", b"%d" % number
+                )
             except (OSError, HTTPException):
                 continue
             if response.status == 204:
@@ -118,7 +120,7 @@ class Writer(threading.Thread):
 
 def is_ready(server):
     try:
-        return ask(server, "GET", "/v1/ready").status == 200
+        return send_http(server, "GET", "/v1/ready").status == 200
     except (OSError, HTTPException):
         return False
 
@@ -157,11 +159,11 @@ def test_no_acknowledged_write_is_lost_when_the_leader_and_then_all_are_killed(s
     wait_for_writes()
     for writer in writers:
         writer.keep_running = False
-        writer.join(PATIENCE)
+        writer.join(WAIT_TIMEOUT)
     for server in servers:
         eventually(lambda server=server: is_ready(server), "the server is ready")
         for writer in writers:
-            page = ask(server, "GET", f"/v1/keys?prefix={writer.prefix}/&limit=10000").json
+            page = send_http(server, "GET", f"/v1/keys?prefix={writer.prefix}/&limit=10000").json
             assert "after" not in page
             held = {int(entry["value"]) for entry in page["keys"]}
             assert set(writer.acknowledged) <= held
@@ -193,7 +195,7 @@ def pyraft_status(servers):
         [sys.executable, "-m", "pyraft", "status", "--json", "--servers", servers[0].clients],
         capture_output=True,
         text=True,
-        timeout=PATIENCE,
+        timeout=WAIT_TIMEOUT,
         env=environment(),
     ).stdout
 
@@ -219,4 +221,4 @@ def test_server_exits_on_a_signal_delivered_inside_event_wait(tmp_path):
     (port,) = free_ports(1)
     options = ["--id", "n1", "--address", f"127.0.0.1:{port}", "--clients", "127.0.0.1:0"]
     command = [sys.executable, "-c", _SIGNAL_AT_A_BAD_TIME, str(tmp_path), *options]
-    assert subprocess.run(command, timeout=PATIENCE, stdout=subprocess.DEVNULL).returncode == 0
+    assert subprocess.run(command, timeout=WAIT_TIMEOUT, stdout=subprocess.DEVNULL).returncode == 0

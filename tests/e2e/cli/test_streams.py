@@ -12,8 +12,8 @@ from argparse import Namespace
 import pytest
 
 from pyraft.cli import main
-from pyraft.cli.output import confirm, tell
-from pyraft.config import LARGEST_MESSAGE_BYTES
+from pyraft.cli.output import confirm, print_safely
+from pyraft.config import MAX_MESSAGE_BYTES
 from tests.e2e.cli.test_requests import proxy
 from tests.integration.client.test_failures import Mock
 from tests.support.ports import free_ports
@@ -47,7 +47,7 @@ def test_put_rejects_closed_or_endless_stdin(capsys, monkeypatch):
         monkeypatch.setattr("sys.stdin", endless)
         assert main(["put", "x", "-", *unreachable]) == 2
     assert "exceeds 3145728 bytes" in capsys.readouterr().err
-    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(bytes(LARGEST_MESSAGE_BYTES))))
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(bytes(MAX_MESSAGE_BYTES))))
     assert main(["put", "x", "-", *unreachable]) == 3  # A value of exactly the limit is accepted.
 
 
@@ -76,7 +76,7 @@ def test_line_and_newline_are_written_in_one_call():
     """With unbuffered output, which is common in containers, another writer could get in between."""
     stream = RecordingStream()
 
-    tell("one", stream)
+    print_safely("one", stream)
 
     assert [piece for piece in stream.pieces if piece] == ["one\n"]
 

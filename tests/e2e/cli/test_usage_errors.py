@@ -13,7 +13,7 @@ import pytest
 from pyraft import Client, NotAppliedError
 from pyraft.cli import main, serve
 from pyraft.cli.main import make_parser
-from pyraft.cli.process import find_place
+from pyraft.cli.process import ensure_temp_dir
 from pyraft.server import Rights
 from tests.support.certificates import make_tls
 from tests.support.http_clusters import running
@@ -195,7 +195,7 @@ def test_tls_works_without_a_writable_temporary_directory(tmp_path, monkeypatch)
     ]
     with pytest.raises(FileNotFoundError):
         tempfile.gettempdir()
-    find_place(str(tmp_path / "n1"))
+    ensure_temp_dir(str(tmp_path / "n1"))
     assert tempfile.gettempdir() == str(tmp_path / "n1")
     serve._open(make_parser().parse_args([*command, "--advertise", "127.0.0.1:7000", *tls])).stop()
     assert not list((tmp_path / "n1").glob("pyraft-tls-*"))

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.docs.test_docs import blocks_of
-from tests.support.clusters import PATIENCE
+from tests.support.clusters import WAIT_TIMEOUT
 
 PROJECT = Path(__file__).parents[3]
 
@@ -25,6 +25,6 @@ def test_the_state_is_copied(tmp_path):
         cwd=tmp_path,
         env=environment,
         capture_output=True,
-        timeout=2 * PATIENCE,
+        timeout=2 * WAIT_TIMEOUT,
     )
     assert done.returncode == 0, done.stderr.decode()

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from pyraft.server import Server
-from tests.support.clusters import PATIENCE, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_addresses, free_ports
 
 PROJECT = Path(__file__).parents[3]
@@ -76,7 +76,11 @@ def test_the_client_example_runs_against_a_server(tmp_path):
 
 def run_program(program, directory):
     done = subprocess.run(
-        [sys.executable, "-c", program], cwd=directory, capture_output=True, text=True, timeout=2 * PATIENCE
+        [sys.executable, "-c", program],
+        cwd=directory,
+        capture_output=True,
+        text=True,
+        timeout=2 * WAIT_TIMEOUT,
     )
     assert done.returncode == 0, done.stderr
     return done.stdout

@@ -16,7 +16,7 @@ import pytest
 import yaml
 
 from pyraft.cli.main import make_parser
-from tests.support.clusters import PATIENCE, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_ports
 
 PROJECT = Path(__file__).parents[3]
@@ -52,7 +52,7 @@ def tokens(tmp_path):
 
 def send(host, port, method, path, body=None):
     """Return the response body, or None if the request fails."""
-    connection = HTTPConnection(host, port, timeout=PATIENCE)
+    connection = HTTPConnection(host, port, timeout=WAIT_TIMEOUT)
     try:
         connection.request(method, path, body, {"Authorization": "Bearer secret"})
         response = connection.getresponse()
@@ -122,7 +122,7 @@ def test_unit_starts_member_from_environment_file(program, tokens, tmp_path):
                 "the member accepts a write",
             )
             member.terminate()
-            assert member.wait(PATIENCE) == 0
+            assert member.wait(WAIT_TIMEOUT) == 0
         finally:
             member.kill()
 
@@ -256,4 +256,4 @@ def test_pod_command_bootstraps_cluster_and_second_pod_joins(program, tokens, tm
         for process in running:
             process.terminate()
         for process in running:
-            process.wait(PATIENCE)
+            process.wait(WAIT_TIMEOUT)

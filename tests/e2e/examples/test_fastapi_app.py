@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.examples.test_examples import free_base
-from tests.support.clusters import PATIENCE, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 
 PROJECT = Path(__file__).parents[3]
 NAMES = ("n1", "n2", "n3")
 
 
 def send(port, method, path, body=None, **headers):
-    connection = HTTPConnection("127.0.0.1", port, timeout=PATIENCE)
+    connection = HTTPConnection("127.0.0.1", port, timeout=WAIT_TIMEOUT)
     try:
         connection.request(method, path, body, headers)
         response = connection.getresponse()
@@ -65,13 +65,13 @@ def test_visit_counts_are_shared_by_all_instances(tmp_path):
         assert send(one, "POST", "/visits/" + "long" * 300)[0] == 400
         assert send(one, "PUT", "/store/v1/keys/color", b"blue", Origin="http://elsewhere.example")[0] == 403
 
-        watching = HTTPConnection("127.0.0.1", one, timeout=PATIENCE)
+        watching = HTTPConnection("127.0.0.1", one, timeout=WAIT_TIMEOUT)
         watching.request("GET", "/store/v1/watch")
         assert watching.getresponse().status == 200  # the watch stays open during shutdown
     finally:
         for process in processes:
             process.terminate()
-        exits = [(process.communicate(timeout=PATIENCE)[1], process.returncode) for process in processes]
+        exits = [(process.communicate(timeout=WAIT_TIMEOUT)[1], process.returncode) for process in processes]
     assert [code in (0, -signal.SIGTERM) for _, code in exits] == [True] * 3, exits
     assert [stderr for stderr, _ in exits[1:]] == [
         "",

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.clusters import PATIENCE, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_ports
 
 PROJECT = Path(__file__).parents[3]
@@ -53,7 +53,7 @@ class Cluster:
         for process in self.running.values():
             process.terminate()
         for process in self.running.values():
-            process.communicate(timeout=PATIENCE)
+            process.communicate(timeout=WAIT_TIMEOUT)
         stderr = "".join(path.read_text() for path in self.folder.glob("*.log"))
         return [process.returncode for process in self.running.values()], stderr
 
@@ -63,14 +63,14 @@ class Cluster:
         for number, (raft, http) in enumerate(zip(self.raft, self.http, strict=True), 1):
             line = line.replace(f":{number}2379", f":{raft}").replace(f":{number}2380", f":{http}")
         done = subprocess.run(
-            [*shlex.split(line), "-sS", "-f"], capture_output=True, text=True, timeout=PATIENCE
+            [*shlex.split(line), "-sS", "-f"], capture_output=True, text=True, timeout=WAIT_TIMEOUT
         )
         assert done.returncode == 0, f"{line}: {done.stderr}"
         return done.stdout
 
     def send(self, id, method, path, body=None):
         """Send one HTTP request and return the status and the body."""
-        connection = HTTPConnection("127.0.0.1", self.http[id - 1], timeout=PATIENCE)
+        connection = HTTPConnection("127.0.0.1", self.http[id - 1], timeout=WAIT_TIMEOUT)
         try:
             connection.request(method, path, body)
             response = connection.getresponse()

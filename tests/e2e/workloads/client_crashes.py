@@ -19,7 +19,7 @@ from tests.e2e.cli.test_serve_processes import environment
 from tests.e2e.workloads.checkers import Held, Taken, check_queue, check_transfers, check_watch
 from tests.e2e.workloads.killable_client import TTL
 from tests.e2e.workloads.kinds import Workload
-from tests.support.clusters import PATIENCE
+from tests.support.clusters import WAIT_TIMEOUT
 
 
 class CrashingWorkload(Workload):
@@ -162,7 +162,7 @@ class Accounts(CrashingWorkload):
         done = {id for id, was_done in outcomes.items() if was_done}
         rejected = {id for id, was_done in outcomes.items() if was_done is False}
         for server in self.servers.split(","):
-            with Client(server, timeout=PATIENCE, follow=False) as client:
+            with Client(server, timeout=WAIT_TIMEOUT, follow=False) as client:
                 check_transfers(self.accounts(client), done, rejected)
 
 

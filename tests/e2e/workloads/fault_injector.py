@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.e2e.cli.test_serve_processes import Process, is_ready
-from tests.support.clusters import PATIENCE, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_ports
 
 
@@ -23,7 +23,7 @@ def cluster(folder: Path) -> Iterator[list[Process]]:
         server.start()
     try:
         for server in servers:
-            eventually(lambda server=server: is_ready(server), "the server is ready", 3 * PATIENCE)
+            eventually(lambda server=server: is_ready(server), "the server is ready", 3 * WAIT_TIMEOUT)
         yield servers
     finally:
         for server in servers:
@@ -75,6 +75,6 @@ class FaultInjector:
         eventually(
             lambda: self._steps() >= wanted,
             f"clients make progress; logs are in {self._servers[0].log.parent}",
-            2 * PATIENCE,
+            2 * WAIT_TIMEOUT,
         )
         self.longest_recovery = max(self.longest_recovery, time.monotonic() - started)

@@ -23,7 +23,7 @@ from pyraft import (
 )
 from tests.e2e.cli.test_serve_processes import environment
 from tests.e2e.workloads.checkers import Held, Taken, check_mutual_exclusion, check_queue, check_set
-from tests.support.clusters import PATIENCE
+from tests.support.clusters import WAIT_TIMEOUT
 
 TTL = 3.0
 _EXPECTED_ERRORS = (NotAppliedError, OutcomeUnknownError, LockLostError, ReadTimeoutError)
@@ -48,7 +48,7 @@ class Workload(ABC):
         self._lock = threading.Lock()
 
     def client(self) -> Client:
-        return Client(self.servers, ttl=TTL, timeout=PATIENCE)
+        return Client(self.servers, ttl=TTL, timeout=WAIT_TIMEOUT)
 
     def work(self, number: int, rng: random.Random, keep_running: Callable[[], bool]) -> None:
         """Run one worker until ``keep_running`` returns false."""
@@ -117,7 +117,7 @@ class Sets(Workload):
 
     def check(self) -> None:
         for server in self.servers.split(","):
-            with Client(server, timeout=PATIENCE, follow=False) as client:
+            with Client(server, timeout=WAIT_TIMEOUT, follow=False) as client:
                 values = [entry.value.decode() for entry in client.list("set/").result()]
                 check_set(" ".join(values).split(), self.added, self.unknown)
 
@@ -198,7 +198,7 @@ class Programs(Workload):
     def step(self, client: Client, name: str, rng: random.Random) -> None:
         seconds = rng.choice([0.0, 0.3, 2.0])
         program = [sys.executable, "-S", "-c", _PROGRAM, str(self.folder), str(seconds)]
-        options = ["--servers", self.servers, "--ttl", str(self.ttl), "--timeout", str(PATIENCE)]
+        options = ["--servers", self.servers, "--ttl", str(self.ttl), "--timeout", str(WAIT_TIMEOUT)]
         done = subprocess.run(
             [sys.executable, "-m", "pyraft", "lock", *options, "jepsen", "--", *program],
             env=environment(),

@@ -23,7 +23,15 @@ from pyraft.messages import (
     StandingResponse,
 )
 from pyraft.transport import InmemTransport
-from tests.support.clusters import PATIENCE, Cluster, Member, Recorder, config, eventually, leaves_no_thread
+from tests.support.clusters import (
+    WAIT_TIMEOUT,
+    Cluster,
+    Member,
+    Recorder,
+    assert_no_thread_leak,
+    config,
+    eventually,
+)
 
 SHORT_TIMEOUT = 0.2
 """Election timeout, in seconds, for tests in which elections are expected to fail."""
@@ -78,11 +86,11 @@ class RecordingCluster(Cluster):
 
 
 def hard_state(member):
-    return member.raft._state.ballot
+    return member.raft._state.hard_state
 
 
 def is_catching_up(member):
-    return hard_state(member).newborn is not None
+    return hard_state(member).catch_up is not None
 
 
 def wipe_only_up_to_date_follower(cluster):
@@ -118,7 +126,7 @@ def check_wiped_server_recovers(cluster, leader, stale, victim):
 
 
 def test_wiped_server_does_not_vote_before_it_reaches_the_leader(tmp_path):
-    with leaves_no_thread(), RecordingCluster(root=tmp_path, settings=config(SHORT_TIMEOUT)) as cluster:
+    with assert_no_thread_leak(), RecordingCluster(root=tmp_path, settings=config(SHORT_TIMEOUT)) as cluster:
         leader, stale, victim = wipe_only_up_to_date_follower(cluster)
         cluster.cut_off(leader.id)  # this also reconnects the stale follower
 
@@ -127,7 +135,7 @@ def test_wiped_server_does_not_vote_before_it_reaches_the_leader(tmp_path):
         cluster.check_campaign_fails(stale.id, victim.id)
         assert victim.raft.last_index == 0
         assert hard_state(victim).term == 0
-        assert type(victim.raft.apply(b"x").exception(timeout=PATIENCE)) is NotLeaderError
+        assert type(victim.raft.apply(b"x").exception(timeout=WAIT_TIMEOUT)) is NotLeaderError
         cluster.heal()
         check_wiped_server_recovers(cluster, leader, stale, victim)
 
@@ -146,7 +154,7 @@ def entries_after(last):
 def test_catching_up_server_elects_neither_stale_server_nor_itself(tmp_path, reaches, pre_vote):
     """The wiped server reaches the leader, but loses it before it has the entries that it once acknowledged."""
     settings = config(SHORT_TIMEOUT, max_append_entries=1, pre_vote=pre_vote)
-    with leaves_no_thread(), RecordingCluster(root=tmp_path, settings=settings) as cluster:
+    with assert_no_thread_leak(), RecordingCluster(root=tmp_path, settings=settings) as cluster:
         leader, stale, victim = wipe_only_up_to_date_follower(cluster)
         requests_before = cluster.vote_requests[victim.id]
 
@@ -159,7 +167,7 @@ def test_catching_up_server_elects_neither_stale_server_nor_itself(tmp_path, rea
         eventually(
             lambda: victim.raft.last_index == reaches, "the wiped server has every entry that is not dropped"
         )
-        assert reaches < stale.raft.last_index < leader.raft.commit_index <= hard_state(victim).newborn.target
+        assert reaches < stale.raft.last_index < leader.raft.commit_index <= hard_state(victim).catch_up.index
         cluster.cut_off(leader.id)
 
         cluster.check_campaign_fails(stale.id, victim.id)
@@ -171,20 +179,20 @@ def test_catching_up_server_elects_neither_stale_server_nor_itself(tmp_path, rea
 
 
 def test_catch_up_target_survives_restart(tmp_path):
-    with leaves_no_thread(), RecordingCluster(root=tmp_path, settings=config(SHORT_TIMEOUT)) as cluster:
+    with assert_no_thread_leak(), RecordingCluster(root=tmp_path, settings=config(SHORT_TIMEOUT)) as cluster:
         leader, stale, victim = wipe_only_up_to_date_follower(cluster)
         for other in (stale, victim):
             cluster.network.drop(dst=other.address, when=entries_after(0))
         cluster.network.partition()
         cluster.start(victim.id)
         eventually(lambda: is_catching_up(victim), "the wiped server has a catch-up target")
-        was = hard_state(victim).newborn
+        was = hard_state(victim).catch_up
 
         cluster.stop(victim.id)
         cluster.cut_off(leader.id)
         cluster.start(victim.id)
 
-        assert hard_state(victim).newborn == was
+        assert hard_state(victim).catch_up == was
         cluster.check_campaign_fails(stale.id, victim.id)
         cluster.heal()
         check_wiped_server_recovers(cluster, leader, stale, victim)
@@ -193,7 +201,7 @@ def test_catch_up_target_survives_restart(tmp_path):
 def test_server_wiped_after_first_vote_does_not_vote_again_in_that_term(tmp_path):
     """n2 votes for a peer that persists the term; then the vote response and n2's disk are lost."""
     settings = config(0.5, pre_vote=False)
-    with leaves_no_thread(), RecordingCluster(root=tmp_path, settings=settings) as cluster:
+    with assert_no_thread_leak(), RecordingCluster(root=tmp_path, settings=settings) as cluster:
         cluster.network.drop(when=lambda message: isinstance(message, RequestVoteResponse))
         cluster.start()
         eventually(
@@ -209,7 +217,7 @@ def test_server_wiped_after_first_vote_does_not_vote_again_in_that_term(tmp_path
         assert now.term >= voted.term
         # Whether n2 bootstrapped in that term or has seen a later one, it has no unused vote in that term.
         assert now.term > voted.term or now.voted_for == "n2"
-        assert now.newborn is None
+        assert now.catch_up is None
 
         cluster.heal()
         cluster.check_nothing_lost()
@@ -220,7 +228,7 @@ def test_server_wiped_during_first_election_rejoins(tmp_path):
     """The server is wiped after the first message of the election, then after the second, and so on."""
     for count in range(1, 9):
         root = tmp_path / str(count)
-        with leaves_no_thread(), RecordingCluster(root=root, settings=config(0.15)) as cluster:
+        with assert_no_thread_leak(), RecordingCluster(root=root, settings=config(0.15)) as cluster:
             seen = threading.Semaphore(0)
 
             def count_messages(message, seen=seen):
@@ -231,7 +239,7 @@ def test_server_wiped_during_first_election_rejoins(tmp_path):
             cluster.network.drop(when=count_messages)
             cluster.start()
             for _ in range(count):
-                assert seen.acquire(timeout=PATIENCE)
+                assert seen.acquire(timeout=WAIT_TIMEOUT)
             cluster.stop("n2")
             cluster.wipe("n2")
             cluster.start("n2")
@@ -246,7 +254,7 @@ def test_three_servers_started_simultaneously_always_elect_a_leader():
 
 
 def start_all_at_once():
-    with leaves_no_thread(), Cluster(settings=config(0.1), arrives=True) as cluster:
+    with assert_no_thread_leak(), Cluster(settings=config(0.1), arrives=True) as cluster:
         together = threading.Barrier(3)
 
         def start(id):
@@ -257,14 +265,14 @@ def start_all_at_once():
         for thread in threads:
             thread.start()
         for thread in threads:
-            thread.join(PATIENCE)
+            thread.join(WAIT_TIMEOUT)
         cluster.check_nothing_lost()
 
 
 def test_wiping_servers_one_at_a_time_loses_nothing(tmp_path):
     """Each server is wiped only after the previous one has caught up, while another is partitioned."""
     rng = random.Random(7)
-    with leaves_no_thread(), RecordingCluster(root=tmp_path, settings=config(0.2)) as cluster:
+    with assert_no_thread_leak(), RecordingCluster(root=tmp_path, settings=config(0.2)) as cluster:
         cluster.start()
         cluster.check_nothing_lost()
         # A server that ran discovery late found a running cluster and must catch up first.
@@ -306,7 +314,7 @@ class VoteCounter:
 
 
 def test_wiped_server_waits_for_up_to_date_peer_over_grpc(tmp_path):
-    with leaves_no_thread(), Cluster(root=tmp_path, settings=config(0.3), over_grpc=True) as cluster:
+    with assert_no_thread_leak(), Cluster(root=tmp_path, settings=config(0.3), over_grpc=True) as cluster:
         stale = cluster.start().followers(of=cluster.leader())[0]
         rest = [id for id in cluster.members if id != stale.id]
         cluster.write(3)
@@ -367,7 +375,7 @@ def warned_about(peer, caplog):
 
 
 def test_peers_without_discovery_and_no_elections_allow_bootstrap_with_warning(caplog):
-    with leaves_no_thread(), OlderPeersCluster() as cluster:
+    with assert_no_thread_leak(), OlderPeersCluster() as cluster:
         cluster.network.drop(
             when=lambda message: (
                 isinstance(message, RequestVoteRequest | RequestPreVoteRequest) and message.term > 0
@@ -386,7 +394,7 @@ def test_peers_without_discovery_and_no_elections_allow_bootstrap_with_warning(c
 
 
 def test_peers_without_discovery_and_past_elections_require_catch_up(caplog):
-    with leaves_no_thread(), OlderPeersCluster() as cluster:
+    with assert_no_thread_leak(), OlderPeersCluster() as cluster:
         cluster.start("n2", "n3")
         cluster.write(3, among=["n2", "n3"])
         n1 = cluster.start_new_server()
@@ -394,7 +402,7 @@ def test_peers_without_discovery_and_past_elections_require_catch_up(caplog):
         cluster.check_nothing_lost()
         assert warned_about("n2", caplog)
         assert warned_about("n3", caplog)
-        target_term = hard_state(n1).newborn.term
+        target_term = hard_state(n1).catch_up.term
 
         # No peer could report a catch-up index, so the first commit of the next term is the target.
         leader = cluster.leader(among=["n2", "n3"])
@@ -410,7 +418,7 @@ def test_grpc_peer_without_discovery_service_counts_as_responding(tmp_path, capl
     """The peer serves only the RPCs that a hashicorp/raft server has."""
     from pyraft.transport import GrpcTransport, grpc_transport
 
-    with leaves_no_thread(), Cluster(["n1"], settings=config(0.3), over_grpc=True) as cluster:
+    with assert_no_thread_leak(), Cluster(["n1"], settings=config(0.3), over_grpc=True) as cluster:
         known = {
             kind: method for kind, method in grpc_transport.METHODS.items() if kind is not StandingRequest
         }
@@ -446,7 +454,7 @@ def test_unrelated_grpc_service_on_peer_port_is_not_counted_as_peer(caplog):
             assert cluster.members["n1"].raft.last_index == 0
             assert not warned_about("n2", caplog)
     finally:
-        unrelated.stop(None).wait(PATIENCE)
+        unrelated.stop(None).wait(WAIT_TIMEOUT)
 
 
 class MisroutedCluster(Cluster):
@@ -464,7 +472,7 @@ class MisroutedCluster(Cluster):
 
 
 def test_other_server_at_peer_address_is_not_counted_as_peer(caplog):
-    with leaves_no_thread(), MisroutedCluster(arrives=True) as cluster:
+    with assert_no_thread_leak(), MisroutedCluster(arrives=True) as cluster:
         cluster.start("n1", "n2")
         eventually(lambda: "expected n3 at " in caplog.text, "the ID mismatch is logged")
         assert cluster.members["n1"].raft.last_index == 0
@@ -476,7 +484,7 @@ def test_other_server_at_peer_address_is_not_counted_as_peer(caplog):
 def test_server_waiting_for_peers_logs_it_and_persists_nothing(tmp_path, caplog):
     from pyraft import Configuration
 
-    with leaves_no_thread(), Cluster(root=tmp_path) as cluster:
+    with assert_no_thread_leak(), Cluster(root=tmp_path) as cluster:
         cluster.start("n1", "n2")
         n1 = cluster.members["n1"]
         eventually(
@@ -487,8 +495,8 @@ def test_server_waiting_for_peers_logs_it_and_persists_nothing(tmp_path, caplog)
         for member in (n1, cluster.members["n2"]):
             assert member.raft.last_index == 0
             assert hard_state(member).term == 0
-            assert type(member.raft.apply(b"x").exception(timeout=PATIENCE)) is NotLeaderError
-        error = n1.raft.bootstrap_cluster(Configuration.of_voters(cluster.addresses)).exception(PATIENCE)
+            assert type(member.raft.apply(b"x").exception(timeout=WAIT_TIMEOUT)) is NotLeaderError
+        error = n1.raft.bootstrap_cluster(Configuration.of_voters(cluster.addresses)).exception(WAIT_TIMEOUT)
         assert type(error) is CantBootstrapError
         assert "automatic bootstrap" in str(error)
 
@@ -497,7 +505,7 @@ def test_server_waiting_for_peers_logs_it_and_persists_nothing(tmp_path, caplog)
 
 
 def test_server_waiting_for_peers_shuts_down_promptly(tmp_path):
-    with leaves_no_thread(), Cluster(root=tmp_path, settings=config(30.0)) as cluster:
+    with assert_no_thread_leak(), Cluster(root=tmp_path, settings=config(30.0)) as cluster:
         # Messages are dropped rather than rejected, so the discovery requests block.
         cluster.start("n1", "n2")
         cluster.network.drop()
@@ -510,24 +518,24 @@ class Crash(Exception):
 
 def test_crash_between_hard_state_and_bootstrap_entry_is_repaired_on_restart(tmp_path, monkeypatch):
     # The timeout is long enough that the other two do not elect a leader before n1 has queried them.
-    with leaves_no_thread(), RecordingCluster(root=tmp_path, settings=config(1.0)) as cluster:
+    with assert_no_thread_leak(), RecordingCluster(root=tmp_path, settings=config(1.0)) as cluster:
 
         def crash(node, configuration):
             if node.id == "n1":
                 raise Crash
             begin(node, configuration)
 
-        begin = discovery.begin_cluster
-        monkeypatch.setattr(discovery, "begin_cluster", crash)
+        begin = discovery.write_bootstrap_entry
+        monkeypatch.setattr(discovery, "write_bootstrap_entry", crash)
         for id in cluster.members:  # one at a time, or one of them would campaign immediately
             cluster.start(id)
         n1 = cluster.members["n1"]
-        assert n1.raft.wait_stopped(timeout=PATIENCE)
+        assert n1.raft.wait_stopped(timeout=WAIT_TIMEOUT)
         assert hard_state(n1).voted_for == "n1"
         assert n1.raft.last_index == 0
-        n1.raft.shutdown().result(timeout=PATIENCE)
+        n1.raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
-        monkeypatch.setattr(discovery, "begin_cluster", begin)
+        monkeypatch.setattr(discovery, "write_bootstrap_entry", begin)
         cluster.start("n1")
         cluster.check_nothing_lost()
         assert is_catching_up(n1) is False
@@ -535,13 +543,13 @@ def test_crash_between_hard_state_and_bootstrap_entry_is_repaired_on_restart(tmp
 
 
 def test_crash_of_all_servers_during_discovery_is_repaired_on_restart(tmp_path, monkeypatch):
-    with leaves_no_thread(), RecordingCluster(root=tmp_path) as cluster:
+    with assert_no_thread_leak(), RecordingCluster(root=tmp_path) as cluster:
 
         def crash(node, configuration):
             raise Crash
 
         with monkeypatch.context() as patched:
-            patched.setattr(discovery, "begin_cluster", crash)
+            patched.setattr(discovery, "write_bootstrap_entry", crash)
             cluster.start()
             # Servers that crashed early do not respond, so the others keep retrying.
             eventually(
@@ -554,7 +562,7 @@ def test_crash_of_all_servers_during_discovery_is_repaired_on_restart(tmp_path, 
 
 
 def test_directory_with_state_ignores_bootstrap_argument(tmp_path):
-    with leaves_no_thread(), Cluster(root=tmp_path) as cluster:
+    with assert_no_thread_leak(), Cluster(root=tmp_path) as cluster:
         cluster.start().leader()
         cluster.write(3)
         cluster.check_nothing_lost()
@@ -575,14 +583,14 @@ def test_directory_with_state_ignores_bootstrap_argument(tmp_path):
 
 
 def test_single_server_cluster_bootstraps_without_peers(tmp_path):
-    with leaves_no_thread(), Cluster(["n1"], root=tmp_path, settings=config(0.05)) as cluster:
+    with assert_no_thread_leak(), Cluster(["n1"], root=tmp_path, settings=config(0.05)) as cluster:
         cluster.start().leader()
         cluster.check_nothing_lost()
 
 
 def test_new_cluster_bootstraps_once_all_voters_are_running(tmp_path):
     ids = [f"n{n}" for n in range(1, 6)]
-    with leaves_no_thread(), RecordingCluster(ids, root=tmp_path) as cluster:
+    with assert_no_thread_leak(), RecordingCluster(ids, root=tmp_path) as cluster:
         cluster.start(*ids[:4])
         eventually(
             lambda: min(cluster.discovery_responses[id] for id in ids[:4]) >= 3,
@@ -602,7 +610,7 @@ def test_wiped_server_waits_for_only_peer_that_knows_of_its_acknowledgment(tmp_p
     the other three elect a leader, that entry would be lost.
     """
     ids = [f"n{n}" for n in range(1, 6)]
-    with leaves_no_thread(), RecordingCluster(ids, root=tmp_path) as cluster:
+    with assert_no_thread_leak(), RecordingCluster(ids, root=tmp_path) as cluster:
         leader = cluster.start().leader()
         cluster.write(3)
         cluster.check_nothing_lost()
@@ -629,7 +637,7 @@ def test_wiped_server_waits_for_only_peer_that_knows_of_its_acknowledgment(tmp_p
         cluster.write(3, among=others)  # these three form a quorum and keep working
         assert victim.raft.last_index == 0
         assert hard_state(victim).term == 0
-        assert hard_state(victim).newborn is None
+        assert hard_state(victim).catch_up is None
 
         cluster.heal()
         cluster.check_nothing_lost()
@@ -641,7 +649,7 @@ def test_wiped_server_also_waits_for_voters_added_after_bootstrap(tmp_path, capl
     with Cluster(root=tmp_path, settings=config(0.5)) as cluster:
         cluster.start().write(3)
         new = cluster.join("n4")
-        cluster.change(lambda raft: raft.add_voter("n4", new.address, timeout=PATIENCE))
+        cluster.change(lambda raft: raft.add_voter("n4", new.address, timeout=WAIT_TIMEOUT))
         cluster.write(1)
         victim = next(id for id in ("n1", "n2", "n3") if cluster.members[id].raft.state.value != "Leader")
         cluster.stop(victim)

@@ -14,7 +14,7 @@ from pyraft import Configuration, Raft, RaftState, bootstrap_cluster
 from pyraft.logstore import LMDBStore
 from pyraft.snapshots import InmemSnapshotStore
 from pyraft.transport import GrpcTransport, InmemTransport, TcpTransport
-from tests.support.clusters import PATIENCE, Cluster, Recorder, config, eventually
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, config, eventually
 
 FAST = config(0.1)
 
@@ -82,7 +82,7 @@ def test_moved_server_that_lags_reports_its_outdated_address(cluster, tmp_path):
         eventually(lambda: moved.state is RaftState.CANDIDATE, "the moved server campaigns")
         with pytest.raises(TimeoutError, match=r"call add_voter\('n1', 'copy.test:1'\) on the leader"):
             moved.wait_for_leader(0.01)
-        cluster.leader().raft.add_voter("n1", "copy.test:1").result(PATIENCE)
+        cluster.leader().raft.add_voter("n1", "copy.test:1").result(WAIT_TIMEOUT)
         eventually(lambda: not moved.status().problems, "the problem is cleared")
 
 
@@ -90,7 +90,7 @@ def test_copy_that_is_leader_steps_down_when_original_starts(cluster, tmp_path):
     cluster.start("n2")
     with start_copy(cluster, tmp_path) as copy:
         eventually(lambda: copy.state is RaftState.LEADER, "the copy becomes leader")
-        copy.apply(b"acknowledged by the copy").result(PATIENCE)
+        copy.apply(b"acknowledged by the copy").result(WAIT_TIMEOUT)
 
         # Start n3 first. Otherwise n1 and n3 could elect a second leader in the same term with the duplicate
         # vote.
@@ -132,8 +132,8 @@ def test_clone_advertising_the_original_address_detects_duplicate_id(tmp_path, m
             lambda: "copy of its data directory" in "".join(second.status().problems),
             "the problem is reported",
         )
-        first.campaign().result(PATIENCE)
-        eventually(lambda: first._node.context.heard_itself, "the original receives its own probe")
+        first.campaign().result(WAIT_TIMEOUT)
+        eventually(lambda: first._node.context.own_probes_received, "the original receives its own probe")
         assert "copy of its data directory" not in "".join(first.status().problems)
     for transport in ports.values():
         transport.close()

@@ -8,7 +8,7 @@ import pytest
 
 from pyraft import ForeignLogError, Raft
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.support.clusters import ALONE, PATIENCE, Recorder, config, eventually
+from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Recorder, config, eventually
 
 QUICK = config(0.3)
 
@@ -33,16 +33,16 @@ class Servers:
 
     def write(self, id, count, folder=None, snapshot=False, **changes):
         """Run ``id`` as a single-server cluster until its directory holds ``count`` commands."""
-        raft, _ = self.open(id, folder, config(ALONE, **changes), bootstrap={id: id})
-        raft.wait_for_leader(PATIENCE)
+        raft, _ = self.open(id, folder, config(SINGLE_SERVER_TIMEOUT, **changes), bootstrap={id: id})
+        raft.wait_for_leader(WAIT_TIMEOUT)
         for number in range(count):
-            raft.apply(b"%d of %s" % (number, id.encode())).result(PATIENCE)
+            raft.apply(b"%d of %s" % (number, id.encode())).result(WAIT_TIMEOUT)
         if snapshot:
-            raft.snapshot().result(PATIENCE)
+            raft.snapshot().result(WAIT_TIMEOUT)
         self.close(id)
 
     def close(self, id):
-        self.running.pop(id).shutdown().result(PATIENCE)
+        self.running.pop(id).shutdown().result(WAIT_TIMEOUT)
 
 
 @pytest.fixture
@@ -64,15 +64,15 @@ def test_server_that_ran_as_its_own_cluster_cannot_be_added(servers, add, ours, 
     servers.write("tried", theirs)
     shop, orders = servers.open("shop")
     servers.open("tried")  # this server is its own leader and may be in a later term
-    shop.wait_for_leader(PATIENCE)
+    shop.wait_for_leader(WAIT_TIMEOUT)
     term = shop.status().term
 
-    future = getattr(shop, add)("tried", "tried", timeout=PATIENCE)
+    future = getattr(shop, add)("tried", "tried", timeout=WAIT_TIMEOUT)
 
     with pytest.raises(ForeignLogError, match="another cluster.*move its data directory away"):
-        future.result(PATIENCE)
+        future.result(WAIT_TIMEOUT)
     assert [server.id for server in shop.get_configuration().result().servers] == ["shop"]
-    shop.apply(b"one more").result(PATIENCE)
+    shop.apply(b"one more").result(WAIT_TIMEOUT)
     assert orders.applied[-1] == b"one more" and shop.status().term == term
 
 
@@ -92,13 +92,13 @@ def test_foreign_log_is_detected_despite_snapshots_on_either_side(servers, snaps
     servers.write("tried", theirs, snapshot=snapshot_of != "the leader", trailing_logs=0)
     shop, _ = servers.open("shop")
     tried, state = servers.open("tried")
-    shop.wait_for_leader(PATIENCE)
+    shop.wait_for_leader(WAIT_TIMEOUT)
 
     with pytest.raises(ForeignLogError):
-        shop.add_voter("tried", "tried", timeout=PATIENCE).result(PATIENCE)
+        shop.add_voter("tried", "tried", timeout=WAIT_TIMEOUT).result(WAIT_TIMEOUT)
 
-    tried.wait_for_leader(PATIENCE)
-    tried.barrier().result(PATIENCE)
+    tried.wait_for_leader(WAIT_TIMEOUT)
+    tried.barrier().result(WAIT_TIMEOUT)
     assert len(state.applied) == theirs  # the rejected server keeps its data
 
 
@@ -107,10 +107,10 @@ def test_both_sides_log_and_count_a_foreign_log(servers, caplog):
     servers.write("tried", 3)
     shop, _ = servers.open("shop")
     tried, _ = servers.open("tried")
-    shop.wait_for_leader(PATIENCE)
+    shop.wait_for_leader(WAIT_TIMEOUT)
 
     with caplog.at_level(logging.ERROR), pytest.raises(ForeignLogError):
-        shop.add_voter("tried", "tried", timeout=PATIENCE).result(PATIENCE)
+        shop.add_voter("tried", "tried", timeout=WAIT_TIMEOUT).result(WAIT_TIMEOUT)
 
     logged = {text.rpartition("[id=")[2].split()[0]: text for text in caplog.messages if "'tried'" in text}
     assert logged.keys() == {"shop", "tried"}
@@ -126,7 +126,7 @@ def test_member_with_foreign_disk_receives_no_entries_and_is_reported(servers):
         servers.open(id, bootstrap=MEMBERS)
     leader = eventually(lambda: current_leader(servers), "a leader is elected")
     for number in range(5):
-        leader.apply(b"%d" % number).result(PATIENCE)
+        leader.apply(b"%d" % number).result(WAIT_TIMEOUT)
     away = next(id for id in MEMBERS if id != leader.status().id)
     servers.close(away)
     elsewhere = Servers(servers.home)
@@ -136,7 +136,7 @@ def test_member_with_foreign_disk_receives_no_entries_and_is_reported(servers):
 
     status = eventually(lambda: is_foreign(servers, away), "the leader detects the foreign log")
     assert str(status.state) == "foreign" and status.match == 0
-    current_leader(servers).apply(b"after").result(PATIENCE)
+    current_leader(servers).apply(b"after").result(WAIT_TIMEOUT)
     assert b"after" not in state.applied and len(state.applied) == 40
     foreign = servers.running.pop(away)
     eventually(
@@ -150,7 +150,7 @@ def test_member_with_foreign_disk_receives_no_entries_and_is_reported(servers):
         "the foreign server reports it too",
     )
 
-    foreign.shutdown().result(PATIENCE)
+    foreign.shutdown().result(WAIT_TIMEOUT)
     servers.open(away, "new disk", bootstrap=MEMBERS)
     eventually(lambda: reports(current_leader(servers)), "an empty directory clears the problem")
 
@@ -188,10 +188,10 @@ def test_diverged_copy_of_cluster_does_not_overwrite_the_original(servers):
         for number in range(count):
             eventually(lambda: current_leader(servers), "a leader is elected").apply(
                 b"%d %s" % (number, word)
-            ).result(PATIENCE)
+            ).result(WAIT_TIMEOUT)
         for id in pair:
             if settings is not QUICK:
-                servers.running[id].snapshot().result(PATIENCE)
+                servers.running[id].snapshot().result(WAIT_TIMEOUT)
         for id in pair:
             servers.close(id)
 

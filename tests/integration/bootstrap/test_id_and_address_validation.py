@@ -18,17 +18,17 @@ from pyraft import (
     read_peers_json,
     recover_cluster,
 )
-from pyraft._addresses import check_callable, check_new_id, shown
+from pyraft._addresses import check_dialable, check_new_id, display_name
 from pyraft.configuration import encode_configuration
-from pyraft.core.rules.election import Ballot
-from pyraft.core.state.node_state import BALLOT_KEY, encode_ballot
+from pyraft.core.rules.election import HardState
+from pyraft.core.state.node_state import HARD_STATE_KEY, encode_hard_state
 from pyraft.errors import TransportError
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore, LMDBStore
 from pyraft.messages import RequestVoteRequest, RpcHeader
 from pyraft.snapshots import FileSnapshotStore, InmemSnapshotStore
 from pyraft.transport import GrpcTransport, InmemNetwork, InmemTransport, TcpTransport
-from tests.support.clusters import ALONE, PATIENCE, Recorder, config
+from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Recorder, config
 
 INVALID_ADDRESSES = {
     "no port": "127.0.0.2",
@@ -64,7 +64,7 @@ VALID_ADDRESSES = [
 
 
 def open_server(folder, transport, **options):
-    usual = {"id": "n1", "fsm": Recorder(), "transport": transport, "config": config(ALONE)}
+    usual = {"id": "n1", "fsm": Recorder(), "transport": transport, "config": config(SINGLE_SERVER_TIMEOUT)}
     return Raft.open(folder / "n1", **usual | options)
 
 
@@ -93,12 +93,12 @@ def test_malformed_address_is_rejected_everywhere(tmp_path, wrong):
 def test_adding_server_with_malformed_address_is_rejected(tmp_path):
     transport = TcpTransport("127.0.0.1:0")
     with open_server(tmp_path, transport, bootstrap={"n1": transport.local_address}) as raft:
-        raft.wait_for_leader(PATIENCE)
-        before = raft.barrier().result(PATIENCE)
+        raft.wait_for_leader(WAIT_TIMEOUT)
+        before = raft.barrier().result(WAIT_TIMEOUT)
         for add in (raft.add_voter, raft.add_nonvoter):
             for wrong in INVALID_ADDRESSES.values():
                 with pytest.raises(ConfigError, match="'n2'"):
-                    add("n2", wrong).result(PATIENCE)
+                    add("n2", wrong).result(WAIT_TIMEOUT)
             with pytest.raises(ConfigError, match="must be a str"):
                 add("n2", 7000)
         assert raft.last_index == before
@@ -106,7 +106,7 @@ def test_adding_server_with_malformed_address_is_rejected(tmp_path):
 
 @pytest.mark.parametrize("address", VALID_ADDRESSES)
 def test_valid_addresses_are_accepted(tmp_path, address):
-    check_callable(address)
+    check_dialable(address)
     path = tmp_path / "members.json"
     path.write_text(json.dumps([{"id": "n1", "address": address}]))
     assert read_config_json(path) == Configuration((Server("n1", address),))
@@ -119,7 +119,7 @@ def test_inmem_network_accepts_plain_words_as_addresses(tmp_path):
     with open_server(
         tmp_path, InmemTransport(InmemNetwork(), "the first"), bootstrap={"n1": "the first"}
     ) as raft:
-        assert raft.wait_for_leader(PATIENCE).address == "the first"
+        assert raft.wait_for_leader(WAIT_TIMEOUT).address == "the first"
 
 
 def test_custom_transport_decides_which_addresses_are_valid(tmp_path):
@@ -145,7 +145,7 @@ def test_malformed_local_address_is_rejected(tmp_path, wrong):
 @pytest.mark.parametrize("separator", [",", ";", " "])
 def test_list_of_addresses_is_not_mistaken_for_ipv6_address(separator):
     with pytest.raises(ConfigError, match=f"'{separator}' is not allowed in an address"):
-        check_callable(f"10.0.0.1:7000{separator}10.0.0.2:7000")
+        check_dialable(f"10.0.0.1:7000{separator}10.0.0.2:7000")
 
 
 # -- IDs --
@@ -173,10 +173,10 @@ def test_id_with_invisible_character_is_rejected_everywhere(tmp_path, odd):
 
 def test_adding_server_with_whitespace_in_id_is_rejected(tmp_path):
     with open_server(tmp_path, InmemTransport(InmemNetwork(), "n1:1"), bootstrap={"n1": "n1:1"}) as raft:
-        raft.wait_for_leader(PATIENCE)
+        raft.wait_for_leader(WAIT_TIMEOUT)
         for add in (raft.add_voter, raft.add_nonvoter):
             for odd in INVALID_IDS:
-                assert "Did you mean 'n4'" in str(add(odd, "n4:1").exception(PATIENCE))
+                assert "Did you mean 'n4'" in str(add(odd, "n4:1").exception(WAIT_TIMEOUT))
         assert [server.id for server in raft.get_configuration().result().servers] == ["n1"]
 
 
@@ -185,7 +185,7 @@ def test_adding_server_with_whitespace_in_id_is_rejected(tmp_path):
 )
 def test_valid_ids_are_accepted(id):
     check_new_id(id)
-    assert shown(id) == id
+    assert display_name(id) == id
 
 
 def test_directory_with_now_invalid_id_from_earlier_version_still_works(tmp_path, caplog):
@@ -194,12 +194,12 @@ def test_directory_with_now_invalid_id_from_earlier_version_still_works(tmp_path
     odd = "n4\n"
     members = Configuration.of_voters({odd: "n4"})
     with closing(LMDBStore(tmp_path / "n1", server_id=odd)) as store:
-        store.set(BALLOT_KEY, encode_ballot(Ballot(1)))
+        store.set(HARD_STATE_KEY, encode_hard_state(HardState(1)))
         store.store_log(Log(1, 1, LogType.CONFIGURATION, encode_configuration(members)))
     with open_server(tmp_path, InmemTransport(InmemNetwork(), "n4"), id=odd, bootstrap=members) as raft:
-        raft.wait_for_leader(PATIENCE)
-        raft.add_nonvoter("n5", "n5").result(PATIENCE)
-        raft.remove_server("n5").result(PATIENCE)
+        raft.wait_for_leader(WAIT_TIMEOUT)
+        raft.add_nonvoter("n5", "n5").result(WAIT_TIMEOUT)
+        raft.remove_server("n5").result(WAIT_TIMEOUT)
     assert "id='n4\\n'" in caplog.text
     assert not [r for r in caplog.records if r.name == "pyraft" and "\n" in r.getMessage()]
 
@@ -269,8 +269,8 @@ def test_recovery_rejects_configuration_in_which_server_is_not_a_voter(tmp_path,
     listed = (read_config_json if "id" in members else read_peers_json)(path)
     transport = InmemTransport(InmemNetwork(), "n1:1")
     with open_server(tmp_path, transport, bootstrap={"n1": "n1:1"}) as raft:
-        raft.wait_for_leader(PATIENCE)
-        raft.apply(b"kept").result(PATIENCE)
+        raft.wait_for_leader(WAIT_TIMEOUT)
+        raft.apply(b"kept").result(WAIT_TIMEOUT)
 
     with closing(LMDBStore(tmp_path / "n1", server_id="n1")) as store:
         parts = (store, store, FileSnapshotStore(tmp_path / "n1"), transport)
@@ -279,8 +279,8 @@ def test_recovery_rejects_configuration_in_which_server_is_not_a_voter(tmp_path,
 
     fsm = Recorder()
     with open_server(tmp_path, InmemTransport(InmemNetwork(), "n1:1"), fsm=fsm) as raft:
-        raft.wait_for_leader(PATIENCE)
-        raft.barrier().result(PATIENCE)
+        raft.wait_for_leader(WAIT_TIMEOUT)
+        raft.barrier().result(WAIT_TIMEOUT)
         assert fsm.applied == [b"kept"]
 
 

@@ -6,14 +6,14 @@ import pytest
 
 from pyraft import Raft, RaftState
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.support.clusters import PATIENCE, Recorder, config, eventually, leaves_no_thread
+from tests.support.clusters import WAIT_TIMEOUT, Recorder, assert_no_thread_leak, config, eventually
 
 ADDRESSES = {"n1": "127.0.0.1:1", "n2": "n2:1", "n3": "n3:1"}
 
 
 @pytest.fixture
 def site(tmp_path):
-    with leaves_no_thread(), ExitStack() as running:
+    with assert_no_thread_leak(), ExitStack() as running:
         yield Site(tmp_path, running)
 
 
@@ -37,14 +37,14 @@ class Site:
         )
 
     def stop(self, id):
-        self.servers.pop(id).shutdown().result(PATIENCE)
+        self.servers.pop(id).shutdown().result(WAIT_TIMEOUT)
 
     def bootstrapped(self):
         return [id for id, raft in self.servers.items() if raft.last_index]
 
     def write_and_list_members(self):
-        leader = self.servers["n1"].wait_for_leader(PATIENCE).id
-        self.servers[leader].apply(b"x").result(PATIENCE)
+        leader = self.servers["n1"].wait_for_leader(WAIT_TIMEOUT).id
+        self.servers[leader].apply(b"x").result(WAIT_TIMEOUT)
         return [server.id for server in self.servers[leader].get_configuration().result().servers]
 
 
@@ -97,8 +97,8 @@ def test_stopped_server_with_other_configuration_does_not_block_bootstrap(site, 
 
 def test_cluster_bootstrapped_alone_can_add_the_other_servers(site, caplog):
     site.start("n2", {"n2": ADDRESSES["n2"]})
-    site.servers["n2"].wait_for_leader(PATIENCE)
-    site.servers["n2"].apply(b"first").result(PATIENCE)
+    site.servers["n2"].wait_for_leader(WAIT_TIMEOUT)
+    site.servers["n2"].apply(b"first").result(WAIT_TIMEOUT)
     for id in ("n1", "n3"):
         site.start(id, ADDRESSES)
     for id in ("n1", "n3"):
@@ -109,14 +109,14 @@ def test_cluster_bootstrapped_alone_can_add_the_other_servers(site, caplog):
     assert site.bootstrapped() == ["n2"]
 
     for id in ("n1", "n3"):
-        site.servers["n2"].add_voter(id, ADDRESSES[id]).result(PATIENCE)
+        site.servers["n2"].add_voter(id, ADDRESSES[id]).result(WAIT_TIMEOUT)
 
     assert site.write_and_list_members() == ["n2", "n1", "n3"]
 
 
 def test_cluster_bootstrapped_by_mistake_can_be_bootstrapped_again(site, tmp_path, caplog):
     site.start("n2", {"n2": ADDRESSES["n2"]})
-    site.servers["n2"].wait_for_leader(PATIENCE)
+    site.servers["n2"].wait_for_leader(WAIT_TIMEOUT)
     for id in ("n1", "n3"):
         site.start(id, ADDRESSES)
     for id in ("n1", "n3"):

@@ -4,7 +4,7 @@ import pytest
 
 from pyraft import Raft
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.support.clusters import ALONE, PATIENCE, Recorder, config
+from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Recorder, config
 
 ALL = {"n1": "n1:1", "n2": "n2:1", "n3": "n3:1"}
 
@@ -12,10 +12,15 @@ ALL = {"n1": "n1:1", "n2": "n2:1", "n3": "n3:1"}
 def run(home, address="n1:1", bootstrap=None, then=lambda raft: None):
     """Start n1, commit one command, call ``then`` and shut down."""
     transport = InmemTransport(InmemNetwork(), address)
-    options = {"fsm": Recorder(), "transport": transport, "config": config(ALONE), "bootstrap": bootstrap}
+    options = {
+        "fsm": Recorder(),
+        "transport": transport,
+        "config": config(SINGLE_SERVER_TIMEOUT),
+        "bootstrap": bootstrap,
+    }
     with Raft.open(home / "n1", id="n1", **options) as raft:
-        raft.wait_for_leader(PATIENCE)
-        raft.apply(b"x").result(PATIENCE)
+        raft.wait_for_leader(WAIT_TIMEOUT)
+        raft.apply(b"x").result(WAIT_TIMEOUT)
         then(raft)
 
 
@@ -40,7 +45,7 @@ def test_single_server_cluster_warns_about_extra_bootstrap_members(single_server
 
 
 def test_bootstrap_member_at_different_address_logs_warning(single_server_home, caplog):
-    run(single_server_home, then=lambda raft: raft.add_nonvoter("n2", "n2:1").result(PATIENCE))
+    run(single_server_home, then=lambda raft: raft.add_nonvoter("n2", "n2:1").result(WAIT_TIMEOUT))
     run(single_server_home, bootstrap={"n1": "n1:1", "n2": "n2.new:1"})
     (warning,) = warnings(caplog, "bootstrap=")
     assert (

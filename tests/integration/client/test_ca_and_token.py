@@ -8,13 +8,13 @@ import ssl
 import pytest
 
 from pyraft import Client, ConfigError, RaftError
-from pyraft.client.http.tls import Contexts
+from pyraft.client.http.tls import TlsContexts
 from pyraft.runtime.threads import ThreadRuntime
 from pyraft.server import Rights, Server
 from pyraft.transport import GrpcTransport, TcpTransport, Tls
 from pyraft.transport import tls as certificates
 from tests.support.authorities import Authority
-from tests.support.clusters import PATIENCE
+from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
 
 RIGHTS = Rights([("app", "write", hashlib.sha256(b"secret").hexdigest())])
@@ -34,7 +34,7 @@ def ssl_context(file):
 def test_a_client_needs_only_the_ca_and_a_token(tmp_path, trust):
     ca, other = Authority(tmp_path, "members"), Authority(tmp_path, "other")
     with running(tmp_path, 1, tls=ca.tls("n1"), rights=RIGHTS) as (server,):
-        with Client(server.clients, tls=trust(ca.file), token="secret", timeout=PATIENCE) as client:
+        with Client(server.clients, tls=trust(ca.file), token="secret", timeout=WAIT_TIMEOUT) as client:
             client.put("colour", b"red").result()
             assert client.get("colour").result().value == b"red"
             client.lock("jobs").acquire().result()
@@ -51,16 +51,16 @@ def test_a_client_may_trust_only_the_intermediate_ca(tmp_path):
     with (
         running(tmp_path, 1, tls=Tls.from_files(*issuer.issue("n1"), root.file), rights=RIGHTS) as (server,),
         Client(
-            server.clients, tls=Tls.from_files(ca=issuer.file), token="secret", timeout=PATIENCE
+            server.clients, tls=Tls.from_files(ca=issuer.file), token="secret", timeout=WAIT_TIMEOUT
         ) as client,
     ):
         assert client.add("count").result() == 1
 
 
 def test_a_client_reloads_its_ca_file(tmp_path, monkeypatch):
-    monkeypatch.setattr(certificates, "_LOOK_AGAIN", 0)
+    monkeypatch.setattr(certificates, "_MIN_RELOAD_INTERVAL", 0)
     old, new = Authority(tmp_path, "old"), Authority(tmp_path, "new")
-    contexts = Contexts(Tls.from_files(ca=old.file), ThreadRuntime())
+    contexts = TlsContexts(Tls.from_files(ca=old.file), ThreadRuntime())
     new.file.replace(old.file)
     assert [one["subject"] for one in contexts().get_ca_certs()] == [((("commonName", "new"),),)]
 

@@ -7,13 +7,13 @@ import pytest
 from pyraft import Client, NotAppliedError
 from pyraft.cli import main
 from pyraft.cli.cluster import tls_contexts
-from pyraft.cli.exit_codes import End
+from pyraft.cli.exit_codes import ExitError
 from pyraft.cli.main import make_parser
 from pyraft.server import reload
 from pyraft.transport import Tls
 from pyraft.transport import tls as certificates
 from tests.support.certificates import make_tls
-from tests.support.clusters import PATIENCE, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 
 FILES = ("cert.pem", "key.pem", "ca.pem")
@@ -22,8 +22,8 @@ FILES = ("cert.pem", "key.pem", "ca.pem")
 @pytest.fixture
 def cert_dirs(tmp_path, monkeypatch):
     """Certificates from two CAs, and a function that copies either set into ``live``."""
-    monkeypatch.setattr(reload, "_LOOK_SECONDS", 0.1)
-    monkeypatch.setattr(certificates, "_LOOK_AGAIN", 0.1)
+    monkeypatch.setattr(reload, "_POLL_SECONDS", 0.1)
+    monkeypatch.setattr(certificates, "_MIN_RELOAD_INTERVAL", 0.1)
     for name in ("first", "second", "live"):
         (tmp_path / name).mkdir()
     for name in ("first", "second"):
@@ -42,14 +42,14 @@ def test_client_reloads_rotated_certificate_files(cert_dirs):
     tls = Tls.from_files(*(home / "live" / file for file in FILES))
     with (
         running(home, 1, tls=tls) as (server,),
-        Client(server.clients, tls=tls, timeout=PATIENCE) as client,
+        Client(server.clients, tls=tls, timeout=WAIT_TIMEOUT) as client,
     ):
         assert client.add("count").result() == 1
         put("second")
         with Client(server.clients, tls=Tls.from_files(*(home / "second" / file for file in FILES))) as other:
             eventually(lambda: other.get("count").exception() is None, "the server uses the new certificates")
-        client._core.conversation._wire.interrupt()
-        client._core.conversation._wire._drop()  # force a reconnect, as a server restart would
+        client._context.session._transport.interrupt()
+        client._context.session._transport._drop()  # force a reconnect, as a server restart would
         assert client.add("count").result() == 2
         assert client.get("count").result().value == b"2"
 
@@ -104,12 +104,12 @@ def test_cli_error_names_the_unusable_certificate_file(cert_dirs):
         ({"key": None}, "no private key in '.*cert.pem'; specify the key file with --key"),
         ({"key": second / "key.pem"}, "do not match"),
     ):
-        with pytest.raises(End, match=message):
+        with pytest.raises(ExitError, match=message):
             command_context(first, **other)
 
 
 def test_long_running_cli_command_reloads_certificates(cert_dirs, monkeypatch):
-    monkeypatch.setattr(certificates, "_LOOK_AGAIN", 0.0)
+    monkeypatch.setattr(certificates, "_MIN_RELOAD_INTERVAL", 0.0)
     home, put = cert_dirs
     live = home / "live"
     files = ["--ca", live / "ca.pem", "--certificate", live / "cert.pem", "--key", live / "key.pem"]

@@ -29,7 +29,7 @@ from pyraft import (
 from pyraft.client.reads import checked_max_age
 from pyraft.server import Rights
 from tests.support.certificates import make_tls
-from tests.support.clusters import PATIENCE, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 from tests.support.ports import free_ports
 
@@ -56,7 +56,7 @@ def servers(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def store(servers):
-    with Client([server.clients for server in servers], timeout=PATIENCE) as client:
+    with Client([server.clients for server in servers], timeout=WAIT_TIMEOUT) as client:
         yield client
 
 
@@ -106,7 +106,7 @@ def test_commands_are_applied_in_submission_order(store):
 
 def test_concurrent_updates_are_not_lost(servers):
     def count():
-        with Client(servers[1].clients, timeout=PATIENCE) as client:
+        with Client(servers[1].clients, timeout=WAIT_TIMEOUT) as client:
             for _ in range(10):
                 client.update("hits", lambda old: str(int(old or 0) + 1).encode()).result()
 
@@ -114,7 +114,7 @@ def test_concurrent_updates_are_not_lost(servers):
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(PATIENCE)
+        thread.join(WAIT_TIMEOUT)
     with Client(servers[0].clients) as client:
         assert client.get("hits").result().value == b"40"
         assert client.update("hits", lambda old: None).result()
@@ -179,9 +179,9 @@ def test_watch_delivers_full_snapshot_then_changes(store):
 
 def test_failed_watch_raises_after_delivering_buffered_changes(store):
     watch = store.watch("fails")
-    waiting = watch._feed.next()  # like a coroutine whose await was canceled
-    assert waiting.result(PATIENCE).is_whole
-    watch._feed.fail(ConfigError("no more"))
+    waiting = watch._stream.next()  # like a coroutine whose await was canceled
+    assert waiting.result(WAIT_TIMEOUT).is_whole
+    watch._stream.fail(ConfigError("no more"))
     assert next(watch).is_whole
     with pytest.raises(ConfigError, match="no more"):
         next(watch)
@@ -287,12 +287,12 @@ def test_calls_time_out_as_not_applied_when_no_server_is_running():
     with Client([f"127.0.0.1:{port}" for port in free_ports(2)], timeout=0.3) as client:
         writes = [client.put("x", b"1"), client.add("y"), client.update("z", lambda old: b"")]
         with pytest.raises(NotAppliedError, match="refused"):
-            writes[0].result(PATIENCE)
+            writes[0].result(WAIT_TIMEOUT)
         with pytest.raises(NotAppliedError):
-            writes[1].result(PATIENCE)
+            writes[1].result(WAIT_TIMEOUT)
         for read in (client.get("x"), client.list(), writes[2]):
             with pytest.raises(ReadTimeoutError):
-                read.result(PATIENCE)
+                read.result(WAIT_TIMEOUT)
 
 
 def test_write_is_not_applied_if_opening_the_session_times_out():
@@ -303,9 +303,9 @@ def test_write_is_not_applied_if_opening_the_session_times_out():
         write, read = client.put("x", b"1"), client.get("x")
         # Only the request to open a session was sent, so the write cannot have been applied.
         with pytest.raises(NotAppliedError, match="has not responded yet"):
-            write.result(PATIENCE)
+            write.result(WAIT_TIMEOUT)
         with pytest.raises(ReadTimeoutError, match="has not responded yet"):
-            read.result(PATIENCE)
+            read.result(WAIT_TIMEOUT)
 
 
 def test_calls_raise_after_close_and_in_a_forked_child(servers):
@@ -315,7 +315,7 @@ def test_calls_raise_after_close_and_in_a_forked_child(servers):
     next(watch)
     table = client.mapping("fo")
     assert table.keys() == {"rk"}
-    connection = watch._feed._wire._socket._plain
+    connection = watch._stream._transport._socket._sock
     calls = [client.get, client.delete, client.add, lambda _: hold.check(), lambda _: hold.release()]
     calls += [
         lambda _: "rk" in table,
@@ -353,7 +353,7 @@ def test_calls_raise_after_close_and_in_a_forked_child(servers):
 
 
 def test_close_waits_for_pending_commands(servers, store):
-    with Client(servers[0].clients, timeout=PATIENCE) as client:
+    with Client(servers[0].clients, timeout=WAIT_TIMEOUT) as client:
         for number in range(100):
             client.put(f"end/{number}", b"")
         client.update("end/updated", lambda old: b"1")
@@ -374,10 +374,10 @@ def test_client_authenticates_with_tls_and_bearer_token(tmp_path):
     rights = Rights([("app", "write", hashlib.sha256(b"secret").hexdigest())])
     tls = make_tls(tmp_path, "ours")
     with running(tmp_path, size=1, tls=tls, rights=rights) as (server,):
-        with Client(server.clients, tls=tls, token="secret", timeout=PATIENCE) as client:
+        with Client(server.clients, tls=tls, token="secret", timeout=WAIT_TIMEOUT) as client:
             assert client.put("x", b"1").result()
             assert next(client.watch("x")).puts["x"].value == b"1"
-        with Client(server.clients, tls=tls, token="wrong", timeout=PATIENCE) as client:
+        with Client(server.clients, tls=tls, token="wrong", timeout=WAIT_TIMEOUT) as client:
             for future in (client.put("x", b"2"), client.get("x")):
                 with pytest.raises(ConfigError, match="token"):
                     future.result()
@@ -403,18 +403,18 @@ def take_a_lock(client):
 )
 def test_garbage_collected_client_closes_its_session(servers, use):
     """A cluster allows 10,000 sessions, and a leaked client would keep its session until the process exits."""
-    client = Client(servers[0].clients, timeout=PATIENCE)
-    core = client._core
+    client = Client(servers[0].clients, timeout=WAIT_TIMEOUT)
+    core = client._context
     client.put("forgotten", b"1", bound=True).result()
     use(client)
     del client
     gc.collect()
-    eventually(lambda: core.is_closed and not core.conversation.session, "the session is closed")
+    eventually(lambda: core.is_closed and not core.session.id, "the session is closed")
 
 
 def test_locks_and_watches_keep_an_unreferenced_client_alive(servers):
-    clients = [Client(servers[0].clients, timeout=PATIENCE) for _ in range(4)]
-    cores = [client._core for client in clients]
+    clients = [Client(servers[0].clients, timeout=WAIT_TIMEOUT) for _ in range(4)]
+    cores = [client._context for client in clients]
     lock, watch = clients[0].lock("kept"), clients[1].watch("kept")
     hold = clients[2].lock("held").acquire().result()
     waiting = clients[3].lock("held").acquire()
@@ -431,14 +431,14 @@ def test_locks_and_watches_keep_an_unreferenced_client_alive(servers):
 
 
 def test_client_closes_when_garbage_collected_or_closed_in_a_callback(servers):
-    forgotten = Client(servers[0].clients, timeout=PATIENCE)
-    core = forgotten._core
+    forgotten = Client(servers[0].clients, timeout=WAIT_TIMEOUT)
+    core = forgotten._context
     forgotten.put("forgotten", b"1").result()
     del forgotten
     gc.collect()
-    eventually(lambda: core.is_closed and not core.conversation.session, "the session is closed")
+    eventually(lambda: core.is_closed and not core.session.id, "the session is closed")
 
-    client, closed = Client(servers[0].clients, timeout=PATIENCE), []
+    client, closed = Client(servers[0].clients, timeout=WAIT_TIMEOUT), []
 
     def close(future):
         client.update("forgotten", lambda old: b"2")

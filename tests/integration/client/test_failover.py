@@ -11,12 +11,12 @@ import pytest
 from pyraft import Client, Store
 from pyraft.client.context import ClientRuntime
 from pyraft.client.http import events
-from pyraft.client.http.endpoints import Servers
-from pyraft.client.http.retry import Pace
-from pyraft.client.http.transport import Place
+from pyraft.client.http.endpoints import EndpointPool
+from pyraft.client.http.retry import RetryBackoff
+from pyraft.client.http.transport import Endpoint
 from pyraft.store.codec import pack
 from tests.integration.client.test_failures import Mock, commands_sent, opened
-from tests.support.clusters import PATIENCE, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 
 EVENT = {
@@ -29,7 +29,7 @@ EVENT = {
 
 
 def test_silent_watch_fails_over_to_another_member(monkeypatch):
-    monkeypatch.setattr(events, "_SILENCE", 0.3)
+    monkeypatch.setattr(events, "_IDLE_TIMEOUT", 0.3)
     silent = Mock(lambda *request: None)
     responsive = Mock(lambda *request: (200, b"id: 7\ndata: " + json.dumps(EVENT).encode() + b"\n"))
     with silent.running() as one, responsive.running() as two, Client([one, two], follow=False) as client:
@@ -54,11 +54,11 @@ def test_client_contacts_members_behind_load_balancer_only_with_follow(follow):
     with (
         outer.running() as address,
         inner.running() as inner_address,
-        Client(address, follow=follow, timeout=PATIENCE) as client,
+        Client(address, follow=follow, timeout=WAIT_TIMEOUT) as client,
     ):
         client.put("x", b"1").result()
         if follow:
-            eventually(lambda: len(client._core.servers.all) == 2, "the client knows the other member")
+            eventually(lambda: len(client._context.endpoints.all) == 2, "the client knows the other member")
         second = client.put("x", b"2")
         eventually(lambda: len(commands_sent(outer)) > 5 or second.done(), "the client has retried")
         is_back.set()
@@ -71,15 +71,15 @@ def test_client_backs_off_from_an_unreachable_leader():
     now = [0.0]
     runtime = ClientRuntime()
     runtime.now = lambda: now[0]
-    servers = Servers("outer:1", True, runtime)
-    outer, inner = servers.first(), Place("inner", 1)
-    servers.learn([{"clients": "inner:1"}])
+    servers = EndpointPool("outer:1", True, runtime)
+    outer, inner = servers.first(), Endpoint("inner", 1)
+    servers.update_members([{"clients": "inner:1"}])
 
     def count_attempts(seconds):
         attempts, end = 0, now[0] + seconds
         while now[0] < end:
             now[0] += 0.1
-            servers.note_leader("inner:1")
+            servers.record_leader_hint("inner:1")
             if servers.leader == inner:
                 attempts += 1
                 servers.avoid(inner)
@@ -88,27 +88,27 @@ def test_client_backs_off_from_an_unreachable_leader():
 
     assert count_attempts(600.0) < 20
     now[0] += 60.0
-    servers.see(inner)  # the leader becomes reachable
+    servers.record_response(inner)  # the leader becomes reachable
     servers.avoid(inner)
     assert count_attempts(10.0) == 1
 
 
 def test_backoff_grows_to_one_second_with_jitter():
-    pace = Pace(random.Random(1))
-    pauses = [pace.pause() for _ in range(12)]
+    pace = RetryBackoff(random.Random(1))
+    pauses = [pace.next_delay() for _ in range(12)]
     assert pauses[0] == 0.0
     for pause, longest in zip(pauses[1:], [0.01 * 2**n for n in range(7)] + [1.0] * 4, strict=True):
         assert longest / 2 <= pause <= longest
     assert len({*pauses[-4:]}) == 4
     pace.reset()
-    assert pace.pause() == 0.0
+    assert pace.next_delay() == 0.0
 
 
 def test_watch_converges_to_the_store_despite_a_small_history(tmp_path):
     """When changes have been evicted from the history buffer, the watch receives a full snapshot instead."""
     with (
         running(tmp_path, size=1, fsm=Store(recent_bytes=300)) as (server,),
-        Client(server.clients, timeout=PATIENCE) as client,
+        Client(server.clients, timeout=WAIT_TIMEOUT) as client,
         client.watch("w/") as watch,
     ):
         rng, table = random.Random(3), {}
@@ -132,7 +132,7 @@ def test_lagging_watch_receives_an_empty_full_snapshot(tmp_path):
     """The server must send the snapshot even if it is empty, or the client would keep deleted keys."""
     with (
         running(tmp_path, size=1, fsm=Store(recent_bytes=300)) as (server,),
-        Client(server.clients, timeout=PATIENCE) as client,
+        Client(server.clients, timeout=WAIT_TIMEOUT) as client,
     ):
         client.put("w/x", b"1").result()
         with client.watch("w/") as watch:
@@ -140,5 +140,5 @@ def test_lagging_watch_receives_an_empty_full_snapshot(tmp_path):
         client.delete("w/x")
         client.put("other", bytes(300)).result()  # evicts the deletion from the history buffer
         with client.watch("w/", after=watch.cursor) as again:
-            changes = again._feed.next().result(PATIENCE)
+            changes = again._stream.next().result(WAIT_TIMEOUT)
         assert (changes.is_whole, changes.puts) == (True, {})

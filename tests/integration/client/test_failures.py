@@ -18,21 +18,21 @@ from pyraft import (
 )
 from pyraft.store.codec import pack, unpack
 from tests.e2e.cli.test_serve_processes import servers  # noqa: F401  (a fixture)
-from tests.support.clusters import PATIENCE, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 
 
 def leader_of(client, processes):
     """Return the server process that the client considers the leader."""
-    eventually(lambda: client._core.servers.leader, "the client knows the leader")
-    port = client._core.servers.leader.port
+    eventually(lambda: client._context.endpoints.leader, "the client knows the leader")
+    port = client._context.endpoints.leader.port
     return next(process for process in processes if process.clients.endswith(f":{port}"))
 
 
 def test_writes_are_applied_exactly_once_when_the_leader_is_killed(servers):  # noqa: F811
-    with Client([servers[0].clients], timeout=PATIENCE) as client:
+    with Client([servers[0].clients], timeout=WAIT_TIMEOUT) as client:
         before = [client.add("count") for _ in range(200)]
         assert before[-1].result() == 200
-        eventually(lambda: len(client._core.servers.all) == 3, "the client knows the other members")
+        eventually(lambda: len(client._context.endpoints.all) == 3, "the client knows the other members")
         leader = leader_of(client, servers)
         futures = []
         for number in range(600):
@@ -71,7 +71,7 @@ class Mock:
                     mock.heard.append(request)
                 status, answer = mock.answer(*request) or (0, b"")
                 if not status:
-                    mock.is_over.wait(PATIENCE)
+                    mock.is_over.wait(WAIT_TIMEOUT)
                     return
                 self.send_response(status)
                 self.send_header("content-length", str(len(answer)))
@@ -108,9 +108,9 @@ def test_timed_out_command_has_unknown_outcome_and_is_not_resent():
     mock = Mock(answer)
     with mock.running() as address, Client(address, timeout=0.3, follow=False) as client:
         with pytest.raises(OutcomeUnknownError):
-            client.put("first", b"1").result(PATIENCE)
+            client.put("first", b"1").result(WAIT_TIMEOUT)
         eventually(lambda: len(commands_sent(mock)) > 1, "the sequence number is consumed")
-        assert client.put("second", b"2").result(PATIENCE) == 7
+        assert client.put("second", b"2").result(WAIT_TIMEOUT) == 7
     first, then, *_ = commands_sent(mock)
     assert first[:2] == then[:2] == [1, 1]
     assert b"first" in first[3][0]
@@ -121,9 +121,9 @@ def test_timed_out_acquire_is_reported_as_safe_to_retry():
     """The client releases a grant that arrives after the timeout."""
     with Mock(opened).running() as address, Client(address, timeout=0.3, follow=False) as client:
         for wait in (client.lock("x").acquire, client.queue("x").take, lambda: client.lock("x").acquire(9)):
-            text = str(wait().exception(PATIENCE))
+            text = str(wait().exception(WAIT_TIMEOUT))
             while "nothing was changed" in text:  # the previous request is still in flight
-                text = str(wait().exception(PATIENCE))
+                text = str(wait().exception(WAIT_TIMEOUT))
             assert "safe to retry" in text
             assert "Read the state" not in text
 
@@ -140,8 +140,8 @@ def test_new_session_is_not_opened_until_the_previous_one_is_closed():
     mock = Mock(answer)
     with mock.running() as address, Client(address, timeout=0.3, follow=False) as client:
         while not commands_sent(mock):
-            client.apply(b"of a state machine of one's own").exception(PATIENCE)
-        while client.put("next", b"").exception(PATIENCE) is not None:
+            client.apply(b"of a state machine of one's own").exception(WAIT_TIMEOUT)
+        while client.put("next", b"").exception(WAIT_TIMEOUT) is not None:
             pass
     heard = [(method, path) for method, path, _ in mock.heard]
     ended = [address for address, (method, _) in enumerate(heard) if method == "DELETE"][2]
@@ -163,10 +163,10 @@ def test_proxy_error_response_means_unknown_outcome(response):
     mock = Mock(answer)
     with mock.running() as address, Client(address, timeout=0.3, follow=False) as client:
         while not commands_sent(mock):
-            error = client.put("first", b"1").exception(PATIENCE)
+            error = client.put("first", b"1").exception(WAIT_TIMEOUT)
         assert isinstance(error, OutcomeUnknownError)
         with pytest.raises((NotAppliedError, OutcomeUnknownError)):
-            client.put("second", b"2").result(PATIENCE)
+            client.put("second", b"2").result(WAIT_TIMEOUT)
     for _, number, _, (first, *_), _ in commands_sent(mock):
         assert number == 1
         assert b"second" not in first  # it would receive the first command's result
@@ -185,7 +185,7 @@ def test_rejected_command_is_reported_as_not_applied():
         Client(address, timeout=0.3) as client,
     ):
         # A command that is in flight when its timeout expires has an unknown outcome, so try several times.
-        errors = (client.put("x", b"1").exception(PATIENCE) for _ in range(20))
+        errors = (client.put("x", b"1").exception(WAIT_TIMEOUT) for _ in range(20))
         refused = next(error for error in errors if isinstance(error, NotAppliedError))
         assert "busy" in str(refused)
 
@@ -200,10 +200,10 @@ def test_non_retryable_status_fails_immediately(status, error):
 
     with (
         Mock(answer).running() as address,
-        Client(address, timeout=PATIENCE * 2) as client,
+        Client(address, timeout=WAIT_TIMEOUT * 2) as client,
         pytest.raises(error),
     ):
-        client.put("x", b"1").result(PATIENCE)
+        client.put("x", b"1").result(WAIT_TIMEOUT)
 
 
 def test_rejected_command_does_not_fail_the_rest_of_its_batch():
@@ -215,7 +215,7 @@ def test_rejected_command_does_not_fail_the_rest_of_its_batch():
             return 400, b'{"error": "it is bad", "number": %d}' % bad[0]
         return 200, pack([1, 5, [pack([0, body[1] + number]) for number in range(len(body[3]))]])
 
-    with Mock(answer).running() as address, Client(address, timeout=PATIENCE) as client:
+    with Mock(answer).running() as address, Client(address, timeout=WAIT_TIMEOUT) as client:
         futures = [client.put(key, b"") for key in ("good", "bad", "fine")]
         assert futures[0].result() == 1
         with pytest.raises(ConfigError, match="it is bad"):
@@ -232,7 +232,7 @@ def test_client_opens_a_new_session_after_the_previous_one_ends():
         return 200, pack([1, 5, [pack([0, 7])] * len(body[3])])
 
     mock = Mock(answer)
-    with mock.running() as address, Client(address, timeout=PATIENCE) as client:
+    with mock.running() as address, Client(address, timeout=WAIT_TIMEOUT) as client:
         with pytest.raises(SessionEndedError, match="a Client opens automatically"):
             client.put("x", b"1").result()
         assert client.put("y", b"1").result() == 7
@@ -242,4 +242,4 @@ def test_calls_time_out_when_responses_are_not_in_pyraft_format():
     with Mock(lambda *request: (200, b"<html>")).running() as address, Client(address, timeout=0.3) as client:
         for future in (client.put("x", b"1"), client.get("x")):
             with pytest.raises((NotAppliedError, TimeoutError), match=r"not in pyraft's format|not applied"):
-                future.result(PATIENCE)
+                future.result(WAIT_TIMEOUT)

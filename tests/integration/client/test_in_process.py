@@ -24,7 +24,7 @@ from pyraft import (
 from pyraft.server import Server
 from pyraft.store import encode_call
 from tests.support.clusters import eventually
-from tests.support.http_clusters import ask, running
+from tests.support.http_clusters import running, send_http
 from tests.support.ports import free_ports
 
 
@@ -168,9 +168,9 @@ def test_in_process_call_times_out_without_a_leader(tmp_path):
 
 def test_result_containing_bytes_is_encoded_as_json(tmp_path):
     with running(tmp_path, size=1, fsm=Files()) as (server,):
-        answer = ask(server, "POST", "/v1/apply", encode_call(Files.keep, "a", b"text"))
+        answer = send_http(server, "POST", "/v1/apply", encode_call(Files.keep, "a", b"text"))
         assert (answer.status, answer.json) == (200, {"a": "text"})
-        answer = ask(server, "POST", "/v1/apply", encode_call(Files.keep, "b", b"\xff"))
+        answer = send_http(server, "POST", "/v1/apply", encode_call(Files.keep, "b", b"\xff"))
         assert (answer.status, answer.json) == (200, {"a": "text", "b": {"base64": "/w=="}})
 
 

@@ -21,8 +21,8 @@ from pyraft import (
     TransportError,
     WouldDeadlockError,
 )
-from tests.support.clusters import PATIENCE, eventually
-from tests.support.http_clusters import ask, running
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import running, send_http
 from tests.support.threads import in_thread
 
 
@@ -37,8 +37,8 @@ def servers(tmp_path_factory):
 def clients(servers):
     """Two clients that are connected to different members."""
     with (
-        Client(servers[0].clients, timeout=PATIENCE, follow=False) as one,
-        Client(servers[1].clients, timeout=PATIENCE, follow=False) as two,
+        Client(servers[0].clients, timeout=WAIT_TIMEOUT, follow=False) as one,
+        Client(servers[1].clients, timeout=WAIT_TIMEOUT, follow=False) as two,
     ):
         yield one, two
 
@@ -51,7 +51,7 @@ def is_idle(servers, name):
 
 def end_session(servers, client):
     """End the client's session on the server, as an operator or session expiry would."""
-    assert ask(servers[0], "DELETE", f"/v1/sessions/{client._core.conversation.session}").status == 204
+    assert send_http(servers[0], "DELETE", f"/v1/sessions/{client._context.session.id}").status == 204
 
 
 def test_released_lock_is_granted_to_the_next_waiter(servers, clients):
@@ -63,7 +63,7 @@ def test_released_lock_is_granted_to_the_next_waiter(servers, clients):
         with pytest.raises(LockTimeoutError):
             two.lock("a").acquire(timeout=0).result()
         assert not waiting.done()
-    second = waiting.result(PATIENCE)
+    second = waiting.result(WAIT_TIMEOUT)
     assert second.token > first.token
     with pytest.raises(LockLostError):
         first.check()
@@ -75,12 +75,12 @@ def test_released_lock_is_granted_to_the_next_waiter(servers, clients):
 
 def test_release_succeeds_at_the_pending_command_limit(clients, monkeypatch):
     """An application that fails because of the limit exits its ``with`` block at exactly that moment."""
-    monkeypatch.setattr("pyraft.client.outbox._MOST_WAITING", 3)
+    monkeypatch.setattr("pyraft.client.outbox._MAX_PENDING", 3)
     one, two = clients
     hold = one.lock("full").acquire().result()
-    wire, proceed = one._core.conversation._wire, threading.Event()
-    ask_server = wire.ask
-    monkeypatch.setattr(wire, "ask", lambda *request: proceed.wait(PATIENCE) and ask_server(*request))
+    wire, proceed = one._context.session._transport, threading.Event()
+    ask_server = wire.request
+    monkeypatch.setattr(wire, "ask", lambda *request: proceed.wait(WAIT_TIMEOUT) and ask_server(*request))
     futures = []
     with pytest.raises(NotAppliedError, match="already has 3 pending commands"):
         while True:
@@ -89,7 +89,7 @@ def test_release_succeeds_at_the_pending_command_limit(clients, monkeypatch):
     proceed.set()
     released.result()
     assert futures[-1].result() == len(futures)
-    two.lock("full").acquire(timeout=PATIENCE).result().release().result()
+    two.lock("full").acquire(timeout=WAIT_TIMEOUT).result().release().result()
 
 
 def test_with_block_never_runs_without_the_lock(clients):
@@ -125,7 +125,7 @@ def test_a_semaphore_has_slots_and_a_hold_can_be_released_on_another_thread(serv
         one.lock("slots").acquire().result()
     assert not third.done()
     assert in_thread(lambda: holds[0].release().result())() is None
-    third.result(PATIENCE).release().result()
+    third.result(WAIT_TIMEOUT).release().result()
     holds[1].release().result()
     eventually(lambda: is_idle(servers, "slots"), "no holder or waiter remains")
 
@@ -137,11 +137,11 @@ def test_holder_and_waiter_are_notified_when_their_session_ends(servers, clients
         waiting = one.lock("ended").acquire()
         eventually(lambda: servers[0].fsm.fsm.waiting("ended"), "the request is in the wait queue")
         end_session(servers, one)
-        hold.lost.result(PATIENCE)
+        hold.lost.result(WAIT_TIMEOUT)
         with pytest.raises(LockLostError):
             hold.check()
     with pytest.raises(SessionEndedError):
-        waiting.result(PATIENCE)
+        waiting.result(WAIT_TIMEOUT)
     with lock:  # opens a new session
         pass
 
@@ -170,8 +170,8 @@ def test_holder_detects_loss_before_another_client_acquires_the_lock(servers, cl
         hold.when_lost(lambda: lost_at.append(time.monotonic()))
         waiting = clients[1].lock("silent").acquire()
         waiting.add_done_callback(lambda done: taken_at.append(time.monotonic()))
-        one._core.conversation._wire.ask = drop_request  # drop every request
-        second = waiting.result(PATIENCE)
+        one._context.session._transport.request = drop_request  # drop every request
+        second = waiting.result(WAIT_TIMEOUT)
         eventually(lambda: taken_at, "the time is recorded")
         assert lost_at[0] < taken_at[0]
         assert hold.lost.done()
@@ -186,12 +186,12 @@ def test_lock_is_lost_when_an_earlier_backup_is_restored(tmp_path):
     ):
         one.put("opens a session", b"").result()
         backup = io.BytesIO()
-        server.raft.backup(backup).result(PATIENCE)
+        server.raft.backup(backup).result(WAIT_TIMEOUT)
         hold = one.lock("restored").acquire().result()
         backup.seek(0)
-        server.raft.restore(backup).result(PATIENCE)
+        server.raft.restore(backup).result(WAIT_TIMEOUT)
         two.lock("restored").acquire().result()
-        hold.lost.result(PATIENCE)
+        hold.lost.result(WAIT_TIMEOUT)
 
 
 def drop_request(place, request, seconds):
@@ -207,7 +207,7 @@ def test_async_with_block_is_canceled_when_the_lock_is_lost(servers, clients):
             async with one.lock("election", note=b"host7") as hold:
                 hold.check()
                 end_session(servers, one)
-                await asyncio.sleep(PATIENCE)
+                await asyncio.sleep(WAIT_TIMEOUT)
         async with one.lock("election"):
             await asyncio.sleep(0)
         with pytest.raises(WouldDeadlockError, match="async with"), one.lock("election"):
@@ -242,7 +242,7 @@ def test_abandoned_grant_is_released_without_the_garbage_collector(servers, clie
     try:
         with one.lock("untaken lock"):
             for call in (two.lock("untaken lock").acquire, two.queue("untaken").take):
-                for timeout in (None, PATIENCE):
+                for timeout in (None, WAIT_TIMEOUT):
                     with pytest.raises(TimeoutError):
                         call(timeout).result(0.01)
             store = servers[0].fsm.fsm
@@ -252,7 +252,7 @@ def test_abandoned_grant_is_released_without_the_garbage_collector(servers, clie
             )
         eventually(lambda: is_idle(servers, "untaken lock"), "the lock is free")
         jobs.put(b"item").result()
-        job = jobs.take(PATIENCE).result()
+        job = jobs.take(WAIT_TIMEOUT).result()
         assert job is not None and job.attempt == 3
         job.done().result()
     finally:

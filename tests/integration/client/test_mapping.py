@@ -9,7 +9,7 @@ import json
 import pytest
 
 from pyraft import Client, ConfigError, WouldDeadlockError
-from tests.support.clusters import PATIENCE, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 
 
@@ -21,7 +21,10 @@ def server(tmp_path_factory):
 
 @pytest.fixture
 def clients(server):
-    with Client(server.clients, timeout=PATIENCE) as one, Client(server.clients, timeout=PATIENCE) as two:
+    with (
+        Client(server.clients, timeout=WAIT_TIMEOUT) as one,
+        Client(server.clients, timeout=WAIT_TIMEOUT) as two,
+    ):
         yield one, two
 
 
@@ -81,13 +84,13 @@ def test_mapping_follows_a_restore_of_an_older_backup(server, clients):
     ours, theirs = (client.mapping("restored/") for client in clients)
     ours.update(colour="red", gone=1)
     backup = io.BytesIO()
-    server.raft.backup(backup).result(PATIENCE)
+    server.raft.backup(backup).result(WAIT_TIMEOUT)
     ours.update(colour="blue", later=1)
     del ours["gone"]
     eventually(lambda: dict(theirs) == {"colour": "blue", "later": 1}, "the other client sees the change")
 
     backup.seek(0)
-    server.raft.restore(backup).result(PATIENCE)
+    server.raft.restore(backup).result(WAIT_TIMEOUT)
     with Client(server.clients) as client:  # the restore ended the other clients' sessions
         client.put("restored/new", b"2").result()
     for table in (ours, theirs):

@@ -11,8 +11,8 @@ from pyraft import Client
 from pyraft.server import Server
 from pyraft.server.http import watch as watching
 from pyraft.store.codec import pack
-from tests.support.clusters import PATIENCE, config, eventually
-from tests.support.http_clusters import ask, running
+from tests.support.clusters import WAIT_TIMEOUT, config, eventually
+from tests.support.http_clusters import running, send_http
 from tests.support.ports import free_ports
 
 
@@ -33,22 +33,22 @@ def test_watch_does_not_start_with_stale_state(tmp_path):
     with ExitStack() as stack:
         first, second, _ = [stack.enter_context(start(id)) for id in members]
         for server, value in ((first, b"old"), (second, b"new")):
-            with Client(server.clients, timeout=PATIENCE) as client:
+            with Client(server.clients, timeout=WAIT_TIMEOUT) as client:
                 client.put("settings/colour", value).result()
             first.stop()
-    with start("n1") as alone, Client(alone.clients, timeout=PATIENCE, follow=False) as client:
+    with start("n1") as alone, Client(alone.clients, timeout=WAIT_TIMEOUT, follow=False) as client:
         watch = client.watch("settings/")
-        changes = watch._feed.next()
+        changes = watch._stream.next()
         eventually(lambda: alone._app.gateway.requests.watchers, "the request is sent")
-        answer = ask(alone, "POST", "/v1/read", pack([1, inf, 0, [["get", "x"]]]))
+        answer = send_http(alone, "POST", "/v1/read", pack([1, inf, 0, [["get", "x"]]]))
         assert (answer.status, answer.headers["pyraft-leader"]) == (200, None)  # a stale read is still served
         with start("n2"):
-            assert changes.result(PATIENCE).puts["settings/colour"].value == b"new"
+            assert changes.result(WAIT_TIMEOUT).puts["settings/colour"].value == b"new"
 
 
 @pytest.fixture
 def servers(tmp_path, monkeypatch):
-    monkeypatch.setattr(watching, "_SIGN_SECONDS", 0.5)
+    monkeypatch.setattr(watching, "_KEEPALIVE_SECONDS", 0.5)
     with running(tmp_path) as servers:
         eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         yield servers
@@ -59,15 +59,15 @@ def listener_at(servers, role):
     leader = next(one for one in servers if one.raft.leader_id == one.raft.status().id)
     chosen = leader if role == "leader" else next(one for one in servers if one is not leader)
     others = [one.clients for one in servers if one is not chosen]
-    client = Client([chosen.clients, *others], timeout=PATIENCE, follow=False)
-    client._core.servers._start = 0
-    return client, lambda: leader.raft.remove_server(chosen.raft.status().id).result(PATIENCE)
+    client = Client([chosen.clients, *others], timeout=WAIT_TIMEOUT, follow=False)
+    client._context.endpoints._start = 0
+    return client, lambda: leader.raft.remove_server(chosen.raft.status().id).result(WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_watch_and_lock_waiter_fail_over_from_a_removed_member(servers, role):
     client, remove = listener_at(servers, role)
-    with client, Client([server.clients for server in servers], timeout=PATIENCE) as other:
+    with client, Client([server.clients for server in servers], timeout=WAIT_TIMEOUT) as other:
         hold = other.lock("x").acquire().result()
         waiting = client.lock("x").acquire()
         eventually(
@@ -78,6 +78,6 @@ def test_watch_and_lock_waiter_fail_over_from_a_removed_member(servers, role):
         assert next(watch).puts == {}
         remove()
         other.put("x", b"2").result()
-        assert watch._feed.next().result(PATIENCE).puts["x"].value == b"2"
+        assert watch._stream.next().result(WAIT_TIMEOUT).puts["x"].value == b"2"
         hold.release().result()
-        waiting.result(PATIENCE).release().result()
+        waiting.result(WAIT_TIMEOUT).release().result()

@@ -9,8 +9,8 @@ import pytest
 
 from pyraft import Client, SessionEndedError
 from pyraft.server import Server
-from tests.support.clusters import ALONE, PATIENCE, config, eventually
-from tests.support.http_clusters import ask, running
+from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, config, eventually
+from tests.support.http_clusters import running, send_http
 from tests.support.ports import free_ports
 
 
@@ -29,7 +29,7 @@ def start(tmp_path):
             address=port,
             clients=hidden if is_hidden else public,
             bootstrap={"n1": port},
-            config=config(ALONE),
+            config=config(SINGLE_SERVER_TIMEOUT),
         )
 
     return start
@@ -38,16 +38,16 @@ def start(tmp_path):
 def test_old_client_does_not_use_a_new_session_with_the_same_id(start, tmp_path):
     with start() as server:
         for number in range(10):
-            ask(server, "PUT", f"/v1/keys/old/{number}", b"")
-        old = Client(server.clients, timeout=PATIENCE)
+            send_http(server, "PUT", f"/v1/keys/old/{number}", b"")
+        old = Client(server.clients, timeout=WAIT_TIMEOUT)
         old.put("old", b"").result()
-        session = old._core.conversation.session
+        session = old._context.session.id
     shutil.rmtree(tmp_path / "n1")
-    with start() as server, old, Client(server.clients, timeout=PATIENCE) as new:
-        while ask(server, "GET", "/v1/keys").json["index"] < session - 1:
-            ask(server, "POST", "/v1/keys/count")
+    with start() as server, old, Client(server.clients, timeout=WAIT_TIMEOUT) as new:
+        while send_http(server, "GET", "/v1/keys").json["index"] < session - 1:
+            send_http(server, "POST", "/v1/keys/count")
         new.put("first", b"new").result()
-        assert new._core.conversation.session == session, "both sessions must have the same id"
+        assert new._context.session.id == session, "both sessions must have the same id"
 
         with pytest.raises(SessionEndedError):
             old.put("second", b"old").result()
@@ -62,16 +62,16 @@ def test_old_client_does_not_use_a_new_session_with_the_same_id(start, tmp_path)
 def test_closing_an_old_client_does_not_release_a_new_clients_lock(start, tmp_path):
     with start() as server:
         for number in range(10):
-            ask(server, "PUT", f"/v1/keys/old/{number}", b"")
-        old = Client(server.clients, timeout=PATIENCE)
+            send_http(server, "PUT", f"/v1/keys/old/{number}", b"")
+        old = Client(server.clients, timeout=WAIT_TIMEOUT)
         old.put("old", b"").result()
-        session = old._core.conversation.session
+        session = old._context.session.id
     shutil.rmtree(tmp_path / "n1")
-    with start() as server, Client(server.clients, timeout=PATIENCE) as new:
-        while ask(server, "GET", "/v1/keys").json["index"] < session - 1:
-            ask(server, "POST", "/v1/keys/count")
+    with start() as server, Client(server.clients, timeout=WAIT_TIMEOUT) as new:
+        while send_http(server, "GET", "/v1/keys").json["index"] < session - 1:
+            send_http(server, "POST", "/v1/keys/count")
         with new.lock("report") as hold:
-            assert new._core.conversation.session == session, "both sessions must have the same id"
+            assert new._context.session.id == session, "both sessions must have the same id"
             old.close()
             assert [holder.token for holder in new.lock("report").holders().result()] == [hold.token]
 
@@ -79,15 +79,15 @@ def test_closing_an_old_client_does_not_release_a_new_clients_lock(start, tmp_pa
 def test_releasing_an_old_hold_does_not_release_a_new_one(start, tmp_path):
     """Tickets are log indexes too, so both holds have the same ticket, client and lock name."""
     with start() as server:
-        client = Client(server.clients, ttl=1.0, timeout=PATIENCE)
+        client = Client(server.clients, ttl=1.0, timeout=WAIT_TIMEOUT)
         for number in range(10):
-            ask(server, "PUT", f"/v1/keys/old/{number}", b"")
+            send_http(server, "PUT", f"/v1/keys/old/{number}", b"")
         first = client.lock("report").acquire().result()
     shutil.rmtree(tmp_path / "n1")
     with start() as server, client:
-        first.lost.result(PATIENCE)
-        while ask(server, "GET", "/v1/keys").json["index"] < first._ticket - 2:
-            ask(server, "POST", "/v1/keys/count")
+        first.lost.result(WAIT_TIMEOUT)
+        while send_http(server, "GET", "/v1/keys").json["index"] < first._ticket - 2:
+            send_http(server, "POST", "/v1/keys/count")
         second = client.lock("report").acquire().result()
         assert second._ticket == first._ticket
         first.release().result()
@@ -96,7 +96,7 @@ def test_releasing_an_old_hold_does_not_release_a_new_one(start, tmp_path):
 
 def fill(server, name, count):
     for number in range(count):
-        ask(server, "PUT", f"/v1/keys/k/{name}/{number}", b"1")
+        send_http(server, "PUT", f"/v1/keys/k/{name}/{number}", b"1")
 
 
 def recreate_cluster(start, tmp_path):
@@ -109,7 +109,7 @@ def recreate_cluster(start, tmp_path):
 def follow_old_keys(start):
     """Return a client and its mapping of ten keys in the cluster that is about to be recreated."""
     with start() as server:
-        client = Client(server.clients, timeout=PATIENCE)
+        client = Client(server.clients, timeout=WAIT_TIMEOUT)
         fill(server, "old", 10)
         table = client.mapping("k/")
         assert len(table) == 10
@@ -118,7 +118,7 @@ def follow_old_keys(start):
 
 def assert_follows_new_cluster(start, client, table):
     with start() as server, client:
-        ask(server, "PUT", "/v1/keys/k/last", b"1")
+        send_http(server, "PUT", "/v1/keys/k/last", b"1")
         eventually(lambda: "last" in table, "the mapping is up to date")
         assert set(table) == {"last", *(f"new/{number}" for number in range(30))}
 
@@ -134,15 +134,15 @@ def test_mapping_drops_its_local_writes_and_deletes_from_the_old_cluster(start, 
     cluster.
     """
     client, table = follow_old_keys(start)
-    table._copy.put({"k/lost": b"1"}, 1000)
-    table._copy.deleted("k/new/0", 1000)
+    table._cache.record_puts({"k/lost": b"1"}, 1000)
+    table._cache.record_delete("k/new/0", 1000)
     recreate_cluster(start, tmp_path)
     assert_follows_new_cluster(start, client, table)
 
 
 def test_watch_receives_a_full_snapshot_of_the_new_cluster(start, tmp_path):
     with start() as server:
-        client = Client(server.clients, timeout=PATIENCE)
+        client = Client(server.clients, timeout=WAIT_TIMEOUT)
         fill(server, "old", 10)
         watch = client.watch()
         assert len(next(watch).puts) == 10
@@ -156,7 +156,7 @@ def test_watch_receives_a_full_snapshot_of_the_new_cluster(start, tmp_path):
 
 def test_watch_resumes_after_a_server_restart(start):
     with start() as server:
-        client = Client(server.clients, timeout=PATIENCE)
+        client = Client(server.clients, timeout=WAIT_TIMEOUT)
         fill(server, "old", 10)
         watch = client.watch()
         assert len(next(watch).puts) == 10
@@ -175,16 +175,16 @@ def test_watch_resets_after_restoring_a_foreign_backup_at_the_same_index(tmp_pat
     """The two clusters have the same indexes, but different commands at those indexes."""
     with running(tmp_path / "ours", 1) as (ours,), running(tmp_path / "theirs", 1) as (theirs,):
         for server in (ours, theirs):
-            ask(server, "PUT", "/v1/keys/x", server.clients.encode())
+            send_http(server, "PUT", "/v1/keys/x", server.clients.encode())
         assert ours.fsm.fsm.index == theirs.fsm.fsm.index
         backup = io.BytesIO()
-        theirs.raft.backup(backup).result(PATIENCE)
-        with Client(ours.clients, timeout=PATIENCE) as client, client.watch() as watch:
+        theirs.raft.backup(backup).result(WAIT_TIMEOUT)
+        with Client(ours.clients, timeout=WAIT_TIMEOUT) as client, client.watch() as watch:
             assert next(watch).puts["x"].value == ours.clients.encode()
             backup.seek(0)
-            ours.raft.restore(backup).result(PATIENCE)
-            changes = watch._feed.next().result(PATIENCE)
+            ours.raft.restore(backup).result(WAIT_TIMEOUT)
+            changes = watch._stream.next().result(WAIT_TIMEOUT)
             assert changes.is_whole
-            assert watch._feed.taken(changes).puts["x"].value == theirs.clients.encode()
-            ask(ours, "PUT", "/v1/keys/y", b"")
-            assert [*watch._feed.next().result(PATIENCE).puts] == ["y"]
+            assert watch._stream.mark_delivered(changes).puts["x"].value == theirs.clients.encode()
+            send_http(ours, "PUT", "/v1/keys/y", b"")
+            assert [*watch._stream.next().result(WAIT_TIMEOUT).puts] == ["y"]

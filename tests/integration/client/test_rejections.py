@@ -11,7 +11,7 @@ from pyraft import Client, ConfigError, NotAppliedError, ReadTimeoutError
 from pyraft.server import Rights
 from pyraft.store.codec import pack
 from tests.integration.client.test_failures import Mock, commands_sent, opened
-from tests.support.clusters import PATIENCE, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 from tests.support.ports import free_ports
 
@@ -33,7 +33,7 @@ def test_one_member_that_accepts_the_new_token_is_enough(tmp_path):
         addresses = [server.clients for server in servers]
         with ExitStack() as stack:
             clients = [
-                stack.enter_context(Client(addresses, timeout=PATIENCE, token="new")) for _ in range(6)
+                stack.enter_context(Client(addresses, timeout=WAIT_TIMEOUT, token="new")) for _ in range(6)
             ]
             # Each client starts at a random server.
             counts = [client.add("count") for client in clients for _ in range(20)]
@@ -44,10 +44,10 @@ def test_one_member_that_accepts_the_new_token_is_enough(tmp_path):
                     assert next(watch).puts["count"].value == b"120"
                 with client.lock("x"):
                     pass
-        with Client(addresses, timeout=PATIENCE * 2, token="nobody's") as client:
+        with Client(addresses, timeout=WAIT_TIMEOUT * 2, token="nobody's") as client:
             for future in (client.put("x", b"1"), client.get("x")):
                 with pytest.raises(ConfigError, match="does not recognize the token"):
-                    future.result(PATIENCE)
+                    future.result(WAIT_TIMEOUT)
             with client.watch() as watch, pytest.raises(ConfigError, match="does not recognize the token"):
                 next(watch)
 
@@ -64,7 +64,7 @@ def test_rejected_command_is_sent_once_to_a_member_that_accepts_it(status):
     closed, open_ = Mock(reject_commands), Mock(answer_all)
     with closed.running() as one, open_.running() as two:
         for _ in range(4):  # the client starts at a random server
-            with Client([one, two], follow=False, timeout=PATIENCE) as client:
+            with Client([one, two], follow=False, timeout=WAIT_TIMEOUT) as client:
                 assert client.put("x", b"1").result() == 7
     assert len(commands_sent(open_)) == 4
 
@@ -75,7 +75,7 @@ def test_client_retries_a_rejection_behind_a_load_balancer(status):
         return (status, b"{}") if len(balancer.heard) in (1, 3) else answer_all(method, path, body)
 
     balancer = Mock(answer)
-    with balancer.running() as address, Client(address, follow=False, timeout=PATIENCE) as client:
+    with balancer.running() as address, Client(address, follow=False, timeout=WAIT_TIMEOUT) as client:
         assert client.put("x", b"1").result() == 7
 
 
@@ -85,19 +85,19 @@ def test_timeout_error_includes_the_rejection_while_a_member_is_down():
     with rejecting.running() as address, Client([address, unreachable], timeout=0.5) as client:
         for future, kind in ((client.put("x", b"1"), NotAppliedError), (client.get("x"), ReadTimeoutError)):
             with pytest.raises(kind, match="unknown caller"):
-                future.result(PATIENCE)
+                future.result(WAIT_TIMEOUT)
 
 
 def test_rejection_becomes_final_if_the_other_members_stay_unreachable(monkeypatch):
-    monkeypatch.setattr("pyraft.client.http.retry._HOPE_SECONDS", 0.2)
+    monkeypatch.setattr("pyraft.client.http.retry._DENIAL_GRACE_SECONDS", 0.2)
     unreachable = f"127.0.0.1:{free_ports(1)[0]}"
     rejecting = Mock(lambda *request: (401, b'{"error": "unknown caller"}'))
-    with rejecting.running() as address, Client([address, unreachable], timeout=PATIENCE * 2) as client:
+    with rejecting.running() as address, Client([address, unreachable], timeout=WAIT_TIMEOUT * 2) as client:
         with client.watch() as watch, pytest.raises(ConfigError, match="unknown caller"):
             next(watch)
         for future in (client.put("x", b"1"), client.get("x")):
             with pytest.raises(ConfigError, match="unknown caller"):
-                future.result(PATIENCE)
+                future.result(WAIT_TIMEOUT)
 
 
 def test_rejected_release_is_retried_once_the_token_is_valid_again(tmp_path):

@@ -10,7 +10,7 @@ from pyraft import Client, LockTimeoutError
 from pyraft.client.http import endpoints as known
 from pyraft.server import Server
 from pyraft.server.http import watch as watching
-from tests.support.clusters import PATIENCE, config, eventually
+from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import running
 from tests.support.ports import free_ports
 
@@ -31,22 +31,24 @@ def replace(stack, root, old, number, clients):
     host, port = server.clients.split(":")
     for client in clients:
         eventually(
-            lambda client=client: (host, int(port)) in client._core.servers.all,
+            lambda client=client: (host, int(port)) in client._context.endpoints.all,
             "the client knows the new server",
         )
     gateway = server._app.gateway
-    gateway.change("remove", old.raft.status().id, timeout=PATIENCE).result(PATIENCE)
+    gateway.change("remove", old.raft.status().id, timeout=WAIT_TIMEOUT).result(WAIT_TIMEOUT)
     old.stop()
     return server
 
 
 def test_lock_watch_and_queue_survive_the_replacement_of_all_servers(tmp_path, monkeypatch):
     """Clients must discover new servers without waiting for the periodic member refresh."""
-    monkeypatch.setattr(known, "_LOOK_SECONDS", 3600.0)
-    monkeypatch.setattr(watching, "_SIGN_SECONDS", 0.5)
+    monkeypatch.setattr(known, "_DISCOVERY_INTERVAL", 3600.0)
+    monkeypatch.setattr(watching, "_KEEPALIVE_SECONDS", 0.5)
     with ExitStack() as stack:
         servers = stack.enter_context(running(tmp_path))
-        ours, listener = [stack.enter_context(Client(servers[0].clients, timeout=PATIENCE)) for _ in range(2)]
+        ours, listener = [
+            stack.enter_context(Client(servers[0].clients, timeout=WAIT_TIMEOUT)) for _ in range(2)
+        ]
         hold = ours.lock("office").acquire().result()
         ours.queue("mails").put(b"first").result()
         watch = listener.watch("x")
@@ -54,9 +56,9 @@ def test_lock_watch_and_queue_survive_the_replacement_of_all_servers(tmp_path, m
         new = [replace(stack, tmp_path, old, number, [ours, listener]) for number, old in enumerate(servers)]
 
         revision = ours.put("x", b"1").result()
-        assert watch._feed.next().result(PATIENCE).puts["x"].revision == revision
+        assert watch._stream.next().result(WAIT_TIMEOUT).puts["x"].revision == revision
         hold.check()
-        with Client(new[0].clients, timeout=PATIENCE) as theirs:
+        with Client(new[0].clients, timeout=WAIT_TIMEOUT) as theirs:
             with pytest.raises(LockTimeoutError):
                 theirs.lock("office").acquire(timeout=0).result()
             hold.release().result()

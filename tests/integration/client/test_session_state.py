@@ -26,13 +26,13 @@ from pyraft import (
 )
 from pyraft.client.context import ClientRuntime
 from pyraft.client.http import retry
-from pyraft.client.http.transport import Reply, Wire
-from pyraft.client.recipes.grants import Lent
+from pyraft.client.http.transport import HttpResponse, HttpTransport
+from pyraft.client.recipes.grants import GrantState
 from pyraft.errors import NotDeliveredError, TransportError
 from pyraft.store import commands
 from pyraft.store.codec import pack
 from tests.integration.client.test_failures import Mock, commands_sent, opened
-from tests.support.clusters import PATIENCE, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.threads import in_thread
 
 TTL = 10.0
@@ -53,7 +53,7 @@ def test_lock_expires_locally_before_the_ttl_counted_from_the_request():
         return opened(method, path, body)
 
     with Mock(answer).running() as place, Client(place, ttl=TTL, follow=False) as client:
-        hold = client.lock("x").acquire().result(PATIENCE)
+        hold = client.lock("x").acquire().result(WAIT_TIMEOUT)
         now = time.monotonic()
         assert now + hold.left <= received_at[0] + 0.95 * TTL
 
@@ -70,7 +70,7 @@ def test_notification_for_an_earlier_ticket_is_ignored():
         return grant_response(9, 0) if body else opened(method, path, body)
 
     with Mock(answer).running() as place, Client(place, ttl=TTL, follow=False) as client:
-        assert client.lock("x").acquire().result(PATIENCE).token == 10
+        assert client.lock("x").acquire().result(WAIT_TIMEOUT).token == 10
     assert sent[:4] == [5, 5, 5, 9]
 
 
@@ -78,9 +78,9 @@ def test_grant_that_arrives_as_the_session_ends_is_lost():
     """Notifications arrive on their own thread, which can be paused between any two statements."""
     mock = Mock(lambda method, path, body: grant_response(9, 0) if body else opened(method, path, body))
     with mock.running() as place, Client(place, ttl=TTL, follow=False) as client:
-        loans, conversation = client._loans, client._core.conversation
+        loans, conversation = client._grants, client._context.session
         waiting = client.lock("x").acquire()
-        eventually(lambda: loans._line, "the request is in the wait queue")
+        eventually(lambda: loans._waiting, "the request is in the wait queue")
 
         class Lock:
             """A lock that, when released, ends the session and simulates the start of a new one."""
@@ -91,13 +91,13 @@ def test_grant_that_arrives_as_the_session_ends_is_lost():
             def __exit__(self, *error):
                 lock.__exit__(*error)
                 loans._lock = lock
-                conversation._lose(SessionEndedError(17))
+                conversation._abandon(SessionEndedError(17))
                 conversation.alive_until = inf
 
         lock, loans._lock = loans._lock, Lock()
-        loans.heard(Lent(9, 10, b"", 1))
+        loans.on_grant(GrantState(9, 10, b"", 1))
         try:
-            assert waiting.result(PATIENCE).is_lost
+            assert waiting.result(WAIT_TIMEOUT).is_lost
         except SessionEndedError:
             pass
 
@@ -116,7 +116,7 @@ def test_waiter_gets_the_lock_although_its_notification_stream_hangs():
 
     asked, take, keepalive = [], commands.take("x", 1), (200, pack([1, 9, []]))
     with Mock(answer).running() as place, Client(place, ttl=1.0, follow=False) as client:
-        assert client.lock("x").acquire().result(PATIENCE).token == 10
+        assert client.lock("x").acquire().result(WAIT_TIMEOUT).token == 10
         assert asked[0][:2] == ["loans", 17]
         assert asked[0][3] == [9]
 
@@ -132,31 +132,31 @@ def test_acquire_times_out_if_the_grant_arrives_too_late_to_be_trusted():
         return opened(method, path, body)
 
     with Mock(answer).running() as place, Client(place, ttl=TTL, timeout=1.0, follow=False) as client:
-        runtime = client._core.runtime
+        runtime = client._context.runtime
         with pytest.raises(LockTimeoutError):
-            client.lock("x").acquire(timeout=0.1).result(PATIENCE)
+            client.lock("x").acquire(timeout=0.1).result(WAIT_TIMEOUT)
 
 
 def test_lock_granted_while_the_caller_cancels_is_released():
     """The coroutine is canceled between two statements of the thread that delivers the grant."""
     mock = Mock(lambda method, path, body: grant_response(9, 9) if body else opened(method, path, body))
-    with mock.running() as place, Client(place, ttl=10 * PATIENCE, follow=False) as client:
-        loans, is_coming, is_canceled = client._loans, threading.Event(), threading.Event()
-        set_alarm = loans._set_alarm
+    with mock.running() as place, Client(place, ttl=10 * WAIT_TIMEOUT, follow=False) as client:
+        loans, is_coming, is_canceled = client._grants, threading.Event(), threading.Event()
+        set_alarm = loans._schedule_expiry_check
 
         def wait_and_set_alarm():
             is_coming.set()
-            is_canceled.wait(PATIENCE)
+            is_canceled.wait(WAIT_TIMEOUT)
             set_alarm()
 
-        loans._set_alarm = wait_and_set_alarm
+        loans._schedule_expiry_check = wait_and_set_alarm
 
         async def take():
             await client.lock("x").acquire()
 
         async def main():
             task = asyncio.create_task(take())
-            await asyncio.to_thread(is_coming.wait, PATIENCE)
+            await asyncio.to_thread(is_coming.wait, WAIT_TIMEOUT)
             task.cancel()
             await asyncio.wait([task])
             is_canceled.set()
@@ -180,7 +180,7 @@ def test_awaiting_a_canceled_take_again_raises(comes):
 
     def answer(method, path, body):
         if body:
-            may_come.wait(PATIENCE)
+            may_come.wait(WAIT_TIMEOUT)
             return grant_response(9, 9)
         return opened(method, path, body)
 
@@ -200,7 +200,7 @@ def test_awaiting_a_canceled_take_again_raises(comes):
         await asyncio.wait([waiting])
         assert waiting.cancelled()
         with pytest.raises(NotAppliedError, match="canceled earlier"):
-            await asyncio.wait_for(wait_for(taking), PATIENCE)
+            await asyncio.wait_for(wait_for(taking), WAIT_TIMEOUT)
         may_come.set()
 
     with Mock(answer).running() as place, Client(place, ttl=TTL, follow=False) as client:
@@ -210,16 +210,16 @@ def test_awaiting_a_canceled_take_again_raises(comes):
 def test_lock_loss_is_reported_soon_after_resuming_from_suspend():
     """Timers do not advance during suspend, and no server is reachable yet."""
     wire = IgnoresCloseTransport()
-    with Client.over(lambda: wire, ClientRuntime(), ttl=10 * PATIENCE) as client:
-        hold = client.lock("x").acquire().result(PATIENCE)
-        awake = client._core.runtime.through_sleep
-        client._core.runtime.through_sleep = lambda: awake() + 20 * PATIENCE
-        hold.lost.result(PATIENCE)
+    with Client.over(lambda: wire, ClientRuntime(), ttl=10 * WAIT_TIMEOUT) as client:
+        hold = client.lock("x").acquire().result(WAIT_TIMEOUT)
+        awake = client._context.runtime.through_sleep
+        client._context.runtime.through_sleep = lambda: awake() + 20 * WAIT_TIMEOUT
+        hold.lost.result(WAIT_TIMEOUT)
 
 
 def test_mapping_loads_although_the_first_server_is_frozen(monkeypatch):
     """The frozen server's kernel still accepts connections."""
-    monkeypatch.setattr("pyraft.client.http.transport._BEGIN_SECONDS", 0.2)
+    monkeypatch.setattr("pyraft.client.http.transport._STREAM_START_SECONDS", 0.2)
     sent = b'data: {"index": 7, "whole": true, "puts": [], "deletes": [], "more": false}\n\n'
     frozen, healthy = Mock(lambda *_: None), Mock(lambda *_: (200, sent))
     with (
@@ -227,7 +227,7 @@ def test_mapping_loads_although_the_first_server_is_frozen(monkeypatch):
         healthy.running() as second,
         Client([first, second], follow=False) as client,
     ):
-        client._core.servers._start = 0
+        client._context.endpoints._start = 0
         assert len(client.mapping("settings/")) == 0
 
 
@@ -242,7 +242,7 @@ def test_mapping_raises_the_error_that_ended_its_watch():
     with Mock(answer).running() as place, Client(place, follow=False) as client:
         table = client.mapping("settings/")
         assert len(table) == 0
-        eventually(lambda: table._copy._is_ended, "the watch has failed permanently")
+        eventually(lambda: table._cache._is_ended, "the watch has failed permanently")
         with pytest.raises(NotAppliedError, match="unknown token"):
             len(table)
 
@@ -259,13 +259,13 @@ def test_watch_continues_after_a_malformed_event():
         return 200, f"data: {json.dumps(data)}\n\n".encode()
 
     with Mock(answer).running() as place, Client(place, follow=False) as client, client.watch() as watch:
-        assert watch._feed.next().result(PATIENCE).puts["colour"].value == b"red"
+        assert watch._stream.next().result(WAIT_TIMEOUT).puts["colour"].value == b"red"
 
 
 def test_call_that_races_with_close_does_not_hang(monkeypatch):
-    for call in (lambda client: client.watch()._feed.next(), lambda client: client.get("x")):
-        client = Client.over(RefusingTransport, ClientRuntime(), timeout=PATIENCE * 2)
-        core, check = client._core, client._core.check
+    for call in (lambda client: client.watch()._stream.next(), lambda client: client.get("x")):
+        client = Client.over(RefusingTransport, ClientRuntime(), timeout=WAIT_TIMEOUT * 2)
+        core, check = client._context, client._context.check_usable
 
         def check_and_close(core=core, check=check):
             check()
@@ -273,7 +273,7 @@ def test_call_that_races_with_close_does_not_hang(monkeypatch):
 
         monkeypatch.setattr(core, "check", check_and_close)
         try:
-            assert call(client).result(PATIENCE) is None
+            assert call(client).result(WAIT_TIMEOUT) is None
         except NotAppliedError as error:
             assert "closed" in str(error)
         core.join(0)
@@ -282,22 +282,22 @@ def test_call_that_races_with_close_does_not_hang(monkeypatch):
 def test_first_command_submitted_after_shutdown_is_rejected():
     """The calling thread is paused after it has checked that the client is open."""
     client = Client.over(RefusingTransport, ClientRuntime(), timeout=0.5)
-    core, outbox = client._core, client._core.conversation._outbox
+    core, outbox = client._context, client._context.session._outbox
     put = outbox.put
 
     def end_and_put(command):
-        core.finish()
+        core.close_and_wait()
         put(command)
 
     outbox.put = end_and_put
-    error = client.put("x", b"1").exception(PATIENCE)
+    error = client.put("x", b"1").exception(WAIT_TIMEOUT)
     assert isinstance(error, NotAppliedError) and "closed" in str(error)
 
 
 def test_callback_runs_if_its_future_completes_after_shutdown():
     """This happens when a stopping server no longer waits for its in-process clients."""
-    client, called = Client.over(RefusingTransport, ClientRuntime(), timeout=PATIENCE), []
-    future = client._core.promise("something")
+    client, called = Client.over(RefusingTransport, ClientRuntime(), timeout=WAIT_TIMEOUT), []
+    future = client._context.new_future("something")
     future.add_done_callback(called.append)
     client.leave(0)
     assert not called
@@ -307,19 +307,19 @@ def test_callback_runs_if_its_future_completes_after_shutdown():
 
 def test_client_closes_while_other_threads_are_using_it():
     client, switch = Client.over(RefusingTransport, ClientRuntime()), sys.getswitchinterval()
-    core, is_over, kept = client._core, threading.Event(), deque(maxlen=50)
+    core, is_over, kept = client._context, threading.Event(), deque(maxlen=50)
 
     def begin():
         while not is_over.is_set():
-            kept.append(core.promise("something"))
+            kept.append(core.new_future("something"))
             kept[-1].finish(None)
-            core.will_go_on(kept[-1])
+            core.register_operation(kept[-1])
 
     joined = in_thread(begin)
     sys.setswitchinterval(1e-6)
     try:
         for _ in range(100):
-            core.finish_chains()
+            core.wait_for_operations()
     finally:
         is_over.set()
         sys.setswitchinterval(switch)
@@ -328,15 +328,15 @@ def test_client_closes_while_other_threads_are_using_it():
 
 
 def test_close_does_not_wait_for_rejected_calls(monkeypatch):
-    monkeypatch.setattr("pyraft.client.reads._MOST_WAITING", 3)
-    client = Client.over(RefusingTransport, ClientRuntime(), timeout=10 * PATIENCE)
+    monkeypatch.setattr("pyraft.client.reads._MAX_PENDING", 3)
+    client = Client.over(RefusingTransport, ClientRuntime(), timeout=10 * WAIT_TIMEOUT)
     reads = [client.get("x") for _ in range(3)]
     gc.disable()
     try:
         for call in (client.list, lambda: client.update("x", lambda old: old)):
             with pytest.raises(NotAppliedError, match="already has 3 pending reads"):
                 call()
-        assert in_thread(client._core.finish_chains)() is None
+        assert in_thread(client._context.wait_for_operations)() is None
     finally:
         gc.enable()
     assert not any(read.done() for read in reads)
@@ -345,15 +345,15 @@ def test_close_does_not_wait_for_rejected_calls(monkeypatch):
 
 def test_pending_reads_fail_when_the_client_stops_waiting_for_them():
     """This happens when a server stops. The reads would otherwise be retried until the process exits."""
-    client = Client.over(RefusingTransport, ClientRuntime(), timeout=10 * PATIENCE)
+    client = Client.over(RefusingTransport, ClientRuntime(), timeout=10 * WAIT_TIMEOUT)
     reads = [client.get("x") for _ in range(3)]
-    tasks = [reader._task for reader in client._core._readers.values()]
+    tasks = [reader._task for reader in client._context._readers.values()]
 
     client.leave(0)
 
     for read in reads:
-        assert isinstance(read.exception(PATIENCE), ReadTimeoutError)
-    assert tasks and all(task.join(PATIENCE) for task in tasks)
+        assert isinstance(read.exception(WAIT_TIMEOUT), ReadTimeoutError)
+    assert tasks and all(task.join(WAIT_TIMEOUT) for task in tasks)
 
 
 def test_close_waits_only_one_timeout_for_blocked_update_functions():
@@ -374,10 +374,10 @@ def test_client_survives_failure_to_start_a_reader_thread(caplog):
     mock = Mock(lambda method, path, body: grant_response(9, 0) if body else opened(method, path, body))
     with mock.running() as place, Client(place, ttl=TTL, follow=False) as client:
         client.lock("x").acquire()
-        eventually(lambda: client._loans._line, "the request is in the wait queue")
-        client._core.read = fail_to_start
-        client.put("x", b"1").result(PATIENCE)
-        client.put("x", b"2").result(PATIENCE)
+        eventually(lambda: client._grants._waiting, "the request is in the wait queue")
+        client._context.read = fail_to_start
+        client.put("x", b"1").result(WAIT_TIMEOUT)
+        client.put("x", b"2").result(WAIT_TIMEOUT)
     assert "can't start new thread" in caplog.text
 
 
@@ -385,11 +385,11 @@ def test_acquire_times_out_if_the_notification_thread_cannot_start(monkeypatch):
     def fail_to_start(_):
         raise RuntimeError("can't start new thread")
 
-    monkeypatch.setattr("pyraft.client.recipes.grants.News.start", fail_to_start)
+    monkeypatch.setattr("pyraft.client.recipes.grants.GrantStream.start", fail_to_start)
     in_line = 200, pack([1, 9, [pack([0, [9, 0, b"", 0]])]])
     mock = Mock(lambda method, path, body: in_line if body else opened(method, path, body))
     with mock.running() as place, Client(place, follow=False) as client, pytest.raises(LockTimeoutError):
-        client.lock("x").acquire(timeout=0.1).result(PATIENCE)
+        client.lock("x").acquire(timeout=0.1).result(WAIT_TIMEOUT)
 
 
 def test_client_survives_failure_to_start_the_callback_thread(caplog):
@@ -397,16 +397,16 @@ def test_client_survives_failure_to_start_the_callback_thread(caplog):
         raise RuntimeError("can't start new thread")
 
     with Client.over(EmptyStoreTransport, ClientRuntime(), timeout=0.5) as client:
-        start, client._core.callbacks._start = client._core.callbacks._start, fail_to_start
+        start, client._context.callbacks._start = client._context.callbacks._start, fail_to_start
         called = []
         for call in (lambda: client.get("x"), lambda: client.put("x", b"")):
             futures = [call() for _ in range(2)]
             for future in futures:
                 future.add_done_callback(called.append)
             for future in (*futures, call()):
-                future.exception(PATIENCE)
-        client._core.callbacks._start = start
-        client._core.callbacks.put(dict)
+                future.exception(WAIT_TIMEOUT)
+        client._context.callbacks._start = start
+        client._context.callbacks.submit(dict)
         eventually(lambda: len(called) == 4, "the callbacks run")
     assert "can't start new thread" in caplog.text
 
@@ -415,9 +415,9 @@ def test_check_fails_while_another_thread_is_reporting_the_loss():
     """That thread can be paused between two statements for long enough that another client gets the lock."""
     mock = Mock(lambda method, path, body: grant_response(9, 9) if body else opened(method, path, body))
     with mock.running() as place, Client(place, ttl=TTL, follow=False) as client:
-        hold = client.lock("x").acquire().result(PATIENCE)
+        hold = client.lock("x").acquire().result(WAIT_TIMEOUT)
         hold.check()
-        assert client._loans.forget(hold._ticket), "the other thread has started reporting the loss"
+        assert client._grants.mark_gone(hold._ticket), "the other thread has started reporting the loss"
         with pytest.raises(LockLostError):
             hold.check()
         assert hold.is_lost
@@ -437,12 +437,12 @@ def test_all_locks_are_lost_with_their_session_even_if_a_callback_raises(caplog)
 
     mock = Mock(answer)
     with mock.running() as place, Client(place, ttl=TTL, follow=False) as client:
-        holds = [client.lock(name).acquire().result(PATIENCE) for name in ("x", "y")]
+        holds = [client.lock(name).acquire().result(WAIT_TIMEOUT) for name in ("x", "y")]
         for hold in holds:
             hold.when_lost(fail)
         with pytest.raises(SessionEndedError):
-            client.put("x", b"").result(PATIENCE)
-        client.put("x", b"").result(PATIENCE)
+            client.put("x", b"").result(WAIT_TIMEOUT)
+        client.put("x", b"").result(WAIT_TIMEOUT)
         for hold in holds:
             with pytest.raises(LockLostError):
                 hold.check()
@@ -454,23 +454,23 @@ def test_oversized_command_does_not_consume_a_sequence_number():
     mock = Mock(lambda method, path, body: grant_response(9, 9) if body else opened(method, path, body))
     with mock.running() as place, Client(place, follow=False) as client:
         with pytest.raises(CommandTooLargeError):
-            client.put("x", bytes(2 << 20)).result(PATIENCE)
-        client.put("x", b"1").result(PATIENCE)
+            client.put("x", bytes(2 << 20)).result(WAIT_TIMEOUT)
+        client.put("x", b"1").result(WAIT_TIMEOUT)
     (sent,) = commands_sent(mock)
     assert sent[:2] == [1, 1]
 
 
-class RefusingTransport(Wire):
+class RefusingTransport(HttpTransport):
     """A transport on which every connection is refused."""
 
     def __init__(self):
         self.timeouts = {}
 
-    def ask(self, place, question, seconds):
-        self.timeouts.setdefault(question.target.partition("?")[0], []).append(seconds)
+    def request(self, endpoint, request, seconds):
+        self.timeouts.setdefault(request.target.partition("?")[0], []).append(seconds)
         raise NotDeliveredError("connection refused")
 
-    def follow(self, place, question, silence):
+    def stream(self, endpoint, request, idle_timeout):
         raise NotDeliveredError("connection refused")
 
     def interrupt(self):
@@ -483,22 +483,22 @@ class RefusingTransport(Wire):
 class IgnoresCloseTransport(RefusingTransport):
     """A transport that responds to commands but fails requests to close the session."""
 
-    def ask(self, place, question, seconds):
-        if question.method == "DELETE":
-            super().ask(place, question, seconds)
+    def request(self, endpoint, request, seconds):
+        if request.method == "DELETE":
+            super().request(endpoint, request, seconds)
         answer = (
             [1, 17, 1 << 20]
-            if question.target.startswith("/v1/sessions?")
+            if request.target.startswith("/v1/sessions?")
             else [1, 5, [pack([0, [5, 5, b"", 1]])]]
         )
-        return Reply(200, {}, pack(answer))
+        return HttpResponse(200, {}, pack(answer))
 
 
 def test_close_waits_only_briefly_for_an_unresponsive_server():
     """The session expires on its own eventually, however long its TTL is."""
     wire = IgnoresCloseTransport()
     with Client.over(lambda: wire, ClientRuntime(), ttl=600.0) as client:
-        client.put("x", b"1").result(PATIENCE)
+        client.put("x", b"1").result(WAIT_TIMEOUT)
     assert max(wire.timeouts["/v1/sessions/17"]) < 2.0
     assert len(wire.timeouts["/v1/sessions/17"]) < 20  # the attempts back off
 
@@ -509,7 +509,7 @@ def test_refused_connections_do_not_increase_the_attempt_timeout():
     with Client.over(lambda: wire, ClientRuntime(), timeout=0.5) as client:
         for future in (client.put("x", b"1"), client.get("x")):
             with pytest.raises((NotAppliedError, TimeoutError)):
-                future.result(PATIENCE)
+                future.result(WAIT_TIMEOUT)
     for seconds in wire.timeouts.values():
         assert 4 < len(seconds) < 20  # the attempts back off
         assert {*seconds} == {seconds[0]}
@@ -518,24 +518,24 @@ def test_refused_connections_do_not_increase_the_attempt_timeout():
 class EmptyStoreTransport(RefusingTransport):
     """A transport that responds only to reads, and finds no keys."""
 
-    def ask(self, place, question, seconds):
-        if question.target.startswith("/v1/read"):
-            return Reply(200, {}, pack([1, 5, [pack([0, None])]]))
-        return super().ask(place, question, seconds)
+    def request(self, endpoint, request, seconds):
+        if request.target.startswith("/v1/read"):
+            return HttpResponse(200, {}, pack([1, 5, [pack([0, None])]]))
+        return super().request(endpoint, request, seconds)
 
 
 class SlowTransport(RefusingTransport):
     """A transport on which the first seven requests to each path time out."""
 
-    def ask(self, place, question, seconds):
-        path = question.target.partition("?")[0]
+    def request(self, endpoint, request, seconds):
+        path = request.target.partition("?")[0]
         asked = self.timeouts.setdefault(path, [])
         asked.append(seconds)
         if len(asked) < 8:
             raise TransportError("no response")
         if path == "/v1/sessions":
-            return Reply(200, {}, pack([1, 17, 1 << 20]))
-        return Reply(200, {}, pack([1, 5, [pack([0, None])]]))
+            return HttpResponse(200, {}, pack([1, 17, 1 << 20]))
+        return HttpResponse(200, {}, pack([1, 5, [pack([0, None])]]))
 
 
 def test_attempt_timeout_leaves_time_to_try_other_servers(monkeypatch):

@@ -20,7 +20,7 @@ from pyraft import (
     RaftError,
     SessionEndedError,
 )
-from pyraft.client.http.transport import Reply, TooLateError, Wire
+from pyraft.client.http.transport import HttpResponse, HttpTransport, RequestExpiredError
 from pyraft.errors import NotDeliveredError, ReadTimeoutError, TransportError
 from pyraft.server import Gateway
 from pyraft.store import Sessions, Store
@@ -28,7 +28,7 @@ from pyraft.store.codec import pack, unpack
 from pyraft.testing import Operation, SimCluster, check_linearizable
 from pyraft.testing import faults as f
 from pyraft.testing.sim.runtime import SimRuntime
-from pyraft.testing.sim.tasks import Group
+from pyraft.testing.sim.tasks import TaskGroup
 
 QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 STATUS = [
@@ -39,34 +39,34 @@ STATUS = [
 ]
 
 
-class SimTransport(Wire):
+class SimTransport(HttpTransport):
     """A transport that passes each request to a gateway, on a thread of that server's simulated process."""
 
     def __init__(self, cluster, gateways, cuts, runtime):
         self.cluster, self.gateways, self.cuts, self.runtime = cluster, gateways, cuts, runtime
         self.rng = runtime.random("wire")
 
-    def ask(self, place, question, seconds):
-        server = self.cluster.servers[place.host]
+    def request(self, endpoint, request, seconds):
+        server = self.cluster.servers[endpoint.host]
         if self.is_cut_off():
             self.runtime.signal().wait(seconds)
             raise TransportError("no response")
         if not server.is_serving:
             raise NotDeliveredError("connection refused")
-        if not question.may_go():
-            raise TooLateError
+        if not request.should_send():
+            raise RequestExpiredError
         over, found = self.runtime.signal(), []
 
         def work(pause=0.0):
             self.cluster.scheduler.sleep(pause)
-            found.append(answer(self.gateway(server), question))
+            found.append(answer(self.gateway(server), request))
             over.set()
 
         spawn = partial(self.cluster.scheduler.spawn, f"user-{server.id}", group=server.group)
         roll = self.rng.random()
         if roll > 0.05:  # otherwise the request is lost
             spawn(run=work)
-        if roll > 0.9 and question.method == "POST":  # the request is duplicated
+        if roll > 0.9 and request.method == "POST":  # the request is duplicated
             spawn(run=partial(work, self.rng.random() * 3))
         if roll > 0.95:  # the response is lost
             over = self.runtime.signal()
@@ -84,11 +84,11 @@ class SimTransport(Wire):
             self.gateways[key] = Gateway(server.raft, server.fsm, runtime=server.raft._runtime)
         return self.gateways[key]
 
-    def follow(self, place, question, silence):
-        session = int(question.target.split("/")[3])
+    def stream(self, endpoint, request, idle_timeout):
+        session = int(request.target.split("/")[3])
         while True:
             self.runtime.signal().wait(0.2)
-            server = self.cluster.servers[place.host]
+            server = self.cluster.servers[endpoint.host]
             if self.is_cut_off() or not server.is_serving or self.rng.random() < 0.02:
                 raise TransportError("connection reset")
             loans = [loan._asdict() | {"item": ""} for loan in server.fsm.fsm.loans(session)]
@@ -109,22 +109,22 @@ def answer(gateway, question):
         match question.method, path:
             case "POST", ["sessions"]:
                 opened = gateway.open_session(ttl, 1.0).result(2)
-                return Reply(200, {}, pack([1, opened.id, opened.most_command_bytes]))
+                return HttpResponse(200, {}, pack([1, opened.id, opened.most_command_bytes]))
             case "POST", ["sessions", id]:
                 found = gateway.do_packed(int(id), question.body, 1.0).result(2)
             case "DELETE", ["sessions", id]:
                 gateway.end_session(int(id), 1.0, ttl).result(2)
-                return Reply(204, {}, b"")
+                return HttpResponse(204, {}, b"")
             case "POST", ["read"]:
                 _, max_age, seen, reads = unpack(question.body)
                 gateway.refresh(max_age, 1.0, seen).result(2)
                 found = gateway.answer_reads(reads)
             case _:
-                return Reply(404, {}, b"{}")
-        return Reply(200, {}, pack([1, found.index, found.answers]))
+                return HttpResponse(404, {}, b"{}")
+        return HttpResponse(200, {}, pack([1, found.index, found.answers]))
     except (RaftError, TimeoutError) as error:
         status = next((status for kind, status in STATUS if isinstance(error, kind)), 504)
-        return Reply(status, {}, b"{}")
+        return HttpResponse(status, {}, b"{}")
 
 
 @pytest.fixture(params=[0, pytest.param(1, marks=pytest.mark.slow)])
@@ -298,7 +298,7 @@ def test_paused_holder_finds_its_lock_lost_when_it_resumes(what):
             except LockLostError:
                 held.append("lost")
 
-        sleeper = Group("sleeper")
+        sleeper = TaskGroup("sleeper")
         cluster.scheduler.spawn("sleeper", partial(take, sleeper), sleeper)
         cluster.run_until(lambda: held)
         cluster.scheduler.hold("asleep", lambda task: task.group is sleeper)

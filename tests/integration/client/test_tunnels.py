@@ -7,8 +7,8 @@ import threading
 import pytest
 
 from pyraft import Client
-from tests.support.clusters import PATIENCE, eventually
-from tests.support.http_clusters import ask, running
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import running, send_http
 
 
 @pytest.fixture
@@ -21,7 +21,9 @@ def clusters(tmp_path, monkeypatch):
         (leader,) = [one for one in production if one.raft.status().id == one.raft.leader_id]
         (follower,) = [one for one in production if one is not leader]
         about = leader._app.gateway._about
-        monkeypatch.setattr(leader._app.gateway, "_about", lambda: {**about(), "clients": staging.clients})
+        monkeypatch.setattr(
+            leader._app.gateway, "_derived_problems", lambda: {**about(), "clients": staging.clients}
+        )
         eventually(
             lambda: follower._app.gateway.leader_clients() == staging.clients,
             "the follower directs clients to staging",
@@ -31,13 +33,13 @@ def clusters(tmp_path, monkeypatch):
 
 def test_commands_and_reads_stay_in_the_configured_cluster(clusters):
     follower, staging = clusters
-    assert ask(staging, "PUT", "/v1/keys/count", b"1000").status == 204
+    assert send_http(staging, "PUT", "/v1/keys/count", b"1000").status == 204
     with Client(follower.clients) as client:
         assert client.add("count").result() == 1
         has_refreshed = threading.Event()
-        client._core._scout.put(has_refreshed.set)
-        assert has_refreshed.wait(PATIENCE)
+        client._context._discovery_worker.submit(has_refreshed.set)
+        assert has_refreshed.wait(WAIT_TIMEOUT)
         for number in range(2, 9):
             assert client.add("count").result() == number
             assert client.get("count").result().value == b"%d" % number
-    assert ask(staging, "GET", "/v1/keys/count").body == b"1000"
+    assert send_http(staging, "GET", "/v1/keys/count").body == b"1000"

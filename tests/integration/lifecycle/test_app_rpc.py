@@ -15,15 +15,15 @@ from pyraft import (
     UnsupportedProtocolError,
     WouldDeadlockError,
 )
-from pyraft.core.app_rpc import MAX_QUESTION_BYTES
+from pyraft.core.app_rpc import MAX_APP_RPC_BYTES
 from pyraft.transport import InmemTransport
-from tests.support.clusters import PATIENCE, Cluster, config, eventually, leaves_no_thread
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, assert_no_thread_leak, config, eventually
 
 
 @pytest.fixture(params=["memory", "grpc", "tcp"])
 def cluster(request):
     over = {"over_grpc": request.param == "grpc", "over_tcp": request.param == "tcp"}
-    with leaves_no_thread(), Cluster(("n1", "n2"), settings=config(1.0), **over) as cluster:
+    with assert_no_thread_leak(), Cluster(("n1", "n2"), settings=config(1.0), **over) as cluster:
         cluster.start()
         cluster.leader()
         yield cluster
@@ -37,8 +37,8 @@ def pair(cluster):
     return follower.raft, leader.raft, leader.id
 
 
-def ask(raft, id, request=b"?", timeout=PATIENCE):
-    return raft.ask(id, request, timeout).result(PATIENCE)
+def ask(raft, id, request=b"?", timeout=WAIT_TIMEOUT):
+    return raft.ask(id, request, timeout).result(WAIT_TIMEOUT)
 
 
 def test_request_and_response_bytes_round_trip(cluster):
@@ -52,10 +52,10 @@ def test_request_and_response_bytes_round_trip(cluster):
 
 def test_handler_may_return_future_or_wait_for_its_own_server(cluster):
     follower, leader, id = pair(cluster)
-    leader.answer_with(lambda request: str(leader.apply(request).result(PATIENCE)).encode())
+    leader.answer_with(lambda request: str(leader.apply(request).result(WAIT_TIMEOUT)).encode())
     assert ask(follower, id, b"one") == b"1"
-    later = [leader.ask(id, b"", PATIENCE)]  # any future that resolves to bytes works
-    later[0].result(PATIENCE)
+    later = [leader.ask(id, b"", WAIT_TIMEOUT)]  # any future that resolves to bytes works
+    later[0].result(WAIT_TIMEOUT)
     leader.answer_with(lambda request: later[0])
     assert ask(follower, id) == b""
 
@@ -74,7 +74,7 @@ def test_failed_request_reports_reason(cluster):
     leader.answer_with(lambda request: "text")
     with pytest.raises(TransportError, match="must return bytes, got str"):
         ask(follower, id)
-    leader.answer_with(lambda request: bytes(MAX_QUESTION_BYTES + 1))
+    leader.answer_with(lambda request: bytes(MAX_APP_RPC_BYTES + 1))
     with pytest.raises(TransportError, match="the limit is 16777216"):
         ask(follower, id)
     leader.answer_with(None)
@@ -88,22 +88,22 @@ def test_request_times_out_and_in_flight_requests_are_limited(cluster):
 
     def blocking_handler(request):
         inside.release()
-        gate.wait(PATIENCE)
+        gate.wait(WAIT_TIMEOUT)
         return request
 
     leader.answer_with(blocking_handler)
     with pytest.raises(TransportError, match="no response") as late:
         ask(follower, id, timeout=0.05)
     assert not isinstance(late.value, NotDeliveredError)
-    assert inside.acquire(timeout=PATIENCE)
-    waiting = [follower.ask(id, b"%d" % number, PATIENCE) for number in range(32)]
+    assert inside.acquire(timeout=WAIT_TIMEOUT)
+    waiting = [follower.ask(id, b"%d" % number, WAIT_TIMEOUT) for number in range(32)]
     try:
         with pytest.raises(NotDeliveredError, match="32 application requests"):
             ask(follower, id)
-        leader.verify_leader().result(PATIENCE)  # Raft's own RPCs are not subject to the limit
+        leader.verify_leader().result(WAIT_TIMEOUT)  # Raft's own RPCs are not subject to the limit
     finally:
         gate.set()
-    answers = [future.exception(PATIENCE) or future.result() for future in waiting]
+    answers = [future.exception(WAIT_TIMEOUT) or future.result() for future in waiting]
     rejected = [answer for answer in answers if isinstance(answer, NotDeliveredError)]
     assert len(rejected) <= 1  # the timed-out request may still hold a slot
     assert {a for a in answers if isinstance(a, bytes)} <= {b"%d" % number for number in range(32)}
@@ -116,18 +116,18 @@ def test_shutdown_fails_pending_requests_and_later_ones_are_not_delivered(cluste
 
     def blocking_handler(request):
         inside.set()
-        gate.wait(PATIENCE)
+        gate.wait(WAIT_TIMEOUT)
         return request
 
     leader.answer_with(blocking_handler)
-    waiting = follower.ask(id, b"?", PATIENCE)
-    assert inside.wait(PATIENCE)
+    waiting = follower.ask(id, b"?", WAIT_TIMEOUT)
+    assert inside.wait(WAIT_TIMEOUT)
     stopped = leader.shutdown()
-    error = waiting.exception(PATIENCE)
+    error = waiting.exception(WAIT_TIMEOUT)
     assert isinstance(error, TransportError)
     assert not isinstance(error, NotDeliveredError)
     gate.set()
-    stopped.result(PATIENCE)
+    stopped.result(WAIT_TIMEOUT)
     with pytest.raises(NotDeliveredError):
         ask(follower, id)
     with pytest.raises(RaftShutdownError):
@@ -151,19 +151,19 @@ def test_blocked_handler_delays_shutdown_only_until_timeout():
 
     def blocking_handler(request):
         inside.set()
-        gate.wait(PATIENCE)
+        gate.wait(WAIT_TIMEOUT)
         return request
 
     with Cluster(("n1",)) as cluster:
         raft = cluster.start("n1").members["n1"].raft
         raft.answer_with(blocking_handler)
         cluster.leader()
-        waiting = raft.ask("n1", b"?", PATIENCE)
-        assert inside.wait(PATIENCE)
+        waiting = raft.ask("n1", b"?", WAIT_TIMEOUT)
+        assert inside.wait(WAIT_TIMEOUT)
         stopped = raft.shutdown(timeout=0.2)
         with pytest.raises(TimeoutError, match="request handler is still running"):
-            stopped.result(PATIENCE)
-        assert isinstance(waiting.exception(PATIENCE), TransportError)
+            stopped.result(WAIT_TIMEOUT)
+        assert isinstance(waiting.exception(WAIT_TIMEOUT), TransportError)
         gate.set()
 
 
@@ -184,7 +184,7 @@ def test_invalid_request_arguments_are_rejected_immediately():
         with pytest.raises(TypeError, match="must be bytes, got str"):
             raft.ask("n1", "text")
         with pytest.raises(CommandTooLargeError, match="smaller requests"):
-            raft.ask("n1", bytes(MAX_QUESTION_BYTES + 1))
+            raft.ask("n1", bytes(MAX_APP_RPC_BYTES + 1))
         for timeout in (None, "soon", float("nan")):
             with pytest.raises(ConfigError, match="timeout"):
                 raft.ask("n1", b"?", timeout)
@@ -205,5 +205,5 @@ def test_go_server_over_grpc_does_not_support_app_requests():
     with Cluster(("n1",), over_grpc=True) as cluster:
         raft = cluster.start().leader().raft
         with pytest.raises(UnsupportedProtocolError, match="does not support this RPC"):
-            raft.ask("n2", b"?", PATIENCE, address=address).result(PATIENCE)
-    go.stop(None).wait(PATIENCE)
+            raft.ask("n2", b"?", WAIT_TIMEOUT, address=address).result(WAIT_TIMEOUT)
+    go.stop(None).wait(WAIT_TIMEOUT)

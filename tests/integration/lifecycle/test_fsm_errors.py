@@ -6,7 +6,14 @@ import os
 import pytest
 
 from pyraft import BatchingFSM, ConfigurationStore, FSMFailedError, NodeFailedError, RaftShutdownError
-from tests.support.clusters import PATIENCE, Cluster, Recorder, alone, eventually, leaves_no_thread
+from tests.support.clusters import (
+    WAIT_TIMEOUT,
+    Cluster,
+    Recorder,
+    assert_no_thread_leak,
+    eventually,
+    start_single_server,
+)
 
 
 class RejectingFSM(Recorder):
@@ -23,7 +30,7 @@ def test_fsm_exception_is_command_result_and_all_servers_continue():
         leader = cluster.start().leader()
         futures = [leader.raft.apply(command) for command in (b"1", b"bad 2", b"3", b"bad 4", b"5")]
 
-        assert [future.exception(timeout=PATIENCE) is None for future in futures] == [True, False] * 2 + [
+        assert [future.exception(timeout=WAIT_TIMEOUT) is None for future in futures] == [True, False] * 2 + [
             True
         ]
         assert [futures[n].result(timeout=0) for n in (0, 2, 4)] == [1, 2, 3]
@@ -60,7 +67,7 @@ FATAL = [
 @pytest.mark.parametrize("failure", FATAL, ids=repr)
 @pytest.mark.parametrize("where", ["leader", "follower"])
 def test_server_local_fsm_failure_stops_only_that_server(where, failure):
-    with leaves_no_thread(), Cluster(fsm=LocallyFailingFSM) as cluster:
+    with assert_no_thread_leak(), Cluster(fsm=LocallyFailingFSM) as cluster:
         leader = cluster.start().leader()
         cluster.write(3)
         victim = leader if where == "leader" else cluster.followers(of=leader)[0]
@@ -68,7 +75,7 @@ def test_server_local_fsm_failure_stops_only_that_server(where, failure):
 
         future = leader.raft.apply(b"fatal")
         behind = leader.raft.apply(b"behind")
-        assert victim.raft.wait_stopped(timeout=PATIENCE)
+        assert victim.raft.wait_stopped(timeout=WAIT_TIMEOUT)
 
         stopped = victim.raft.failure
         assert type(stopped) is FSMFailedError
@@ -79,12 +86,12 @@ def test_server_local_fsm_failure_stops_only_that_server(where, failure):
         assert b"fatal" not in victim.fsm.applied, "the next entry must not be applied"
         assert b"behind" not in victim.fsm.applied
         if where == "leader":
-            assert future.exception(timeout=PATIENCE) is stopped
+            assert future.exception(timeout=WAIT_TIMEOUT) is stopped
             # The outcome of this command is unknown; it may or may not be committed.
-            assert behind.exception(timeout=PATIENCE) is not None
+            assert behind.exception(timeout=WAIT_TIMEOUT) is not None
         else:
-            future.result(timeout=PATIENCE)
-        victim.raft.shutdown().result(timeout=PATIENCE)
+            future.result(timeout=WAIT_TIMEOUT)
+        victim.raft.shutdown().result(timeout=WAIT_TIMEOUT)
         cluster.write(3, among=[id for id in cluster.members if id != victim.id])
 
         # After a restart with a new FSM that does not fail, the server applies the entry again.
@@ -101,17 +108,17 @@ def test_is_fatal_decides_whether_server_stops(fatal):
 
     fsm = Deciding()
     fsm.failure = ValueError("mine") if fatal else OSError(errno.EIO, "mine")
-    raft = alone(fsm)
-    error = raft.apply(b"fatal").exception(timeout=PATIENCE)
+    raft = start_single_server(fsm)
+    error = raft.apply(b"fatal").exception(timeout=WAIT_TIMEOUT)
 
     if fatal:
         assert type(error) is FSMFailedError
         assert error.__cause__ is fsm.failure
-        assert raft.wait_stopped(timeout=PATIENCE)
+        assert raft.wait_stopped(timeout=WAIT_TIMEOUT)
     else:
         assert error is fsm.failure
-        assert raft.apply(b"next").result(timeout=PATIENCE) == 1
-    raft.shutdown().result(timeout=PATIENCE)
+        assert raft.apply(b"next").result(timeout=WAIT_TIMEOUT) == 1
+    raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
 
 def test_exception_in_is_fatal_stops_server():
@@ -121,11 +128,11 @@ def test_exception_in_is_fatal_stops_server():
 
     fsm = BrokenIsFatal()
     fsm.failure = ValueError("mine")
-    raft = alone(fsm)
-    error = raft.apply(b"fatal").exception(timeout=PATIENCE)
+    raft = start_single_server(fsm)
+    error = raft.apply(b"fatal").exception(timeout=WAIT_TIMEOUT)
     assert type(error) is FSMFailedError
     assert "is_fatal itself" in str(error)
-    assert raft.wait_stopped(timeout=PATIENCE)
+    assert raft.wait_stopped(timeout=WAIT_TIMEOUT)
     assert raft.failure is error
 
 
@@ -148,16 +155,16 @@ class Batching(BatchingFSM):
 
 def test_batch_results_may_contain_exceptions():
     fsm = Batching(lambda logs: [LookupError(log.data) if log.data == b"bad" else log.data for log in logs])
-    raft = alone(fsm)
+    raft = start_single_server(fsm)
     futures = [raft.apply(command) for command in (b"1", b"bad", b"3")]
-    assert [type(future.exception(timeout=PATIENCE)) for future in futures] == [
+    assert [type(future.exception(timeout=WAIT_TIMEOUT)) for future in futures] == [
         type(None),
         LookupError,
         type(None),
     ]
     assert futures[2].result(timeout=0) == b"3"
     assert raft.failure is None
-    raft.shutdown().result(timeout=PATIENCE)
+    raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
 
 def _raise(error):
@@ -176,16 +183,16 @@ BAD_BATCHES = {
 @pytest.mark.parametrize("kind", BAD_BATCHES)
 def test_invalid_batch_result_stops_server(kind):
     batch, words = BAD_BATCHES[kind]
-    raft = alone(Batching(batch))
+    raft = start_single_server(Batching(batch))
     future = raft.apply(b"x")
-    error = future.exception(timeout=PATIENCE)
+    error = future.exception(timeout=WAIT_TIMEOUT)
 
     assert type(error) is FSMFailedError
     for word in ("apply_batch", *words):
         assert word in str(error)
-    assert raft.wait_stopped(timeout=PATIENCE)
+    assert raft.wait_stopped(timeout=WAIT_TIMEOUT)
     assert raft.failure is error
-    raft.shutdown().result(timeout=PATIENCE)
+    raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
 
 def test_exception_in_store_configuration_stops_server():
@@ -195,7 +202,7 @@ def test_exception_in_store_configuration_stops_server():
 
     with Cluster(["n1"], fsm=Failing) as cluster:
         raft = cluster.start().members["n1"].raft
-        assert raft.wait_stopped(timeout=PATIENCE)
+        assert raft.wait_stopped(timeout=WAIT_TIMEOUT)
         assert type(raft.failure) is FSMFailedError
         assert "FSM.store_configuration failed at entry 1" in str(raft.failure)
         error = raft.apply(b"x").exception(timeout=0)

@@ -10,7 +10,7 @@ import pytest
 
 from pyraft import FSM, Raft, Sessions
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.support.clusters import ALONE, PATIENCE, config
+from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, config
 
 
 class Counter(FSM):
@@ -47,15 +47,20 @@ def start(tmp_path):
         transport = InmemTransport(InmemNetwork(), f"{id}:1")
         members = {id: f"{id}:1"}
         return Raft.open(
-            tmp_path / id, id=id, fsm=fsm, transport=transport, bootstrap=members, config=config(ALONE)
+            tmp_path / id,
+            id=id,
+            fsm=fsm,
+            transport=transport,
+            bootstrap=members,
+            config=config(SINGLE_SERVER_TIMEOUT),
         )
 
     return start
 
 
 def add_five(raft):
-    raft.wait_for_leader(PATIENCE)
-    return raft.apply(b"5").result(PATIENCE)
+    raft.wait_for_leader(WAIT_TIMEOUT)
+    return raft.apply(b"5").result(WAIT_TIMEOUT)
 
 
 @pytest.fixture
@@ -102,7 +107,7 @@ def test_used_fsm_is_accepted_if_snapshot_replaces_its_state(start, warned):
     old = Counter()
     with start(old) as raft:
         add_five(raft)
-        raft.snapshot().result(PATIENCE)
+        raft.snapshot().result(WAIT_TIMEOUT)
         add_five(raft)
     with start(old) as raft:
         assert add_five(raft) == 15
@@ -111,10 +116,10 @@ def test_used_fsm_is_accepted_if_snapshot_replaces_its_state(start, warned):
 
 def test_fsm_that_applied_no_commands_can_be_reused(start, warned):
     fsm = Counter()
-    start(fsm).shutdown().result(PATIENCE)
+    start(fsm).shutdown().result(WAIT_TIMEOUT)
     with start(fsm) as raft:
-        raft.wait_for_leader(PATIENCE)
-        raft.barrier().result(PATIENCE)
+        raft.wait_for_leader(WAIT_TIMEOUT)
+        raft.barrier().result(WAIT_TIMEOUT)
     with start(fsm) as raft:
         assert add_five(raft) == 5
     assert warned() == []

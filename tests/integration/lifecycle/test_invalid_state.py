@@ -37,7 +37,16 @@ from pyraft.logstore import InmemStore
 from pyraft.messages import RequestVoteRequest, RpcHeader
 from pyraft.snapshots import DiscardSnapshotStore, InmemSnapshotStore, SnapshotMeta
 from pyraft.transport import GrpcTransport, InmemNetwork, InmemTransport, TcpTransport
-from tests.support.clusters import ALONE, PATIENCE, Cluster, Gated, Recorder, alone, config, eventually
+from tests.support.clusters import (
+    SINGLE_SERVER_TIMEOUT,
+    WAIT_TIMEOUT,
+    Cluster,
+    GatedRecorder,
+    Recorder,
+    config,
+    eventually,
+    start_single_server,
+)
 
 IMMEDIATE = 2.0
 """Upper bound, in seconds, for a call that must not block. It allows for a busy machine."""
@@ -46,7 +55,7 @@ IMMEDIATE = 2.0
 def not_started(id="n1", transport=None, **changes):
     store = InmemStore()
     transport = transport or InmemTransport(InmemNetwork(), "n1.test:1")
-    settings = dataclasses.replace(config(ALONE, **changes), local_id=id)
+    settings = dataclasses.replace(config(SINGLE_SERVER_TIMEOUT, **changes), local_id=id)
     return Raft(settings, Recorder(), store, store, DiscardSnapshotStore(), transport)
 
 
@@ -55,8 +64,8 @@ CALLS = {
     "apply_log": lambda raft: raft.apply_log(Log(data=b"x")),
     "barrier": lambda raft: raft.barrier(),
     "bootstrap_cluster": lambda raft: raft.bootstrap_cluster(Configuration((Server("n1", "n1.test:1"),))),
-    "wait_for_leader": lambda raft: raft.wait_for_leader(timeout=PATIENCE),
-    "wait_applied": lambda raft: raft.wait_applied(10, timeout=PATIENCE),
+    "wait_for_leader": lambda raft: raft.wait_for_leader(timeout=WAIT_TIMEOUT),
+    "wait_applied": lambda raft: raft.wait_applied(10, timeout=WAIT_TIMEOUT),
 }
 PROPERTIES = [
     "state",
@@ -77,7 +86,7 @@ def outcome(call, raft):
         future = call(raft)
     except RaftError as error:
         return error
-    return future.exception(timeout=PATIENCE)
+    return future.exception(timeout=WAIT_TIMEOUT)
 
 
 # -- before start, after shutdown --------------------------------------------------------------
@@ -93,13 +102,13 @@ def test_every_call_before_start_raises_not_started(name):
     assert isinstance(raised.value, NotAppliedError)
     assert "n1" in str(raised.value)
     assert "call start()" in str(raised.value)
-    raft.shutdown().result(timeout=PATIENCE)
+    raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize("name", CALLS)
 def test_every_call_after_shutdown_fails_immediately(name):
-    raft = alone()
-    raft.shutdown().result(timeout=PATIENCE)
+    raft = start_single_server()
+    raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
     started = time.monotonic()
     error = outcome(CALLS[name], raft)
@@ -122,16 +131,16 @@ def test_properties_and_stats_are_readable_in_every_state():
         if when == "before start":
             raft.start()
         elif when == "running":
-            raft.shutdown().result(timeout=PATIENCE)
+            raft.shutdown().result(timeout=WAIT_TIMEOUT)
     assert raft.state is RaftState.SHUTDOWN
     assert raft.wait_stopped(timeout=0)
 
 
 def test_second_start_is_harmless_and_start_after_shutdown_is_rejected():
-    raft = alone()
+    raft = start_single_server()
     raft.start()
-    assert raft.apply(b"x").result(timeout=PATIENCE) == 1
-    raft.shutdown().result(timeout=PATIENCE)
+    assert raft.apply(b"x").result(timeout=WAIT_TIMEOUT) == 1
+    raft.shutdown().result(timeout=WAIT_TIMEOUT)
     with pytest.raises(RaftShutdownError):
         raft.start()
 
@@ -159,8 +168,8 @@ def test_transport_in_use_is_rejected_and_first_server_continues(make, tmp_path)
         Raft.open(str(tmp_path), id="n2", fsm=Recorder(), transport=transport)
 
     vote = RequestVoteRequest(RpcHeader("n3", "n3.test:1"), 1, 0, 0)
-    assert transport.call(Server("n1", address), vote, PATIENCE).header.id == "n1"
-    first.shutdown().result(timeout=PATIENCE)
+    assert transport.call(Server("n1", address), vote, WAIT_TIMEOUT).header.id == "n1"
+    first.shutdown().result(timeout=WAIT_TIMEOUT)
     assert transport.in_use_by is None
 
 
@@ -168,10 +177,10 @@ def test_transport_in_use_is_rejected_and_first_server_continues(make, tmp_path)
 
 
 def test_timed_out_wait_does_not_cancel_command():
-    fsm = Gated()
-    raft = alone(fsm)
+    fsm = GatedRecorder()
+    raft = start_single_server(fsm)
     future = raft.apply(b"slow")
-    fsm.inside.wait(PATIENCE)
+    fsm.inside.wait(WAIT_TIMEOUT)
 
     for wait in (future.result, future.exception):
         with pytest.raises(TimeoutError, match=r"not done after 0.01 s; the operation is still in progress"):
@@ -182,10 +191,10 @@ def test_timed_out_wait_does_not_cancel_command():
         raft.wait_applied(3, timeout=0.01)
 
     fsm.gate.set()
-    assert future.result(timeout=PATIENCE) == 1
+    assert future.result(timeout=WAIT_TIMEOUT) == 1
     assert fsm.applied == [b"slow"]
-    raft.wait_applied(future.index, timeout=PATIENCE)
-    raft.shutdown().result(timeout=PATIENCE)
+    raft.wait_applied(future.index, timeout=WAIT_TIMEOUT)
+    raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
 
 def test_wait_for_leader_timeout_names_required_voters():
@@ -201,7 +210,7 @@ def test_wait_for_leader_timeout_names_required_voters():
             assert words in str(raised.value)
 
         cluster.start()
-        cluster.members["n1"].raft.wait_for_leader(timeout=PATIENCE)
+        cluster.members["n1"].raft.wait_for_leader(timeout=WAIT_TIMEOUT)
 
 
 # -- very large and invalid timeouts --
@@ -228,13 +237,15 @@ TIMED_CALLS = {
     "timeout", [math.inf, sys.maxsize, 1e10, 10**400], ids=["inf", "maxsize", "1e10", "10**400"]
 )
 def test_huge_timeout_behaves_like_no_timeout(timeout):
-    with Cluster(["n1"], settings=config(ALONE), make_snapshots=InmemSnapshotStore) as cluster:
+    with Cluster(
+        ["n1"], settings=config(SINGLE_SERVER_TIMEOUT), make_snapshots=InmemSnapshotStore
+    ) as cluster:
         raft = cluster.start().leader().raft
 
         for name, call in TIMED_CALLS.items():
             answer = call(raft, timeout)
             if isinstance(answer, RaftFuture):
-                assert answer.exception(timeout=PATIENCE) is None, name
+                assert answer.exception(timeout=WAIT_TIMEOUT) is None, name
 
         assert raft.wait_stopped(timeout)
         assert raft.failure is None
@@ -242,7 +253,7 @@ def test_huge_timeout_behaves_like_no_timeout(timeout):
 
 @pytest.mark.parametrize("timeout", [math.nan, "5", True], ids=repr)
 def test_non_numeric_timeout_is_rejected_on_calling_thread(timeout):
-    raft = alone()
+    raft = start_single_server()
 
     for call in TIMED_CALLS.values():
         with pytest.raises(
@@ -250,8 +261,8 @@ def test_non_numeric_timeout_is_rejected_on_calling_thread(timeout):
         ):
             call(raft, timeout)
 
-    assert raft.apply(b"it goes on").result(timeout=PATIENCE) == 1
-    raft.shutdown().result(timeout=PATIENCE)
+    assert raft.apply(b"it goes on").result(timeout=WAIT_TIMEOUT) == 1
+    raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
 
 # -- full proposal queue --
@@ -264,19 +275,19 @@ class FullQueue:
     """
 
     def __init__(self):
-        self.fsm = Gated()
-        self.raft = alone(self.fsm, max_uncommitted_entries=1, max_proposals=2)
-        self.futures = [self.raft.apply(b"in the fsm", timeout=PATIENCE)]
-        self.fsm.inside.wait(PATIENCE)
+        self.fsm = GatedRecorder()
+        self.raft = start_single_server(self.fsm, max_uncommitted_entries=1, max_proposals=2)
+        self.futures = [self.raft.apply(b"in the fsm", timeout=WAIT_TIMEOUT)]
+        self.fsm.inside.wait(WAIT_TIMEOUT)
         eventually(lambda: not self.raft.metrics()["proposals_waiting"], "the command left the queue")
-        self.futures += [self.raft.apply(b"waits %d" % n, timeout=PATIENCE) for n in range(2)]
+        self.futures += [self.raft.apply(b"waits %d" % n, timeout=WAIT_TIMEOUT) for n in range(2)]
 
     def finish(self, *applied):
         self.fsm.gate.set()
-        concurrent.futures.wait(self.futures, timeout=PATIENCE)
+        concurrent.futures.wait(self.futures, timeout=WAIT_TIMEOUT)
         assert [future.exception(timeout=0) for future in self.futures] == [None] * 3
         assert self.fsm.applied == [b"in the fsm", b"waits 0", b"waits 1", *applied]
-        self.raft.shutdown().result(timeout=PATIENCE)
+        self.raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
 
 def test_apply_on_full_queue_waits_until_its_timeout():
@@ -299,7 +310,7 @@ def test_blocked_apply_proceeds_once_queue_has_capacity():
 
     stuck.fsm.gate.set()
 
-    assert got.result(timeout=PATIENCE).result(timeout=PATIENCE) == 4
+    assert got.result(timeout=WAIT_TIMEOUT).result(timeout=WAIT_TIMEOUT) == 4
     stuck.finish(b"patient")
 
 
@@ -310,11 +321,11 @@ def test_blocked_apply_fails_on_shutdown():
 
     stopped = stuck.raft.shutdown()
 
-    error = got.result(timeout=PATIENCE).exception(timeout=PATIENCE)
+    error = got.result(timeout=WAIT_TIMEOUT).exception(timeout=WAIT_TIMEOUT)
     assert type(error) is RaftShutdownError
     assert error.outcome_unknown is False
     stuck.fsm.gate.set()
-    stopped.result(timeout=PATIENCE)
+    stopped.result(timeout=WAIT_TIMEOUT)
 
 
 def test_apply_from_callback_on_full_queue_fails_immediately():
@@ -343,14 +354,14 @@ def test_apply_from_callback_on_full_queue_fails_immediately():
 
 def test_callback_may_apply_while_queue_has_capacity():
     fsm = Recorder()
-    raft = alone(fsm)
+    raft = start_single_server(fsm)
     chained = []
     raft.apply(b"first").add_done_callback(lambda done: chained.append(raft.apply(b"second")))
 
     eventually(lambda: chained, "the callback ran")
-    assert chained[0].result(timeout=PATIENCE) == 2
+    assert chained[0].result(timeout=WAIT_TIMEOUT) == 2
     assert fsm.applied == [b"first", b"second"]
-    raft.shutdown().result(timeout=PATIENCE)
+    raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
 
 def test_apply_on_asyncio_loop_with_full_queue_fails_immediately():
@@ -378,7 +389,7 @@ def test_awaiting_apply_returns_fsm_result_or_raises_its_exception():
                 raise KeyError("bad")
             return super().apply(log)
 
-    raft = alone(RejectingFSM())
+    raft = start_single_server(RejectingFSM())
 
     async def client():
         assert await raft.apply(b"one") == 1
@@ -390,7 +401,7 @@ def test_awaiting_apply_returns_fsm_result_or_raises_its_exception():
         assert await done == 2  # a future can be awaited again
 
     asyncio.run(client())
-    raft.shutdown().result(timeout=PATIENCE)
+    raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
 
 async def _await(future):
@@ -398,8 +409,8 @@ async def _await(future):
 
 
 def test_canceled_await_does_not_cancel_command():
-    fsm = Gated()
-    raft = alone(fsm)
+    fsm = GatedRecorder()
+    raft = start_single_server(fsm)
 
     async def client():
         future = raft.apply(b"slow")
@@ -410,12 +421,12 @@ def test_canceled_await_does_not_cancel_command():
         assert await future == 1
 
     asyncio.run(client())
-    raft.shutdown().result(timeout=PATIENCE)
+    raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
 
 def test_blocking_calls_on_asyncio_loop_are_rejected_and_await_works():
-    fsm = Gated()
-    raft = alone(fsm)
+    fsm = GatedRecorder()
+    raft = start_single_server(fsm)
 
     async def client():
         future = raft.apply(b"slow")
@@ -431,8 +442,8 @@ def test_blocking_calls_on_asyncio_loop_are_rejected_and_await_works():
 
 
 def test_closed_event_loop_does_not_affect_server():
-    fsm = Gated()
-    raft = alone(fsm)
+    fsm = GatedRecorder()
+    raft = start_single_server(fsm)
     future = raft.apply(b"slow")
 
     async def client():
@@ -442,9 +453,9 @@ def test_closed_event_loop_does_not_affect_server():
 
     asyncio.run(client())
     fsm.gate.set()
-    assert future.result(timeout=PATIENCE) == 1
-    assert raft.apply(b"next").result(timeout=PATIENCE) == 2
-    raft.shutdown().result(timeout=PATIENCE)
+    assert future.result(timeout=WAIT_TIMEOUT) == 1
+    assert raft.apply(b"next").result(timeout=WAIT_TIMEOUT) == 2
+    raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
 
 # -- inside the FSM and in callbacks -------------------------------------------------------------------
@@ -474,28 +485,28 @@ FORBIDDEN = {
 @pytest.mark.parametrize("what", FORBIDDEN)
 def test_waiting_inside_apply_raises_instead_of_deadlocking(what):
     fsm = JobFSM()
-    raft = alone(fsm)
+    raft = start_single_server(fsm)
     own = concurrent.futures.Future()
-    fsm.job = lambda: FORBIDDEN[what](raft, own.result(timeout=PATIENCE))
+    fsm.job = lambda: FORBIDDEN[what](raft, own.result(timeout=WAIT_TIMEOUT))
 
     future = raft.apply(b"outer")
     own.set_result(future)
 
-    error = future.exception(timeout=PATIENCE)
+    error = future.exception(timeout=WAIT_TIMEOUT)
     assert type(error) is WouldDeadlockError
     assert isinstance(error, RuntimeError)
     assert "pyraft-n1-fsm" in str(error)
     assert "another thread" in str(error) or "add_done_callback" in str(error)
 
     fsm.job = lambda: "fine"
-    assert raft.apply(b"next").result(timeout=PATIENCE) == "fine"
+    assert raft.apply(b"next").result(timeout=WAIT_TIMEOUT) == "fine"
     assert raft.failure is None
-    raft.shutdown().result(timeout=PATIENCE)
+    raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
 
 def test_command_may_be_proposed_inside_apply_without_waiting():
     fsm = JobFSM()
-    raft = alone(fsm)
+    raft = start_single_server(fsm)
     inner = []
 
     def propose():
@@ -504,15 +515,15 @@ def test_command_may_be_proposed_inside_apply_without_waiting():
         return len(fsm.applied)
 
     fsm.job = propose
-    assert raft.apply(b"outer").result(timeout=PATIENCE) == 1
-    assert inner[0].result(timeout=PATIENCE) == 2
-    raft.shutdown().result(timeout=PATIENCE)
+    assert raft.apply(b"outer").result(timeout=WAIT_TIMEOUT) == 1
+    assert inner[0].result(timeout=WAIT_TIMEOUT) == 2
+    raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
 
 def test_waiting_in_callback_on_notify_thread_raises():
     store = InmemStore()
     transport = InmemTransport(InmemNetwork(), "n1.test:1")
-    settings = dataclasses.replace(config(ALONE), local_id="n1")
+    settings = dataclasses.replace(config(SINGLE_SERVER_TIMEOUT), local_id="n1")
     raft = Raft(settings, Recorder(), store, store, DiscardSnapshotStore(), transport)
     raft.start()
     found = []
@@ -530,11 +541,11 @@ def test_waiting_in_callback_on_notify_thread_raises():
     assert type(found[0]) in (WouldDeadlockError, NotLeaderError)  # the election may still be in progress
     assert [type(error) for error in found[1:]] == [WouldDeadlockError] * 2
     assert "pyraft-n1-notify" in str(found[1])
-    raft.shutdown().result(timeout=PATIENCE)
+    raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
 
 def test_exception_in_callback_affects_neither_server_nor_other_callbacks(caplog):
-    raft = alone()
+    raft = start_single_server()
 
     def explode(_):
         raise RuntimeError("a callback's own trouble")
@@ -543,11 +554,11 @@ def test_exception_in_callback_affects_neither_server_nor_other_callbacks(caplog
     called = []
     for callback in (explode, lambda done: sys.exit(3), called.append):
         future.add_done_callback(callback)
-    future.result(timeout=PATIENCE)
+    future.result(timeout=WAIT_TIMEOUT)
     eventually(lambda: called, "later callbacks are called")
-    raft.apply(b"y").result(timeout=PATIENCE)
+    raft.apply(b"y").result(timeout=WAIT_TIMEOUT)
     assert "a callback's own trouble" in caplog.text
-    raft.shutdown().result(timeout=PATIENCE)
+    raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
 
 # -- a forked child ------------------------------------------------------------------------------------
@@ -660,7 +671,7 @@ def test_follower_rejects_commands_and_names_leader():
     with Cluster() as cluster:
         leader = cluster.start().leader()
         for follower in cluster.followers(of=leader):
-            follower.raft.wait_for_leader(timeout=PATIENCE)
+            follower.raft.wait_for_leader(timeout=WAIT_TIMEOUT)
             for call in (lambda raft: raft.apply(b"x"), lambda raft: raft.barrier()):
                 error = call(follower.raft).exception(timeout=0)
                 assert type(error) is NotLeaderError
@@ -675,7 +686,7 @@ def test_commands_waiting_for_capacity_fail_when_leader_steps_down():
         leader = cluster.start().leader()
         cluster.write()
         cluster.lose_entries()  # heartbeats get through, so the leader stays but commits nothing
-        in_log = [leader.raft.apply(b"in the log %d" % n, timeout=PATIENCE) for n in range(4)]
+        in_log = [leader.raft.apply(b"in the log %d" % n, timeout=WAIT_TIMEOUT) for n in range(4)]
         eventually(
             lambda: leader.raft.last_index - leader.raft.applied_index >= 4, "the in-flight limit is reached"
         )
@@ -686,9 +697,9 @@ def test_commands_waiting_for_capacity_fail_when_leader_steps_down():
 
             cluster.cut_off(leader.id)
 
-            queued.append(waits.result(timeout=PATIENCE))
-        assert {type(future.exception(timeout=PATIENCE)) for future in in_log} == {LeadershipLostError}
-        assert {type(future.exception(timeout=PATIENCE)) for future in queued} == {NotLeaderError}
+            queued.append(waits.result(timeout=WAIT_TIMEOUT))
+        assert {type(future.exception(timeout=WAIT_TIMEOUT)) for future in in_log} == {LeadershipLostError}
+        assert {type(future.exception(timeout=WAIT_TIMEOUT)) for future in queued} == {NotLeaderError}
 
         cluster.network.heal()
         cluster.check_nothing_lost()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 
 from pyraft import NothingNewToSnapshotError, NotLeaderError, TransferFailedError
-from tests.support.clusters import PATIENCE, Cluster, config, eventually
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, config, eventually
 
 SETTINGS = {"snapshot_threshold": 50, "snapshot_interval": 0.1, "trailing_logs": 20}
 
@@ -38,13 +38,13 @@ class Writer:
 
     def stop(self) -> None:
         self._stopped.set()
-        self._thread.join(PATIENCE)
+        self._thread.join(WAIT_TIMEOUT)
 
 
 def transfer_leadership(cluster: Cluster) -> None:
     old = cluster.leader()
     try:
-        old.raft.leadership_transfer().result(PATIENCE)
+        old.raft.leadership_transfer().result(WAIT_TIMEOUT)
     except (NotLeaderError, TransferFailedError):
         pass  # a busy machine may trigger an election of its own
 
@@ -53,7 +53,7 @@ def snapshot_everywhere(cluster: Cluster) -> None:
     for member in cluster.members.values():
         if member.runs:
             try:
-                member.raft.snapshot().result(PATIENCE)
+                member.raft.snapshot().result(WAIT_TIMEOUT)
             except NothingNewToSnapshotError:
                 pass
 

@@ -30,11 +30,11 @@ from pyraft.core.rules.membership import Configurations
 from pyraft.log import Log, LogType
 from pyraft.messages import RequestPreVoteRequest, RequestVoteRequest
 from tests.support.nodes import (
-    PATIENCE,
+    WAIT_TIMEOUT,
     append_request,
     eventually,
     pre_vote_request,
-    stage,
+    scripted_cluster,
     vote_request,
     voters,
 )
@@ -48,23 +48,23 @@ def observe(raft, *kinds, capacity=1000):
 
 
 def seen(observer, count):
-    return [observer.get(PATIENCE) for _ in range(count)]
+    return [observer.get(WAIT_TIMEOUT) for _ in range(count)]
 
 
 def test_each_state_change_is_observed_once():
-    with stage() as s:
+    with scripted_cluster() as s:
         observer = observe(s.raft, RaftState)
-        s.make_it_lead()
+        s.become_leader()
         s.s3.sends(append_request(s.raft.term + 1, leader="s3"))
         s.s3.sends(append_request(s.raft.term, leader="s3"))  # no change
 
         assert seen(observer, 3) == [RaftState.CANDIDATE, RaftState.LEADER, RaftState.FOLLOWER]
-        s.raft.shutdown().result(PATIENCE)
+        s.raft.shutdown().result(WAIT_TIMEOUT)
         assert list(observer) in ([], [RaftState.SHUTDOWN])
 
 
 def test_leader_changes_are_observed():
-    with stage() as s:
+    with scripted_cluster() as s:
         observer = observe(s.raft, LeaderObservation)
         s.s2.sends(append_request(2, leader="s2"))
         s.s2.sends(append_request(2, leader="s2"))
@@ -74,7 +74,9 @@ def test_leader_changes_are_observed():
 
 
 def test_loss_of_silent_leader_is_observed():
-    with stage(votes=False, heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3) as s:
+    with scripted_cluster(
+        votes=False, heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3
+    ) as s:
         observer = observe(s.raft, LeaderObservation)
         s.s2.sends(append_request(2, leader="s2"))
 
@@ -83,7 +85,7 @@ def test_loss_of_silent_leader_is_observed():
 
 def test_vote_in_later_term_clears_known_leader():
     # The long timeouts rule out an election, so only the vote can cause the observation.
-    with stage(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=600.0) as s:
+    with scripted_cluster(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=600.0) as s:
         observer = observe(s.raft, LeaderObservation)
         s.s2.sends(append_request(2, leader="s2"))
         s.s3.sends(vote_request(3, last=(9, 2), candidate="s3", transfer=True))
@@ -92,8 +94,8 @@ def test_vote_in_later_term_clears_known_leader():
 
 
 def test_leader_step_down_is_observed():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
         observer = observe(s.raft, LeaderObservation)
         s.s3.sends(vote_request(s.raft.term + 1, last=(99, 99), candidate="s3", transfer=True))
 
@@ -101,20 +103,20 @@ def test_leader_step_down_is_observed():
 
 
 def test_leader_reports_start_and_end_of_replication_to_peers():
-    with stage(catch_up_rounds=0) as s:
+    with scripted_cluster(catch_up_rounds=0) as s:
         observer = observe(s.raft, PeerObservation)
-        s.make_it_lead()
+        s.become_leader()
         assert seen(observer, 2) == [PeerObservation(Server("s2", "s2")), PeerObservation(Server("s3", "s3"))]
 
-        s.raft.add_nonvoter("n4", "n4:1").result(PATIENCE)
-        s.raft.remove_server("n4").result(PATIENCE)
+        s.raft.add_nonvoter("n4", "n4:1").result(WAIT_TIMEOUT)
+        s.raft.remove_server("n4").result(WAIT_TIMEOUT)
 
         new = Server("n4", "n4:1", Suffrage.NONVOTER)
         assert seen(observer, 2) == [PeerObservation(new), PeerObservation(new, removed=True)]
 
 
 def test_every_vote_request_is_observed_regardless_of_outcome():
-    with stage() as s:
+    with scripted_cluster() as s:
         observer = observe(s.raft, RequestVoteRequest, RequestPreVoteRequest)
         requests = [
             vote_request(2, last=(1, 1)),
@@ -129,23 +131,23 @@ def test_every_vote_request_is_observed_regardless_of_outcome():
 
 
 def test_failed_and_resumed_heartbeats_are_observed():
-    with stage(heartbeat_timeout=2.0, election_timeout=30.0, leader_lease_timeout=2.0) as s:
+    with scripted_cluster(heartbeat_timeout=2.0, election_timeout=30.0, leader_lease_timeout=2.0) as s:
         failed = observe(s.raft, FailedHeartbeatObservation)
         resumed = observe(s.raft, ResumedHeartbeatObservation)
-        s.make_it_lead()
+        s.become_leader()
         s.s3.mute = True
 
-        first = failed.get(PATIENCE)
+        first = failed.get(WAIT_TIMEOUT)
         assert first.peer_id == "s3"
         assert first.last_contact > 0
         s.s3.mute = False
 
-        assert resumed.get(PATIENCE) == ResumedHeartbeatObservation("s3")
-        s.raft.apply(b"x").result(PATIENCE)
+        assert resumed.get(WAIT_TIMEOUT) == ResumedHeartbeatObservation("s3")
+        s.raft.apply(b"x").result(WAIT_TIMEOUT)
 
 
 def test_full_observer_drops_and_counts_newest_observations():
-    with stage() as s:
+    with scripted_cluster() as s:
         observer = observe(s.raft, RequestVoteRequest, capacity=2)
         later = observe(s.raft, RequestVoteRequest)
         requests = [vote_request(1, last=(0, 0), candidate=f"s{n}") for n in range(5)]
@@ -159,31 +161,31 @@ def test_full_observer_drops_and_counts_newest_observations():
 
 def test_blocked_filter_blocks_only_observer_thread():
     gate = threading.Event()
-    with stage() as s:
-        s.raft.register_observer(Observer(lambda seen: gate.wait(PATIENCE)))
-        s.make_it_lead()
-        assert s.raft.apply(b"a").result(PATIENCE) == b"A"
+    with scripted_cluster() as s:
+        s.raft.register_observer(Observer(lambda seen: gate.wait(WAIT_TIMEOUT)))
+        s.become_leader()
+        assert s.raft.apply(b"a").result(WAIT_TIMEOUT) == b"A"
         gate.set()
 
 
 @pytest.mark.parametrize("fails", [lambda seen: 1 / 0, sys.exit])
 def test_exception_in_filter_does_not_affect_other_observers(caplog, fails):
-    with stage() as s:
+    with scripted_cluster() as s:
         s.raft.register_observer(Observer(fails))
         good = observe(s.raft, LeaderObservation)
         s.s2.sends(append_request(2, leader="s2"))
 
-        assert good.get(PATIENCE) == LeaderObservation("s2", "s2")
+        assert good.get(WAIT_TIMEOUT) == LeaderObservation("s2", "s2")
     assert "an observer's filter raised an exception" in caplog.text
 
 
 def test_observer_sees_only_events_while_registered():
-    with stage() as s:
+    with scripted_cluster() as s:
         s.s2.sends(append_request(2, leader="s2"))
         observer = observe(s.raft, LeaderObservation)
         s.raft.register_observer(observer)  # registering is idempotent
         s.s3.sends(append_request(3, leader="s3"))
-        assert observer.get(PATIENCE) == LeaderObservation("s3", "s3")
+        assert observer.get(WAIT_TIMEOUT) == LeaderObservation("s3", "s3")
 
         s.raft.deregister_observer(observer)
         s.raft.deregister_observer(observer)
@@ -194,33 +196,33 @@ def test_observer_sees_only_events_while_registered():
             observer.get(0)
         s.raft.register_observer(observer)
         s.s3.sends(append_request(5, leader="s3"))
-        assert observer.get(PATIENCE) == LeaderObservation("s3", "s3")
+        assert observer.get(WAIT_TIMEOUT) == LeaderObservation("s3", "s3")
 
 
 def test_invalid_observer_usage_is_rejected():
-    with stage() as s, pytest.raises(ConfigError, match=r"must be a pyraft\.Observer"):
+    with scripted_cluster() as s, pytest.raises(ConfigError, match=r"must be a pyraft\.Observer"):
         s.raft.register_observer(lambda seen: None)
     for capacity in (0, -1, "1", True):
         with pytest.raises(ConfigError, match="must be an integer of at least 1"):
             Observer(capacity=capacity)
     with pytest.raises(RaftError, match=r"pass it to Raft.register_observer\(\) first"):
         Observer().get(0)
-    with stage() as s:
+    with scripted_cluster() as s:
         observer = observe(s.raft, LeaderObservation)
         with pytest.raises(TimeoutError, match="no observation arrived within 0 s"):
             observer.get(0)
 
 
 def test_shutdown_wakes_thread_waiting_for_observation():
-    with stage() as s:
+    with scripted_cluster() as s:
         observer = observe(s.raft, PeerObservation)
         got = []
         thread = threading.Thread(target=lambda: got.extend(observer))
         thread.start()
 
-        s.raft.shutdown().result(PATIENCE)
+        s.raft.shutdown().result(WAIT_TIMEOUT)
 
-        thread.join(PATIENCE)
+        thread.join(WAIT_TIMEOUT)
         assert not thread.is_alive()
         assert got == []
         late = observe(s.raft, PeerObservation)
@@ -228,19 +230,19 @@ def test_shutdown_wakes_thread_waiting_for_observation():
 
 
 def test_observer_of_two_servers_ends_with_the_last_one():
-    with stage() as one, stage() as other, stage() as unrelated:
+    with scripted_cluster() as one, scripted_cluster() as other, scripted_cluster() as unrelated:
         observer = observe(one.raft, LeaderObservation)
         other.raft.register_observer(observer)
 
         unrelated.raft.deregister_observer(observer)
         with pytest.raises(TimeoutError):
             observer.get(0)
-        one.raft.shutdown().result(PATIENCE)
+        one.raft.shutdown().result(WAIT_TIMEOUT)
         with pytest.raises(TimeoutError):
             observer.get(0)
         other.s2.sends(append_request(2, leader="s2"))
 
-        assert observer.get(PATIENCE) == LeaderObservation("s2", "s2")
+        assert observer.get(WAIT_TIMEOUT) == LeaderObservation("s2", "s2")
         other.raft.deregister_observer(observer)
         assert list(observer) == []
 
@@ -251,7 +253,7 @@ def test_get_keeps_waiting_if_another_thread_takes_observation():
             self.clear()  # simulate another thread taking it after the emptiness check
             return super().popleft()
 
-    with stage() as s:
+    with scripted_cluster() as s:
         observer = observe(s.raft, LeaderObservation)
         observer._waiting = Contended(["seen"])
 
@@ -265,7 +267,7 @@ def test_iterating_on_asyncio_loop_raises_instead_of_ending(subscribe):
         for _ in subscription:
             pass
 
-    with stage() as s, pytest.raises(WouldDeadlockError):
+    with scripted_cluster() as s, pytest.raises(WouldDeadlockError):
         asyncio.run(main(subscribe(s.raft)))
 
 
@@ -273,29 +275,29 @@ def test_iterating_on_asyncio_loop_raises_instead_of_ending(subscribe):
 
 
 def test_only_latest_leadership_change_is_delivered():
-    with stage() as s:
+    with scripted_cluster() as s:
         changes = s.raft.leadership_changes()
-        s.make_it_lead()
-        assert changes.get(PATIENCE) is True
+        s.become_leader()
+        assert changes.get(WAIT_TIMEOUT) is True
         s.s3.sends(append_request(s.raft.term + 1, leader="s3"))
-        s.make_it_lead()
+        s.become_leader()
 
-        assert changes.get(PATIENCE) is True  # lost and regained
+        assert changes.get(WAIT_TIMEOUT) is True  # lost and regained
         with pytest.raises(TimeoutError, match="did not change within 0 s"):
             changes.get(0)
-        s.raft.shutdown().result(PATIENCE)
-        assert changes.get(PATIENCE) is False
+        s.raft.shutdown().result(WAIT_TIMEOUT)
+        assert changes.get(WAIT_TIMEOUT) is False
         with pytest.raises(RaftError, match="has stopped"):
-            changes.get(PATIENCE)
+            changes.get(WAIT_TIMEOUT)
 
 
 def test_leadership_subscriptions_are_independent():
-    with stage() as s:
+    with scripted_cluster() as s:
         one, other = s.raft.leadership_changes(), s.raft.leadership_changes()
-        s.make_it_lead()
+        s.become_leader()
 
-        assert one.get(PATIENCE) is True
-        assert other.get(PATIENCE) is True
+        assert one.get(WAIT_TIMEOUT) is True
+        assert other.get(WAIT_TIMEOUT) is True
         late = s.raft.leadership_changes()
         with pytest.raises(TimeoutError):
             late.get(0)
@@ -326,7 +328,7 @@ HASHICORP_KEYS = {
 
 
 def test_stats_has_exactly_hashicorp_keys_and_string_values():
-    with stage() as s:
+    with scripted_cluster() as s:
         for role in ("follower", "leader"):
             stats = s.raft.stats()
             assert set(stats) == HASHICORP_KEYS, role
@@ -337,20 +339,20 @@ def test_stats_has_exactly_hashicorp_keys_and_string_values():
                     "never",
                     "2",
                 )
-                s.make_it_lead()
+                s.become_leader()
         assert (stats["state"], stats["last_contact"]) == ("Leader", "0")
         assert (stats["protocol_version_min"], stats["protocol_version_max"]) == ("2", "3")
 
 
 def test_stats_values_match_server_state():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
         index = 0
         for _ in range(5):
             future = s.raft.apply(b"x")
-            future.result(PATIENCE)
+            future.result(WAIT_TIMEOUT)
             index = future.index
-        s.raft.barrier().result(PATIENCE)
+        s.raft.barrier().result(WAIT_TIMEOUT)
         stats = s.raft.stats()
 
         assert stats["last_log_index"] == stats["commit_index"] == stats["applied_index"] == str(index + 1)
@@ -361,7 +363,7 @@ def test_stats_values_match_server_state():
 
 
 def test_nonvoter_stats_report_no_peers_and_last_contact():
-    with stage() as s:
+    with scripted_cluster() as s:
         only_others = Configuration((Server("s1", "s1", Suffrage.NONVOTER), *voters("s2", "s3").servers))
         entry = Log(2, 2, LogType.CONFIGURATION, encode_configuration(only_others))
         s.s2.sends(append_request(2, prev=(1, 1), logs=[entry]))
@@ -369,14 +371,14 @@ def test_nonvoter_stats_report_no_peers_and_last_contact():
         stats = s.raft.stats()
         assert stats["num_peers"] == "0"
         assert stats["last_contact"].endswith("s")
-        assert 0 <= float(stats["last_contact"][:-1]) < PATIENCE
+        assert 0 <= float(stats["last_contact"][:-1]) < WAIT_TIMEOUT
 
 
 def test_status_reports_typed_server_and_peer_state():
-    with stage() as s:
-        s.make_it_lead()
-        s.raft.apply(b"x").result(PATIENCE)
-        s.raft.barrier().result(PATIENCE)
+    with scripted_cluster() as s:
+        s.become_leader()
+        s.raft.apply(b"x").result(WAIT_TIMEOUT)
+        s.raft.barrier().result(WAIT_TIMEOUT)
         eventually(lambda: s.s2.matched == s.s3.matched == s.raft.last_index, "both followers have the entry")
         eventually(lambda: all(p.match == s.raft.last_index for p in s.raft.status().peers.values()), "known")
         status = s.raft.status()
@@ -398,7 +400,7 @@ def test_status_reports_typed_server_and_peer_state():
 
 def test_status_reads_configuration_and_its_index_atomically(monkeypatch):
     """Otherwise ``pyraft members`` would report a concurrently truncated removal as committed."""
-    with stage() as s:
+    with scripted_cluster() as s:
         state, before = s.raft._state, s.raft._state.configurations
         removed = Configurations(voters("s1", "s2"), 7, before.latest, before.latest_index)
         reads = iter([removed])
@@ -415,9 +417,9 @@ def test_status_reads_configuration_and_its_index_atomically(monkeypatch):
 
 
 def test_status_counts_uncommitted_and_in_flight_entries():
-    with stage() as s:
-        s.make_it_lead()
-        s.raft.apply(b"x").result(PATIENCE)
+    with scripted_cluster() as s:
+        s.become_leader()
+        s.raft.apply(b"x").result(WAIT_TIMEOUT)
         s.s2.holds_appends = s.s3.holds_appends = True
         for n in range(3):
             s.raft.apply(b"%d" % n)

@@ -8,7 +8,7 @@ import zlib
 import pytest
 
 from tests.support.processes import Processes, Writer
-from tests.support.server_process import vast_pieces
+from tests.support.server_process import large_state_chunks
 
 # The timeouts are short enough for quick failover and long enough for a busy machine.
 SETTINGS = {
@@ -126,6 +126,6 @@ def check_memory(what, extra):
 
 def expected_digest():
     checksum = 0
-    for piece in vast_pieces(MIB):
+    for piece in large_state_chunks(MIB):
         checksum = zlib.crc32(piece, checksum)
     return f"{MIB} MiB, {checksum:08x}"

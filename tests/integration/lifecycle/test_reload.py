@@ -10,13 +10,13 @@ import pytest
 from pyraft import Config, ConfigError, RaftShutdownError, RaftState, ReloadableConfig
 from pyraft.messages import AppendEntriesRequest
 from pyraft.snapshots import InmemSnapshotStore
-from tests.support.clusters import PATIENCE, Cluster, config, eventually
-from tests.support.nodes import append_request, stage
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, config, eventually
+from tests.support.nodes import append_request, scripted_cluster
 from tests.support.nodes import eventually as comes_true
 
 
 def test_reload_replaces_all_settings_and_defaults_omitted_ones():
-    with stage() as s:
+    with scripted_cluster() as s:
         new = ReloadableConfig(
             heartbeat_timeout=7.0,
             election_timeout=8.0,
@@ -53,7 +53,7 @@ def test_reload_replaces_all_settings_and_defaults_omitted_ones():
     ],
 )
 def test_invalid_settings_change_nothing(change, reason):
-    with stage() as s:
+    with scripted_cluster() as s:
         before = s.raft.reloadable_config()
 
         with pytest.raises(ConfigError, match=reason):
@@ -65,21 +65,21 @@ def test_invalid_settings_change_nothing(change, reason):
 
 
 def test_wrong_argument_type_is_rejected_with_hint():
-    with stage() as s, pytest.raises(ConfigError, match=r"Use replace\(raft.reloadable_config"):
+    with scripted_cluster() as s, pytest.raises(ConfigError, match=r"Use replace\(raft.reloadable_config"):
         s.raft.reload_config(Config(local_id="s1"))
 
 
 def test_reload_fails_after_shutdown():
-    with stage() as s:
+    with scripted_cluster() as s:
         settings = s.raft.reloadable_config()
-        s.raft.shutdown().result(PATIENCE)
+        s.raft.shutdown().result(WAIT_TIMEOUT)
 
         with pytest.raises(RaftShutdownError):
             s.raft.reload_config(settings)
 
 
 def test_follower_campaigns_according_to_shorter_timeouts():
-    with stage(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=0.01) as s:
+    with scripted_cluster(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=0.01) as s:
         assert s.raft.state is RaftState.FOLLOWER
 
         s.raft.reload_config(
@@ -90,7 +90,7 @@ def test_follower_campaigns_according_to_shorter_timeouts():
 
 
 def test_reload_does_not_make_follower_with_leader_campaign():
-    with stage(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=0.01) as s:
+    with scripted_cluster(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=0.01) as s:
         s.s2.sends(append_request(2))
 
         s.raft.reload_config(
@@ -103,9 +103,9 @@ def test_reload_does_not_make_follower_with_leader_campaign():
 
 
 def test_leader_sends_heartbeats_according_to_shorter_timeouts():
-    with stage(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=1.0) as s:
-        s.make_it_lead()
-        s.raft.apply(b"x").result(PATIENCE)
+    with scripted_cluster(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=1.0) as s:
+        s.become_leader()
+        s.raft.apply(b"x").result(WAIT_TIMEOUT)
         leadership = s.raft._node.context.leadership
 
         s.raft.reload_config(replace(s.raft.reloadable_config(), heartbeat_timeout=1.0, election_timeout=1.0))
@@ -114,7 +114,7 @@ def test_leader_sends_heartbeats_according_to_shorter_timeouts():
             lambda: leadership.config.heartbeat_timeout == 1.0, "the leader's threads use the new config"
         )
         s.s2.requests.clear()
-        assert s.raft.verify_leader().exception(PATIENCE) is None
+        assert s.raft.verify_leader().exception(WAIT_TIMEOUT) is None
         comes_true(lambda: len(s.s2.received(AppendEntriesRequest)) >= 3, "heartbeats are sent")
 
 
@@ -135,7 +135,7 @@ def test_snapshot_thread_uses_new_threshold_and_interval():
 
 
 def test_concurrent_reloads_leave_one_consistent_config():
-    with stage() as s:
+    with scripted_cluster() as s:
         wanted = [replace(s.raft.reloadable_config(), trailing_logs=n) for n in range(20)]
         threads = [threading.Thread(target=s.raft.reload_config, args=(one,)) for one in wanted]
         for thread in threads:

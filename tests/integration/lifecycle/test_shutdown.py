@@ -44,18 +44,18 @@ from pyraft.runtime.waiters import Waiters
 from pyraft.snapshots import DiscardSnapshotStore, InmemSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import (
-    ALONE,
-    PATIENCE,
+    SINGLE_SERVER_TIMEOUT,
+    WAIT_TIMEOUT,
     Cluster,
-    Gated,
+    GatedRecorder,
     Recorder,
-    alone,
+    assert_no_thread_leak,
     config,
     eventually,
-    leaves_no_thread,
     pyraft_threads,
+    start_single_server,
 )
-from tests.support.compiled_core import replaces_a_part
+from tests.support.compiled_core import patches_core
 from tests.support.interrupting import interrupted_at_each_line
 
 
@@ -63,12 +63,12 @@ def parts(transport=None, fsm=None, **changes):
     """Return the ``Raft`` constructor arguments for a server that has no configuration yet."""
     store = InmemStore()
     transport = transport or InmemTransport(InmemNetwork(), "n1.test:1")
-    settings = dataclasses.replace(config(ALONE, **changes), local_id="n1")
+    settings = dataclasses.replace(config(SINGLE_SERVER_TIMEOUT, **changes), local_id="n1")
     return settings, fsm or Recorder(), store, store, DiscardSnapshotStore(), transport
 
 
 def error_of(future):
-    return future.exception(timeout=PATIENCE)
+    return future.exception(timeout=WAIT_TIMEOUT)
 
 
 # -- every pending future resolves, at every stage -------------------------------------------------
@@ -76,11 +76,11 @@ def error_of(future):
 
 def test_shutdown_resolves_applying_logged_and_queued_commands():
     """One command is in ``FSM.apply``, some are queued behind it, and the rest are not in the log yet."""
-    fsm = Gated()
-    with leaves_no_thread():
-        raft = alone(fsm, max_uncommitted_entries=8, max_append_entries=4)
+    fsm = GatedRecorder()
+    with assert_no_thread_leak():
+        raft = start_single_server(fsm, max_uncommitted_entries=8, max_append_entries=4)
         futures = [raft.apply(b"%d" % n) for n in range(30)] + [raft.barrier()]
-        fsm.inside.wait(PATIENCE)
+        fsm.inside.wait(WAIT_TIMEOUT)
         eventually(lambda: raft.commit_index > 4, "more entries are committed")
 
         stopped = raft.shutdown()
@@ -88,7 +88,7 @@ def test_shutdown_resolves_applying_logged_and_queued_commands():
         assert error_of(futures[-1]).outcome_unknown is False
         eventually(lambda: raft._node.context.fsm.stopping, "the FSM thread is stopping")
         fsm.gate.set()
-        stopped.result(timeout=PATIENCE)
+        stopped.result(timeout=WAIT_TIMEOUT)
 
         assert all(future.done() for future in futures)
         assert futures[0].result() == 1  # apply() was allowed to finish, and its caller gets the result
@@ -102,14 +102,14 @@ def test_shutdown_resolves_applying_logged_and_queued_commands():
 
 
 def test_shutdown_resolves_in_flight_commands_on_leader_without_quorum():
-    with leaves_no_thread(), Cluster(settings=config(1.0)) as cluster:
+    with assert_no_thread_leak(), Cluster(settings=config(1.0)) as cluster:
         leader = cluster.start().leader()
         cluster.write()
         cluster.lose_entries()  # heartbeats get through, so the leader does not step down
         futures = [leader.raft.apply(b"%d" % n) for n in range(10)] + [leader.raft.barrier()]
         eventually(lambda: leader.raft.last_index - leader.raft.commit_index == 11, "all are in flight")
 
-        leader.raft.shutdown().result(timeout=PATIENCE)
+        leader.raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
         for future in futures:
             error = future.exception(timeout=0)
@@ -122,21 +122,21 @@ def test_shutdown_resolves_unprocessed_bootstrap_request():
     """The main thread is blocked while the request arrives, and it sees the stop request first."""
     raft = Raft(*parts())
     held, go_on = threading.Event(), threading.Event()
-    take = raft._node.context.take
+    take = raft._node.context.next_event
 
     def hold(deadline):
         held.set()
-        go_on.wait(PATIENCE)
+        go_on.wait(WAIT_TIMEOUT)
         return take(deadline)
 
-    raft._node.context.take = hold
-    with leaves_no_thread():
+    raft._node.context.next_event = hold
+    with assert_no_thread_leak():
         raft.start()
-        assert held.wait(PATIENCE)
+        assert held.wait(WAIT_TIMEOUT)
         stopped = raft.shutdown()
         future = raft.bootstrap_cluster(Configuration((Server("n1", "n1.test:1"),)))
         go_on.set()
-        stopped.result(timeout=PATIENCE)
+        stopped.result(timeout=WAIT_TIMEOUT)
         error = future.exception(timeout=0)
     assert type(error) is RaftShutdownError
     assert error.outcome_unknown is False
@@ -149,49 +149,49 @@ def test_request_that_crashes_main_thread_fails_its_future(monkeypatch):
         raise RuntimeError("a bug")
 
     monkeypatch.setattr("pyraft.core.leader.membership.next_configuration", dies)
-    with leaves_no_thread():
-        raft = alone()
+    with assert_no_thread_leak():
+        raft = start_single_server()
 
         error = error_of(raft.add_voter("n2", "n2.test:1"))
 
         assert isinstance(error, RaftShutdownError)
         assert "a bug" in str(error.__cause__)
-        assert raft.wait_stopped(PATIENCE)
+        assert raft.wait_stopped(WAIT_TIMEOUT)
 
 
 def test_bootstrap_with_wrong_type_is_rejected_and_server_continues():
-    with leaves_no_thread(), Raft(*parts()) as raft:
+    with assert_no_thread_leak(), Raft(*parts()) as raft:
         error = error_of(raft.bootstrap_cluster({"n1": "n1.test:1"}))
 
         assert isinstance(error, ConfigError)
-        raft.bootstrap_cluster(Configuration.of_voters({"n1": "n1.test:1"})).result(PATIENCE)
+        raft.bootstrap_cluster(Configuration.of_voters({"n1": "n1.test:1"})).result(WAIT_TIMEOUT)
 
 
 def test_shutdown_resolves_futures_queued_on_notify_thread():
     """A callback blocks the notify thread while rejections queue up behind it."""
     busy, go_on = threading.Event(), threading.Event()
     raft = Raft(*parts())
-    with leaves_no_thread():
+    with assert_no_thread_leak():
         raft.start()
 
         def block(_):
             busy.set()
-            go_on.wait(PATIENCE)
+            go_on.wait(WAIT_TIMEOUT)
 
         without_n1 = Configuration((Server("n2", "n2.test:1"),))
         raft.bootstrap_cluster(without_n1).add_done_callback(block)
-        assert busy.wait(PATIENCE)
+        assert busy.wait(WAIT_TIMEOUT)
         futures = [raft.bootstrap_cluster(without_n1) for _ in range(5)]
         stopped = raft.shutdown()
         eventually(lambda: raft.state is RaftState.SHUTDOWN, "shutdown has started")
         assert not any(future.done() for future in futures)
         go_on.set()
-        stopped.result(timeout=PATIENCE)
+        stopped.result(timeout=WAIT_TIMEOUT)
         assert all(future.done() for future in futures)
 
 
 def test_every_future_is_done_before_shutdown_completes(tmp_path):
-    with leaves_no_thread(), Cluster(root=tmp_path) as cluster:
+    with assert_no_thread_leak(), Cluster(root=tmp_path) as cluster:
         leader = cluster.start().leader()
         futures = [leader.raft.apply(b"%d" % n) for n in range(500)]
         done_before = []
@@ -215,20 +215,20 @@ def test_shutdown_before_start_releases_resources_and_wakes_waiters(tmp_path):
             fsm=Recorder(),
             bootstrap={"n1": "n1.test:1"},
             transport=InmemTransport(network, "n1.test:1"),
-            config=config(ALONE),
+            config=config(SINGLE_SERVER_TIMEOUT),
         )
 
     raft = open_server()
-    with leaves_no_thread():
+    with assert_no_thread_leak():
         waiting = concurrent.futures.ThreadPoolExecutor(1)
-        waits = waiting.submit(raft.wait_stopped, PATIENCE)
+        waits = waiting.submit(raft.wait_stopped, WAIT_TIMEOUT)
         eventually(lambda: raft._node._stop_waiters.signals, "a thread is waiting")
         assert raft.shutdown() is raft.shutdown()
-        raft.shutdown().result(timeout=PATIENCE)
-        assert waits.result(timeout=PATIENCE) is True
+        raft.shutdown().result(timeout=WAIT_TIMEOUT)
+        assert waits.result(timeout=WAIT_TIMEOUT) is True
         waiting.shutdown()
     assert raft.state is RaftState.SHUTDOWN
-    open_server().shutdown().result(timeout=PATIENCE)
+    open_server().shutdown().result(timeout=WAIT_TIMEOUT)
 
 
 def test_shutdown_is_idempotent_even_after_with_block():
@@ -243,7 +243,7 @@ def test_shutdown_is_idempotent_even_after_with_block():
 
 @pytest.mark.parametrize("started", [True, False], ids=["running", "not started"])
 def test_many_threads_may_call_shutdown_concurrently(started):
-    with leaves_no_thread():
+    with assert_no_thread_leak():
         raft = Raft(*parts())
         if started:
             raft.start()
@@ -251,16 +251,16 @@ def test_many_threads_may_call_shutdown_concurrently(started):
 
         def shut_down():
             together.wait()
-            raft.shutdown().result(timeout=PATIENCE)
+            raft.shutdown().result(timeout=WAIT_TIMEOUT)
             return raft.wait_stopped(timeout=0)
 
         with concurrent.futures.ThreadPoolExecutor(8) as pool:
-            assert all(future.result(PATIENCE) for future in [pool.submit(shut_down) for _ in range(8)])
+            assert all(future.result(WAIT_TIMEOUT) for future in [pool.submit(shut_down) for _ in range(8)])
 
 
 def test_concurrent_start_and_shutdown_leave_no_thread():
     for _ in range(20):
-        with leaves_no_thread():
+        with assert_no_thread_leak():
             raft = Raft(*parts())
             together = threading.Barrier(2)
 
@@ -274,16 +274,16 @@ def test_concurrent_start_and_shutdown_leave_no_thread():
             starter = threading.Thread(target=start)
             starter.start()
             together.wait()
-            raft.shutdown().result(timeout=PATIENCE)
-            starter.join(PATIENCE)
-            raft.shutdown().result(timeout=PATIENCE)
+            raft.shutdown().result(timeout=WAIT_TIMEOUT)
+            starter.join(WAIT_TIMEOUT)
+            raft.shutdown().result(timeout=WAIT_TIMEOUT)
             assert raft.state is RaftState.SHUTDOWN
 
 
 def test_shutdown_during_elections_leaves_no_thread():
     """All vote messages are dropped, so the candidates' vote threads retry forever."""
     for pause in (0.0, 0.02, 0.05, 0.1):
-        with leaves_no_thread(), Cluster(settings=config(0.03)) as cluster:
+        with assert_no_thread_leak(), Cluster(settings=config(0.03)) as cluster:
             cluster.network.drop(when=lambda message: "Vote" in type(message).__name__)
             cluster.start()
             eventually(
@@ -296,7 +296,7 @@ def test_shutdown_during_elections_leaves_no_thread():
 
 
 def test_shutdown_of_cluster_under_load_resolves_every_future(tmp_path):
-    with leaves_no_thread(), Cluster(root=tmp_path) as cluster:
+    with assert_no_thread_leak(), Cluster(root=tmp_path) as cluster:
         leader = cluster.start().leader()
         futures = []
         over = threading.Event()
@@ -305,7 +305,7 @@ def test_shutdown_of_cluster_under_load_resolves_every_future(tmp_path):
             while not over.is_set():
                 futures.append(leader.raft.apply(b"x", timeout=0.1))
                 if len(futures) % 200 == 0:
-                    futures[-1].exception(timeout=PATIENCE)
+                    futures[-1].exception(timeout=WAIT_TIMEOUT)
 
         clients = [threading.Thread(target=client) for _ in range(3)]
         for one in clients:
@@ -314,7 +314,7 @@ def test_shutdown_of_cluster_under_load_resolves_every_future(tmp_path):
         cluster.stop("n1", "n2", "n3")
         over.set()
         for one in clients:
-            one.join(PATIENCE)
+            one.join(WAIT_TIMEOUT)
         assert len(futures) > 50
         assert all(future.done() for future in futures)
 
@@ -324,12 +324,12 @@ def test_start_fails_cleanly_if_transport_cannot_serve():
         def serve(self, handler):
             raise TransportError("the address is gone: choose another")
 
-    with leaves_no_thread():
+    with assert_no_thread_leak():
         raft = Raft(*parts(Broken(InmemNetwork(), "n1.test:1")))
         with pytest.raises(TransportError, match="choose another"):
             raft.start()
-        assert raft.wait_stopped(timeout=PATIENCE)
-        raft.shutdown().result(timeout=PATIENCE)
+        assert raft.wait_stopped(timeout=WAIT_TIMEOUT)
+        raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize("missing", ["notify", "fsm", "read", "call", "snap", "main"])
@@ -345,7 +345,7 @@ def test_start_without_enough_threads_rolls_back_and_resolves_pending_calls(miss
 
     made = parts()
     raft = Raft(*made, runtime=Full())
-    with leaves_no_thread():
+    with assert_no_thread_leak():
         with pytest.raises(RuntimeError, match="can't start new thread"):
             raft.start()
         for future in futures[:-1]:
@@ -366,9 +366,9 @@ def test_queued_change_fails_if_replication_thread_cannot_start(change):
             return super().spawn(name, run)
 
     raft = Raft(*parts(), runtime=Full())
-    with leaves_no_thread():
+    with assert_no_thread_leak():
         raft.start()
-        raft.bootstrap_cluster(Configuration([Server("n1", "n1.test:1")])).result(timeout=PATIENCE)
+        raft.bootstrap_cluster(Configuration([Server("n1", "n1.test:1")])).result(timeout=WAIT_TIMEOUT)
         eventually(lambda: raft.state is RaftState.LEADER, "n1 leads")
         first = raft.add_voter("n2", "n2.test:1", timeout=0.1)  # n2 never starts, so the next change waits
         queued = getattr(raft, change)("n3", "n3.test:1")
@@ -377,7 +377,7 @@ def test_queued_change_fails_if_replication_thread_cannot_start(change):
         rejected = error_of(queued)
         assert isinstance(rejected, RaftShutdownError) and rejected.__cause__ is raft.failure
         assert isinstance(raft.failure.__cause__, RuntimeError)
-        assert raft.wait_stopped(timeout=PATIENCE)
+        assert raft.wait_stopped(timeout=WAIT_TIMEOUT)
 
 
 def test_start_fails_cleanly_if_transport_rejects_server():
@@ -387,7 +387,7 @@ def test_start_fails_cleanly_if_transport_rejects_server():
 
     network = InmemNetwork()
     raft = Raft(*parts(RejectingTransport(network, "n1.test:1")))
-    with leaves_no_thread(), pytest.raises(TransportError, match="not for this one"):
+    with assert_no_thread_leak(), pytest.raises(TransportError, match="not for this one"):
         raft.start()
     assert raft.wait_stopped(timeout=0)
     raft.shutdown().result(timeout=0)
@@ -419,15 +419,15 @@ def test_interrupted_shutdown_releases_stores_and_wakes_waiters():
 
 
 def test_blocked_fsm_fails_shutdown_with_thread_name_and_location():
-    fsm = Gated()
-    raft = alone(fsm)
+    fsm = GatedRecorder()
+    raft = start_single_server(fsm)
     stuck, queued, barrier = raft.apply(b"for ever"), raft.apply(b"behind it"), raft.barrier()
-    fsm.inside.wait(PATIENCE)
+    fsm.inside.wait(WAIT_TIMEOUT)
 
     began = time.monotonic()
     error = error_of(raft.shutdown(timeout=0.2))
 
-    assert 0.2 <= time.monotonic() - began < PATIENCE / 2
+    assert 0.2 <= time.monotonic() - began < WAIT_TIMEOUT / 2
     assert type(error) is ShutdownTimeoutError
     assert isinstance(error, TimeoutError)
     for words in ("pyraft-n1-fsm", "FSM.apply", "0.2 s", "self.gate.wait()", "clusters.py"):
@@ -441,7 +441,7 @@ def test_blocked_fsm_fails_shutdown_with_thread_name_and_location():
     threads = [thread for thread in threading.enumerate() if thread.name == "pyraft-n1-fsm"]
     fsm.gate.set()
     for thread in threads:
-        thread.join(PATIENCE)
+        thread.join(WAIT_TIMEOUT)
         assert not thread.is_alive()
     assert fsm.applied == [b"for ever"]
     assert type(stuck.exception()) is RaftShutdownError
@@ -464,12 +464,15 @@ def test_blocked_persist_fails_shutdown_and_pending_snapshots():
             return Stuck()
 
     with Cluster(
-        ["n1"], settings=config(ALONE), fsm=BlockingSnapshotFSM, make_snapshots=InmemSnapshotStore
+        ["n1"],
+        settings=config(SINGLE_SERVER_TIMEOUT),
+        fsm=BlockingSnapshotFSM,
+        make_snapshots=InmemSnapshotStore,
     ) as cluster:
         cluster.start().write(1)
         raft = cluster.leader().raft
         running = raft.snapshot()
-        assert Stuck.inside.wait(PATIENCE)
+        assert Stuck.inside.wait(WAIT_TIMEOUT)
         waiting = raft.snapshot()
         try:
             error = error_of(raft.shutdown(timeout=0.1))
@@ -485,26 +488,26 @@ def test_blocked_persist_fails_shutdown_and_pending_snapshots():
 
 
 def test_with_block_honors_timeout_of_earlier_shutdown():
-    fsm = Gated()
-    raft = alone(fsm, shutdown_grace=60.0)
+    fsm = GatedRecorder()
+    raft = start_single_server(fsm, shutdown_grace=60.0)
     raft.apply(b"for ever")
-    fsm.inside.wait(PATIENCE)
+    fsm.inside.wait(WAIT_TIMEOUT)
     with pytest.raises(ShutdownTimeoutError), raft:
         raft.shutdown(timeout=0.05)
     fsm.gate.set()
 
 
 def test_shutdown_waits_for_running_apply_and_delivers_its_result():
-    fsm = Gated()
-    with leaves_no_thread():
-        raft = alone(fsm)
+    fsm = GatedRecorder()
+    with assert_no_thread_leak():
+        raft = start_single_server(fsm)
         future, behind = raft.apply(b"slow"), raft.apply(b"behind")
-        fsm.inside.wait(PATIENCE)
-        stopped = raft.shutdown(timeout=PATIENCE)
+        fsm.inside.wait(WAIT_TIMEOUT)
+        stopped = raft.shutdown(timeout=WAIT_TIMEOUT)
         eventually(lambda: raft._node.context.fsm.stopping, "the FSM thread is stopping")
         assert not stopped.done()
         fsm.gate.set()
-        stopped.result(timeout=PATIENCE)
+        stopped.result(timeout=WAIT_TIMEOUT)
     assert future.result(timeout=0) == 1
     assert behind.exception(timeout=0).outcome_unknown is True
     assert fsm.applied == [b"slow"]
@@ -524,7 +527,7 @@ def test_blocked_callback_fails_shutdown_and_other_futures_resolve(how_many):
         go_on.wait()
 
     raft.bootstrap_cluster(without_n1).add_done_callback(block)
-    assert busy.wait(PATIENCE)
+    assert busy.wait(WAIT_TIMEOUT)
     others = [raft.bootstrap_cluster(without_n1) for _ in range(3)]
     for future in others[: how_many - 1]:
         future.add_done_callback(block)
@@ -612,7 +615,7 @@ class RaisingCluster(Cluster):
 @pytest.mark.parametrize("surprise", [ZeroDivisionError("a bug"), SystemExit(3)], ids=repr)
 def test_unexpected_transport_exception_stops_leader_and_others_continue(surprise, caplog):
     """Heartbeats and probes both use ``call``, so the exception kills both threads for a peer."""
-    with leaves_no_thread(), RaisingCluster() as cluster:
+    with assert_no_thread_leak(), RaisingCluster() as cluster:
         leader = cluster.start().leader()
         cluster.write(5)
         cluster.lose_entries()
@@ -620,7 +623,7 @@ def test_unexpected_transport_exception_stops_leader_and_others_continue(surpris
         transport = leader.raft._transport
         transport.on, transport.surprise = "AppendEntries", surprise
 
-        assert leader.raft.wait_stopped(timeout=PATIENCE)
+        assert leader.raft.wait_stopped(timeout=WAIT_TIMEOUT)
 
         failure = leader.raft.failure
         assert type(failure) is NodeFailedError
@@ -637,30 +640,30 @@ def test_unexpected_transport_exception_stops_leader_and_others_continue(surpris
         lost = {type(future.exception(timeout=0)) for future in futures}
         assert lost <= {LeadershipLostError, RaftShutdownError, NotLeaderError}
         assert error_of(leader.raft.apply(b"x")).__cause__ is failure
-        leader.raft.shutdown().result(timeout=PATIENCE)
+        leader.raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
         cluster.network.heal()
         cluster.check_nothing_lost(*(member.id for member in cluster.followers(of=leader)))
 
 
 def test_vote_thread_crash_stops_server(caplog):
-    with leaves_no_thread(), RaisingCluster() as cluster:
+    with assert_no_thread_leak(), RaisingCluster() as cluster:
         cluster.start("n1")
         transport = cluster.members["n1"].raft._transport
         transport.on, transport.surprise = "Vote", ZeroDivisionError("a bug")
-        assert cluster.members["n1"].raft.wait_stopped(timeout=PATIENCE)
+        assert cluster.members["n1"].raft.wait_stopped(timeout=WAIT_TIMEOUT)
         assert "pyraft-n1-vote-" in str(cluster.members["n1"].raft.failure)
         with pytest.raises(RaftShutdownError) as rejected:
-            cluster.members["n1"].raft.wait_for_leader(timeout=PATIENCE)
+            cluster.members["n1"].raft.wait_for_leader(timeout=WAIT_TIMEOUT)
         assert rejected.value.__cause__ is cluster.members["n1"].raft.failure
 
 
 def test_main_thread_crash_resolves_all_futures_and_reports_cause(caplog):
-    with leaves_no_thread():
-        fsm = Gated()
-        raft = alone(fsm)
+    with assert_no_thread_leak():
+        fsm = GatedRecorder()
+        raft = start_single_server(fsm)
         futures = [raft.apply(b"%d" % n) for n in range(3)]
-        fsm.inside.wait(PATIENCE)
+        fsm.inside.wait(WAIT_TIMEOUT)
 
         class Exploding:
             def __getattr__(self, name):
@@ -670,7 +673,7 @@ def test_main_thread_crash_resolves_all_futures_and_reports_cause(caplog):
         futures += [raft.apply(b"fatal") for _ in range(3)]
         eventually(lambda: raft.state is RaftState.SHUTDOWN, "the server stops")
         fsm.gate.set()
-        assert raft.wait_stopped(timeout=PATIENCE)
+        assert raft.wait_stopped(timeout=WAIT_TIMEOUT)
 
         assert type(raft.failure) is NodeFailedError
         assert "the main thread of n1 crashed with ZeroDivisionError" in str(raft.failure)
@@ -681,11 +684,11 @@ def test_main_thread_crash_resolves_all_futures_and_reports_cause(caplog):
 
 
 def test_fsm_thread_crash_stops_server(caplog):
-    with leaves_no_thread():
-        raft = alone()
+    with assert_no_thread_leak():
+        raft = start_single_server()
         raft._node.context.fsm._on_progress = lambda: 1 // 0
-        raft.apply(b"x").exception(timeout=PATIENCE)
-        assert raft.wait_stopped(timeout=PATIENCE)
+        raft.apply(b"x").exception(timeout=WAIT_TIMEOUT)
+        assert raft.wait_stopped(timeout=WAIT_TIMEOUT)
         assert "pyraft-n1-fsm crashed with ZeroDivisionError" in str(raft.failure)
 
 
@@ -714,7 +717,7 @@ def test_callback_added_while_another_runs_is_called_once():
 
         return partial(future.try_set_result, "x"), partial(future.add_done_callback, called.append), check
 
-    interrupted_at_each_line(RaftFuture._tell_watchers, make)
+    interrupted_at_each_line(RaftFuture._notify_watchers, make)
 
 
 def test_completion_at_any_point_of_adding_callback_calls_it_once():
@@ -732,7 +735,10 @@ def test_completion_at_any_point_of_adding_callback_calls_it_once():
 
 @pytest.mark.parametrize(
     "wait",
-    [lambda future: future.result(PATIENCE), lambda future: concurrent.futures.wait([future], PATIENCE)],
+    [
+        lambda future: future.result(WAIT_TIMEOUT),
+        lambda future: concurrent.futures.wait([future], WAIT_TIMEOUT),
+    ],
     ids=["result", "concurrent.futures.wait"],
 )
 def test_wait_started_at_any_point_of_completion_is_woken(wait):
@@ -746,7 +752,7 @@ def test_wait_started_at_any_point_of_completion_is_woken(wait):
 
         def check():
             assert future.done()
-            assert woken[0] < PATIENCE / 2, "the waiter timed out instead of being woken"
+            assert woken[0] < WAIT_TIMEOUT / 2, "the waiter timed out instead of being woken"
 
         return partial(future.try_set_result, "x"), waits, check
 
@@ -759,8 +765,8 @@ def test_wait_started_at_any_point_of_completion_is_woken(wait):
     [
         (RaftFuture._finish, False),
         (RaftFuture._finish, True),
-        (RaftFuture._tell_watchers, True),
-        (RaftFuture._tell_standard_waiters, True),
+        (RaftFuture._notify_watchers, True),
+        (RaftFuture._notify_standard_waiters, True),
     ],
 )
 def test_wait_for_two_futures_started_while_one_completes_waits_for_both(function, looked_at_before, how):
@@ -773,9 +779,9 @@ def test_wait_for_two_futures_started_while_one_completes_waits_for_both(functio
         def waits():
             try:
                 if how == "wait":
-                    seen.append(concurrent.futures.wait([one, other], PATIENCE).done)
+                    seen.append(concurrent.futures.wait([one, other], WAIT_TIMEOUT).done)
                 else:
-                    seen.append(set(concurrent.futures.as_completed([one, other], PATIENCE)))
+                    seen.append(set(concurrent.futures.as_completed([one, other], WAIT_TIMEOUT)))
             except KeyError as error:
                 seen.append(error)
             finally:
@@ -800,9 +806,9 @@ def test_completion_at_any_point_of_wait_ends_the_wait():
         began = time.monotonic()
 
         def check():
-            assert time.monotonic() - began < PATIENCE / 2
+            assert time.monotonic() - began < WAIT_TIMEOUT / 2
 
-        return partial(future.result, PATIENCE), partial(future.try_set_result, "x"), check
+        return partial(future.result, WAIT_TIMEOUT), partial(future.try_set_result, "x"), check
 
     interrupted_at_each_line(RaftFuture._wait, make)
 
@@ -844,7 +850,7 @@ def test_event_put_while_inbox_closes_is_disposed_of_once(interrupted):
     interrupted_at_each_line(function, make)
 
 
-@replaces_a_part
+@patches_core
 @pytest.mark.parametrize("interrupted", ["put", "close"])
 def test_command_put_while_queue_closes_is_rejected_or_returned(interrupted):
     def make():
@@ -856,7 +862,7 @@ def test_command_put_while_queue_closes_is_rejected_or_returned(interrupted):
 
         def put():
             try:
-                queue.put(proposal, timeout=PATIENCE)
+                queue.put(proposal, timeout=WAIT_TIMEOUT)
             except RaftShutdownError as error:
                 rejected.append(error)
 
@@ -869,12 +875,12 @@ def test_command_put_while_queue_closes_is_rejected_or_returned(interrupted):
         return (put, close, check) if interrupted == "put" else (close, put, check)
 
     for function in (
-        (ProposalQueue.put, ProposalQueue._offer) if interrupted == "put" else (ProposalQueue.close,)
+        (ProposalQueue.put, ProposalQueue._try_put) if interrupted == "put" else (ProposalQueue.close,)
     ):
         interrupted_at_each_line(function, make)
 
 
-@replaces_a_part
+@patches_core
 def test_closing_queue_wakes_thread_waiting_for_capacity():
     def make():
         runtime = ThreadRuntime()
@@ -884,7 +890,7 @@ def test_closing_queue_wakes_thread_waiting_for_capacity():
 
         def put():
             try:
-                queue.put((LogType.COMMAND, b"x", b"", ApplyFuture(runtime)), timeout=PATIENCE)
+                queue.put((LogType.COMMAND, b"x", b"", ApplyFuture(runtime)), timeout=WAIT_TIMEOUT)
             except RaftError as error:
                 rejected.append(error)
 
@@ -893,10 +899,10 @@ def test_closing_queue_wakes_thread_waiting_for_capacity():
 
         return put, partial(queue.close, RaftShutdownError), check
 
-    interrupted_at_each_line(ProposalQueue._put_when_there_is_room, make)
+    interrupted_at_each_line(ProposalQueue._put_blocking, make)
 
 
-@replaces_a_part
+@patches_core
 def test_batch_committed_while_fsm_thread_exits_is_failed():
     def make():
         runtime = ThreadRuntime()
@@ -942,20 +948,20 @@ def test_notification_at_any_point_of_wait_ends_the_wait():
             waiters.notify()
 
         def check():
-            assert time.monotonic() - began < PATIENCE / 2, "the waiter timed out instead of being woken"
+            assert time.monotonic() - began < WAIT_TIMEOUT / 2, "the waiter timed out instead of being woken"
 
-        return partial(waiters.wait_until, lambda: bool(events), PATIENCE), publish, check
+        return partial(waiters.wait_until, lambda: bool(events), WAIT_TIMEOUT), publish, check
 
     interrupted_at_each_line(Waiters.wait_until, make)
 
 
-@replaces_a_part
+@patches_core
 def test_apply_that_passed_role_check_before_shutdown_is_rejected():
-    raft = alone()
+    raft = start_single_server()
     put = raft._proposals.put
 
     def late(proposal, timeout):
-        raft.shutdown().result(timeout=PATIENCE)
+        raft.shutdown().result(timeout=WAIT_TIMEOUT)
         put(proposal, timeout)
 
     raft._proposals.put = late
@@ -964,7 +970,7 @@ def test_apply_that_passed_role_check_before_shutdown_is_rejected():
     assert error.outcome_unknown is False
 
 
-@replaces_a_part
+@patches_core
 def test_apply_that_passed_role_check_before_step_down_is_rejected():
     with Cluster() as cluster:
         leader = cluster.start().leader()
@@ -976,13 +982,13 @@ def test_apply_that_passed_role_check_before_step_down_is_rejected():
             put(proposal, timeout)
 
         leader.raft._proposals.put = late
-        error = leader.raft.apply(b"x").exception(timeout=PATIENCE)
+        error = leader.raft.apply(b"x").exception(timeout=WAIT_TIMEOUT)
         assert type(error) is NotLeaderError
 
 
 def test_notification_between_clear_and_poll_is_not_lost():
     """The consumer clears the flag and then polls the queue. A producer that runs in between notifies again."""
-    raft = alone()
+    raft = start_single_server()
     channel = raft._proposals.channel
     clear, nested = channel.clear, []
 
@@ -999,9 +1005,9 @@ def test_notification_between_clear_and_poll_is_not_lost():
     raft._proposals.channel = Clearing()
     first = raft.apply(b"first")
 
-    assert first.result(timeout=PATIENCE) == 1
-    assert nested[1].result(timeout=PATIENCE) == 2
-    raft.shutdown().result(timeout=PATIENCE)
+    assert first.result(timeout=WAIT_TIMEOUT) == 1
+    assert nested[1].result(timeout=WAIT_TIMEOUT) == 2
+    raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
 
 def test_bootstrap_request_after_inbox_closes_is_rejected():
@@ -1015,11 +1021,13 @@ def test_bootstrap_request_after_inbox_closes_is_rejected():
 
         def put(self, event):
             raft._node._inbox = inbox
-            raft.shutdown().result(timeout=PATIENCE)
+            raft.shutdown().result(timeout=WAIT_TIMEOUT)
             put(event)
 
     inbox, raft._node._inbox = raft._node._inbox, Late()
-    error = raft.bootstrap_cluster(Configuration((Server("n1", "n1.test:1"),))).exception(timeout=PATIENCE)
+    error = raft.bootstrap_cluster(Configuration((Server("n1", "n1.test:1"),))).exception(
+        timeout=WAIT_TIMEOUT
+    )
     assert type(error) is RaftShutdownError
 
 

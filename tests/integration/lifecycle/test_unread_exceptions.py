@@ -11,7 +11,7 @@ import textwrap
 import pytest
 
 from pyraft import BatchingFSM
-from tests.support.clusters import PATIENCE, Cluster, Recorder, alone, eventually
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, eventually, start_single_server
 
 WARNING_TEXT = "the exception was never retrieved"
 
@@ -42,7 +42,7 @@ def warning_records(caplog):
 
 @pytest.mark.parametrize("fsm", [RaisingFSM, RaisingBatchFSM])
 def test_unread_exceptions_are_counted_and_logged_with_reason(fsm, caplog):
-    with alone(fsm()) as raft:
+    with start_single_server(fsm()) as raft:
         for _ in range(7):
             raft.apply(b"sell")
 
@@ -57,26 +57,26 @@ def test_unread_exceptions_are_counted_and_logged_with_reason(fsm, caplog):
 
 @pytest.mark.parametrize("read", ["result", "exception", "response", "callback"])
 def test_retrieved_exception_is_not_logged(read, caplog):
-    with alone(RaisingFSM()) as raft:
+    with start_single_server(RaisingFSM()) as raft:
         future = raft.apply(b"sell")
         if read == "callback":
             future.add_done_callback(lambda done: done.exception())
         eventually(future.done, "the future is done")
         if read in ("result", "exception"):
             with pytest.raises(ValueError, match="stock"):
-                raise getattr(future, read)(PATIENCE)
+                raise getattr(future, read)(WAIT_TIMEOUT)
         elif read == "response":
             with pytest.raises(ValueError, match="stock"):
                 future.response  # noqa: B018
         del future
-        raft.barrier().result(PATIENCE)
+        raft.barrier().result(WAIT_TIMEOUT)
         assert raft.metrics()["apply_errors_total"] == 1
         assert raft.metrics()["unread_apply_errors_total"] == 0
     assert not warning_records(caplog)
 
 
 def test_future_dropped_after_shutdown_is_logged(caplog):
-    with alone(RaisingFSM()) as raft:
+    with start_single_server(RaisingFSM()) as raft:
         future = raft.apply(b"sell")
         eventually(future.done, "the future is done")
     assert not warning_records(caplog)
@@ -89,7 +89,7 @@ def test_future_dropped_after_shutdown_is_logged(caplog):
 def test_followers_count_fsm_exceptions():
     with Cluster(fsm=RaisingFSM) as cluster:
         leader = cluster.start().leader()
-        assert isinstance(leader.raft.apply(b"sell").exception(PATIENCE), ValueError)
+        assert isinstance(leader.raft.apply(b"sell").exception(WAIT_TIMEOUT), ValueError)
         for member in cluster.members.values():
             eventually(
                 lambda raft=member.raft: raft.metrics()["apply_errors_total"] == 1, f"{member.id} counts"

@@ -12,11 +12,15 @@ from mypy import api as mypy
 from pyraft import Config, ConfigError, LogNotFoundError, NotLeaderError, Raft, RaftState, WouldDeadlockError
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.certificates import make_tls
-from tests.support.clusters import ALONE, PATIENCE, Cluster, Recorder, config, eventually
+from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Cluster, Recorder, config, eventually
 
 
 def open_alone(folder, **options):
-    usual = {"transport": InmemTransport(InmemNetwork(), "n1:1"), "config": config(ALONE), "fsm": Recorder()}
+    usual = {
+        "transport": InmemTransport(InmemNetwork(), "n1:1"),
+        "config": config(SINGLE_SERVER_TIMEOUT),
+        "fsm": Recorder(),
+    }
     return Raft.open(folder / "n1", id="n1", bootstrap={"n1": "n1:1"}, **usual | options)
 
 
@@ -71,8 +75,8 @@ class WithHelpers(Recorder):
 
 def test_methods_that_pyraft_does_not_call_are_not_validated(tmp_path):
     with open_alone(tmp_path, fsm=WithHelpers()) as raft:
-        raft.wait_for_leader(PATIENCE)
-        raft.apply(b"x").result(PATIENCE)
+        raft.wait_for_leader(WAIT_TIMEOUT)
+        raft.apply(b"x").result(WAIT_TIMEOUT)
 
 
 def test_tls_argument_with_custom_transport_is_rejected(tmp_path):
@@ -84,7 +88,7 @@ def test_tls_argument_with_custom_transport_is_rejected(tmp_path):
 def test_async_with_works_in_coroutine(tmp_path):
     async def use():
         async with open_alone(tmp_path) as raft:
-            await asyncio.to_thread(raft.wait_for_leader, PATIENCE)
+            await asyncio.to_thread(raft.wait_for_leader, WAIT_TIMEOUT)
             assert await raft.apply(b"x") == 1
         return raft
 
@@ -102,10 +106,10 @@ def test_plain_with_in_coroutine_raises_without_masking_body_error(tmp_path):
 
     with pytest.raises(WouldDeadlockError, match="use `async with` instead of `with`"):
         asyncio.run(use(None))
-    assert opened.pop().wait_stopped(PATIENCE)
+    assert opened.pop().wait_stopped(WAIT_TIMEOUT)
     with pytest.raises(KeyError, match="of the body"):
         asyncio.run(use(KeyError("of the body")))
-    assert opened.pop().wait_stopped(PATIENCE)
+    assert opened.pop().wait_stopped(WAIT_TIMEOUT)
 
 
 def test_os_error_from_custom_transport_does_not_stop_server(monkeypatch, caplog):

@@ -7,7 +7,7 @@ import pytest
 from pyraft import RaftError
 from pyraft.transport import GrpcTransport, TcpTransport
 from tests.support.certificates import make_tls
-from tests.support.clusters import PATIENCE, Cluster, Recorder, alone, config
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, config, start_single_server
 
 
 @pytest.fixture(params=["over_tcp", "over_grpc"])
@@ -18,7 +18,7 @@ def leader(request):
 
 def reason(future):
     with pytest.raises(RaftError) as raised:
-        future.result(PATIENCE)
+        future.result(WAIT_TIMEOUT)
     return str(raised.value)
 
 
@@ -60,6 +60,6 @@ def test_error_suggests_transport_or_tls_mismatch(leader, there, tmp_path):
 
 
 def test_nonvoter_can_be_added_before_it_runs():
-    with alone(Recorder()) as raft:
-        raft.add_nonvoter("n4", "n4.test:1").result(PATIENCE)
+    with start_single_server(Recorder()) as raft:
+        raft.add_nonvoter("n4", "n4.test:1").result(WAIT_TIMEOUT)
         assert raft.get_configuration().configuration.find("n4") is not None

@@ -11,7 +11,7 @@ from pyraft import Configuration, Raft, RaftShutdownError, ServerInfo, WouldDead
 from pyraft.logstore import InmemStore
 from pyraft.snapshots import InmemSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.support.clusters import PATIENCE, Recorder, config
+from tests.support.clusters import WAIT_TIMEOUT, Recorder, config
 
 N1 = ServerInfo("n1", "n1:1")
 
@@ -31,7 +31,7 @@ def bootstrap(raft):
 
 def test_await_returns_once_leader_is_elected(raft):
     async def client():
-        waiting = [asyncio.ensure_future(raft.wait_for_leader(PATIENCE)) for _ in range(3)]
+        waiting = [asyncio.ensure_future(raft.wait_for_leader(WAIT_TIMEOUT)) for _ in range(3)]
         await asyncio.sleep(0)
         assert not any(one.done() for one in waiting)
         bootstrap(raft)
@@ -49,7 +49,7 @@ def test_await_times_out(raft):
             await raft.wait_for_leader(0.01)
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(raft.wait_for_leader(), 0.01)
-        assert raft._node.context.leadership_news.signals == []  # no waiter is leaked
+        assert raft._node.context.leadership_changed.signals == []  # no waiter is leaked
 
     asyncio.run(client())
 

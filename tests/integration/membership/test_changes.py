@@ -13,7 +13,7 @@ from pyraft import (
     RaftState,
     Suffrage,
 )
-from tests.support.clusters import PATIENCE, Cluster, config, eventually, pyraft_threads
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, config, eventually, pyraft_threads
 
 
 @pytest.fixture
@@ -33,8 +33,8 @@ def test_new_voter_catches_up_before_it_counts_toward_quorum(cluster):
     new = cluster.join("n4")
     leader = cluster.leader()
 
-    future = leader.raft.add_voter("n4", new.address, timeout=PATIENCE)
-    future.result(PATIENCE)
+    future = leader.raft.add_voter("n4", new.address, timeout=WAIT_TIMEOUT)
+    future.result(WAIT_TIMEOUT)
 
     assert new.raft.last_index >= future.index - 1
     assert leader.raft.get_configuration().index == future.index
@@ -49,7 +49,7 @@ def test_unreachable_server_never_becomes_voter(cluster):
     with pytest.raises(
         EnqueueTimeoutError, match=r"add_voter\('n9', 'n9.test:1'\) was rejected.*Nothing was changed"
     ):
-        leader.raft.add_voter("n9", "n9.test:1", timeout=0.3).result(PATIENCE)
+        leader.raft.add_voter("n9", "n9.test:1", timeout=0.3).result(WAIT_TIMEOUT)
 
     assert "n9" not in members_of(cluster.leader().raft)
     cluster.write(1)
@@ -60,21 +60,21 @@ def test_adding_unreachable_voter_fails_even_without_timeout():
         leader = made.start().leader()
 
         with pytest.raises(EnqueueTimeoutError, match="no server is listening at this address"):
-            leader.raft.add_voter("n9", "n9.test:1").result(PATIENCE)
+            leader.raft.add_voter("n9", "n9.test:1").result(WAIT_TIMEOUT)
 
 
 def test_voter_is_added_immediately_with_zero_catch_up_rounds():
     with Cluster(["n1", "n2", "n3"], settings=config(catch_up_rounds=0)) as made:
         leader = made.start().leader()
 
-        leader.raft.add_voter("n9", "n9.test:1").result(PATIENCE)
+        leader.raft.add_voter("n9", "n9.test:1").result(WAIT_TIMEOUT)
 
         assert members_of(leader.raft)["n9"] is Suffrage.VOTER
 
 
 def test_nonvoter_receives_log_and_is_not_needed_for_quorum(cluster):
     new = cluster.join("n4")
-    cluster.leader().raft.add_nonvoter("n4", new.address).result(PATIENCE)
+    cluster.leader().raft.add_nonvoter("n4", new.address).result(WAIT_TIMEOUT)
     cluster.write(5)
 
     cluster.cut_off("n4")  # not needed for quorum
@@ -88,11 +88,11 @@ def test_nonvoter_receives_log_and_is_not_needed_for_quorum(cluster):
 def test_nonvoter_can_be_promoted_and_demoted(cluster):
     new = cluster.join("n4")
     leader = cluster.leader()
-    leader.raft.add_nonvoter("n4", new.address).result(PATIENCE)
+    leader.raft.add_nonvoter("n4", new.address).result(WAIT_TIMEOUT)
 
-    leader.raft.add_voter("n4", new.address).result(PATIENCE)
+    leader.raft.add_voter("n4", new.address).result(WAIT_TIMEOUT)
     assert members_of(leader.raft)["n4"] is Suffrage.VOTER
-    leader.raft.demote_voter("n4").result(PATIENCE)
+    leader.raft.demote_voter("n4").result(WAIT_TIMEOUT)
 
     assert members_of(leader.raft)["n4"] is Suffrage.NONVOTER
     cluster.check_nothing_lost()
@@ -104,7 +104,7 @@ def test_removed_and_stopped_server_is_not_reported_unreachable(cluster, caplog)
     alarms = Observer(lambda seen: isinstance(seen, FailedHeartbeatObservation))
     leader.raft.register_observer(alarms)
 
-    leader.raft.remove_server(victim.id).result(PATIENCE)
+    leader.raft.remove_server(victim.id).result(WAIT_TIMEOUT)
     cluster.stop(victim.id)
 
     ours = {f"pyraft-{leader.id}-{task}-{victim.id}" for task in ("repl", "beat")}
@@ -121,7 +121,7 @@ def test_removed_server_learns_of_removal_and_does_not_disrupt_cluster(cluster):
     victim = cluster.followers(leader)[0]
 
     removal = leader.raft.remove_server(victim.id)
-    removal.result(PATIENCE)
+    removal.result(WAIT_TIMEOUT)
 
     eventually(lambda: victim.id not in members_of(victim.raft), "the server learns of its removal")
     eventually(
@@ -137,9 +137,9 @@ def test_leader_that_removes_itself_commits_change_and_shuts_down(cluster):
     leader = cluster.leader()
     cluster.write(3)
 
-    leader.raft.remove_server(leader.id).result(PATIENCE)
+    leader.raft.remove_server(leader.id).result(WAIT_TIMEOUT)
 
-    assert leader.raft.wait_stopped(PATIENCE)
+    assert leader.raft.wait_stopped(WAIT_TIMEOUT)
     assert leader.raft.failure is None
     others = [id for id in cluster.members if id != leader.id]
     cluster.write(3, among=others)
@@ -150,7 +150,7 @@ def test_removed_leader_stays_follower_without_shutdown_on_remove():
     with Cluster(settings=config(shutdown_on_remove=False)) as made:
         leader = made.start().leader()
 
-        leader.raft.remove_server(leader.id).result(PATIENCE)
+        leader.raft.remove_server(leader.id).result(WAIT_TIMEOUT)
 
         eventually(lambda: leader.raft.state is RaftState.FOLLOWER, "the server is a follower")
         others = [id for id in made.members if id != leader.id]
@@ -161,7 +161,7 @@ def test_removed_leader_stays_follower_without_shutdown_on_remove():
 def test_demoted_leader_steps_down_and_keeps_replicating(cluster):
     leader = cluster.leader()
 
-    leader.raft.demote_voter(leader.id).result(PATIENCE)
+    leader.raft.demote_voter(leader.id).result(WAIT_TIMEOUT)
 
     others = [id for id in cluster.members if id != leader.id]
     cluster.write(3, among=others)
@@ -178,7 +178,7 @@ def test_server_keeps_its_id_after_address_change():
         assert made.network  # in-memory network, so any name is a valid address
         moved.address = "elsewhere.test:1"
 
-        leader.raft.add_voter(moved.id, moved.address).result(PATIENCE)
+        leader.raft.add_voter(moved.id, moved.address).result(WAIT_TIMEOUT)
         made.start(moved.id)
 
         made.check_nothing_lost()
@@ -203,7 +203,7 @@ def test_invalid_change_is_rejected_with_reason(cluster, change, reason):
     leader = cluster.leader()
 
     with pytest.raises(ConfigError, match=reason):
-        change(leader.raft).result(PATIENCE)
+        change(leader.raft).result(WAIT_TIMEOUT)
 
     assert leader.raft.get_configuration().index == 1
 
@@ -214,7 +214,7 @@ def test_last_voter_cannot_be_removed_or_demoted(change):
         raft = made.start().leader().raft
 
         with pytest.raises(ConfigError, match="need at least one voter"):
-            getattr(raft, change)("n1").result(PATIENCE)
+            getattr(raft, change)("n1").result(WAIT_TIMEOUT)
 
 
 def test_only_one_of_two_changes_with_same_prev_index_succeeds(cluster):
@@ -224,9 +224,9 @@ def test_only_one_of_two_changes_with_same_prev_index_succeeds(cluster):
     first = raft.add_nonvoter("n8", "n8:1", prev_index=index)
     second = raft.add_nonvoter("n9", "n9:1", prev_index=index)
 
-    first.result(PATIENCE)
+    first.result(WAIT_TIMEOUT)
     with pytest.raises(ConfigError, match="configuration changed since 1"):
-        second.result(PATIENCE)
+        second.result(WAIT_TIMEOUT)
 
 
 def test_queued_change_times_out_behind_uncommitted_change(cluster):
@@ -235,14 +235,14 @@ def test_queued_change_times_out_behind_uncommitted_change(cluster):
     leader.raft.add_nonvoter("n8", "n8:1")
 
     with pytest.raises((EnqueueTimeoutError, NotLeaderError)):
-        leader.raft.add_nonvoter("n9", "n9:1", timeout=0.05).result(PATIENCE)
+        leader.raft.add_nonvoter("n9", "n9:1", timeout=0.05).result(WAIT_TIMEOUT)
 
 
 def test_follower_rejects_membership_change(cluster):
     follower = cluster.followers(cluster.leader())[0]
 
     with pytest.raises(NotLeaderError):
-        follower.raft.remove_server("n1").result(PATIENCE)
+        follower.raft.remove_server("n1").result(WAIT_TIMEOUT)
 
 
 def test_uncommitted_configuration_is_rolled_back_when_its_entry_is_replaced(cluster):

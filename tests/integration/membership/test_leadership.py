@@ -17,8 +17,15 @@ from pyraft import (
     ReadTimeoutError,
     TransferFailedError,
 )
-from tests.support.clusters import ALONE, PATIENCE, Cluster, Gated, config, eventually
-from tests.support.nodes import append_request, stage
+from tests.support.clusters import (
+    SINGLE_SERVER_TIMEOUT,
+    WAIT_TIMEOUT,
+    Cluster,
+    GatedRecorder,
+    config,
+    eventually,
+)
+from tests.support.nodes import append_request, scripted_cluster
 
 
 @pytest.fixture
@@ -38,7 +45,7 @@ def test_leadership_transfer_loses_nothing(cluster, named):
     old = cluster.leader()
     target = cluster.followers(old)[0] if named else None
 
-    old.raft.leadership_transfer(target and target.id).result(PATIENCE)
+    old.raft.leadership_transfer(target and target.id).result(WAIT_TIMEOUT)
 
     new = cluster.leader()
     assert new is not old
@@ -54,12 +61,12 @@ def test_transfer_catches_up_lagging_target_first(cluster):
 
     future = old.raft.leadership_transfer(target.id)
     with pytest.raises(LeadershipTransferInProgressError):
-        old.raft.apply(b"meanwhile").result(PATIENCE)
+        old.raft.apply(b"meanwhile").result(WAIT_TIMEOUT)
     with pytest.raises(LeadershipTransferInProgressError):
-        old.raft.leadership_transfer().result(PATIENCE)
+        old.raft.leadership_transfer().result(WAIT_TIMEOUT)
     cluster.network.heal()
 
-    future.result(PATIENCE)
+    future.result(WAIT_TIMEOUT)
     assert cluster.leader() is target
     cluster.check_nothing_lost()
     assert b"meanwhile" not in target.fsm.applied
@@ -72,7 +79,7 @@ def test_transfer_to_unreachable_target_fails_and_leader_continues(cluster):
     cluster.write(1, among=[old.id])
 
     with pytest.raises(TransferFailedError, match=f"{target.id} did not catch up in time"):
-        old.raft.leadership_transfer(target.id).result(PATIENCE)
+        old.raft.leadership_transfer(target.id).result(WAIT_TIMEOUT)
 
     cluster.write(1)
 
@@ -87,10 +94,10 @@ def test_transfer_to_unreachable_target_fails_and_leader_continues(cluster):
 )
 def test_transfer_to_ineligible_target_is_rejected(cluster, target, error, text):
     leader = cluster.leader()
-    leader.raft.add_nonvoter("n4", "n4:1").result(PATIENCE)
+    leader.raft.add_nonvoter("n4", "n4:1").result(WAIT_TIMEOUT)
 
     with pytest.raises(error, match=text):
-        leader.raft.leadership_transfer(leader.id if target == "self" else target).result(PATIENCE)
+        leader.raft.leadership_transfer(leader.id if target == "self" else target).result(WAIT_TIMEOUT)
 
     assert leader.raft.state is RaftState.LEADER
 
@@ -100,14 +107,14 @@ def test_only_voter_cannot_transfer_leadership():
         Cluster(["n1"], settings=config(0.05)) as made,
         pytest.raises(ConfigError, match="is the only voter"),
     ):
-        made.start().leader().raft.leadership_transfer().result(PATIENCE)
+        made.start().leader().raft.leadership_transfer().result(WAIT_TIMEOUT)
 
 
 def test_follower_cannot_transfer_leadership(cluster):
     follower = cluster.followers(cluster.leader())[0]
 
     with pytest.raises(NotLeaderError):
-        follower.raft.leadership_transfer().result(PATIENCE)
+        follower.raft.leadership_transfer().result(WAIT_TIMEOUT)
 
 
 # -- campaign --
@@ -117,8 +124,8 @@ def test_campaign_with_pre_vote_does_not_disrupt_cluster(cluster):
     leader = cluster.leader()
     follower = cluster.followers(leader)[0]
 
-    follower.raft.campaign().result(PATIENCE)
-    leader.raft.campaign().result(PATIENCE)
+    follower.raft.campaign().result(WAIT_TIMEOUT)
+    leader.raft.campaign().result(WAIT_TIMEOUT)
 
     cluster.write(1)
 
@@ -126,13 +133,13 @@ def test_campaign_with_pre_vote_does_not_disrupt_cluster(cluster):
 def test_nonvoter_cannot_campaign(cluster):
     new = cluster.join("n4")
     with pytest.raises(NotVoterError, match="not part of a cluster yet"):
-        new.raft.campaign().result(PATIENCE)
-    cluster.leader().raft.add_nonvoter("n4", new.address).result(PATIENCE)
+        new.raft.campaign().result(WAIT_TIMEOUT)
+    cluster.leader().raft.add_nonvoter("n4", new.address).result(WAIT_TIMEOUT)
     cluster.write(1)
     eventually(lambda: new.raft.applied_index > 1, "the server is a follower")
 
     with pytest.raises(NotVoterError, match="not a voter"):
-        new.raft.campaign().result(PATIENCE)
+        new.raft.campaign().result(WAIT_TIMEOUT)
 
 
 # -- leader verification and reads (dissertation §6.4) --
@@ -141,10 +148,10 @@ def test_nonvoter_cannot_campaign(cluster):
 def test_verify_leader_succeeds_on_leader_and_fails_on_follower(cluster):
     leader = cluster.leader()
 
-    leader.raft.verify_leader().result(PATIENCE)
+    leader.raft.verify_leader().result(WAIT_TIMEOUT)
 
     with pytest.raises(NotLeaderError):
-        cluster.followers(leader)[0].raft.verify_leader().result(PATIENCE)
+        cluster.followers(leader)[0].raft.verify_leader().result(WAIT_TIMEOUT)
 
 
 def test_verify_leader_fails_on_partitioned_leader(cluster):
@@ -152,27 +159,27 @@ def test_verify_leader_fails_on_partitioned_leader(cluster):
     cluster.cut_off(leader.id)
 
     with pytest.raises(NotLeaderError):
-        leader.raft.verify_leader().result(PATIENCE)
+        leader.raft.verify_leader().result(WAIT_TIMEOUT)
 
 
 def test_verify_leader_ignores_responses_from_nonvoters(cluster):
     leader = cluster.leader()
     for id in ("n4", "n5"):
         new = cluster.join(id)
-        leader.raft.add_nonvoter(id, new.address).result(PATIENCE)
+        leader.raft.add_nonvoter(id, new.address).result(WAIT_TIMEOUT)
     cluster.cut_off_together(leader.id, "n4", "n5")
 
     with pytest.raises(NotLeaderError):
-        leader.raft.verify_leader().result(PATIENCE)
+        leader.raft.verify_leader().result(WAIT_TIMEOUT)
 
 
 def test_read_on_any_member_sees_all_acknowledged_writes(cluster):
     new = cluster.join("n4")
-    cluster.leader().raft.add_nonvoter("n4", new.address).result(PATIENCE)
+    cluster.leader().raft.add_nonvoter("n4", new.address).result(WAIT_TIMEOUT)
     for round in range(5):
         cluster.write(3)
         for member in cluster.members.values():
-            index = member.raft.read_index(PATIENCE).result(PATIENCE)
+            index = member.raft.read_index(WAIT_TIMEOUT).result(WAIT_TIMEOUT)
             assert member.raft.applied_index >= index
             assert member.fsm.applied[-1] == cluster.acknowledged[-1], (round, member.id)
 
@@ -182,7 +189,7 @@ def test_partitioned_old_leader_serves_no_read(cluster):
     cluster.cut_off(old.id)
 
     with pytest.raises(ReadTimeoutError):
-        old.raft.read_index(0.3).result(PATIENCE)
+        old.raft.read_index(0.3).result(WAIT_TIMEOUT)
 
 
 def test_read_survives_election(cluster):
@@ -191,7 +198,7 @@ def test_read_survives_election(cluster):
     cluster.write(2)
     cluster.cut_off(old.id)
 
-    index = follower.raft.read_index(PATIENCE).result(PATIENCE)
+    index = follower.raft.read_index(WAIT_TIMEOUT).result(WAIT_TIMEOUT)
 
     assert follower.raft.applied_index >= index
     assert follower.fsm.applied[-1] == cluster.acknowledged[-1]
@@ -199,38 +206,40 @@ def test_read_survives_election(cluster):
 
 @pytest.mark.parametrize("leads", [True, False])
 def test_read_times_out_when_peers_do_not_respond(leads):
-    with stage(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=600.0) as s:
+    with scripted_cluster(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=600.0) as s:
         if leads:
-            s.make_it_lead()
-            s.raft.apply(b"a").result(PATIENCE)
+            s.become_leader()
+            s.raft.apply(b"a").result(WAIT_TIMEOUT)
         else:
             s.s2.sends(append_request(2))
         s.s2.mute = s.s3.mute = True
 
         with pytest.raises(ReadTimeoutError):
-            s.raft.read_index(timeout=0.05).result(PATIENCE)
+            s.raft.read_index(timeout=0.05).result(WAIT_TIMEOUT)
 
 
 def test_read_times_out_while_fsm_is_busy():
-    with Cluster(["n1"], settings=config(ALONE), fsm=Gated) as cluster:
+    with Cluster(["n1"], settings=config(SINGLE_SERVER_TIMEOUT), fsm=GatedRecorder) as cluster:
         raft = cluster.start().leader().raft
         raft.apply(b"busy")
-        assert cluster.members["n1"].fsm.inside.wait(PATIENCE)
+        assert cluster.members["n1"].fsm.inside.wait(WAIT_TIMEOUT)
 
         with pytest.raises(ReadTimeoutError):
-            raft.read_index(timeout=0.2).result(PATIENCE)
+            raft.read_index(timeout=0.2).result(WAIT_TIMEOUT)
 
 
 def test_read_with_short_timeout_does_not_wait_for_earlier_round():
-    with stage(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=600.0) as s:
-        s.make_it_lead()
-        s.raft.apply(b"a").result(PATIENCE)
+    with scripted_cluster(heartbeat_timeout=600.0, election_timeout=600.0, leader_lease_timeout=600.0) as s:
+        s.become_leader()
+        s.raft.apply(b"a").result(WAIT_TIMEOUT)
         s.s2.mute = s.s3.mute = True
         earlier = s.raft.read_index()
-        eventually(lambda: s.raft._node.context.leadership.asked_at < inf, "the read round is in flight")
+        eventually(
+            lambda: s.raft._node.context.leadership.read_requested_at < inf, "the read round is in flight"
+        )
 
         with pytest.raises(ReadTimeoutError):
-            s.raft.read_index(timeout=0.05).result(PATIENCE)
+            s.raft.read_index(timeout=0.05).result(WAIT_TIMEOUT)
 
         assert not earlier.done()
 
@@ -242,7 +251,7 @@ def test_pending_read_fails_on_shutdown(cluster):
 
     cluster.stop(follower.id)
 
-    assert "RaftShutdownError" in type(future.exception(PATIENCE)).__name__
+    assert "RaftShutdownError" in type(future.exception(WAIT_TIMEOUT)).__name__
 
 
 # -- notifications and status --
@@ -254,10 +263,10 @@ def test_leadership_subscription_delivers_only_latest_change(cluster):
     with pytest.raises(TimeoutError):
         changes.get(timeout=0.01)
 
-    old.raft.leadership_transfer().result(PATIENCE)
-    assert changes.get(PATIENCE) is False
-    cluster.leader().raft.leadership_transfer(old.id).result(PATIENCE)
-    assert changes.get(PATIENCE) is True
+    old.raft.leadership_transfer().result(WAIT_TIMEOUT)
+    assert changes.get(WAIT_TIMEOUT) is False
+    cluster.leader().raft.leadership_transfer(old.id).result(WAIT_TIMEOUT)
+    assert changes.get(WAIT_TIMEOUT) is True
 
     cluster.stop(old.id)
     assert list(changes) in ([], [False])
@@ -271,10 +280,10 @@ def test_observers_see_leader_changes_and_full_observer_counts_drops(cluster):
     follower.raft.register_observer(observer)
     follower.raft.register_observer(tiny)
 
-    leader.raft.leadership_transfer(cluster.followers(leader)[1].id).result(PATIENCE)
+    leader.raft.leadership_transfer(cluster.followers(leader)[1].id).result(WAIT_TIMEOUT)
 
     eventually(lambda: observer.observed_total, "the leader change is observed")
-    assert isinstance(observer.get(PATIENCE), LeaderObservation)
+    assert isinstance(observer.get(WAIT_TIMEOUT), LeaderObservation)
     eventually(lambda: tiny.dropped_total, "the full observer drops one")
     follower.raft.deregister_observer(observer)
     cluster.stop(follower.id)

@@ -9,7 +9,7 @@ import textwrap
 
 import pytest
 
-from tests.support.clusters import PATIENCE, Cluster, Member, config, eventually
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, Member, config, eventually
 from tests.support.ports import free_addresses
 
 
@@ -41,7 +41,7 @@ def test_two_of_three_new_servers_report_third_as_unreachable(tmp_path):
             )
 
         cluster.start()
-        cluster.members["n1"].raft.wait_for_leader(PATIENCE)
+        cluster.members["n1"].raft.wait_for_leader(WAIT_TIMEOUT)
         eventually(lambda: cluster.leader().raft.status().problems == (), "the problem is cleared")
 
 
@@ -55,7 +55,7 @@ def test_diagnosis_includes_mistyped_address(tmp_path):
 def test_server_unknown_to_cluster_suggests_add_voter(tmp_path):
     with Cluster(root=tmp_path) as cluster:
         cluster.start().write(2)
-        fourth = cluster._enrol("n4")  # n4 appears only in its own initial configuration
+        fourth = cluster._add_member("n4")  # n4 appears only in its own initial configuration
 
         cluster.start("n4")
 
@@ -65,8 +65,8 @@ def test_server_unknown_to_cluster_suggests_add_voter(tmp_path):
             "a cluster (n1, n2, n3)",
             "does not include n4",
         )
-        cluster.change(lambda raft: raft.add_voter("n4", fourth.address, timeout=PATIENCE))
-        fourth.raft.wait_for_leader(PATIENCE)
+        cluster.change(lambda raft: raft.add_voter("n4", fourth.address, timeout=WAIT_TIMEOUT))
+        fourth.raft.wait_for_leader(WAIT_TIMEOUT)
         assert fourth.raft.status().problems == ()
 
 
@@ -172,8 +172,8 @@ def test_normal_start_and_stop_prints_nothing(tmp_path):
 
 def test_peer_response_cannot_inject_log_lines():
     from pyraft import Server, TransportError
-    from pyraft.core.state.problems import Missing, _one_line
+    from pyraft.core.state.problems import UnreachablePeer, _one_line
 
     text = _one_line(str(TransportError("it answered: ok\nERROR all is lost\x1b[0m — ü")))
-    assert re.fullmatch(r"[^\x00-\x1f]+", Missing(Server("n2", "n2:1"), 0.0, text).tell(1.0))
+    assert re.fullmatch(r"[^\x00-\x1f]+", UnreachablePeer(Server("n2", "n2:1"), 0.0, text).describe(1.0))
     assert "— ü" in text

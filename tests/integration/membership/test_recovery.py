@@ -29,15 +29,15 @@ from pyraft import (
     recover_cluster,
 )
 from pyraft.configuration import encode_configuration
-from pyraft.core.rules.election import Ballot, LogPosition, Newborn
+from pyraft.core.rules.election import CatchUpTarget, HardState, LogPosition
 from pyraft.core.snapshot.startup import check_reaches
-from pyraft.core.state.node_state import BALLOT_KEY, encode_ballot, load_ballot
+from pyraft.core.state.node_state import HARD_STATE_KEY, encode_hard_state, load_hard_state
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore, LMDBStore
 from pyraft.recovery import recover_members
 from pyraft.snapshots import DiscardSnapshotStore, FileSnapshotStore, InmemSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.support.clusters import PATIENCE, Cluster, Recorder, config, eventually
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, config, eventually
 
 
 def recover_without_fsm(member, configuration):
@@ -62,7 +62,7 @@ def stopped_cluster(ids=("n1", "n2", "n3"), writes=0, snapshot_after=None, **set
         cluster.write(snapshot_after)
         for member in cluster.members.values():
             eventually(lambda m=member: len(m.fsm.applied) == snapshot_after, "applied")
-            member.raft.snapshot().result(PATIENCE)
+            member.raft.snapshot().result(WAIT_TIMEOUT)
     cluster.write(writes)
     leader = cluster.leader().raft  # the leader's no-op entry may still be pending
     for member in cluster.members.values():
@@ -84,13 +84,13 @@ def test_two_of_three_servers_continue_after_recovery(writes, snapshot_after):
     with stopped_cluster(writes=writes, snapshot_after=snapshot_after, trailing_logs=0) as cluster:
         left = [cluster.members["n1"], cluster.members["n2"]]
         survivors = Configuration.of_voters({member.id: member.address for member in left})
-        ballots = [load_ballot(member.store) for member in left]
+        ballots = [load_hard_state(member.store) for member in left]
         for member in left:
             recover(member, survivors)
             assert member.store.last_index() == 0
             assert member.snapshots.list()[0].configuration == survivors
         for member, before in zip(left, ballots, strict=True):
-            assert load_ballot(member.store).term > before.term  # so that no earlier vote counts
+            assert load_hard_state(member.store).term > before.term  # so that no earlier vote counts
 
         cluster.start("n1", "n2")
 
@@ -110,7 +110,7 @@ def test_single_recovered_server_can_add_members(recover, snapshot_after):
         cluster.write(2, among=["n2"])
         new = cluster.join("n4")
 
-        one.raft.add_voter("n4", new.address, timeout=PATIENCE).result(PATIENCE)
+        one.raft.add_voter("n4", new.address, timeout=WAIT_TIMEOUT).result(WAIT_TIMEOUT)
 
         cluster.write(1, among=["n2", "n4"])
         cluster.check_nothing_lost("n2", "n4")
@@ -130,7 +130,7 @@ def test_recovery_treats_uncommitted_entries_as_committed(recover):
         recover(leader, Configuration.of_voters({leader.id: leader.address}))
         cluster.start(leader.id)
 
-        cluster.leader([leader.id]).raft.barrier().result(PATIENCE)
+        cluster.leader([leader.id]).raft.barrier().result(WAIT_TIMEOUT)
         assert leader.fsm.applied == [*cluster.acknowledged, b"in one log only"]
 
 
@@ -270,7 +270,7 @@ def test_recovery_keeps_log_if_store_lists_old_snapshot_first(tmp_path):
         ["n1"], settings=config(0.05, trailing_logs=100), make_snapshots=lambda: snapshots
     ) as cluster:
         cluster.start().write(3)
-        cluster.leader().raft.snapshot().result(PATIENCE)
+        cluster.leader().raft.snapshot().result(WAIT_TIMEOUT)
         member = cluster.members["n1"]
         cluster.stop("n1")
         last = member.store.last_index()
@@ -326,7 +326,7 @@ def test_recovery_and_snapshots_work_with_clock_before_1970(tmp_path, monkeypatc
         recover_without_fsm(member, Configuration.of_voters({"n1": member.address}))
         cluster.start("n1")
         cluster.write(1)
-        member.raft.snapshot().result(PATIENCE)
+        member.raft.snapshot().result(WAIT_TIMEOUT)
         assert member.snapshots.list()
         assert member.store.get_log(member.store.last_index()).appended_at == -5_000_000_001
         cluster.check_nothing_lost()
@@ -383,7 +383,7 @@ def test_snapshot_with_lost_members_is_never_sent(tmp_path, file):
         member.snapshots.open = lambda id: (sent.append(id), open_snapshot(id))[1]
         new = cluster.join("n4")
 
-        member.raft.add_nonvoter("n4", new.address, timeout=PATIENCE).result(PATIENCE)
+        member.raft.add_nonvoter("n4", new.address, timeout=WAIT_TIMEOUT).result(WAIT_TIMEOUT)
 
         cluster.write(1)
         cluster.check_nothing_lost("n1", "n4")
@@ -396,11 +396,11 @@ def test_recovered_server_leads_in_term_no_lost_leader_can_have_used():
     for id in ("n1", "n2"):
         with stopped_cluster([id], writes=2) as cluster:
             member = cluster.members[id]
-            before = load_ballot(member.store).term
+            before = load_hard_state(member.store).term
 
             recover(member, Configuration.of_voters({id: member.address}))
 
-            ballot = load_ballot(member.store)
+            ballot = load_hard_state(member.store)
             assert ballot.term >= before + 2**16
             assert ballot.voted_for is None
             cluster.start(id)
@@ -415,19 +415,19 @@ def test_old_disk_returning_after_recovery_does_not_diverge():
     with stopped_cluster(["n1"], writes=3) as cluster:
         member = cluster.members["n1"]
         last = member.store.get_log(member.store.last_index())
-        old = cluster._enrol("n2", joins=True)
+        old = cluster._add_member("n2", joins=True)
         old.store = InmemStore()
         old.store.store_logs(member.store.get_logs(1, last.index, 1 << 20))
         for index in range(last.index + 1, last.index + 9):
             old.store.store_logs([Log(index, last.term + 1, LogType.NOOP)])
-        old.store.set(BALLOT_KEY, encode_ballot(Ballot(last.term + 1, "n2")))
+        old.store.set(HARD_STATE_KEY, encode_hard_state(HardState(last.term + 1, "n2")))
         recover(member, Configuration.of_voters({"n1": member.address}))
         cluster.start("n1")
         cluster.write(3, among=["n1"])
         cluster.start("n2")
 
         leader = cluster.leader(["n1"]).raft
-        leader.add_nonvoter("n2", old.address, timeout=PATIENCE).result(PATIENCE)
+        leader.add_nonvoter("n2", old.address, timeout=WAIT_TIMEOUT).result(WAIT_TIMEOUT)
         cluster.write(3, among=["n1"])
 
         eventually(lambda: not old.runs or old.fsm.applied == member.fsm.applied, "n2 stops or converges")
@@ -437,11 +437,11 @@ def test_recovered_term_exceeds_log_term_when_hard_state_is_lost():
     with stopped_cluster(["n1"], writes=3) as cluster:
         member = cluster.members["n1"]
         term = member.store.get_log(member.store.last_index()).term
-        member.store._values.pop(BALLOT_KEY)
+        member.store._values.pop(HARD_STATE_KEY)
 
         recover(member, Configuration.of_voters({"n1": member.address}))
 
-        assert load_ballot(member.store).term > term
+        assert load_hard_state(member.store).term > term
         cluster.start("n1")
         cluster.write(1)
 
@@ -457,9 +457,9 @@ def with_abandoned_snapshot(tmp_path):
         member = cluster.members["n1"]
         survivors = Configuration.of_voters({"n1": member.address})
         last = member.store.last_index()
-        term = load_ballot(member.store).term
+        term = load_hard_state(member.store).term
         member.store.store_logs([Log(last + 1, term + 3, LogType.NOOP)])
-        member.store.set(BALLOT_KEY, encode_ballot(Ballot(term + 3)))
+        member.store.set(HARD_STATE_KEY, encode_hard_state(HardState(term + 3)))
         transport = InmemTransport(InmemNetwork(), "n1:1")
         with snapshots.create(1, last + 90, term + 1, survivors, 1, transport) as sink:
             sink.write(json.dumps(["from outside"]).encode())
@@ -679,7 +679,7 @@ def test_recovery_falls_back_to_previous_snapshot_if_newest_is_corrupt(tmp_path)
         cluster.start()
         for _ in range(2):
             cluster.write(3)
-            cluster.leader().raft.snapshot().result(PATIENCE)
+            cluster.leader().raft.snapshot().result(WAIT_TIMEOUT)
         member = cluster.members["n1"]
         cluster.stop("n1")
         corrupt(tmp_path, snapshots.list()[0].id)
@@ -698,7 +698,7 @@ def test_recovery_fails_if_log_does_not_cover_corrupt_snapshot(tmp_path, file):
         cluster.start()
         for _ in range(2):
             cluster.write(3)
-            cluster.leader().raft.snapshot().result(PATIENCE)
+            cluster.leader().raft.snapshot().result(WAIT_TIMEOUT)
         member = cluster.members["n1"]
         eventually(lambda: member.store.last_index() == 0, "the log is compacted")
         cluster.stop("n1")
@@ -717,7 +717,7 @@ def test_recovery_fails_if_no_snapshot_is_readable(tmp_path):
     snapshots = FileSnapshotStore(tmp_path, retain=2)
     with Cluster(["n1"], settings=config(0.05, trailing_logs=0), make_snapshots=lambda: snapshots) as cluster:
         cluster.start().write(3)
-        cluster.leader().raft.snapshot().result(PATIENCE)
+        cluster.leader().raft.snapshot().result(WAIT_TIMEOUT)
         member = cluster.members["n1"]
         cluster.stop("n1")
         corrupt(tmp_path, snapshots.list()[0].id)
@@ -731,7 +731,7 @@ def test_uncompacted_log_needs_no_snapshot(tmp_path):
     snapshots = FileSnapshotStore(tmp_path)
     with Cluster(["n1"], settings=config(0.05), make_snapshots=lambda: snapshots) as cluster:
         cluster.start().write(3)
-        cluster.leader().raft.snapshot().result(PATIENCE)
+        cluster.leader().raft.snapshot().result(WAIT_TIMEOUT)
         member = cluster.members["n1"]
         cluster.stop("n1")
         corrupt(tmp_path, snapshots.list()[0].id)
@@ -782,9 +782,9 @@ def test_recovery_can_be_repeated_after_crash_before_log_deletion():
 
 
 def mark_catching_up(member):
-    ballot = load_ballot(member.store)
-    newborn = Newborn(ballot.term, 10_000, LogPosition(ballot.term, 10_000))
-    member.store.set(BALLOT_KEY, encode_ballot(dataclasses.replace(ballot, newborn=newborn)))
+    ballot = load_hard_state(member.store)
+    newborn = CatchUpTarget(ballot.term, 10_000, LogPosition(ballot.term, 10_000))
+    member.store.set(HARD_STATE_KEY, encode_hard_state(dataclasses.replace(ballot, catch_up=newborn)))
 
 
 def test_stable_store_failure_is_storage_error_and_recovery_can_be_repeated(monkeypatch):
@@ -823,7 +823,7 @@ def recovered(cluster, id, last):
     member.store, member.snapshots = InmemStore(), InmemSnapshotStore()
     first = Log(1, 1, LogType.CONFIGURATION, encode_configuration(Configuration.of_voters({"n9": "n9"})))
     member.store.store_logs([first, *(Log(n, 2, data=b"old %d" % n) for n in range(2, last + 1))])
-    member.store.set(BALLOT_KEY, encode_ballot(Ballot(2)))
+    member.store.set(HARD_STATE_KEY, encode_hard_state(HardState(2)))
     recover(member, Configuration.of_voters(cluster.addresses))
 
 

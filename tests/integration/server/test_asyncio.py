@@ -47,7 +47,7 @@ def test_startup_error_propagates_to_the_caller(server, monkeypatch):
         async with server:
             pass
 
-    monkeypatch.setattr(server._renewal, "start", lambda name: fail())  # the Raft member is already running
+    monkeypatch.setattr(server._reloader, "start", lambda name: fail())  # the Raft member is already running
     with pytest.raises(MemoryError, match="no more threads"):
         asyncio.run(program())
     assert server.raft.wait_stopped(timeout=30)

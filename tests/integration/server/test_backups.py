@@ -9,12 +9,12 @@ import socket
 import pytest
 
 from pyraft.cli import main
-from pyraft.cli.output import Progress
+from pyraft.cli.output import ProgressLine
 from pyraft.server import Rights
 from pyraft.server.http import backup
 from pyraft.snapshots.backup_file import check_backup
-from tests.support.clusters import PATIENCE, eventually
-from tests.support.http_clusters import ask, running
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import running, send_http
 
 MEGABYTE = bytes(1 << 20)
 
@@ -43,21 +43,21 @@ def pyraft(*arguments, server, capsys, code=0):
 
 
 def value_of(server, key):
-    answer = ask(server, "GET", f"/v1/keys/{key}")
+    answer = send_http(server, "GET", f"/v1/keys/{key}")
     return answer.body if answer.status == 200 else None
 
 
 def test_restore_returns_the_store_to_the_backed_up_state(follower, tmp_path, capsys):
     file = tmp_path / "now.backup"
     for number in range(6):  # exceeds the body size limit of other routes
-        assert ask(follower, "PUT", f"/v1/keys/large/{number}", MEGABYTE).status == 204
-    ask(follower, "PUT", "/v1/keys/colour", b"red")
+        assert send_http(follower, "PUT", f"/v1/keys/large/{number}", MEGABYTE).status == 204
+    send_http(follower, "PUT", "/v1/keys/colour", b"red")
     message = pyraft("backup", file, server=follower, capsys=capsys)
     assert "verified" in message.out
     assert check_backup(file).size > 6 * len(MEGABYTE)
 
-    ask(follower, "PUT", "/v1/keys/colour", b"blue")
-    ask(follower, "PUT", "/v1/keys/later", b"1")
+    send_http(follower, "PUT", "/v1/keys/colour", b"blue")
+    send_http(follower, "PUT", "/v1/keys/later", b"1")
     found = pyraft("restore", file, "--yes", "--json", server=follower, capsys=capsys)
     assert json.loads(found.out)["leader"] == follower.raft.leader_id
     assert [value_of(follower, key) for key in ("colour", "later")] == [b"red", None]
@@ -66,9 +66,9 @@ def test_restore_returns_the_store_to_the_backed_up_state(follower, tmp_path, ca
 
 def test_restore_requires_confirmation(follower, tmp_path, capsys, monkeypatch):
     file = tmp_path / "now.backup"
-    ask(follower, "PUT", "/v1/keys/colour", b"red")
+    send_http(follower, "PUT", "/v1/keys/colour", b"red")
     pyraft("backup", file, server=follower, capsys=capsys)
-    ask(follower, "PUT", "/v1/keys/colour", b"blue")
+    send_http(follower, "PUT", "/v1/keys/colour", b"blue")
     for typed, code in (("no\n", 1), ("", 2)):
         monkeypatch.setattr("sys.stdin", io.StringIO(typed))
         assert "nothing was changed" in pyraft("restore", file, server=follower, capsys=capsys, code=code).err
@@ -80,12 +80,12 @@ def test_restore_requires_confirmation(follower, tmp_path, capsys, monkeypatch):
 
 def test_restore_warns_during_a_rolling_upgrade(leader, follower, tmp_path, capsys, monkeypatch):
     file = tmp_path / "now.backup"
-    ask(leader, "PUT", "/v1/keys/colour", b"red")
+    send_http(leader, "PUT", "/v1/keys/colour", b"red")
     pyraft("backup", file, server=leader, capsys=capsys)
     assert "different versions" not in pyraft("restore", file, "--yes", server=leader, capsys=capsys).err
     gateway = follower._app.gateway
     about = gateway._about
-    monkeypatch.setattr(gateway, "_about", lambda: {**about(), "version": "0.0.9"})
+    monkeypatch.setattr(gateway, "_derived_problems", lambda: {**about(), "version": "0.0.9"})
     monkeypatch.setattr("sys.stdin", io.StringIO("no\n"))
     message = pyraft("restore", file, server=leader, capsys=capsys, code=1).err
     assert "different versions (0.0.9, " in message
@@ -93,10 +93,10 @@ def test_restore_warns_during_a_rolling_upgrade(leader, follower, tmp_path, caps
 
 def test_corrupt_backup_is_rejected_by_both_cli_and_server(leader, tmp_path, capsys):
     file = tmp_path / "now.backup"
-    ask(leader, "PUT", "/v1/keys/colour", b"red")
+    send_http(leader, "PUT", "/v1/keys/colour", b"red")
     pyraft("backup", file, server=leader, capsys=capsys)
     intact = file.read_bytes()
-    ask(leader, "PUT", "/v1/keys/colour", b"blue")
+    send_http(leader, "PUT", "/v1/keys/colour", b"blue")
     at = len(intact) - 40
     for corrupt in (
         intact[:-1],
@@ -106,14 +106,14 @@ def test_corrupt_backup_is_rejected_by_both_cli_and_server(leader, tmp_path, cap
     ):
         file.write_bytes(corrupt)
         pyraft("restore", file, "--yes", server=leader, capsys=capsys, code=5)
-        assert ask(leader, "PUT", "/v1/backup", corrupt).status == 422
+        assert send_http(leader, "PUT", "/v1/backup", corrupt).status == 422
     pyraft("restore", tmp_path / "none", "--yes", server=leader, capsys=capsys, code=2)
     pyraft("backup", tmp_path, server=leader, capsys=capsys, code=2)
     assert value_of(leader, "colour") == b"blue"
 
 
 def test_follower_redirects_a_restore_to_the_leader(leader, follower):
-    answer = ask(follower, "PUT", "/v1/backup", MEGABYTE)
+    answer = send_http(follower, "PUT", "/v1/backup", MEGABYTE)
     assert answer.status == 307
     assert answer.headers["location"] == f"http://{leader.clients}/v1/backup"
     assert answer.json["leader"] == leader.raft.status().id
@@ -124,56 +124,56 @@ def test_restore_during_a_membership_change_is_retryable(tmp_path, capsys):
         eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         leader = next(one for one in servers if one.raft.status().id == one.raft.leader_id)
         first, second = (one.raft for one in servers if one is not leader)
-        ask(leader, "PUT", "/v1/keys/colour", b"red")
+        send_http(leader, "PUT", "/v1/keys/colour", b"red")
         file = tmp_path / "now.backup"
         pyraft("backup", file, server=leader, capsys=capsys)
         first.shutdown().result()
         second.shutdown().result()
         leader.raft.demote_voter(first.status().id, force=True)  # cannot commit without a quorum
-        assert ask(leader, "PUT", "/v1/backup", file.read_bytes()).status == 503
+        assert send_http(leader, "PUT", "/v1/backup", file.read_bytes()).status == 503
 
 
 def test_restore_that_would_fill_the_disk_is_rejected(leader, monkeypatch):
     monkeypatch.setattr(leader._app.gateway.transfers, "_spare_bytes", 1 << 60)
-    assert ask(leader, "PUT", "/v1/backup", MEGABYTE).status == 507
+    assert send_http(leader, "PUT", "/v1/backup", MEGABYTE).status == 507
 
 
 def test_stalled_downloads_occupy_transfer_slots_until_they_disconnect(follower):
     for number in range(12):  # more than the socket buffers hold
-        ask(follower, "PUT", f"/v1/keys/large/{number}", MEGABYTE)
+        send_http(follower, "PUT", f"/v1/keys/large/{number}", MEGABYTE)
     host, port = follower.clients.rsplit(":", 1)
     slow = []
-    for _ in range(backup.MOST_TRANSFERS):
-        one = socket.create_connection((host, int(port)), timeout=PATIENCE)
+    for _ in range(backup.MAX_TRANSFERS):
+        one = socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT)
         slow.append(one)
         one.sendall(f"GET /v1/backup HTTP/1.1\r\nhost: {follower.clients}\r\n\r\n".encode())
         assert one.recv(12) == b"HTTP/1.1 200"
-    assert ask(follower, "GET", "/v1/backup").status == 503
+    assert send_http(follower, "GET", "/v1/backup").status == 503
     assert value_of(follower, "large/11") == MEGABYTE
     for one in slow:
         one.close()
-    eventually(lambda: ask(follower, "GET", "/v1/backup").status == 200, "a slot is free again")
+    eventually(lambda: send_http(follower, "GET", "/v1/backup").status == 200, "a slot is free again")
 
 
 def test_failure_to_create_the_temporary_file_frees_the_transfer_slot(leader, monkeypatch):
     with monkeypatch.context() as change:
         change.setattr(leader._app.gateway.transfers, "_directory", "/no/such/directory")
-        for _ in range(backup.MOST_TRANSFERS + 1):
-            assert ask(leader, "PUT", "/v1/backup", MEGABYTE).status == 507
-    assert ask(leader, "GET", "/v1/backup").status == 200
+        for _ in range(backup.MAX_TRANSFERS + 1):
+            assert send_http(leader, "PUT", "/v1/backup", MEGABYTE).status == 507
+    assert send_http(leader, "GET", "/v1/backup").status == 200
 
 
 def test_backup_is_retryable_if_slots_run_out_before_its_first_byte(follower, monkeypatch):
-    ask(follower, "PUT", "/v1/keys/colour", b"red")
-    ours, taken = follower._app.gateway.transfers, backup._taken
+    send_http(follower, "PUT", "/v1/keys/colour", b"red")
+    ours, taken = follower._app.gateway.transfers, backup._await_snapshot
 
     async def taken_while_others_begin(future):
         meta = await taken(future)
-        monkeypatch.setattr(ours, "_count", backup.MOST_TRANSFERS)
+        monkeypatch.setattr(ours, "_count", backup.MAX_TRANSFERS)
         return meta
 
-    monkeypatch.setattr(backup, "_taken", taken_while_others_begin)
-    answer = ask(follower, "GET", "/v1/backup")
+    monkeypatch.setattr(backup, "_await_snapshot", taken_while_others_begin)
+    answer = send_http(follower, "GET", "/v1/backup")
     assert (answer.status, answer.headers["retry-after"]) == (503, "5")
 
 
@@ -181,13 +181,13 @@ def test_backup_restore_and_snapshot_require_admin_rights(tmp_path):
     tokens = [("reader", "read", "6b86b273ff34fce19d6b804eff5a3f5747ada4eaa22f1d49c01e52ddb7875b4b")]
     with running(tmp_path, size=1, rights=Rights(tokens)) as (server,):
         for method, path in (("GET", "backup"), ("PUT", "backup"), ("POST", "snapshot")):
-            assert ask(server, method, f"/v1/{path}").status == 401
-            assert ask(server, method, f"/v1/{path}", Authorization="Bearer 1").status == 403
+            assert send_http(server, method, f"/v1/{path}").status == 401
+            assert send_http(server, method, f"/v1/{path}", Authorization="Bearer 1").status == 403
 
 
 def test_snapshot_route_takes_a_snapshot(follower):
-    ask(follower, "PUT", "/v1/keys/colour", b"red")
-    answer = ask(follower, "POST", "/v1/snapshot")
+    send_http(follower, "PUT", "/v1/keys/colour", b"red")
+    answer = send_http(follower, "POST", "/v1/snapshot")
     assert (answer.status, answer.json["index"] > 0) == (200, True)
 
 
@@ -195,7 +195,7 @@ def test_progress_is_shown_on_a_terminal(monkeypatch):
     terminal = io.StringIO()
     terminal.isatty = lambda: True
     monkeypatch.setattr("sys.stderr", terminal)
-    with Progress("backup", 4_000_000) as progress:
+    with ProgressLine("backup", 4_000_000) as progress:
         progress.add(1_000_000)
     assert "backup: 25 % of 4.0 MB" in terminal.getvalue()
     assert terminal.getvalue().endswith("\r\x1b[K")

@@ -20,7 +20,7 @@ from pyraft.transport import GrpcTransport, Tls
 from pyraft.transport import tls as certificates
 from pyraft.transport._grpc.codec import INSTALL_SNAPSHOT, METHODS, PIPELINE
 from tests.support.authorities import Authority
-from tests.support.clusters import PATIENCE, Recorder, config, eventually
+from tests.support.clusters import WAIT_TIMEOUT, Recorder, config, eventually
 from tests.support.http_clusters import running
 from tests.support.ports import free_ports
 
@@ -30,8 +30,8 @@ EXPOSED = "can connect to the member port"
 
 @pytest.fixture(autouse=True)
 def reload_often(monkeypatch):
-    monkeypatch.setattr(reload, "_LOOK_SECONDS", 0.05)
-    monkeypatch.setattr(certificates, "_LOOK_AGAIN", 0.05)
+    monkeypatch.setattr(reload, "_POLL_SECONDS", 0.05)
+    monkeypatch.setattr(certificates, "_MIN_RELOAD_INTERVAL", 0.05)
 
 
 @pytest.fixture
@@ -55,10 +55,10 @@ def member_call(server, tls):
     request = method.encode_request(AskRequest(RpcHeader("", ""), "", pack([VERSION, "who"])))
     with channel(server.raft.status().address, tls) as connection:
         call = connection.unary_unary(f"/{method.service}/{method.name}")
-        return call.future(request, timeout=PATIENCE).code()
+        return call.future(request, timeout=WAIT_TIMEOUT).code()
 
 
-def reads(server, tls, timeout=PATIENCE):
+def reads(server, tls, timeout=WAIT_TIMEOUT):
     with Client(server.clients, tls=tls, timeout=timeout) as client:
         try:
             return client.get("colour").result() is None
@@ -96,7 +96,7 @@ def test_remote_control_rejects_a_certificate_of_the_client_ca(tmp_path, members
     with pyraft.Raft.open(tmp_path / "n1", id="n1", fsm=Recorder(), transport=transport):
         for caller, status in [(dashboard, grpc.StatusCode.UNAVAILABLE), (tls, grpc.StatusCode.OK)]:
             with channel(transport.local_address, caller) as connection:
-                assert connection.unary_unary("/RaftAdmin/State").future(b"", PATIENCE).code() is status
+                assert connection.unary_unary("/RaftAdmin/State").future(b"", WAIT_TIMEOUT).code() is status
 
 
 @pytest.mark.parametrize("port", ["member", "client"])
@@ -113,7 +113,7 @@ def test_a_reader_cannot_join(tmp_path, members, clients, separate, port, caplog
     tls = members.tls("n1", client_ca=clients.file if separate else None)
     dashboard = Tls.from_files(*(clients if separate else members).issue("dashboard"), members.file)
     with running(tmp_path, 1, tls=tls, rights=READER) as (server,):
-        server.raft.wait_for_leader(PATIENCE)
+        server.raft.wait_for_leader(WAIT_TIMEOUT)
         with joining(
             tmp_path, server.clients if port == "client" else server.raft.status().address, dashboard
         ):
@@ -182,9 +182,11 @@ def test_with_a_single_ca_a_listed_client_cannot_replicate(tmp_path, members):
         channel(server.raft.status().address, members.tls("dashboard")) as connection,
     ):
         calls = [
-            connection.unary_unary(f"/{append.service}/{append.name}").future(request, PATIENCE),
-            connection.stream_stream(f"/{PIPELINE.service}/{PIPELINE.name}")(iter([request]), PATIENCE),
-            connection.stream_unary(f"/{PIPELINE.service}/{INSTALL_SNAPSHOT}").future(iter([b""]), PATIENCE),
+            connection.unary_unary(f"/{append.service}/{append.name}").future(request, WAIT_TIMEOUT),
+            connection.stream_stream(f"/{PIPELINE.service}/{PIPELINE.name}")(iter([request]), WAIT_TIMEOUT),
+            connection.stream_unary(f"/{PIPELINE.service}/{INSTALL_SNAPSHOT}").future(
+                iter([b""]), WAIT_TIMEOUT
+            ),
         ]
         assert [call.code() for call in calls] == [grpc.StatusCode.PERMISSION_DENIED] * 3
         assert server.raft.term < 99
@@ -210,7 +212,7 @@ def test_a_single_ca_cluster_runs_although_member_certificates_are_listed_as_cli
     own = {id: members.tls(id) for id in ("n1", "n2", "cluster")}
     with (
         running(tmp_path, 2, lambda id: {"tls": own["cluster" if shared else id]}, rights=rights) as servers,
-        Client(servers[0].clients, tls=own["n1"], timeout=PATIENCE) as client,
+        Client(servers[0].clients, tls=own["n1"], timeout=WAIT_TIMEOUT) as client,
     ):
         assert client.add("count").result() == 1
 
@@ -237,7 +239,9 @@ def test_serve_takes_a_client_ca(tmp_path, members, clients):
     command = [sys.executable, "-m", "pyraft", "serve", tmp_path / "n1", "--id", "n1", "--until-eof"]
     command += ["--address", f"127.0.0.1:{port}", "--clients", f"127.0.0.1:{client_port}"]
     command += ["--client-ca", clients.file]
-    alone = subprocess.run(command, capture_output=True, text=True, input="", timeout=PATIENCE, check=False)
+    alone = subprocess.run(
+        command, capture_output=True, text=True, input="", timeout=WAIT_TIMEOUT, check=False
+    )
     assert alone.returncode == 2
     assert "--client-ca needs" in alone.stderr
 
@@ -245,12 +249,12 @@ def test_serve_takes_a_client_ca(tmp_path, members, clients):
     dashboard = Tls.from_files(*clients.issue("dashboard"), members.file)
     with (
         subprocess.Popen(command, stdin=subprocess.PIPE),
-        Client(f"127.0.0.1:{client_port}", tls=dashboard, timeout=PATIENCE) as client,
+        Client(f"127.0.0.1:{client_port}", tls=dashboard, timeout=WAIT_TIMEOUT) as client,
     ):
         assert client.add("count").result() == 1
         with channel(f"127.0.0.1:{port}", dashboard) as connection:
             assert (
-                connection.unary_unary("/any/call").future(b"", PATIENCE).code()
+                connection.unary_unary("/any/call").future(b"", WAIT_TIMEOUT).code()
                 is grpc.StatusCode.UNAVAILABLE
             )
 

@@ -16,14 +16,14 @@ from pyraft.server import Rights, Server, reload
 from pyraft.transport import Tls
 from pyraft.transport import tls as certificates
 from tests.support.certificates import make_tls
-from tests.support.clusters import PATIENCE, eventually
-from tests.support.http_clusters import ask, running
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import running, send_http
 
 
 @pytest.fixture(autouse=True)
 def reload_often(monkeypatch):
-    monkeypatch.setattr(reload, "_LOOK_SECONDS", 0.1)
-    monkeypatch.setattr(certificates, "_LOOK_AGAIN", 0.1)
+    monkeypatch.setattr(reload, "_POLL_SECONDS", 0.1)
+    monkeypatch.setattr(certificates, "_MIN_RELOAD_INTERVAL", 0.1)
 
 
 def line(token, right="read"):
@@ -31,7 +31,7 @@ def line(token, right="read"):
 
 
 def status(server, token):
-    return ask(server, "GET", "/v1/keys", Authorization=f"Bearer {token}").status
+    return send_http(server, "GET", "/v1/keys", Authorization=f"Bearer {token}").status
 
 
 def test_tokens_are_reloaded_and_an_invalid_file_keeps_the_old_ones(tmp_path, caplog):
@@ -40,15 +40,15 @@ def test_tokens_are_reloaded_and_an_invalid_file_keeps_the_old_ones(tmp_path, ca
     with running(tmp_path, 1, rights=Rights.load(file)) as (server,):
         assert [status(server, name) for name in ("ann", "bob", "cyd")] == [200, 200, 401]
         host, port = server.clients.rsplit(":", 1)
-        with socket.create_connection((host, int(port)), timeout=PATIENCE) as watch:
+        with socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT) as watch:
             watch.sendall(b"GET /v1/watch HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer bob\r\n\r\n")
             assert watch.recv(1 << 16).startswith(b"HTTP/1.1 200")
 
             file.write_text(line("ann") + line("cyd", "write"))
             eventually(lambda: status(server, "cyd") == 200, "the new token is accepted")
             assert [status(server, name) for name in ("ann", "bob")] == [200, 401]
-            assert ask(server, "PUT", "/v1/keys/a", b"1", Authorization="Bearer ann").status == 403
-            assert ask(server, "PUT", "/v1/keys/a", b"secret", Authorization="Bearer cyd").status == 204
+            assert send_http(server, "PUT", "/v1/keys/a", b"1", Authorization="Bearer ann").status == 403
+            assert send_http(server, "PUT", "/v1/keys/a", b"secret", Authorization="Bearer cyd").status == 204
             received = b""
             while not received.endswith(b"0\r\n\r\n"):  # the end of a chunked body
                 received += watch.recv(1 << 16)
@@ -59,7 +59,7 @@ def test_tokens_are_reloaded_and_an_invalid_file_keeps_the_old_ones(tmp_path, ca
         assert [status(server, name) for name in ("ann", "bob", "cyd")] == [200, 401, 200]
         (message,) = [one for one in caplog.records if "the previous tokens remain in effect" in one.message]
         assert message.levelno == logging.WARNING
-        answer = ask(server, "GET", "/v1/status", Authorization="Bearer ann").json
+        answer = send_http(server, "GET", "/v1/status", Authorization="Bearer ann").json
         assert "line 1: the second field (the rights) must be" in answer["wrong"][0]
 
 
@@ -138,7 +138,7 @@ def test_new_connections_get_the_new_certificate(tmp_path, has_tokens):
         host, port = server.clients.rsplit(":", 1)
         try:
             with (
-                socket.create_connection((host, int(port)), timeout=PATIENCE) as plain,
+                socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT) as plain,
                 context.wrap_socket(plain, server_hostname="localhost") as connection,
             ):
                 connection.sendall(b"GET /v1/health HTTP/1.1\r\nHost: store.example\r\n\r\n")
@@ -165,7 +165,7 @@ def test_client_certificate_grants_the_rights_listed_for_its_name(tmp_path):
         context = ssl.create_default_context(cafile=str(tmp_path / "ca.pem"))
         if with_certificate:
             context.load_cert_chain(tmp_path / "cert.pem", tmp_path / "key.pem")
-        connection = http.client.HTTPSConnection(server.clients, context=context, timeout=PATIENCE)
+        connection = http.client.HTTPSConnection(server.clients, context=context, timeout=WAIT_TIMEOUT)
         connection.request(method, path, b"1" if method == "PUT" else None, headers)
         status = connection.getresponse().status
         connection.close()

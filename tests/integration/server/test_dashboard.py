@@ -17,11 +17,11 @@ from pyraft.errors import UnsupportedProtocolError
 from pyraft.futures import RaftFuture
 from pyraft.log import Log
 from pyraft.server import Rights
-from pyraft.server.gateway.health import judge
+from pyraft.server.gateway.health import assess
 from pyraft.store import commands, extensions, read_answer
 from tests.support.browser import Browser, find_browser
-from tests.support.clusters import PATIENCE, Recorder, eventually
-from tests.support.http_clusters import ask, running
+from tests.support.clusters import WAIT_TIMEOUT, Recorder, eventually
+from tests.support.http_clusters import running, send_http
 
 MARKUP = "<img src=x onerror=\"document.title='gone'\">"
 
@@ -35,7 +35,7 @@ class Client:
         self.id = self._apply(b"", extensions.open_session(60.0))
 
     def _apply(self, data, extension):
-        return read_answer(self.raft.apply_log(Log(data=data, extensions=extension)).result(PATIENCE))
+        return read_answer(self.raft.apply_log(Log(data=data, extensions=extension)).result(WAIT_TIMEOUT))
 
     def do(self, command):
         self.number += 1
@@ -77,7 +77,10 @@ def browser(tmp_path_factory):
 def overview_events(server):
     """Yield an iterator over the events of the server's overview stream."""
     host, port = server.clients.rsplit(":", 1)
-    with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock, sock.makefile("rb") as lines:
+    with (
+        socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT) as sock,
+        sock.makefile("rb") as lines,
+    ):
         sock.sendall(b"GET /v1/overview HTTP/1.0\r\nHost: localhost\r\n\r\n")
         yield (json.loads(line[len(b"data: ") :]) for line in lines if line.startswith(b"data: "))
 
@@ -100,15 +103,15 @@ def test_every_member_reports_all_members(servers):
         assert {one["role"] for one in now["members"]} == {"leader", "follower"}
         assert [one["clients"] for one in now["members"]] == [one.clients for one in servers]
         assert all(one["last_index"] >= one["commit_index"] > 0 for one in now["members"])
-        assert now["wrong"] == ask(server, "GET", "/v1/status").json["wrong"] == []
+        assert now["wrong"] == send_http(server, "GET", "/v1/status").json["wrong"] == []
 
 
 def test_differing_token_file_is_reported_without_revealing_its_contents(servers, monkeypatch, capsys):
     others = Rights([("ann", "read", hashlib.sha256(b"new").hexdigest())])
     monkeypatch.setattr(servers[2], "_rights", others)
-    (wrong,) = ask(servers[0], "GET", "/v1/status").json["wrong"]
+    (wrong,) = send_http(servers[0], "GET", "/v1/status").json["wrong"]
     assert wrong.startswith("the tokens of n3 differ from those of n1 and n2")
-    assert all(others.mark not in ask(one, "GET", "/v1/status").body.decode() for one in servers)
+    assert all(others.mark not in send_http(one, "GET", "/v1/status").body.decode() for one in servers)
     assert main(["status", "--servers", servers[0].clients]) == 0
     message = capsys.readouterr().out
     assert f"is the leader, and the cluster is degraded\n- {wrong}\n" in message
@@ -127,7 +130,7 @@ def test_hashicorp_raft_member_is_not_reported_as_unreachable(servers, monkeypat
 
     monkeypatch.setattr(gateway, "who", ask_python_only)
     leader = leader_of(servers).raft.status().id
-    status = ask(servers[0], "GET", "/v1/status").json
+    status = send_http(servers[0], "GET", "/v1/status").json
     assert (status["healthy"], status["leader"], status["wrong"]) == (True, leader, [])
     assert main(["status", "--servers", servers[0].clients]) == 0
     assert re.search(
@@ -155,7 +158,7 @@ def test_overview_reports_command_rate_and_latency(servers):
     with overview_events(servers[0]) as events:
         before = wait_until(events, lambda event: event["work"])
         for number in range(20):
-            leader.raft.apply(commands.write({"k": b"%d" % number})).result(PATIENCE)
+            leader.raft.apply(commands.write({"k": b"%d" % number})).result(WAIT_TIMEOUT)
         now = wait_until(events, lambda event: event["work"] and event["work"]["rate"])
     assert 0 < now["work"]["p50"] <= now["work"]["p99"]
     assert now["members"][0]["last_index"] > before["members"][0]["last_index"]
@@ -175,14 +178,14 @@ def protected(tmp_path_factory):
 
 
 def test_overview_requires_a_token_but_the_static_page_does_not(protected):
-    assert ask(protected, "GET", "/").status == 200
-    assert ask(protected, "GET", "/", Host="rebound.example").status == 421
-    assert ask(protected, "GET", "/v1/overview").status == 401
-    assert ask(protected, "HEAD", "/v1/overview", Authorization="Bearer secret").status == 405
+    assert send_http(protected, "GET", "/").status == 200
+    assert send_http(protected, "GET", "/", Host="rebound.example").status == 421
+    assert send_http(protected, "GET", "/v1/overview").status == 401
+    assert send_http(protected, "HEAD", "/v1/overview", Authorization="Bearer secret").status == 405
 
 
 def test_dashboard_is_one_file_without_external_resources(servers):
-    page = ask(servers[0], "GET", "/")
+    page = send_http(servers[0], "GET", "/")
     text = page.body.decode()
     assert not re.search(r"""https?://|src=|@import|url\(|innerHTML|insertAdjacent|document\.write""", text)
     policy = page.headers["content-security-policy"]
@@ -279,7 +282,7 @@ LEADER = member("a", role="leader")
     ],
 )
 def test_health_assessment_describes_the_cluster_state(members, state, words):
-    verdict = judge("b", members, [])
+    verdict = assess("b", members, [])
     assert verdict.state == state
     assert words in " ".join([verdict.headline, *verdict.wrong])
 
@@ -288,30 +291,30 @@ def test_slow_member_is_not_also_reported_as_unreachable():
     message = {
         "problems": ["c at c:7000 is missing for 9 s: no answer", "b at b:7000 is missing for 9 s: refused"]
     }
-    wrong = judge("a", [LEADER | message, member("b", False), member("c", write=9.5)], []).wrong
+    wrong = assess("a", [LEADER | message, member("b", False), member("c", write=9.5)], []).wrong
     assert [text[:10] for text in wrong] == ["a: b at b:", "c is reach"]
 
 
 def test_an_unreachable_member_is_recognized_by_the_field_whatever_the_text():
     unreachable = {"b": "b gone for 9 s", "c": "c gone for 9 s"}
     leader = LEADER | {"problems": ["b gone for 8 s", "c gone for 8 s"], "unreachable": unreachable}
-    wrong = judge("a", [leader, member("b", False), member("c", write=9.5)], []).wrong
+    wrong = assess("a", [leader, member("b", False), member("c", write=9.5)], []).wrong
     assert [text[:14] for text in wrong] == ["a: b gone for ", "c is reachable"]
 
 
 def test_member_with_a_loopback_address_is_reported():
     alone = {**member("b"), "address": "127.0.0.1:7000"}
-    (text,) = judge("a", [LEADER, alone, member("c")], []).wrong
+    (text,) = assess("a", [LEADER, alone, member("c")], []).wrong
     assert "b (127.0.0.1:7000) has a loopback address" in text
     assert "`pyraft members move b HOST:PORT`" in text
-    assert not judge(
+    assert not assess(
         "b", [{**one, "address": f"localhost:{7000 + i}"} for i, one in enumerate((LEADER, alone))], []
     ).wrong
 
 
 def test_lagging_member_is_listed_as_degraded():
     members = [LEADER, member("b", applied_index=1), member("c", False), member("d"), member("e")]
-    assert judge("a", members, []).ill == ["b"]
+    assert assess("a", members, []).ill == ["b"]
 
 
 def test_problem_reported_by_several_members_is_listed_once():
@@ -321,7 +324,7 @@ def test_problem_reported_by_several_members_is_listed_once():
         member("b", problems=[message.format(4)]),
         member("c", False),
     ]
-    assert judge("b", members, []).wrong == ["a, b: c at c:7000 is missing for 3 s: refused"]
+    assert assess("b", members, []).wrong == ["a, b: c at c:7000 is missing for 3 s: refused"]
 
 
 # ── in a browser ──
@@ -345,7 +348,7 @@ def test_browser_event_source_receives_watch_events(servers, browser):
     )
     eventually(lambda: browser.look("told.length"), "the snapshot arrives")
 
-    assert ask(servers[1], "PUT", "/v1/keys/told", b"red").status == 204
+    assert send_http(servers[1], "PUT", "/v1/keys/told", b"red").status == 204
 
     eventually(lambda: browser.look("told.join().includes('red')"), "the change arrives")
 
@@ -357,7 +360,7 @@ def slow_disk(server, monkeypatch):
     write = store.store_logs
 
     def write_late(logs):
-        assert proceed.wait(PATIENCE)
+        assert proceed.wait(WAIT_TIMEOUT)
         write(logs)
 
     monkeypatch.setattr(store, "store_logs", write_late)
@@ -376,7 +379,7 @@ def test_a_browser_shows_a_slow_follower_until_it_has_caught_up(servers, browser
 
     with slow_disk(slow, monkeypatch):
         futures = [leader.raft.apply(commands.add("n")) for _ in range(1200)]
-        futures[-1].result(PATIENCE)  # the other two members form a quorum
+        futures[-1].result(WAIT_TIMEOUT)  # the other two members form a quorum
         browser.wait_for(f"{id} is 1,2")
         browser.wait_for("behind: its disk is slow (the latest write took")
 
@@ -409,7 +412,7 @@ def test_browser_escapes_markup_and_shows_member_failures_live(servers, browser)
 
     leader.stop()
     browser.wait_for("1 of 3 members is unreachable")
-    (wrong,) = ask(server, "GET", "/v1/status").json["wrong"]
+    (wrong,) = send_http(server, "GET", "/v1/status").json["wrong"]
     assert f"{leader.raft.status().id} (" in wrong
     third.stop()
     browser.wait_for("No quorum")

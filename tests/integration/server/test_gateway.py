@@ -9,7 +9,7 @@ import pytest
 
 from pyraft import Config, NotAppliedError
 from pyraft.server import Gateway
-from pyraft.server.gateway.proposals import ANSWERED, UNKNOWN, Outcome, pack_outcomes
+from pyraft.server.gateway.proposals import OK, UNKNOWN, ProposalOutcome, pack_outcomes
 from pyraft.store import Sessions, Store, commands
 from pyraft.store.codec import unpack
 from pyraft.testing import SimCluster
@@ -96,10 +96,10 @@ class Clients:
 
 
 def test_oversized_outcomes_do_not_affect_the_rest_of_the_batch():
-    large, small = Outcome(ANSWERED, bytes(10 << 20)), Outcome(ANSWERED, b"\x92\x00\x01")
-    packed = pack_outcomes([Outcome(ANSWERED, bytes(20 << 20)), large, large, small])
+    large, small = ProposalOutcome(OK, bytes(10 << 20)), ProposalOutcome(OK, b"\x92\x00\x01")
+    packed = pack_outcomes([ProposalOutcome(OK, bytes(20 << 20)), large, large, small])
     assert len(packed) <= 16 << 20
-    assert [kind for kind, _ in unpack(packed)] == [UNKNOWN, ANSWERED, UNKNOWN, ANSWERED]
+    assert [kind for kind, _ in unpack(packed)] == [UNKNOWN, OK, UNKNOWN, OK]
 
 
 @pytest.mark.parametrize("seed", range(4))

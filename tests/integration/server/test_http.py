@@ -18,13 +18,13 @@ import uvicorn
 from pyraft.server import App
 from pyraft.server.http import protocol
 from pyraft.server.http import watch as watching
-from pyraft.server.http.routes import _everybody
+from pyraft.server.http.routes import _describe_members
 from pyraft.server.http.watch import Cursor, decode_cursor, encode_cursor
 from pyraft.server.server import _http_server
 from pyraft.store import commands
 from pyraft.store.codec import unpack
-from tests.support.clusters import PATIENCE, eventually
-from tests.support.http_clusters import ask, running
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import running, send_http
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +41,7 @@ def server(servers):
 
 
 def curl(*arguments):
-    done = subprocess.run(["curl", "-sS", *arguments], capture_output=True, timeout=PATIENCE, check=True)
+    done = subprocess.run(["curl", "-sS", *arguments], capture_output=True, timeout=WAIT_TIMEOUT, check=True)
     return done.stdout
 
 
@@ -55,45 +55,45 @@ def test_curl_reads_and_writes_at_any_member(servers):
 
 def test_keys_may_be_any_string_and_values_any_bytes(server):
     value = bytes(range(256))
-    assert ask(server, "PUT", "/v1/keys/a%20b/%C3%A9/%2525?x=1", value).status == 204
-    assert ask(server, "GET", "/v1/keys/a%20b%2F%C3%A9/%2525").body == value
-    (entry,) = ask(server, "GET", "/v1/keys?prefix=a%20b").json["keys"]
+    assert send_http(server, "PUT", "/v1/keys/a%20b/%C3%A9/%2525?x=1", value).status == 204
+    assert send_http(server, "GET", "/v1/keys/a%20b%2F%C3%A9/%2525").body == value
+    (entry,) = send_http(server, "GET", "/v1/keys?prefix=a%20b").json["keys"]
     assert entry["key"] == "a b/é/%25"
     assert "value_base64" in entry
-    assert ask(server, "PUT", "/v1/keys/empty", b"").status == 204
-    assert ask(server, "GET", "/v1/keys/empty").body == b""
-    assert ask(server, "HEAD", "/v1/keys/empty").status == 200
+    assert send_http(server, "PUT", "/v1/keys/empty", b"").status == 204
+    assert send_http(server, "GET", "/v1/keys/empty").body == b""
+    assert send_http(server, "HEAD", "/v1/keys/empty").status == 200
 
 
 def test_conditional_requests_and_increments(server):
-    first = ask(server, "PUT", "/v1/keys/e", b"1", If_None_Match="*")
+    first = send_http(server, "PUT", "/v1/keys/e", b"1", If_None_Match="*")
     assert first.status == 204
-    taken = ask(server, "PUT", "/v1/keys/e", b"2", If_None_Match="*")
+    taken = send_http(server, "PUT", "/v1/keys/e", b"2", If_None_Match="*")
     assert (taken.status, taken.json["found"]) == (412, {"e": first.revision})
-    second = ask(server, "PUT", "/v1/keys/e", b"2", If_Match=first.headers["etag"])
+    second = send_http(server, "PUT", "/v1/keys/e", b"2", If_Match=first.headers["etag"])
     assert second.revision > first.revision
-    assert ask(server, "DELETE", "/v1/keys/e", If_Match=first.headers["etag"]).status == 412
-    assert ask(server, "GET", "/v1/keys/e", If_None_Match=second.headers["etag"]).status == 304
-    assert ask(server, "DELETE", "/v1/keys/e", If_Match=second.headers["etag"]).status == 204
-    assert [ask(server, method, "/v1/keys/e").status for method in ("GET", "DELETE")] == [404, 404]
-    assert ask(server, "POST", "/v1/keys/number?add=5").body == b"5\n"
-    assert ask(server, "POST", "/v1/keys/number").body == b"6\n"
+    assert send_http(server, "DELETE", "/v1/keys/e", If_Match=first.headers["etag"]).status == 412
+    assert send_http(server, "GET", "/v1/keys/e", If_None_Match=second.headers["etag"]).status == 304
+    assert send_http(server, "DELETE", "/v1/keys/e", If_Match=second.headers["etag"]).status == 204
+    assert [send_http(server, method, "/v1/keys/e").status for method in ("GET", "DELETE")] == [404, 404]
+    assert send_http(server, "POST", "/v1/keys/number?add=5").body == b"5\n"
+    assert send_http(server, "POST", "/v1/keys/number").body == b"6\n"
 
 
 def test_posted_value_is_not_mistaken_for_an_increment(server):
     """``curl -d`` uses POST by default."""
-    ask(server, "PUT", "/v1/keys/balance", b"5")
+    send_http(server, "PUT", "/v1/keys/balance", b"5")
     assert b"use PUT" in curl("-d", "100", f"http://{server.clients}/v1/keys/balance")
-    assert ask(server, "GET", "/v1/keys/balance").body == b"5"
-    assert ask(server, "POST", "/v1/keys/balance?add=2", b"{}").body == b"7\n"
+    assert send_http(server, "GET", "/v1/keys/balance").body == b"5"
+    assert send_http(server, "POST", "/v1/keys/balance?add=2", b"{}").body == b"7\n"
 
 
 def test_list_is_paginated(server):
     for key in "abcde":
-        ask(server, "PUT", f"/v1/keys/page/{key}", key.encode())
+        send_http(server, "PUT", f"/v1/keys/page/{key}", key.encode())
     found, after = [], ""
     while after is not None:
-        page = ask(server, "GET", f"/v1/keys?prefix=page/&limit=2&after={after}").json
+        page = send_http(server, "GET", f"/v1/keys?prefix=page/&limit=2&after={after}").json
         assert len(page["keys"]) <= 2
         found += [entry["value"] for entry in page["keys"]]
         after = page.get("after")
@@ -135,31 +135,37 @@ def test_list_is_paginated(server):
     ],
 )
 def test_invalid_request_is_rejected_with_a_reason(server, status, method, path, headers):
-    answer = ask(server, method, path, b"x" if method == "POST" and "apply" in path else None, **headers)
+    answer = send_http(
+        server, method, path, b"x" if method == "POST" and "apply" in path else None, **headers
+    )
     assert answer.status == status
     assert answer.json["error"]
 
 
 @pytest.mark.parametrize("path", ["watch", "overview", "sessions/1/news"])
 def test_head_is_not_allowed_on_streams(server, path):
-    assert ask(server, "HEAD", f"/v1/{path}").status == 405
+    assert send_http(server, "HEAD", f"/v1/{path}").status == 405
 
 
 def test_status_members_and_health(servers, server):
-    status = ask(server, "GET", "/v1/status").json
+    status = send_http(server, "GET", "/v1/status").json
     leader = server.raft.leader_id
     assert (status["leader"], status["healthy"]) == (leader, True)
     assert {member["id"]: member["clients"] for member in status["members"]} == {
         one.raft.status().id: one.clients for one in servers
     }
-    assert [ask(server, "GET", f"/v1/{path}").status for path in ("health", "ready", "members")] == [200] * 3
+    assert [send_http(server, "GET", f"/v1/{path}").status for path in ("health", "ready", "members")] == [
+        200
+    ] * 3
 
 
 def test_leadership_is_transferred_on_request(servers, server):
     follower = next(one for one in servers if one.raft.leader_id not in (None, one.raft.status().id))
     id = follower.raft.status().id
-    assert ask(follower, "POST", f"/v1/members/{id}/lead").status == 204
-    eventually(lambda: ask(server, "GET", "/v1/status").json["leader"] == id, "the server is the leader")
+    assert send_http(follower, "POST", f"/v1/members/{id}/lead").status == 204
+    eventually(
+        lambda: send_http(server, "GET", "/v1/status").json["leader"] == id, "the server is the leader"
+    )
 
 
 # ── limits ──
@@ -167,7 +173,7 @@ def test_leadership_is_transferred_on_request(servers, server):
 
 def raw(server, data, read=True):
     host, port = server.clients.rsplit(":", 1)
-    with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock:
+    with socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT) as sock:
         sock.sendall(data)
         return read_response(sock) if read else b""
 
@@ -188,27 +194,27 @@ def test_oversized_body_is_rejected_before_it_is_received(server):
     assert b" 413 " in raw(server, put_head("big", f"Content-Length: {1 << 30}"))
     chunk = b"100000\r\n" + bytes(1 << 20) + b"\r\n"
     assert b" 413 " in raw(server, put_head("big", "Transfer-Encoding: chunked") + chunk * 5)
-    assert time.monotonic() - began < PATIENCE / 2
-    assert ask(server, "GET", "/v1/keys/big").status == 404
+    assert time.monotonic() - began < WAIT_TIMEOUT / 2
+    assert send_http(server, "GET", "/v1/keys/big").status == 404
 
 
 def test_value_above_the_command_size_limit_is_rejected(server):
-    assert ask(server, "PUT", "/v1/keys/large", bytes(3 << 20)).status == 413
-    assert ask(server, "PUT", "/v1/keys/large", bytes(900_000)).status == 204
-    assert len(ask(server, "GET", "/v1/keys/large").body) == 900_000
+    assert send_http(server, "PUT", "/v1/keys/large", bytes(3 << 20)).status == 413
+    assert send_http(server, "PUT", "/v1/keys/large", bytes(900_000)).status == 204
+    assert len(send_http(server, "GET", "/v1/keys/large").body) == 900_000
 
 
 def test_truncated_body_changes_nothing(server):
     raw(server, put_head("half", "Content-Length: 10") + b"half", read=False)
     raw(server, put_head("half", "Transfer-Encoding: chunked") + b"4\r\nhalf\r\n", read=False)
-    assert ask(server, "PUT", "/v1/keys/after", b"x").status == 204
-    assert ask(server, "GET", "/v1/keys/half").status == 404
+    assert send_http(server, "PUT", "/v1/keys/after", b"x").status == 204
+    assert send_http(server, "GET", "/v1/keys/half").status == 404
 
 
 def test_url_may_contain_unescaped_utf8_as_curl_sends_it(server):
     value = "größer".encode()
     head = put_head("größe", f"Content-Length: {len(value)}")
-    with socket.create_connection(server.clients.split(":"), PATIENCE) as sock:
+    with socket.create_connection(server.clients.split(":"), WAIT_TIMEOUT) as sock:
         for request in (
             head + value,
             "GET /v1/keys?prefix=größ HTTP/1.1\r\nHost: localhost\r\n\r\n".encode(),
@@ -216,7 +222,7 @@ def test_url_may_contain_unescaped_utf8_as_curl_sends_it(server):
             sock.sendall(request)
             answer = read_response(sock)
     assert json.loads(answer.partition(b"\r\n\r\n")[2])["keys"][0]["value"] == "größer"
-    assert ask(server, "GET", "/v1/keys/gr%C3%B6%C3%9Fe").body == value
+    assert send_http(server, "GET", "/v1/keys/gr%C3%B6%C3%9Fe").body == value
 
 
 def test_space_in_a_url_is_rejected_with_advice(server):
@@ -235,7 +241,7 @@ def test_oversized_trailers_and_chunk_extensions_are_rejected(server):
     chunk = put_head("a", "Transfer-Encoding: chunked") + b"1\r\nx\r\n"
     assert b" 431 " in raw(server, chunk + b"0\r\n" + b"X: y\r\n" * 60_000)
     assert b" 431 " in raw(server, chunk + b"1;" + b"y" * 400_000)
-    assert ask(server, "GET", "/v1/keys/a").status == 404
+    assert send_http(server, "GET", "/v1/keys/a").status == 404
 
 
 @pytest.mark.parametrize(
@@ -245,7 +251,7 @@ def test_invalid_data_after_a_complete_request_does_not_reject_it(server, behind
     """The request is applied, so a 4xx response would mislead the client."""
     ahead = put_head("ahead", "Content-Length: 1") + b"1" + behind
     host, port = server.clients.rsplit(":", 1)
-    with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock:
+    with socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT) as sock:
         answer = b""
         with suppress(ConnectionError):
             sock.sendall(ahead)
@@ -255,11 +261,11 @@ def test_invalid_data_after_a_complete_request_does_not_reject_it(server, behind
 
 
 def test_long_body_does_not_count_toward_the_next_requests_header_limit(server, monkeypatch):
-    monkeypatch.setattr(protocol, "_MOST_HEAD_BYTES", 1000)
+    monkeypatch.setattr(protocol, "_MAX_HEAD_BYTES", 1000)
     size = 5000  # small enough to arrive in one read with its headers and the start of the next request
     ahead = put_head("long", f"Content-Length: {size}") + bytes(size) + b"GET /v1/keys/lo"
     host, port = server.clients.rsplit(":", 1)
-    with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock:
+    with socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT) as sock:
         sock.sendall(ahead)
         assert read_response(sock).startswith(b"HTTP/1.1 204 ")
         sock.sendall(b"ng HTTP/1.1\r\nHost: localhost\r\n\r\n")
@@ -286,7 +292,7 @@ def test_upgrade_request_is_parsed_like_any_other(server, length, body):
     )
     then = b"GET /v1/keys/offer HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
     host, port = server.clients.rsplit(":", 1)
-    with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock:
+    with socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT) as sock:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         head = put_head("offer", *offer, length)
         for piece in (head[:40], head[40:], body[:2], body[2:] + then):
@@ -306,20 +312,20 @@ def test_empty_value_is_not_stored_when_the_asgi_server_drops_the_body(server, l
         thread = threading.Thread(target=web.run, args=([listening],))
         thread.start()
         try:
-            with socket.create_connection(listening.getsockname(), timeout=PATIENCE) as sock:
+            with socket.create_connection(listening.getsockname(), timeout=WAIT_TIMEOUT) as sock:
                 sock.sendall(put_head("dropped", "Connection: Upgrade", "Upgrade: h2c", length))
                 assert read_response(sock).startswith(b"HTTP/1.1 400 ")
         finally:
             web.should_exit = True
             thread.join()
-    assert ask(server, "GET", "/v1/keys/dropped").status == 404
+    assert send_http(server, "GET", "/v1/keys/dropped").status == 404
 
 
 def test_pipelined_requests_get_responses_in_order(server):
     ahead = put_head("ahead", "Content-Length: 1") + b"1"
     ahead += b"GET /v1/keys/ahead HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
     host, port = server.clients.rsplit(":", 1)
-    with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock:
+    with socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT) as sock:
         sock.sendall(ahead)
         answers = b"".join(iter(lambda: sock.recv(65536), b""))
     assert answers.startswith(b"HTTP/1.1 204 ")
@@ -346,7 +352,7 @@ def test_server_uses_only_options_of_the_oldest_supported_uvicorn(server, monkey
             super().__init__(*arguments, **options)
 
     monkeypatch.setattr(uvicorn, "Config", Config)
-    _http_server(server._app, server._renewal)
+    _http_server(server._app, server._reloader)
     assert used_options
     assert used_options - set(UVICORN_0_34.split()) == set()
 
@@ -359,7 +365,7 @@ class EventSource:
 
     def __init__(self, server, prefix, last_event_id=""):
         host, port = server.clients.rsplit(":", 1)
-        self.sock = socket.create_connection((host, int(port)), timeout=PATIENCE)
+        self.sock = socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT)
         resume = f"Last-Event-ID: {last_event_id}\r\n" if last_event_id else ""
         self.sock.sendall(
             f"GET /v1/watch?prefix={prefix} HTTP/1.0\r\nHost: localhost\r\n{resume}\r\n".encode()
@@ -397,22 +403,22 @@ def follow(source, table, until):
 
 def test_watch_resumes_at_another_member(servers):
     first, second = servers[:2]
-    ask(first, "PUT", "/v1/keys/w/a", b"1")
+    send_http(first, "PUT", "/v1/keys/w/a", b"1")
     source, table = EventSource(first, "w/"), {}
     follow(source, table, ("w/a", "1"))
-    ask(second, "PUT", "/v1/keys/w/b", b"2")
-    ask(second, "PUT", "/v1/keys/other", b"2")
+    send_http(second, "PUT", "/v1/keys/w/b", b"2")
+    send_http(second, "PUT", "/v1/keys/other", b"2")
     follow(source, table, ("w/b", "2"))
     source.close()
-    ask(second, "DELETE", "/v1/keys/w/a")
-    ask(second, "PUT", "/v1/keys/w/c", b"3")
+    send_http(second, "DELETE", "/v1/keys/w/a")
+    send_http(second, "PUT", "/v1/keys/w/c", b"3")
 
     source = EventSource(second, "w/", source.last_event_id)
     event = source.next()
     assert not event["whole"]
     source.close()
     source = EventSource(second, "w/", source.last_event_id)
-    ask(first, "PUT", "/v1/keys/w/d", b"4")
+    send_http(first, "PUT", "/v1/keys/w/d", b"4")
     table.update({entry["key"]: entry["value"] for entry in event["puts"]})
     for key in event["deletes"]:
         table.pop(key)
@@ -422,12 +428,12 @@ def test_watch_resumes_at_another_member(servers):
 
 
 def test_event_id_from_another_history_yields_a_full_snapshot(server):
-    ask(server, "PUT", "/v1/keys/h/a", b"1")
+    send_http(server, "PUT", "/v1/keys/h/a", b"1")
     source = EventSource(server, "h/")
     follow(source, {}, ("h/a", "1"))
     source.close()
     index, history = decode_cursor(source.last_event_id)
-    ask(server, "PUT", "/v1/keys/h/b", b"2")
+    send_http(server, "PUT", "/v1/keys/h/b", b"2")
 
     for id, keys in (
         (source.last_event_id, ["h/b"]),
@@ -442,7 +448,7 @@ def test_event_id_from_another_history_yields_a_full_snapshot(server):
 
 
 def test_watch_ahead_of_a_stopped_member_is_not_flooded_with_keepalives(tmp_path, monkeypatch):
-    monkeypatch.setattr(watching, "_AGAIN_SECONDS", 3600.0)
+    monkeypatch.setattr(watching, "_DISCONNECT_DELAY", 3600.0)
     with running(tmp_path, 1) as (server,):
         eventually(lambda: server.raft.leader_id, "the server is the leader")
         server.raft.shutdown().result()
@@ -450,7 +456,7 @@ def test_watch_ahead_of_a_stopped_member_is_not_flooded_with_keepalives(tmp_path
         while source.lines.readline() != b": still here\n":
             pass
         for _ in range(3):
-            assert ask(server, "GET", "/v1/health").status == 503
+            assert send_http(server, "GET", "/v1/health").status == 503
         source.sock.settimeout(0.0)
         with pytest.raises(BlockingIOError):  # no more data has arrived
             source.sock.recv(1)
@@ -460,7 +466,7 @@ def test_watch_ahead_of_a_stopped_member_is_not_flooded_with_keepalives(tmp_path
 def test_large_snapshot_is_chunked_and_only_the_last_chunk_is_resumable(server):
     value = b"x" * 50_000
     for number in range(5):
-        ask(server, "PUT", f"/v1/keys/pieces/{number}", value)
+        send_http(server, "PUT", f"/v1/keys/pieces/{number}", value)
     source = EventSource(server, "pieces/")
     ids, events = [], []
     while not events or events[-1]["more"]:
@@ -475,12 +481,12 @@ def test_large_snapshot_is_chunked_and_only_the_last_chunk_is_resumable(server):
 
 def test_watches_that_share_an_event_receive_all_of_its_chunks(server):
     sources, tables = [EventSource(server, "shared/") for _ in range(3)], [{}, {}, {}]
-    ask(server, "PUT", "/v1/keys/shared/a", b"0")
+    send_http(server, "PUT", "/v1/keys/shared/a", b"0")
     for source, table in zip(sources, tables, strict=True):
         follow(source, table, ("shared/a", "0"))
     # This many small keys need two chunks, although their total size is below the limit for one.
     many = {f"shared/{number}": b"1" for number in range(1000)}
-    assert ask(server, "POST", "/v1/apply", commands.write(many)).status == 200
+    assert send_http(server, "POST", "/v1/apply", commands.write(many)).status == 200
     for source, table in zip(sources, tables, strict=True):
         follow(source, table, ("shared/999", "1"))
         assert len(table) == 1001
@@ -489,8 +495,8 @@ def test_watches_that_share_an_event_receive_all_of_its_chunks(server):
 
 def test_concurrent_watches_share_one_full_snapshot(server, monkeypatch):
     """After a restart every watch needs a snapshot, and each copy has an entry for every key."""
-    monkeypatch.setattr(watching, "_PAUSE_EACH_KEY", 0.1)
-    ask(server, "PUT", "/v1/keys/whole/a", b"0")
+    monkeypatch.setattr(watching, "_COPY_DELAY_PER_KEY", 0.1)
+    send_http(server, "PUT", "/v1/keys/whole/a", b"0")
     store, copies = server.fsm.fsm, []
     read = store.changes
 
@@ -521,23 +527,23 @@ def test_concurrent_watches_share_one_full_snapshot(server, monkeypatch):
     async def main():
         may_read = asyncio.Event()
         tasks = await begin(20, may_read)
-        await asyncio.to_thread(ask, server, "PUT", "/v1/keys/whole/a", b"1")
+        await asyncio.to_thread(send_http, server, "PUT", "/v1/keys/whole/a", b"1")
         tasks += await begin(20, may_read)
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
 
     app = App(server.raft, server.fsm, gateway=server._app.gateway)
-    asyncio.run(asyncio.wait_for(main(), PATIENCE))
+    asyncio.run(asyncio.wait_for(main(), WAIT_TIMEOUT))
     assert received == ["0"] * 20 + ["1"] * 20
     assert len(copies) == 2
 
 
 @pytest.mark.parametrize("max_shared", [0, 1 << 20])
 def test_concurrent_readers_each_receive_the_complete_snapshot(server, monkeypatch, max_shared):
-    monkeypatch.setattr(watching, "_MOST_SHARED_BYTES", max_shared)
+    monkeypatch.setattr(watching, "_MAX_SHARED_BYTES", max_shared)
     keys = {f"together/{max_shared}/{number}": bytes(20_000) for number in range(12)}
-    assert ask(server, "POST", "/v1/apply", commands.write(keys)).status == 200
+    assert send_http(server, "POST", "/v1/apply", commands.write(keys)).status == 200
     sources = [EventSource(server, f"together/{max_shared}/") for _ in range(3)]
     received = [[] for _ in sources]
     while not all(events and not events[-1]["more"] for events in received):
@@ -554,7 +560,7 @@ def test_concurrent_readers_each_receive_the_complete_snapshot(server, monkeypat
 @pytest.mark.parametrize("hangs_up", [True, False])
 def test_ending_a_stream_does_not_cancel_the_enclosing_task(server, hangs_up):
     """The ASGI application may be mounted in another one that has work to do after the request."""
-    _, session, _ = unpack(ask(server, "POST", "/v1/sessions?ttl=60").body)
+    _, session, _ = unpack(send_http(server, "POST", "/v1/sessions?ttl=60").body)
     begun = asyncio.Event()
 
     async def receive():
@@ -567,7 +573,7 @@ def test_ending_a_stream_does_not_cancel_the_enclosing_task(server, hangs_up):
         if message.get("body") and not begun.is_set():
             begun.set()
             if not hangs_up:
-                await asyncio.to_thread(ask, server, "DELETE", f"/v1/sessions/{session}")
+                await asyncio.to_thread(send_http, server, "DELETE", f"/v1/sessions/{session}")
 
     async def main():
         app = App(server.raft, server.fsm, gateway=server._app.gateway)
@@ -580,30 +586,30 @@ def test_ending_a_stream_does_not_cancel_the_enclosing_task(server, hangs_up):
         await asyncio.sleep(0)
         return asyncio.current_task().cancelling()
 
-    assert asyncio.run(asyncio.wait_for(main(), PATIENCE)) == 0
+    assert asyncio.run(asyncio.wait_for(main(), WAIT_TIMEOUT)) == 0
 
 
 # ── concurrency ──
 
 
 def test_excess_watches_and_connections_are_rejected_with_503(server, monkeypatch):
-    monkeypatch.setattr(watching, "MOST_WATCHES", 30)
-    monkeypatch.setattr(protocol, "MOST_CONNECTIONS", 60)
+    monkeypatch.setattr(watching, "MAX_WATCHES", 30)
+    monkeypatch.setattr(protocol, "MAX_CONNECTIONS", 60)
     sources = [EventSource(server, "many/") for _ in range(30)]
     try:
         for source in sources:
             source.next()
-        assert ask(server, "GET", "/v1/watch").status == 503
-        ask(server, "PUT", "/v1/keys/many/a", b"1")
+        assert send_http(server, "GET", "/v1/watch").status == 503
+        send_http(server, "PUT", "/v1/keys/many/a", b"1")
         for source in sources:
             assert [entry["value"] for entry in source.next()["puts"]] == ["1"]
         host, port = server.clients.rsplit(":", 1)
-        idle = [socket.create_connection((host, int(port)), timeout=PATIENCE) for _ in range(40)]
-        refused = ask(server, "GET", "/v1/keys")
+        idle = [socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT) for _ in range(40)]
+        refused = send_http(server, "GET", "/v1/keys")
         assert (refused.status, refused.headers["connection"]) == (503, "close")
         for one in idle:
             one.close()
-        eventually(lambda: ask(server, "GET", "/v1/keys").status == 200, "a slot is free again")
+        eventually(lambda: send_http(server, "GET", "/v1/keys").status == 200, "a slot is free again")
     finally:
         for source in sources:
             source.close()
@@ -612,10 +618,10 @@ def test_excess_watches_and_connections_are_rejected_with_503(server, monkeypatc
 def test_connections_are_rejected_before_file_descriptors_run_out(server, monkeypatch):
     """Without file descriptors, the server could neither accept a connection nor tell the client why."""
     monkeypatch.setattr(resource, "getrlimit", lambda what: (8, 8))
-    refused = ask(server, "GET", "/v1/keys")
+    refused = send_http(server, "GET", "/v1/keys")
     assert (refused.status, refused.headers["connection"]) == (503, "close")
     monkeypatch.undo()
-    assert ask(server, "GET", "/v1/keys").status == 200
+    assert send_http(server, "GET", "/v1/keys").status == 200
 
 
 def test_concurrent_status_requests_do_not_make_members_appear_unreachable(servers, server):
@@ -624,19 +630,19 @@ def test_concurrent_status_requests_do_not_make_members_appear_unreachable(serve
     """
 
     async def main():
-        return await asyncio.gather(*(_everybody(server._app.gateway) for _ in range(100)))
+        return await asyncio.gather(*(_describe_members(server._app.gateway) for _ in range(100)))
 
-    for members in asyncio.run(asyncio.wait_for(main(), PATIENCE)):
+    for members in asyncio.run(asyncio.wait_for(main(), WAIT_TIMEOUT)):
         assert [one.get("clients") for one in members] == [one.clients for one in servers]
 
 
 def test_client_that_stops_reading_is_disconnected(server, monkeypatch):
     monkeypatch.setattr(protocol, "_STALLED_SECONDS", 0.1)
-    ask(server, "PUT", "/v1/keys/slow", bytes(900_000))
+    send_http(server, "PUT", "/v1/keys/slow", bytes(900_000))
     host, port = server.clients.rsplit(":", 1)
     with socket.socket() as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-        sock.settimeout(PATIENCE)
+        sock.settimeout(WAIT_TIMEOUT)
         sock.connect((host, int(port)))
         request = b"GET /v1/keys/slow HTTP/1.1\r\nHost: localhost\r\n\r\n"
         sock.sendall(request * 20)
@@ -661,7 +667,7 @@ def test_idle_client_is_disconnected_regardless_of_its_last_bytes(
     """The client's machine may vanish without closing the connection, which would then stay open forever."""
     monkeypatch.setattr(server._http.config, "timeout_keep_alive", 0.2)
     host, port = server.clients.rsplit(":", 1)
-    with socket.create_connection((host, int(port)), timeout=PATIENCE) as sock:
+    with socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT) as sock:
         length = len(late) if request_line.startswith("PUT") else 0
         sock.sendall(
             f"{request_line} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n".encode()
@@ -680,7 +686,7 @@ def open_connections(server):
 def test_accepted_sockets_disable_nagles_algorithm(server):
     """A body that waits for the ACK of the headers arrives 40 ms late."""
     host, port = server.clients.rsplit(":", 1)
-    with socket.create_connection((host, int(port)), PATIENCE):
+    with socket.create_connection((host, int(port)), WAIT_TIMEOUT):
         eventually(lambda: server._http.server_state.connections, "the connection is accepted")
         for connection in [*server._http.server_state.connections]:
             accepted = connection.transport.get_extra_info("socket")

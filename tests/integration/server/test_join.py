@@ -13,11 +13,11 @@ from pyraft.errors import NotDeliveredError
 from pyraft.futures import RaftFuture
 from pyraft.runtime.threads import ThreadRuntime
 from pyraft.server import AccessList, Authorizer, Guard, Rights, Server
-from pyraft.server.gateway.membership import TakingIn
+from pyraft.server.gateway.membership import JoinHandler
 from pyraft.server.http.messages import Request
 from tests.support.certificates import make_tls
-from tests.support.clusters import PATIENCE, config, eventually
-from tests.support.http_clusters import ask, running
+from tests.support.clusters import WAIT_TIMEOUT, config, eventually
+from tests.support.http_clusters import running, send_http
 from tests.support.ports import free_ports
 
 
@@ -30,7 +30,7 @@ def member(root, id, join, port):
 @pytest.mark.parametrize("port", ["clients", "members"])
 def test_server_joins_and_rejoins_with_and_without_its_disk(tmp_path, port):
     with running(tmp_path, 1) as (first,):
-        assert ask(first, "PUT", "/v1/keys/a", b"1").status == 204
+        assert send_http(first, "PUT", "/v1/keys/a", b"1").status == 204
         where = first.clients if port == "clients" else first.raft.status().address
         (own,) = free_ports(1)
         for home in (tmp_path, tmp_path, tmp_path / "new disk"):
@@ -39,17 +39,17 @@ def test_server_joins_and_rejoins_with_and_without_its_disk(tmp_path, port):
                     lambda second=second: second.raft.status().configuration.is_voter("n2"),
                     "the server is a voter",
                 )
-                assert ask(second, "GET", "/v1/keys/a").body == b"1"
-                assert ask(second, "PUT", "/v1/keys/b", b"2").status == 204
+                assert send_http(second, "GET", "/v1/keys/a").body == b"1"
+                assert send_http(second, "PUT", "/v1/keys/b", b"2").status == 204
                 if home != tmp_path:
-                    assert ask(first, "DELETE", "/v1/members/n2").status == 204
+                    assert send_http(first, "DELETE", "/v1/members/n2").status == 204
 
 
 @pytest.mark.parametrize("port", ["clients", "members"])
 def test_joining_with_a_data_directory_of_another_cluster_is_reported(tmp_path, caplog, port):
     (own,) = free_ports(1)
     with running(tmp_path / "old", 1) as (old,):
-        assert ask(old, "PUT", "/v1/keys/a", b"old").status == 204
+        assert send_http(old, "PUT", "/v1/keys/a", b"old").status == 204
         address = old.raft.status().address
     with Server(
         tmp_path / "n2",
@@ -84,7 +84,7 @@ def test_joining_with_a_duplicate_id_does_not_replace_the_member(tmp_path):
                 with member(tmp_path / "third", id, first.clients, third_at) as third:
                     message = f"{id!r} is already a member and is running at {before.find(id).address!r}"
                     eventually(
-                        lambda message=message, third=third: message in str(third._not_joined),
+                        lambda message=message, third=third: message in str(third._join_problem),
                         "the problem is reported",
                     )
             assert first.raft.get_configuration().configuration == before
@@ -97,7 +97,7 @@ def test_joining_with_a_copied_id_and_address_does_not_remove_the_member(tmp_pat
     Without the check, the leader would remove itself, and a follower would rejoin endlessly.
     """
     with running(tmp_path, 2) as servers:
-        leader = servers[0].raft.wait_for_leader(PATIENCE).id
+        leader = servers[0].raft.wait_for_leader(WAIT_TIMEOUT).id
         first = next(one for one in servers if (one.raft.status().id == leader) is is_leader)
         id, address = first.raft.status().id, first.raft.status().address
         before = first.raft.get_configuration()
@@ -112,7 +112,7 @@ def test_joining_with_a_copied_id_and_address_does_not_remove_the_member(tmp_pat
             config=config(1.0),
         ) as copy:
             eventually(
-                lambda: "If its command line was copied" in str(copy._not_joined), "the problem is reported"
+                lambda: "If its command line was copied" in str(copy._join_problem), "the problem is reported"
             )
         assert first.raft.get_configuration().index == before.index
         assert first.raft.state.name != "SHUTDOWN"
@@ -150,8 +150,8 @@ def test_joining_through_an_unknown_host_name_reports_the_name(tmp_path, caplog)
     with running(tmp_path, 1) as (first,):
         name = first.clients.replace("127.0.0.1", "127.1")  # resolves to the loopback address
         with member(tmp_path, "n2", name, own) as second:
-            eventually(lambda: "failed to join" in str(second._not_joined), "the problem is reported")
-            assert f"unknown host '{name}'" in second._not_joined
+            eventually(lambda: "failed to join" in str(second._join_problem), "the problem is reported")
+            assert f"unknown host '{name}'" in second._join_problem
     assert "Invalid HTTP" not in caplog.text
 
 
@@ -159,8 +159,8 @@ def test_joining_through_a_port_that_needs_a_token_suggests_the_member_port(tmp_
     (own,) = free_ports(1)
     with running(tmp_path, 1, rights=rights(("ann", "admin"))) as (first,):
         with member(tmp_path, "n2", first.clients, own) as second:
-            eventually(lambda: "failed to join" in str(second._not_joined), "the problem is reported")
-            assert "join through its member port" in second._not_joined
+            eventually(lambda: "failed to join" in str(second._join_problem), "the problem is reported")
+            assert "join through its member port" in second._join_problem
         with member(tmp_path, "n2", first.raft.status().address, own) as second:
             eventually(lambda: second.raft.status().configuration.is_voter("n2"), "the server is a voter")
 
@@ -173,9 +173,10 @@ def test_joining_with_a_new_id_at_a_members_address_names_that_member(tmp_path):
             eventually(lambda: second.raft.status().configuration.is_voter("4f2a"), "the server is a voter")
         with member(tmp_path / "new", "c0ffee", where, own) as renamed:
             eventually(
-                lambda: "restart it with the id '4f2a'" in str(renamed._not_joined), "the problem is reported"
+                lambda: "restart it with the id '4f2a'" in str(renamed._join_problem),
+                "the problem is reported",
             )
-            assert "call remove_server('4f2a') first" in str(renamed._not_joined)
+            assert "call remove_server('4f2a') first" in str(renamed._join_problem)
 
 
 def test_join_is_retried_after_an_unexpected_response(tmp_path):
@@ -184,7 +185,7 @@ def test_join_is_retried_after_an_unexpected_response(tmp_path):
         (own,) = free_ports(1)
         with member(tmp_path, "n2", first.raft.status().address, own) as second:
             eventually(
-                lambda: "sent an unexpected response" in str(second._not_joined), "the problem is reported"
+                lambda: "sent an unexpected response" in str(second._join_problem), "the problem is reported"
             )
             first.raft.answer_with(first._app.gateway._answer)
             eventually(lambda: second.raft.status().configuration.is_voter("n2"), "the server is a voter")
@@ -210,7 +211,7 @@ def test_server_waiting_to_join_reports_the_target_and_the_error(tmp_path):
     with member(tmp_path, "n2", f"127.0.0.1:{missing}", own) as server:
 
         def wrong():
-            return " ".join(ask(server, "GET", "/v1/status").json["wrong"])
+            return " ".join(send_http(server, "GET", "/v1/status").json["wrong"])
 
         eventually(
             lambda: f"n2: failed to join the cluster through 127.0.0.1:{missing}: " in wrong(),
@@ -221,7 +222,7 @@ def test_server_waiting_to_join_reports_the_target_and_the_error(tmp_path):
             ("PUT", "no leader accepted the request in time, and nothing was"),
             ("GET", "read timed out on n2"),
         ):
-            answer = ask(server, method, "/v1/keys/a?timeout=0.1", b"1")
+            answer = send_http(server, method, "/v1/keys/a?timeout=0.1", b"1")
             assert answer.status == 503
             assert answer.json["error"].startswith(start)
             assert "this server has no cluster configuration: use --members to create" in answer.json["error"]
@@ -232,14 +233,16 @@ def test_membership_can_be_changed_through_any_member(tmp_path):
         eventually(lambda: first.raft.leader_id and second.raft.leader_id, "both servers know the leader")
         follower = first if first.raft.leader_id != "n1" else second
         id, address = follower.raft.status().id, follower.raft.status().address
-        assert ask(follower, "PUT", f"/v1/members/{id}?vote=false", address).status == 204
-        members = {one["id"]: one["suffrage"] for one in ask(first, "GET", "/v1/members").json["members"]}
+        assert send_http(follower, "PUT", f"/v1/members/{id}?vote=false", address).status == 204
+        members = {
+            one["id"]: one["suffrage"] for one in send_http(first, "GET", "/v1/members").json["members"]
+        }
         assert members[id] == "nonvoter"
         leader = first.raft.leader_id
         missing = follower._app.gateway.change("add", "half a character \udc80", "127.0.0.1:1")
-        assert isinstance(missing.exception(PATIENCE), ConfigError)
-        assert ask(follower, "POST", f"/v1/members/{leader}/lead").status == 204  # already the leader
-        assert ask(follower, "PUT", f"/v1/members/{id}", b"").status == 204
+        assert isinstance(missing.exception(WAIT_TIMEOUT), ConfigError)
+        assert send_http(follower, "POST", f"/v1/members/{leader}/lead").status == 204  # already the leader
+        assert send_http(follower, "PUT", f"/v1/members/{id}", b"").status == 204
         eventually(lambda: follower.raft.status().configuration.is_voter(id), "the server is a voter again")
 
 
@@ -280,10 +283,10 @@ def test_advertised_host_name_is_an_allowed_host(tmp_path):
     (port,) = free_ports(1)
     places = {"address": f"127.0.0.1:{port}", "advertise": f"db1.example:{port}", "clients": "0.0.0.0:0"}
     with Server(tmp_path, id="n1", rights=rights(("ann", "read")), **places) as server:
-        me = ask(server, "GET", "/v1/status?alone", Authorization="Bearer ann").json["clients"]
+        me = send_http(server, "GET", "/v1/status?alone", Authorization="Bearer ann").json["clients"]
         assert me.startswith("db1.example:")
-        assert ask(server, "GET", "/v1/health", Host=me).status == 200
-        assert ask(server, "GET", "/v1/health", Host="db2.example").status == 421
+        assert send_http(server, "GET", "/v1/health", Host=me).status == 200
+        assert send_http(server, "GET", "/v1/health", Host="db2.example").status == 421
 
 
 def rights(*tokens):
@@ -296,12 +299,12 @@ def test_tokens_grant_their_listed_rights(tmp_path):
         requests = [("GET", "/v1/keys"), ("PUT", "/v1/keys/a"), ("DELETE", "/v1/members/n9")]
 
         def statuses(**headers):
-            return [ask(server, method, path, b"", **headers).status for method, path in requests]
+            return [send_http(server, method, path, b"", **headers).status for method, path in requests]
 
         assert statuses() == statuses(Authorization="Bearer eve") == [401] * 3
         assert (
             "does not recognize the token"
-            in ask(server, "GET", "/v1/keys", Authorization="Bearer eve").json["error"]
+            in send_http(server, "GET", "/v1/keys", Authorization="Bearer eve").json["error"]
         )
         assert statuses(Authorization="Bearer ann") == [200, 403, 403]
         assert statuses(Authorization="bearer bob") == [200, 204, 403]
@@ -312,7 +315,7 @@ def test_tokens_grant_their_listed_rights(tmp_path):
             403,
         ]  # the token's last byte is a non-breaking space in Latin-1
         assert statuses(Authorization="Bearer cyd") == [200, 204, 404]
-        assert ask(server, "GET", "/v1/health").status == 200  # load balancers need no token
+        assert send_http(server, "GET", "/v1/health").status == 200  # load balancers need no token
 
 
 @pytest.mark.parametrize("typed", [b"", b"\n"], ids=["printf", "echo"])
@@ -321,7 +324,7 @@ def test_empty_token_is_rejected_even_if_its_hash_is_listed(tmp_path, typed):
     nothing = Rights([("ann", "admin", hashlib.sha256(typed).hexdigest())])
     with running(tmp_path, 1, rights=nothing) as (server,):
         for header in ("Bearer", "Bearer ", "bearer  "):
-            answer = ask(server, "GET", "/v1/keys", Authorization=header)
+            answer = send_http(server, "GET", "/v1/keys", Authorization=header)
             assert answer.status == 401
             assert "the token is empty; check that the variable" in answer.json["error"]
 
@@ -380,12 +383,12 @@ def test_mutual_tls_rejects_clients_without_a_certificate(tmp_path):
         port = int(server.clients.rsplit(":", 1)[1])
         context = ssl.create_default_context(cafile=str(ca))
         context.check_hostname = False
-        anonymous = HTTPSConnection("127.0.0.1", port, timeout=PATIENCE, context=context)
+        anonymous = HTTPSConnection("127.0.0.1", port, timeout=WAIT_TIMEOUT, context=context)
         with pytest.raises((ssl.SSLError, OSError)):
             anonymous.request("GET", "/v1/health")
             anonymous.getresponse()
         context.load_cert_chain(str(own))
-        authenticated = HTTPSConnection("127.0.0.1", port, timeout=PATIENCE, context=context)
+        authenticated = HTTPSConnection("127.0.0.1", port, timeout=WAIT_TIMEOUT, context=context)
         authenticated.request("GET", "/v1/ready")
         assert authenticated.getresponse().status == 200
         authenticated.close()
@@ -394,7 +397,7 @@ def test_mutual_tls_rejects_clients_without_a_certificate(tmp_path):
 def test_unsent_probe_does_not_count_as_proof_that_a_member_is_down(tmp_path, monkeypatch):
     """A server limits its concurrent RPCs. At that limit, a duplicate id must not replace the running member."""
     with running(tmp_path, size=3) as servers:
-        leads = servers[0].raft.wait_for_leader(PATIENCE).id
+        leads = servers[0].raft.wait_for_leader(WAIT_TIMEOUT).id
         leader, other, _ = sorted(
             (server.raft for server in servers), key=lambda raft: raft.status().id != leads
         )
@@ -410,15 +413,15 @@ def test_unsent_probe_does_not_count_as_proof_that_a_member_is_down(tmp_path, mo
             return future
 
         monkeypatch.setattr(leader, "ask", reject)
-        future = TakingIn(leader, ThreadRuntime()).begin(other.status().id, "127.0.0.1:1")
+        future = JoinHandler(leader, ThreadRuntime()).join(other.status().id, "127.0.0.1:1")
 
-        assert isinstance(future.exception(PATIENCE), NotAppliedError)
+        assert isinstance(future.exception(WAIT_TIMEOUT), NotAppliedError)
         assert leader.get_configuration().index == before
 
 
 def test_rejoin_reports_shutdown_while_the_member_is_being_re_added(tmp_path, monkeypatch):
     with running(tmp_path, size=2) as servers:
-        leads = servers[0].raft.wait_for_leader(PATIENCE).id
+        leads = servers[0].raft.wait_for_leader(WAIT_TIMEOUT).id
         leader, other = sorted(
             (server.raft for server in servers), key=lambda raft: raft.status().id != leads
         )
@@ -428,7 +431,7 @@ def test_rejoin_reports_shutdown_while_the_member_is_being_re_added(tmp_path, mo
 
         monkeypatch.setattr(leader, "add_voter", end)
         for server in servers:
-            server._not_joined = "it asks"
-        future = TakingIn(leader, ThreadRuntime()).begin(other.status().id, other.status().address)
+            server._join_problem = "it asks"
+        future = JoinHandler(leader, ThreadRuntime()).join(other.status().id, other.status().address)
 
-        assert isinstance(future.exception(PATIENCE), RaftShutdownError)
+        assert isinstance(future.exception(WAIT_TIMEOUT), RaftShutdownError)

@@ -7,8 +7,8 @@ from threading import Event
 
 from pyraft import Store
 from pyraft.server import Server
-from tests.support.clusters import PATIENCE, config, eventually
-from tests.support.http_clusters import ask
+from tests.support.clusters import WAIT_TIMEOUT, config, eventually
+from tests.support.http_clusters import send_http
 from tests.support.ports import free_ports
 from tests.support.threads import in_thread
 
@@ -21,7 +21,7 @@ class BlockingStore(Store):
         self.proceed = Event()
 
     def apply_batch(self, logs):
-        self.proceed.wait(PATIENCE)
+        self.proceed.wait(WAIT_TIMEOUT)
         return super().apply_batch(logs)
 
 
@@ -41,7 +41,7 @@ def test_write_is_rejected_immediately_when_the_queue_is_full(tmp_path):
         answers = []
 
         def put(number):
-            answer = ask(server, "PUT", f"/v1/keys/{number}?timeout={PATIENCE:g}", b"")
+            answer = send_http(server, "PUT", f"/v1/keys/{number}?timeout={WAIT_TIMEOUT:g}", b"")
             answers.append((answer.status, answer.headers["retry-after"]))
 
         waiting = [in_thread(lambda number=number: put(number)) for number in range(6)]

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 from pyraft.server import Server
 from tests.support.clusters import config, eventually
-from tests.support.http_clusters import ask
+from tests.support.http_clusters import send_http
 from tests.support.ports import free_ports
 
 
@@ -28,7 +28,7 @@ def test_wiped_member_does_not_elect_a_leader_missing_acknowledged_writes(tmp_pa
         wiped, away = (id for id in ids if id != leader)
         eventually(lambda: servers[away].raft.leader_id, "the member knows the leader")
         servers[away].stop()
-        assert ask(servers[leader], "PUT", "/v1/keys/a", b"acknowledged").status == 204
+        assert send_http(servers[leader], "PUT", "/v1/keys/a", b"acknowledged").status == 204
         servers[leader].stop()
         servers[wiped].stop()
 
@@ -42,8 +42,8 @@ def test_wiped_member_does_not_elect_a_leader_missing_acknowledged_writes(tmp_pa
 
         eventually(has_been_answered, "the member campaigns")
         again = start(leader)
-        eventually(lambda: ask(again, "GET", "/v1/ready").status == 200, "a leader is elected")
-        assert ask(again, "GET", "/v1/keys/a").body == b"acknowledged"
+        eventually(lambda: send_http(again, "GET", "/v1/ready").status == 200, "a leader is elected")
+        assert send_http(again, "GET", "/v1/keys/a").body == b"acknowledged"
 
 
 def test_wiped_member_of_a_two_voter_cluster_rejoins_and_catches_up(tmp_path):
@@ -53,9 +53,9 @@ def test_wiped_member_of_a_two_voter_cluster_rejoins_and_catches_up(tmp_path):
     with Server(tmp_path / "n1", id="n1", address=members["n1"], bootstrap=members, **usual) as first:
         with Server(tmp_path / "n2", id="n2", address=members["n2"], bootstrap=members, **usual):
             first.raft.wait_for_leader(30)
-            assert ask(first, "PUT", "/v1/keys/a", b"acknowledged").status == 204
+            assert send_http(first, "PUT", "/v1/keys/a", b"acknowledged").status == 204
         eventually(lambda: first.raft.leader_id is None, "the leader steps down")
         join = {"join": members["n1"], **usual}
         with Server(tmp_path / "new disk", id="n2", address=members["n2"], **join) as second:
             eventually(lambda: second.raft.status().configuration.is_voter("n2"), "the member has rejoined")
-            assert ask(second, "GET", "/v1/keys/a").body == b"acknowledged"
+            assert send_http(second, "GET", "/v1/keys/a").body == b"acknowledged"

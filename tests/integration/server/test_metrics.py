@@ -13,12 +13,12 @@ from prometheus_client.parser import text_string_to_metric_families as parsed
 
 from pyraft.metrics import HISTOGRAM, METRICS, STATUS_METRICS, collector, quantile
 from pyraft.runtime.threads import ThreadRuntime
-from pyraft.server.gateway.counters import Requests
+from pyraft.server.gateway.counters import RequestCounters
 from pyraft.server.http.metrics import SERVER_METRICS
 from pyraft.store import commands
 from pyraft.store.codec import pack, unpack
-from tests.support.clusters import PATIENCE, eventually
-from tests.support.http_clusters import ask, running
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import running, send_http
 
 DOCS = Path(__file__).parents[3] / "docs"
 
@@ -31,7 +31,7 @@ def servers(tmp_path_factory):
 
 
 def samples(server):
-    answer = ask(server, "GET", "/metrics")
+    answer = send_http(server, "GET", "/metrics")
     assert answer.status == 200
     assert answer.headers["content-type"].startswith("text/plain")
     return [sample for family in parsed(answer.body.decode()) for sample in family.samples]
@@ -51,8 +51,8 @@ def exported():
 
 def test_metrics_route_exports_every_declared_metric(servers):
     leader = next(one for one in servers if one.raft.leader_id == one.raft.status().id)
-    ask(leader, "PUT", "/v1/keys/a%20b", b"12")
-    ask(leader, "GET", "/v1/keys/none")
+    send_http(leader, "PUT", "/v1/keys/a%20b", b"12")
+    send_http(leader, "GET", "/v1/keys/none")
     found = samples(leader)
     assert {sample.name for sample in found} == set(exported())
     assert {sample.labels["server"] for sample in found} == {leader.raft.status().id}
@@ -75,20 +75,20 @@ def test_retries_ended_sessions_and_restarted_watches_are_counted(servers):
     def grown(name, **labels):
         return value(samples(server), name, **labels) - value(before, name, **labels)
 
-    _, session, _ = unpack(ask(server, "POST", "/v1/sessions?ttl=60").body)
+    _, session, _ = unpack(send_http(server, "POST", "/v1/sessions?ttl=60").body)
     lock = [pack([1, 1, 1, [commands.take("door", 1, b"me"), commands.take("door", 1, b"me, too")]])]
     for body in (*lock, *lock):
-        assert ask(server, "POST", f"/v1/sessions/{session}", body).status == 200
+        assert send_http(server, "POST", f"/v1/sessions/{session}", body).status == 200
     eventually(lambda: grown("pyraft_commands_repeated_total") == 2, "the duplicates are counted")
     assert [grown(f"pyraft_{name}") for name in ("sessions", "loans", "waiting_for_loans")] == [1, 1, 1]
-    assert ask(server, "DELETE", f"/v1/sessions/{session}").status == 204
-    assert ask(server, "POST", "/v1/sessions?ttl=0.1").status == 200
-    assert ask(server, "PUT", "/v1/keys/soon%20gone?ttl=0.1", b"1").status == 204
+    assert send_http(server, "DELETE", f"/v1/sessions/{session}").status == 204
+    assert send_http(server, "POST", "/v1/sessions?ttl=0.1").status == 200
+    assert send_http(server, "PUT", "/v1/keys/soon%20gone?ttl=0.1", b"1").status == 204
     for why in ("client", "silence", "ttl"):
         eventually(lambda why=why: grown("pyraft_sessions_ended_total", why=why) == 1, f"{why} ended one")
 
     host, port = server.clients.rsplit(":", 1)
-    with socket.create_connection((host, int(port)), timeout=PATIENCE) as watch:
+    with socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT) as watch:
         # A cursor from another cluster.
         watch.sendall(b"GET /v1/watch?after=4711 HTTP/1.1\r\nHost: localhost\r\n\r\n")
         eventually(lambda: grown("pyraft_watches_restarted_total") == 1, "the watch restarts with a snapshot")
@@ -112,7 +112,7 @@ def test_collector_histogram_matches_raft_metrics(servers):
 
 def test_requests_can_be_counted_during_a_scrape():
     """In-process clients run their own event loops, so they count requests from other threads."""
-    requests = Requests(ThreadRuntime().lock())
+    requests = RequestCounters(ThreadRuntime().lock())
 
     class Code(int):
         def __str__(self):

@@ -7,8 +7,8 @@ import pytest
 
 from pyraft import Client, CommandTooLargeError, ConfigError, Log, Replicated, SnapshotFailedError, command
 from pyraft.store import encode_call, extensions, read_answer
-from tests.support.clusters import PATIENCE, eventually
-from tests.support.http_clusters import ask, running
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import running, send_http
 from tests.unit.store.test_value_limits import Documents, array, nested, raw_put
 
 ARGUMENTS = {
@@ -22,7 +22,7 @@ ARGUMENTS = {
 def cluster(tmp_path_factory):
     """The leader, then a follower."""
     with running(tmp_path_factory.mktemp("cluster"), 2, lambda id: {"fsm": Documents()}) as servers:
-        assert ask(servers[0], "POST", "/v1/apply?timeout=30", raw_put(b"\xc0")).status == 200
+        assert send_http(servers[0], "POST", "/v1/apply?timeout=30", raw_put(b"\xc0")).status == 200
         yield sorted(servers, key=lambda server: server.raft.leader_id != server.raft.status().id)
 
 
@@ -30,12 +30,12 @@ def cluster(tmp_path_factory):
 def test_a_command_is_rejected_on_every_route(cluster, argument, error, status, text):
     call = raw_put(argument)
     for server in cluster:
-        answer = ask(server, "POST", "/v1/apply", call)
+        answer = send_http(server, "POST", "/v1/apply", call)
         assert (answer.status, text in answer.body.decode()) == (status, True)
         # This skips the check in the HTTP route, as a follower of an older version does when it forwards.
         with pytest.raises(error, match=text):
-            server._app.gateway.apply(call, PATIENCE).result(PATIENCE)
-        with Client(server.clients, follow=False, timeout=PATIENCE) as client:
+            server._app.gateway.apply(call, WAIT_TIMEOUT).result(WAIT_TIMEOUT)
+        with Client(server.clients, follow=False, timeout=WAIT_TIMEOUT) as client:
             with pytest.raises(error, match=text):
                 client.apply(call).result()
             assert client.call(Documents.echo, 1).result() == 1
@@ -45,7 +45,7 @@ def test_a_command_is_rejected_on_every_route(cluster, argument, error, status, 
 @pytest.mark.parametrize("path", ["/v1/read", "/v1/sessions/1"])
 def test_a_body_with_millions_of_values_is_rejected_before_it_is_decoded(cluster, path):
     for server in cluster:
-        answer = ask(server, "POST", path, b"\x94\x01\x01\x01" + array(4_000_000, b"\x90"))
+        answer = send_http(server, "POST", path, b"\x94\x01\x01\x01" + array(4_000_000, b"\x90"))
         assert (answer.status, "1,000,000 values" in answer.body.decode()) == (413, True)
 
 
@@ -69,32 +69,35 @@ class Prices(Replicated):
 def test_a_result_that_json_cannot_express_is_reported_as_applied(tmp_path):
     with running(tmp_path, 1, fsm=Prices()) as (server,):
         for call in (encode_call(Prices.nest, 1000), encode_call(Prices.stamp)):
-            answer = ask(server, "POST", "/v1/apply?timeout=30", call)
+            answer = send_http(server, "POST", "/v1/apply?timeout=30", call)
             assert "the command was applied, but its result" in answer.body.decode()
 
 
 def test_state_that_cannot_be_snapshotted_is_a_problem_until_a_snapshot_succeeds(tmp_path):
-    with running(tmp_path, 1, fsm=Prices()) as (server,), Client(server.clients, timeout=PATIENCE) as client:
+    with (
+        running(tmp_path, 1, fsm=Prices()) as (server,),
+        Client(server.clients, timeout=WAIT_TIMEOUT) as client,
+    ):
         client.call(Prices.set, "1.10").result()
         with pytest.raises(SnapshotFailedError):
-            server.raft.snapshot().result(PATIENCE)
+            server.raft.snapshot().result(WAIT_TIMEOUT)
         (problem,) = server.raft.status().problems
         assert "attribute prices" in problem
         assert "Decimal" in problem
 
         client.call(Prices.set, "").result()
-        server.raft.snapshot().result(PATIENCE)
+        server.raft.snapshot().result(WAIT_TIMEOUT)
         eventually(lambda: not server.raft.status().problems, "the problem is cleared")
 
 
 def test_a_retry_of_a_command_that_an_older_leader_admitted_gets_its_result(tmp_path):
     with running(tmp_path, 1, fsm=Documents()) as (server,):
         gateway, call = server._app.gateway, raw_put(msgpack.packb(nested(200)))
-        session = gateway.open_session(600.0, PATIENCE).result(PATIENCE).id
-        server.raft.apply_log(Log(data=call, extensions=extensions.do(session, 1, 1))).result(PATIENCE)
+        session = gateway.open_session(600.0, WAIT_TIMEOUT).result(WAIT_TIMEOUT).id
+        server.raft.apply_log(Log(data=call, extensions=extensions.do(session, 1, 1))).result(WAIT_TIMEOUT)
 
-        (answer,) = gateway.do(session, 1, 1, [call]).result(PATIENCE).answers
+        (answer,) = gateway.do(session, 1, 1, [call]).result(WAIT_TIMEOUT).answers
 
         assert read_answer(answer) == nested(200)
         with pytest.raises(ConfigError, match="100 levels"):
-            gateway.do(session, 2, 1, [call]).result(PATIENCE)
+            gateway.do(session, 2, 1, [call]).result(WAIT_TIMEOUT)

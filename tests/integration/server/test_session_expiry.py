@@ -189,7 +189,7 @@ def test_session_restored_during_its_expiry_expires_again():
         backup = io.BytesIO()
         sim.wait(leader.raft.backup(backup))
         leader.fsm_delay = 1.0  # makes the restore arrive while the expiry is in flight
-        sim.cluster.run_until(lambda: session in sim.gateway(leader)._sessions._keeper._ending)
+        sim.cluster.run_until(lambda: session in sim.gateway(leader)._sessions._expiry._expiring)
         backup.seek(0)
         sim.wait(leader.raft.restore(backup))
         leader.fsm_delay = 0.0

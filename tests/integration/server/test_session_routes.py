@@ -12,11 +12,11 @@ import pytest
 
 from pyraft import FSM, Replicated, command, query
 from pyraft.server import Rights
-from pyraft.server.http.messages import Budget
+from pyraft.server.http.messages import MemoryBudget
 from pyraft.store import commands, encode_call, extensions, read_answer
 from pyraft.store.codec import pack, unpack
-from tests.support.clusters import PATIENCE, eventually
-from tests.support.http_clusters import ask, running
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import running, send_http
 
 
 @pytest.fixture(scope="module")
@@ -33,7 +33,7 @@ def server(servers, request):
 
 
 def open_session(server, ttl=30):
-    answer = ask(server, "POST", f"/v1/sessions?ttl={ttl}")
+    answer = send_http(server, "POST", f"/v1/sessions?ttl={ttl}")
     assert answer.status == 200
     version, session, max_bytes = unpack(answer.body)
     assert (version, max_bytes > 1_000_000) == (1, True)
@@ -41,7 +41,7 @@ def open_session(server, ttl=30):
 
 
 def do(server, session, number, below, *several):
-    return ask(server, "POST", f"/v1/sessions/{session}", pack([1, number, below, several]))
+    return send_http(server, "POST", f"/v1/sessions/{session}", pack([1, number, below, several]))
 
 
 def values(answer):
@@ -52,7 +52,7 @@ def values(answer):
 
 
 def read(server, *reads, max_age=0.0, seen=0):
-    return values(ask(server, "POST", "/v1/read", pack([1, max_age, seen, reads])))
+    return values(send_http(server, "POST", "/v1/read", pack([1, max_age, seen, reads])))
 
 
 def test_commands_are_applied_exactly_once_and_in_order(server):
@@ -62,22 +62,22 @@ def test_commands_are_applied_exactly_once_and_in_order(server):
         assert values(do(server, session, 1, 1, commands.add(key), commands.add(key))) == [1, 2]
     assert do(server, session, 4, 3, commands.add(key)).status == 503  # sequence number 3 is missing
     assert values(do(server, session, 3, 3, commands.add(key))) == [3]
-    assert values(ask(server, "POST", f"/v1/sessions/{session}")) == []
-    assert ask(server, "DELETE", f"/v1/sessions/{session}").status == 204
-    assert ask(server, "DELETE", f"/v1/sessions/{session}").status == 410
-    assert ask(server, "POST", f"/v1/sessions/{session}").status == 410
+    assert values(send_http(server, "POST", f"/v1/sessions/{session}")) == []
+    assert send_http(server, "DELETE", f"/v1/sessions/{session}").status == 204
+    assert send_http(server, "DELETE", f"/v1/sessions/{session}").status == 410
+    assert send_http(server, "POST", f"/v1/sessions/{session}").status == 410
     assert do(server, session, 4, 4, commands.add(key)).status == 410
     assert read(server, ["get", key])[0][0] == b"3"
 
 
 def test_response_over_the_memory_budget_is_not_reported_as_a_rejection(server, monkeypatch):
-    ask(server, "DELETE", "/v1/keys/budget")
+    send_http(server, "DELETE", "/v1/keys/budget")
     session = open_session(server)
     assert do(server, session, 1, 1, commands.stock("budget", bytes(100_000))).status == 200
     batch = pack([1, 2, 2, [commands.take("budget")]])
-    monkeypatch.setattr(server._app, "_budget", Budget(1000))  # as if other requests held the rest
-    assert ask(server, "POST", "/v1/keys/budget?add=5").body == b"5\n"
-    assert ask(server, "POST", f"/v1/sessions/{session}", batch).status == 504
+    monkeypatch.setattr(server._app, "_budget", MemoryBudget(1000))  # as if other requests held the rest
+    assert send_http(server, "POST", "/v1/keys/budget?add=5").body == b"5\n"
+    assert send_http(server, "POST", f"/v1/sessions/{session}", batch).status == 504
     monkeypatch.undo()
     assert len(values(do(server, session, 2, 2, commands.take("budget")))[0][2]) == 100_000
 
@@ -85,7 +85,7 @@ def test_response_over_the_memory_budget_is_not_reported_as_a_rejection(server, 
 def test_every_member_sends_the_leader_header(servers, server):
     leader = next(one for one in servers if one.raft.status().id == one.raft.leader_id)
     eventually(
-        lambda: ask(server, "POST", "/v1/sessions/1").headers["pyraft-leader"] == leader.clients,
+        lambda: send_http(server, "POST", "/v1/sessions/1").headers["pyraft-leader"] == leader.clients,
         "the server knows the leader's client address",
     )
 
@@ -113,7 +113,7 @@ def test_one_request_carries_several_reads(server):
         [[name, ticket, token, b"", 1]],
     ]
     assert one < two < three
-    answer = ask(server, "POST", "/v1/read", pack([1, 0.0, 0, [["get", 5], ["get", f"{name}/2"]]]))
+    answer = send_http(server, "POST", "/v1/read", pack([1, 0.0, 0, [["get", 5], ["get", f"{name}/2"]]]))
     _, _, (bad, good) = unpack(answer.body)
     assert read_answer(good) == [b"2", three]
     with pytest.raises(Exception, match="does not recognize the read"):
@@ -138,12 +138,12 @@ def test_batch_of_large_reads_returns_only_the_first_value(server):
     session = open_session(server)
     values(do(server, session, 1, 1, commands.write({"large": bytes(3_000_000)})))
     assert [len(value) for value, _ in read(server, *[["get", "large"]] * 3)] == [3_000_000]
-    assert ask(server, "DELETE", "/v1/keys/large").status == 204
+    assert send_http(server, "DELETE", "/v1/keys/large").status == 204
 
 
 def events(server, session):
     host, port = server.clients.rsplit(":", 1)
-    connection = HTTPConnection(host, int(port), timeout=PATIENCE)
+    connection = HTTPConnection(host, int(port), timeout=WAIT_TIMEOUT)
     try:
         connection.request("GET", f"/v1/sessions/{session}/news")
         response = connection.getresponse()
@@ -170,13 +170,13 @@ def test_notification_stream_reports_grants_and_session_end(server):
     waits = events(server, second)
     assert next(waits) == {"whole": True, "loans": []}
     values(do(server, second, 2, 2, commands.take(name)))
-    assert ask(server, "DELETE", f"/v1/sessions/{first}").status == 204
+    assert send_http(server, "DELETE", f"/v1/sessions/{first}").status == 204
     assert next(stream) == {"ended": True}
     assert list(stream) == []
     (loan,) = next(waits)["loans"]
     assert (loan["shelf"], loan["attempt"]) == (name, 2)
     waits.close()
-    assert ask(server, "GET", f"/v1/sessions/{first}/news").status == 410
+    assert send_http(server, "GET", f"/v1/sessions/{first}/news").status == 410
 
 
 def test_session_with_the_same_id_from_another_cluster_is_rejected(server):
@@ -185,14 +185,14 @@ def test_session_with_the_same_id_from_another_cluster_is_rejected(server):
     write = commands.add(f"other{session}")
 
     def write_with(ttl):
-        return ask(server, "POST", f"/v1/sessions/{session}", pack([1, 1, 1, [write], ttl]))
+        return send_http(server, "POST", f"/v1/sessions/{session}", pack([1, 1, 1, [write], ttl]))
 
     assert write_with(theirs).status == 410
-    assert ask(server, "POST", f"/v1/sessions/{session}", pack([1, 1, 1, [], theirs])).status == 410
-    assert ask(server, "GET", f"/v1/sessions/{session}/news?ttl={theirs}").status == 410
-    assert ask(server, "DELETE", f"/v1/sessions/{session}?ttl={theirs}").status == 410
+    assert send_http(server, "POST", f"/v1/sessions/{session}", pack([1, 1, 1, [], theirs])).status == 410
+    assert send_http(server, "GET", f"/v1/sessions/{session}/news?ttl={theirs}").status == 410
+    assert send_http(server, "DELETE", f"/v1/sessions/{session}?ttl={theirs}").status == 410
     assert values(write_with(ours)) == [1]
-    assert ask(server, "DELETE", f"/v1/sessions/{session}?ttl={ours}").status == 204
+    assert send_http(server, "DELETE", f"/v1/sessions/{session}?ttl={ours}").status == 204
 
 
 def test_invalid_command_is_identified_and_its_batch_is_not_applied(server):
@@ -233,15 +233,15 @@ def test_invalid_command_is_identified_and_its_batch_is_not_applied(server):
     ],
 )
 def test_invalid_request_is_rejected_with_a_reason(server, status, method, path, body):
-    answer = ask(server, method, path, body)
+    answer = send_http(server, method, path, body)
     assert (answer.status, bool(answer.json["error"])) == (status, True)
 
 
 def test_key_expires_after_its_ttl(server):
-    assert ask(server, "PUT", "/v1/keys/short?ttl=0.3", b"1").status == 204
-    assert ask(server, "PUT", "/v1/keys/long?ttl=60", b"1").status == 204
-    eventually(lambda: ask(server, "GET", "/v1/keys/short").status == 404, "the key expires")
-    assert ask(server, "GET", "/v1/keys/long").status == 200
+    assert send_http(server, "PUT", "/v1/keys/short?ttl=0.3", b"1").status == 204
+    assert send_http(server, "PUT", "/v1/keys/long?ttl=60", b"1").status == 204
+    eventually(lambda: send_http(server, "GET", "/v1/keys/short").status == 404, "the key expires")
+    assert send_http(server, "GET", "/v1/keys/long").status == 200
 
 
 class Accounts(Replicated):
@@ -269,7 +269,7 @@ def test_commands_and_queries_of_a_replicated_class(tmp_path):
         assert values(do(server, session, 2, 2, deposit)) == [10]
         assert read(server, ["query", encode_call(Accounts.total)]) == [10]
         assert do(server, session, 3, 3, pack([1, "steal", []])).json["number"] == 3
-        assert ask(server, "GET", f"/v1/sessions/{session}/news").status == 501
+        assert send_http(server, "GET", f"/v1/sessions/{session}/news").status == 501
 
 
 class BlockingFsm(FSM):
@@ -279,7 +279,7 @@ class BlockingFsm(FSM):
         self.proceed = Event()
 
     def apply(self, log):
-        self.proceed.wait(PATIENCE)
+        self.proceed.wait(WAIT_TIMEOUT)
         return len(log.data)
 
     def snapshot(self):
@@ -295,12 +295,12 @@ def test_slow_command_times_out_and_a_retry_returns_its_result(tmp_path):
         eventually(lambda: server.raft.leader_id, "the server is the leader")
         session = open_session(server)
         command = pack([1, 1, 1, [b"four"]])
-        assert ask(server, "POST", f"/v1/sessions/{session}?timeout=0.1", command).status == 504
-        assert ask(server, "POST", "/v1/apply?timeout=0.1", b"x").status == 504
+        assert send_http(server, "POST", f"/v1/sessions/{session}?timeout=0.1", command).status == 504
+        assert send_http(server, "POST", "/v1/apply?timeout=0.1", b"x").status == 504
         too_many = pack([1, 2, 1, [b""] * 1024])  # exceeds the limit together with the command in flight
-        assert ask(server, "POST", f"/v1/sessions/{session}?timeout=1", too_many).status == 503
+        assert send_http(server, "POST", f"/v1/sessions/{session}?timeout=1", too_many).status == 503
         fsm.proceed.set()
-        assert values(ask(server, "POST", f"/v1/sessions/{session}", command)) == [4]
+        assert values(send_http(server, "POST", f"/v1/sessions/{session}", command)) == [4]
 
 
 def test_read_only_token_cannot_open_a_session(tmp_path):
@@ -312,9 +312,9 @@ def test_read_only_token_cannot_open_a_session(tmp_path):
         reads = pack([1, 0.0, 0, [["get", "a"]]])
         for right, allowed in (("read", 403), ("write", 200)):
             asked = {"Authorization": f"Bearer {right}"}
-            assert ask(server, "POST", "/v1/sessions", **asked).status == allowed
-            assert ask(server, "POST", "/v1/read", reads, **asked).status == 200
-        assert ask(server, "POST", "/v1/sessions").status == 401
+            assert send_http(server, "POST", "/v1/sessions", **asked).status == allowed
+            assert send_http(server, "POST", "/v1/read", reads, **asked).status == 200
+        assert send_http(server, "POST", "/v1/sessions").status == 401
 
 
 def test_sessions_beyond_the_limit_are_rejected(tmp_path):
@@ -322,8 +322,8 @@ def test_sessions_beyond_the_limit_are_rejected(tmp_path):
         eventually(lambda: server.raft.leader_id, "the server is the leader")
         from pyraft import Log
 
-        server.raft.apply_log(Log(extensions=extensions.set_limit("sessions", 1))).result(PATIENCE)
+        server.raft.apply_log(Log(extensions=extensions.set_limit("sessions", 1))).result(WAIT_TIMEOUT)
         session = open_session(server)
-        assert ask(server, "POST", "/v1/sessions").status == 507
-        assert ask(server, "DELETE", f"/v1/sessions/{session}").status == 204
+        assert send_http(server, "POST", "/v1/sessions").status == 507
+        assert send_http(server, "DELETE", f"/v1/sessions/{session}").status == 204
         open_session(server)

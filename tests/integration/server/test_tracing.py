@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from pyraft.client.tracing import find_tracer
-from tests.support.clusters import PATIENCE, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 
 PROJECT = Path(__file__).parents[3]
@@ -29,7 +29,7 @@ def test_every_member_adds_spans_to_the_trace(tmp_path):
         env={**os.environ, "PYTHONPATH": str(PROJECT)},
         capture_output=True,
         text=True,
-        timeout=2 * PATIENCE,
+        timeout=2 * WAIT_TIMEOUT,
     )
     assert done.returncode == 0, done.stderr
     by_client, by_curl = json.loads(done.stdout.splitlines()[-1])
@@ -53,7 +53,7 @@ def test_every_member_adds_spans_to_the_trace(tmp_path):
 def test_tracing_is_disabled_without_a_tracer_provider(tmp_path):
     assert find_tracer() is None
     with running(tmp_path, 1) as (server,):
-        assert server.client()._core.conversation._tracing is None
+        assert server.client()._context.session._tracing is None
         assert server.raft._node.context.metrics.on_entries is None
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from pyraft.cli import main
 from tests.support.clusters import eventually
-from tests.support.http_clusters import ask, running
+from tests.support.http_clusters import running, send_http
 
 
 @pytest.fixture
@@ -20,11 +20,11 @@ def clusters(tmp_path):
             eventually(
                 lambda servers=servers: all(one.raft.leader_id for one in servers), "a leader is elected"
             )
-            assert ask(servers[0], "POST", "/v1/members/n1/lead").status == 204
+            assert send_http(servers[0], "POST", "/v1/members/n1/lead").status == 204
             eventually(
                 lambda servers=servers: {one.raft.leader_id for one in servers} == {"n1"}, "n1 is the leader"
             )
-            assert ask(servers[0], "PUT", "/v1/keys/who", name.encode()).status == 204
+            assert send_http(servers[0], "PUT", "/v1/keys/who", name.encode()).status == 204
         yield production, staging
 
 
@@ -42,7 +42,7 @@ def restore(clusters, tmp_path, capsys):
 
 
 def value_in(cluster):
-    return ask(cluster[0], "GET", "/v1/keys/who").body
+    return send_http(cluster[0], "GET", "/v1/keys/who").body
 
 
 def test_restore_rejects_servers_from_different_clusters(clusters, restore):
@@ -60,7 +60,7 @@ def test_restore_through_a_tunnel_does_not_reach_a_local_cluster(clusters, resto
     (first, second), (other,) = clusters
     gateway = first._app.gateway
     about = gateway._about
-    monkeypatch.setattr(gateway, "_about", lambda: {**about(), "clients": other.clients})
+    monkeypatch.setattr(gateway, "_derived_problems", lambda: {**about(), "clients": other.clients})
     message = restore(second.clients, code=2)
     assert f"n1 at {other.clients} is not in the same cluster as n2" in message
     assert value_in(clusters[1]) == b"staging"

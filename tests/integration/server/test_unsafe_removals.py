@@ -6,7 +6,7 @@ import pytest
 
 from pyraft.cli import main
 from tests.support.clusters import eventually
-from tests.support.http_clusters import ask, running
+from tests.support.http_clusters import running, send_http
 
 
 @pytest.fixture
@@ -38,11 +38,11 @@ def test_removal_or_demotion_that_would_lose_quorum_is_rejected(one_is_down, cap
     message = capsys.readouterr().err
     assert f"cannot {verb} voter {id}: the cluster would lose quorum" in message
     assert f"unreachable: {down})" in message and f"`pyraft members remove {down}`" in message
-    assert ask(follower, "PUT", "/v1/keys/colour", b"red").status == 204
+    assert send_http(follower, "PUT", "/v1/keys/colour", b"red").status == 204
 
     assert change("remove", down) == 0
     assert change(verb, id) == 0
-    assert ask(leader, "PUT", "/v1/keys/colour", b"blue").status == 204
+    assert send_http(leader, "PUT", "/v1/keys/colour", b"blue").status == 204
 
 
 def test_a_rejected_demotion_does_not_change_the_address_either(one_is_down):
@@ -50,7 +50,7 @@ def test_a_rejected_demotion_does_not_change_the_address_either(one_is_down):
     status, before = follower.raft.status(), leader.raft.status().configuration
     address = status.address.replace("127.0.0.1", "localhost")
 
-    assert ask(leader, "PUT", f"/v1/members/{status.id}?vote=false", address.encode()).status == 503
+    assert send_http(leader, "PUT", f"/v1/members/{status.id}?vote=false", address.encode()).status == 503
     assert leader.raft.status().configuration == before
 
 
@@ -60,13 +60,13 @@ def test_removal_succeeds_although_the_leaders_response_is_lost(tmp_path, monkey
         leads = servers[0].raft.wait_for_leader(30).id
         leader, first, second = sorted(servers, key=lambda server: server.raft.status().id != leads)
         gateway = leader._app.gateway
-        answer_orders = gateway._answer_orders
+        answer_orders = gateway._handle_proposals
 
         def lose(orders):
             answer_orders(orders).result()
             raise ConnectionError("connection reset")
 
-        monkeypatch.setattr(gateway, "_answer_orders", lose)
+        monkeypatch.setattr(gateway, "_handle_proposals", lose)
         eventually(lambda: first.raft.leader_id == leads, "the follower knows the leader")
         id = second.raft.status().id
         assert main(["members", "remove", id, "--servers", first.clients]) == 0

@@ -6,24 +6,29 @@ import pytest
 
 from pyraft import CorruptStoreError, Raft
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.support.clusters import ALONE, PATIENCE, Recorder, config
+from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Recorder, config
 
 
 def start(directory, fsm):
     """Open a single-server cluster."""
     transport = InmemTransport(InmemNetwork(), "n1:1")
     return Raft.open(
-        directory, id="n1", fsm=fsm, transport=transport, bootstrap={"n1": "n1:1"}, config=config(ALONE)
+        directory,
+        id="n1",
+        fsm=fsm,
+        transport=transport,
+        bootstrap={"n1": "n1:1"},
+        config=config(SINGLE_SERVER_TIMEOUT),
     )
 
 
 def write(directory, commands):
     with start(directory, Recorder()) as raft:
-        raft.wait_for_leader(PATIENCE)
+        raft.wait_for_leader(WAIT_TIMEOUT)
         for command in commands:
-            raft.apply(command).result(PATIENCE)
-        raft.snapshot().result(PATIENCE)
-        raft.apply(b"behind the snapshot").result(PATIENCE)
+            raft.apply(command).result(WAIT_TIMEOUT)
+        raft.snapshot().result(WAIT_TIMEOUT)
+        raft.apply(b"behind the snapshot").result(WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize("others", [3, 5, 40], ids=["shorter", "equal", "longer than the log"])
@@ -43,5 +48,5 @@ def test_foreign_snapshots_do_not_replace_state(tmp_path, others):
     (tmp_path / "right").rename(tmp_path / "ours" / "snapshots")
     fsm = Recorder()
     with start(tmp_path / "ours", fsm) as raft:
-        raft.read_index(PATIENCE).result(PATIENCE)
+        raft.read_index(WAIT_TIMEOUT).result(WAIT_TIMEOUT)
         assert fsm.applied == [*ours, b"behind the snapshot"]

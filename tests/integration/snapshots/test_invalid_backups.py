@@ -10,7 +10,7 @@ import pytest
 from pyraft import FSM, Configuration, FSMFailedError, FSMSnapshot, Raft, SnapshotFailedError
 from pyraft.snapshots import FileSnapshotStore, InmemSnapshotStore, SnapshotMeta, SnapshotSink
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.support.clusters import ALONE, PATIENCE, Cluster, config, eventually
+from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Cluster, config, eventually
 
 
 class Jobs(FSM):
@@ -74,24 +74,24 @@ INVALID = {
 
 def restore(raft, state):
     meta = SnapshotMeta("outside", 0, 0, Configuration(), 0, len(state))
-    return raft.restore(meta, io.BytesIO(state)).exception(PATIENCE)
+    return raft.restore(meta, io.BytesIO(state)).exception(WAIT_TIMEOUT)
 
 
 def put(raft, **jobs):
-    return raft.apply(json.dumps(jobs).encode()).result(PATIENCE)
+    return raft.apply(json.dumps(jobs).encode()).result(WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize("state", INVALID.values(), ids=INVALID)
 def test_backup_that_fsm_cannot_read_changes_nothing(tmp_path, state):
     def open_server(jobs):
         transport = InmemTransport(InmemNetwork(), "n1.test:1")
-        settings = config(ALONE)
+        settings = config(SINGLE_SERVER_TIMEOUT)
         return Raft.open(
             tmp_path, id="n1", fsm=jobs, transport=transport, bootstrap={"n1": "n1.test:1"}, config=settings
         )
 
     with open_server(Jobs()) as raft:
-        raft.wait_for_leader(PATIENCE)
+        raft.wait_for_leader(WAIT_TIMEOUT)
         put(raft, old=1)
 
         error = restore(raft, state)
@@ -101,8 +101,8 @@ def test_backup_that_fsm_cannot_read_changes_nothing(tmp_path, state):
         assert put(raft, new=2) == {"old": 1, "new": 2}
     after = Jobs()
     with open_server(after) as raft:
-        raft.wait_for_leader(PATIENCE)
-        raft.barrier().result(PATIENCE)
+        raft.wait_for_leader(WAIT_TIMEOUT)
+        raft.barrier().result(WAIT_TIMEOUT)
         assert after.jobs == {"old": 1, "new": 2}
 
 
@@ -156,7 +156,9 @@ class PlainStore(InmemSnapshotStore):
 
 
 def test_invalid_backup_is_rolled_back_with_basic_custom_store():
-    with Cluster(["n1"], settings=config(ALONE), fsm=LargeJobs, make_snapshots=PlainStore) as cluster:
+    with Cluster(
+        ["n1"], settings=config(SINGLE_SERVER_TIMEOUT), fsm=LargeJobs, make_snapshots=PlainStore
+    ) as cluster:
         leader = cluster.start().leader()
         put(leader.raft, old=1)
 
@@ -173,20 +175,24 @@ def test_fsm_that_cannot_snapshot_can_restore_valid_backup():
         def snapshot(self):
             raise KeyError("nonsense was written")
 
-    with Cluster(["n1"], settings=config(ALONE), fsm=Broken, make_snapshots=InmemSnapshotStore) as cluster:
+    with Cluster(
+        ["n1"], settings=config(SINGLE_SERVER_TIMEOUT), fsm=Broken, make_snapshots=InmemSnapshotStore
+    ) as cluster:
         leader = cluster.start().leader()
         put(leader.raft, old=1)
         assert restore(leader.raft, VALID) is None
         put(leader.raft, new=2)
 
         assert isinstance(restore(leader.raft, b"garbage"), FSMFailedError)
-        assert leader.raft.wait_stopped(PATIENCE)
+        assert leader.raft.wait_stopped(WAIT_TIMEOUT)
         cluster.start()
         eventually(lambda: cluster.leader().fsm.jobs.get("new"), "the state is recovered")
 
 
 def test_in_flight_commands_are_applied_to_old_state():
-    with Cluster(["n1"], settings=config(ALONE), fsm=Jobs, make_snapshots=InmemSnapshotStore) as cluster:
+    with Cluster(
+        ["n1"], settings=config(SINGLE_SERVER_TIMEOUT), fsm=Jobs, make_snapshots=InmemSnapshotStore
+    ) as cluster:
         leader = cluster.start().leader()
         futures = [leader.raft.apply(json.dumps({f"k{number}": number}).encode()) for number in range(300)]
 
@@ -194,4 +200,4 @@ def test_in_flight_commands_are_applied_to_old_state():
 
         assert isinstance(error, SnapshotFailedError)
         for number, future in enumerate(futures):
-            assert len(future.result(PATIENCE)) == number + 1
+            assert len(future.result(WAIT_TIMEOUT)) == number + 1

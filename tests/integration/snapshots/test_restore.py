@@ -26,14 +26,16 @@ from pyraft import (
 from pyraft.messages import InstallSnapshotRequest
 from pyraft.snapshots import DiscardSnapshotStore, InmemSnapshotStore, SnapshotSink
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.support.clusters import ALONE, PATIENCE, Cluster, Recorder, config, eventually
+from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Cluster, Recorder, config, eventually
 
 
 @pytest.fixture
 def cluster():
     with Cluster(settings=config(2.0), make_snapshots=InmemSnapshotStore) as made:
         made.start()
-        made.leader().raft.read_index().result(PATIENCE)  # a leader rejects restores before its first commit
+        made.leader().raft.read_index().result(
+            WAIT_TIMEOUT
+        )  # a leader rejects restores before its first commit
         yield made
 
 
@@ -42,7 +44,7 @@ def external_snapshot(state=b"from\noutside"):
     with Cluster(["x1"], settings=config(0.05), make_snapshots=InmemSnapshotStore) as other:
         other.start().write(2)
         taken = other.leader().raft.snapshot()
-        meta = taken.result(PATIENCE)
+        meta = taken.result(WAIT_TIMEOUT)
     return replace(meta, size=len(state)), io.BytesIO(state)
 
 
@@ -51,9 +53,9 @@ def test_every_server_receives_restored_state_and_continues(cluster):
     leader = cluster.leader()
     before = leader.raft.get_configuration().configuration
 
-    leader.raft.restore(*external_snapshot()).result(PATIENCE)
+    leader.raft.restore(*external_snapshot()).result(WAIT_TIMEOUT)
 
-    leader.raft.apply(b"next").result(PATIENCE)
+    leader.raft.apply(b"next").result(WAIT_TIMEOUT)
     for member in cluster.members.values():
         eventually(lambda m=member: m.fsm.applied == [b"from", b"outside", b"next"], f"{member.id} has it")
     assert leader.raft.get_configuration().configuration == before
@@ -62,7 +64,7 @@ def test_every_server_receives_restored_state_and_continues(cluster):
 def test_restored_state_survives_full_cluster_restart(cluster):
     cluster.write(5)
     leader = cluster.leader()
-    leader.raft.restore(*external_snapshot()).result(PATIENCE)
+    leader.raft.restore(*external_snapshot()).result(WAIT_TIMEOUT)
     for member in cluster.members.values():
         eventually(
             lambda m=member: m.raft.applied_index == leader.raft.applied_index, "all servers have applied it"
@@ -87,9 +89,9 @@ def test_restore_aborts_in_flight_commands_with_unknown_outcome(cluster):
     restored = leader.raft.restore(*external_snapshot())
 
     with pytest.raises(AbortedByRestoreError):
-        lost.result(PATIENCE)
+        lost.result(WAIT_TIMEOUT)
     cluster.network.heal()
-    restored.result(PATIENCE)
+    restored.result(WAIT_TIMEOUT)
     for member in cluster.members.values():
         eventually(lambda m=member: m.fsm.applied[:2] == [b"from", b"outside"], "the state is restored")
         assert b"in flight" not in member.fsm.applied
@@ -97,16 +99,16 @@ def test_restore_aborts_in_flight_commands_with_unknown_outcome(cluster):
 
 def test_restore_stops_replication_to_removed_server():
     """The removed server would receive entries that the restore discarded, possibly marked as committed."""
-    with Cluster(settings=config(PATIENCE), make_snapshots=InmemSnapshotStore) as cluster:
+    with Cluster(settings=config(WAIT_TIMEOUT), make_snapshots=InmemSnapshotStore) as cluster:
         leader = cluster.start().leader()
         gone, other = cluster.followers(leader)
         cluster.network.drop(dst=gone.address, when=lambda message: bool(getattr(message, "entries", ())))
-        leader.raft.remove_server(gone.id).result(PATIENCE)
+        leader.raft.remove_server(gone.id).result(WAIT_TIMEOUT)
         assert sending_to(gone.id), "replication must continue for one election timeout after removal"
 
-        leader.raft.restore(*external_snapshot()).result(PATIENCE)
+        leader.raft.restore(*external_snapshot()).result(WAIT_TIMEOUT)
 
-        eventually(lambda: not sending_to(gone.id), "replication to it has stopped", PATIENCE / 4)
+        eventually(lambda: not sending_to(gone.id), "replication to it has stopped", WAIT_TIMEOUT / 4)
         eventually(lambda: other.fsm.applied == [b"from", b"outside"], "the other follower restores it")
         assert gone.fsm.applied == []
 
@@ -128,7 +130,7 @@ def test_short_or_failing_reader_changes_nothing(cluster, change, text):
     leader = cluster.leader()
 
     with pytest.raises(SnapshotFailedError, match=text):
-        leader.raft.restore(*change(*external_snapshot())).result(PATIENCE)
+        leader.raft.restore(*change(*external_snapshot())).result(WAIT_TIMEOUT)
 
     cluster.write(1)
     cluster.check_nothing_lost()
@@ -142,7 +144,7 @@ class Failing(io.BytesIO):
 
 def test_restore_timeout_changes_nothing(cluster):
     with pytest.raises(EnqueueTimeoutError, match="Nothing was changed"):
-        cluster.leader().raft.restore(*external_snapshot(), timeout=0.0).result(PATIENCE)
+        cluster.leader().raft.restore(*external_snapshot(), timeout=0.0).result(WAIT_TIMEOUT)
 
     cluster.write(1)
     cluster.check_nothing_lost()
@@ -152,7 +154,7 @@ def test_follower_rejects_restore(cluster):
     follower = cluster.followers(cluster.leader())[0]
 
     with pytest.raises(NotLeaderError):
-        follower.raft.restore(*external_snapshot()).result(PATIENCE)
+        follower.raft.restore(*external_snapshot()).result(WAIT_TIMEOUT)
 
 
 def test_restore_is_rejected_while_configuration_is_uncommitted(cluster):
@@ -163,7 +165,7 @@ def test_restore_is_rejected_while_configuration_is_uncommitted(cluster):
     eventually(lambda: leader.raft.get_configuration().index > 1, "in the log")
 
     with pytest.raises(ConfigError, match="not committed yet"):
-        leader.raft.restore(*external_snapshot()).result(PATIENCE)
+        leader.raft.restore(*external_snapshot()).result(WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize("arguments", [(None, io.BytesIO()), ("meta", "reader")])
@@ -181,7 +183,7 @@ def test_restore_fails_after_shutdown():
         made.stop("n1")
 
         with pytest.raises(Exception, match="shut down"):
-            raft.restore(*external_snapshot()).result(PATIENCE)
+            raft.restore(*external_snapshot()).result(WAIT_TIMEOUT)
 
 
 # -- misbehaving readers and disks --
@@ -190,7 +192,7 @@ def test_restore_fails_after_shutdown():
 def test_text_reader_is_rejected_and_leader_continues(cluster):
     meta, _ = external_snapshot()
     with pytest.raises(SnapshotFailedError, match="binary mode"):
-        cluster.leader().raft.restore(meta, io.StringIO("from\noutside")).result(PATIENCE)
+        cluster.leader().raft.restore(meta, io.StringIO("from\noutside")).result(WAIT_TIMEOUT)
 
     cluster.write(1)
     cluster.check_nothing_lost()
@@ -205,7 +207,7 @@ class BlockingReader(io.BytesIO):
 
     def read(self, size=-1):
         self.reading.set()
-        self.unblock.wait(PATIENCE)
+        self.unblock.wait(WAIT_TIMEOUT)
         return b""
 
 
@@ -220,10 +222,10 @@ def test_blocked_reader_delays_commands_only_until_restore_timeout(cluster, stuc
     leader = cluster.leader()
 
     restored = leader.raft.restore(external_snapshot()[0], stuck, timeout=0.1)
-    stuck.reading.wait(PATIENCE)
+    stuck.reading.wait(WAIT_TIMEOUT)
 
     with pytest.raises(EnqueueTimeoutError, match="Nothing was changed"):
-        restored.result(PATIENCE)
+        restored.result(WAIT_TIMEOUT)
     cluster.write(3)
     stuck.unblock.set()
     cluster.write(1)
@@ -234,25 +236,25 @@ def test_shutdown_fails_restore_with_blocked_reader(stuck):
     with Cluster(["n1"], settings=config(0.05), make_snapshots=InmemSnapshotStore) as made:
         raft = made.start().leader().raft
         restored = raft.restore(external_snapshot()[0], stuck)
-        stuck.reading.wait(PATIENCE)
+        stuck.reading.wait(WAIT_TIMEOUT)
 
-        assert isinstance(raft.shutdown(0.05).exception(PATIENCE), ShutdownTimeoutError)
+        assert isinstance(raft.shutdown(0.05).exception(WAIT_TIMEOUT), ShutdownTimeoutError)
 
         with pytest.raises(RaftShutdownError):
-            restored.result(PATIENCE)
+            restored.result(WAIT_TIMEOUT)
 
 
 def test_leadership_transfer_is_rejected_during_restore(cluster, stuck):
     leader = cluster.leader()
     restored = leader.raft.restore(external_snapshot()[0], stuck)
-    stuck.reading.wait(PATIENCE)
+    stuck.reading.wait(WAIT_TIMEOUT)
 
     with pytest.raises(ConfigError, match="user restore is in progress"):
-        leader.raft.leadership_transfer().result(PATIENCE)
+        leader.raft.leadership_transfer().result(WAIT_TIMEOUT)
 
     stuck.unblock.set()
-    assert isinstance(restored.exception(PATIENCE), SnapshotFailedError)
-    leader.raft.leadership_transfer().result(PATIENCE)
+    assert isinstance(restored.exception(WAIT_TIMEOUT), SnapshotFailedError)
+    leader.raft.leadership_transfer().result(WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize("index", [-1, 2**64 - 1, 1.5])
@@ -322,7 +324,7 @@ def test_snapshot_store_write_failure_changes_nothing(alone, where):
     leader.snapshots.fails_at = where
 
     with pytest.raises(StorageError, match="on fire"):
-        leader.raft.restore(*external_snapshot()).result(PATIENCE)
+        leader.raft.restore(*external_snapshot()).result(WAIT_TIMEOUT)
 
     alone.write(1)
     alone.check_nothing_lost()
@@ -335,9 +337,9 @@ def test_leader_stops_if_snapshot_may_or_may_not_be_on_disk(alone):
     leader.snapshots.fails_at = "close"
 
     with pytest.raises(StorageError, match="may be on disk"):
-        leader.raft.restore(*external_snapshot()).result(PATIENCE)
+        leader.raft.restore(*external_snapshot()).result(WAIT_TIMEOUT)
 
-    assert leader.raft.wait_stopped(PATIENCE)
+    assert leader.raft.wait_stopped(WAIT_TIMEOUT)
     assert isinstance(leader.raft.failure, StorageError)
 
 
@@ -347,7 +349,7 @@ def test_restore_on_full_disk_changes_nothing(alone):
     leader.snapshots.fails_at, leader.snapshots.error = "close", StoreFullError("no room")
 
     with pytest.raises(StoreFullError):
-        leader.raft.restore(*external_snapshot()).result(PATIENCE)
+        leader.raft.restore(*external_snapshot()).result(WAIT_TIMEOUT)
 
     alone.write(1)
     alone.check_nothing_lost()
@@ -363,8 +365,8 @@ def test_failed_log_deletion_fails_restore_and_stops_leader(alone):
     leader.store.delete_range = fails
 
     with pytest.raises(LeadershipLostError, match="on its disk"):
-        leader.raft.restore(*external_snapshot()).result(PATIENCE)
-    assert leader.raft.wait_stopped(PATIENCE)
+        leader.raft.restore(*external_snapshot()).result(WAIT_TIMEOUT)
+    assert leader.raft.wait_stopped(WAIT_TIMEOUT)
 
 
 def test_restored_state_is_not_readable_until_quorum_has_it(cluster):
@@ -375,11 +377,11 @@ def test_restored_state_is_not_readable_until_quorum_has_it(cluster):
     eventually(lambda: leader.fsm.applied == [b"from", b"outside"], "the leader has restored it")
 
     with pytest.raises(ReadTimeoutError):
-        leader.raft.read_index(0.2).result(PATIENCE)
+        leader.raft.read_index(0.2).result(WAIT_TIMEOUT)
 
     cluster.network.heal()
-    restored.result(PATIENCE)
-    assert leader.raft.read_index(PATIENCE).result(PATIENCE) > 0
+    restored.result(WAIT_TIMEOUT)
+    assert leader.raft.read_index(WAIT_TIMEOUT).result(WAIT_TIMEOUT) > 0
 
 
 # -- single-server clusters, where no other server has a copy of the log --
@@ -393,7 +395,7 @@ def open_alone(directory, fsm):
         fsm=fsm,
         bootstrap={"n1": "n1.test:1"},
         transport=InmemTransport(InmemNetwork(), "n1.test:1"),
-        config=config(ALONE, trailing_logs=0),
+        config=config(SINGLE_SERVER_TIMEOUT, trailing_logs=0),
     )
 
 
@@ -404,36 +406,38 @@ def test_shutdown_during_fsm_restore_keeps_old_state(tmp_path):
     class Slow(Recorder):
         def restore(self, source):
             reading.set()
-            go_on.wait(PATIENCE)
+            go_on.wait(WAIT_TIMEOUT)
             super().restore(source)
 
     with open_alone(tmp_path, Slow()) as raft:
-        raft.wait_for_leader(PATIENCE)
-        raft.apply(b"old").result(PATIENCE)
+        raft.wait_for_leader(WAIT_TIMEOUT)
+        raft.apply(b"old").result(WAIT_TIMEOUT)
         restored = raft.restore(*external_snapshot())
-        assert reading.wait(PATIENCE)
+        assert reading.wait(WAIT_TIMEOUT)
         late = raft.apply(b"late")
 
         stopped = raft.shutdown()
 
-        assert isinstance(restored.exception(PATIENCE), RaftShutdownError)
-        assert isinstance(late.exception(PATIENCE), RaftShutdownError)
+        assert isinstance(restored.exception(WAIT_TIMEOUT), RaftShutdownError)
+        assert isinstance(late.exception(WAIT_TIMEOUT), RaftShutdownError)
         go_on.set()
-        stopped.result(PATIENCE)
+        stopped.result(WAIT_TIMEOUT)
 
     fsm = Recorder()
     with open_alone(tmp_path, fsm) as raft:
-        raft.wait_for_leader(PATIENCE)
-        raft.apply(b"new").result(PATIENCE)
+        raft.wait_for_leader(WAIT_TIMEOUT)
+        raft.apply(b"new").result(WAIT_TIMEOUT)
         assert fsm.applied == [b"old", b"new"]
 
 
 def test_restore_into_discarding_snapshot_store_is_rejected():
-    with Cluster(["n1"], settings=config(ALONE), make_snapshots=DiscardSnapshotStore) as alone:
+    with Cluster(
+        ["n1"], settings=config(SINGLE_SERVER_TIMEOUT), make_snapshots=DiscardSnapshotStore
+    ) as alone:
         alone.start().write(2)
 
         with pytest.raises(StorageError, match=r"did not retain the snapshot\. Nothing was changed"):
-            alone.leader().raft.restore(*external_snapshot()).result(PATIENCE)
+            alone.leader().raft.restore(*external_snapshot()).result(WAIT_TIMEOUT)
 
         alone.write(1)
         alone.check_nothing_lost()
@@ -447,7 +451,7 @@ def test_restored_snapshot_is_flushed_on_snapshot_thread(alone):
     alone.write(1)
     leader = alone.leader()
 
-    leader.raft.restore(*external_snapshot()).result(PATIENCE)
+    leader.raft.restore(*external_snapshot()).result(WAIT_TIMEOUT)
 
     assert leader.snapshots.flushed_on.endswith("-snap")
 
@@ -456,16 +460,18 @@ def test_abandoned_blocked_reader_does_not_hang_later_calls(alone, stuck):
     alone.write(1)
     raft = alone.leader().raft
     early = raft.restore(external_snapshot()[0], stuck, timeout=0.05)
-    assert stuck.reading.wait(PATIENCE)
+    assert stuck.reading.wait(WAIT_TIMEOUT)
     queued = [raft.restore(*external_snapshot()), raft.snapshot()]
-    assert isinstance(early.exception(PATIENCE), EnqueueTimeoutError)
+    assert isinstance(early.exception(WAIT_TIMEOUT), EnqueueTimeoutError)
 
     for future in (*queued, raft.restore(*external_snapshot()), raft.snapshot()):
         with pytest.raises(EnqueueTimeoutError, match="restore call is still blocked"):
-            future.result(PATIENCE)
+            future.result(WAIT_TIMEOUT)
 
     stuck.unblock.set()
-    eventually(lambda: raft.restore(*external_snapshot()).exception(PATIENCE) is None, "restore works again")
+    eventually(
+        lambda: raft.restore(*external_snapshot()).exception(WAIT_TIMEOUT) is None, "restore works again"
+    )
 
 
 class Endless(io.RawIOBase):
@@ -479,18 +485,22 @@ def test_endless_reader_is_abandoned_after_timeout_or_shutdown(alone):
     raft = alone.leader().raft
     meta = replace(external_snapshot()[0], size=10**12)
 
-    assert isinstance(raft.restore(meta, Endless(), timeout=0.05).exception(PATIENCE), EnqueueTimeoutError)
+    assert isinstance(
+        raft.restore(meta, Endless(), timeout=0.05).exception(WAIT_TIMEOUT), EnqueueTimeoutError
+    )
 
-    eventually(lambda: raft.restore(*external_snapshot()).exception(PATIENCE) is None, "restore works again")
+    eventually(
+        lambda: raft.restore(*external_snapshot()).exception(WAIT_TIMEOUT) is None, "restore works again"
+    )
     restored = raft.restore(meta, Endless())
-    eventually(lambda: raft._node.snapshotter.is_writing, "the snapshot is being written")
-    raft.shutdown().result(PATIENCE)
-    assert isinstance(restored.exception(PATIENCE), RaftShutdownError)
+    eventually(lambda: raft._node.snapshotter.is_in_user_code, "the snapshot is being written")
+    raft.shutdown().result(WAIT_TIMEOUT)
+    assert isinstance(restored.exception(WAIT_TIMEOUT), RaftShutdownError)
 
 
 def test_reader_longer_than_its_metadata_is_not_read_to_the_end(alone):
     with pytest.raises(SnapshotFailedError, match="has more than 12 bytes but its metadata says 12"):
-        alone.leader().raft.restore(replace(external_snapshot()[0], size=12), Endless()).result(PATIENCE)
+        alone.leader().raft.restore(replace(external_snapshot()[0], size=12), Endless()).result(WAIT_TIMEOUT)
 
 
 def test_reader_raising_system_exit_fails_only_the_restore(alone):
@@ -499,7 +509,7 @@ def test_reader_raising_system_exit_fails_only_the_restore(alone):
             raise SystemExit
 
     with pytest.raises(SnapshotFailedError, match="SystemExit"):
-        alone.leader().raft.restore(external_snapshot()[0], Exiting()).result(PATIENCE)
+        alone.leader().raft.restore(external_snapshot()[0], Exiting()).result(WAIT_TIMEOUT)
     alone.write(1)
 
 
@@ -508,18 +518,18 @@ def test_snapshot_requested_during_restore_completes(alone):
     leader, futures = alone.leader(), []
     leader.snapshots.on_flush = lambda: futures.append(leader.raft.snapshot())
 
-    leader.raft.restore(*external_snapshot()).result(PATIENCE)
+    leader.raft.restore(*external_snapshot()).result(WAIT_TIMEOUT)
 
-    error = futures[0].exception(PATIENCE)
+    error = futures[0].exception(WAIT_TIMEOUT)
     assert error is None or isinstance(error, NothingNewToSnapshotError)
 
 
 def test_restore_fails_if_leader_is_partitioned_while_reading(cluster, stuck):
     leader = cluster.leader()
     restored = leader.raft.restore(external_snapshot()[0], stuck)
-    assert stuck.reading.wait(PATIENCE)
+    assert stuck.reading.wait(WAIT_TIMEOUT)
 
     cluster.network.partition([leader.address])
 
     with pytest.raises(NotLeaderError):
-        restored.result(PATIENCE)
+        restored.result(WAIT_TIMEOUT)

@@ -11,7 +11,7 @@ from pyraft import FSM, NothingNewToSnapshotError, Raft
 from pyraft.runtime.threads import ThreadRuntime
 from pyraft.snapshots import FileSnapshotStore, InmemSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.support.clusters import ALONE, PATIENCE, Cluster, Recorder, config, eventually
+from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Cluster, Recorder, config, eventually
 
 
 class Document(FSM):
@@ -37,15 +37,15 @@ def open_alone(directory, fsm=Document, **settings):
         fsm=fsm(),
         bootstrap={"n1": "n1.test:1"},
         transport=InmemTransport(InmemNetwork(), "n1.test:1"),
-        config=config(ALONE, **settings),
+        config=config(SINGLE_SERVER_TIMEOUT, **settings),
     )
 
 
 def write(raft, count, size=10):
-    raft.wait_for_leader(PATIENCE)
+    raft.wait_for_leader(WAIT_TIMEOUT)
     for _ in range(count):
         last = raft.apply(bytes(size))
-    last.result(PATIENCE)
+    last.result(WAIT_TIMEOUT)
 
 
 # -- requests when nothing has changed --
@@ -54,7 +54,7 @@ def write(raft, count, size=10):
 def back_up(raft):
     """Take a snapshot and return its metadata and contents, as a nightly backup job would."""
     taken = raft.snapshot()
-    meta = taken.result(PATIENCE)
+    meta = taken.result(WAIT_TIMEOUT)
     with taken.open() as state:
         return meta, state.read()
 
@@ -65,8 +65,8 @@ def test_snapshot_without_new_commands_returns_previous_snapshot(tmp_path):
         first = back_up(raft)
         assert back_up(raft) == back_up(raft) == first
     with open_alone(tmp_path, Recorder) as raft:
-        raft.wait_for_leader(PATIENCE)
-        raft.barrier().result(PATIENCE)  # each term starts with a no-op entry
+        raft.wait_for_leader(WAIT_TIMEOUT)
+        raft.barrier().result(WAIT_TIMEOUT)  # each term starts with a no-op entry
         meta, state = back_up(raft)
         assert (state, meta.index > first[0].index) == (first[1], True)
         assert back_up(raft) == (meta, state)
@@ -77,10 +77,10 @@ def test_follower_and_nonvoter_return_snapshot_on_repeated_request():
         cluster.start().write(3)
         leader = cluster.leader()
         nonvoter = cluster.join("n9")
-        leader.raft.add_nonvoter("n9", nonvoter.address).result(PATIENCE)
-        last = leader.raft.barrier().result(PATIENCE)
+        leader.raft.add_nonvoter("n9", nonvoter.address).result(WAIT_TIMEOUT)
+        last = leader.raft.barrier().result(WAIT_TIMEOUT)
         for member in (*cluster.followers(leader), nonvoter):
-            member.raft.wait_applied(last, PATIENCE)
+            member.raft.wait_applied(last, WAIT_TIMEOUT)
             found = back_up(member.raft)
             assert found[1].count(b"\n") == 2
             assert back_up(member.raft) == found
@@ -102,7 +102,7 @@ def test_server_without_state_has_nothing_to_snapshot():
     with Cluster(["n1"], settings=config(), make_snapshots=InmemSnapshotStore) as cluster:
         raft = cluster.join("n2").raft
 
-        assert isinstance(raft.snapshot().exception(PATIENCE), NothingNewToSnapshotError)
+        assert isinstance(raft.snapshot().exception(WAIT_TIMEOUT), NothingNewToSnapshotError)
 
 
 # -- automatic snapshots --
@@ -120,7 +120,7 @@ def test_few_large_commands_trigger_snapshot_and_compaction(tmp_path):
 def test_small_commands_are_retained_up_to_trailing_logs(tmp_path):
     with open_alone(tmp_path, trailing_logs=100) as raft:
         write(raft, 300)
-        raft.snapshot().result(PATIENCE)
+        raft.snapshot().result(WAIT_TIMEOUT)
 
         eventually(lambda: raft.status().first_index > 1, "the log is compacted")
         assert raft.status().last_index - raft.status().first_index == 99
@@ -131,7 +131,7 @@ def test_trailing_bytes_applies_after_restart(tmp_path):
         write(raft, 20, 100_000)
     with open_alone(tmp_path, trailing_bytes=500_000) as raft:
         write(raft, 1)
-        raft.snapshot().result(PATIENCE)
+        raft.snapshot().result(WAIT_TIMEOUT)
 
         eventually(lambda: raft.status().first_index > 14, "the log is compacted")
         assert raft.status().last_index - raft.status().first_index >= 4
@@ -153,7 +153,7 @@ def test_short_lived_process_still_takes_snapshots(tmp_path, count, size):
 def test_compaction_missed_by_killed_process_happens_on_restart(tmp_path):
     with open_alone(tmp_path, trailing_logs=10_000) as raft:
         write(raft, 50)
-        raft.snapshot().result(PATIENCE)
+        raft.snapshot().result(WAIT_TIMEOUT)
         assert raft.status().first_index == 1
 
     with open_alone(tmp_path, trailing_logs=10) as raft:
@@ -194,7 +194,9 @@ def test_nearly_full_disk_warns_once_until_space_is_freed(tmp_path, caplog):
         return [record.levelname for record in caplog.records if text in record.getMessage()]
 
     with Cluster(
-        ["n1"], settings=config(ALONE, snapshot_interval=0.005), make_snapshots=lambda: snapshots
+        ["n1"],
+        settings=config(SINGLE_SERVER_TIMEOUT, snapshot_interval=0.005),
+        make_snapshots=lambda: snapshots,
     ) as made:
         made._from_parts = lambda member, transport: _with(runtime, made, member, transport)
         made.start()
@@ -211,7 +213,7 @@ def test_nearly_full_disk_warns_once_until_space_is_freed(tmp_path, caplog):
 
 def _with(runtime, cluster, member, transport):
     raft = Cluster._from_parts(cluster, member, transport)
-    raft.shutdown().result(PATIENCE)
+    raft.shutdown().result(WAIT_TIMEOUT)
     settings = replace(cluster.settings, local_id=member.id)
     transport = InmemTransport(InmemNetwork(), member.address)
     return Raft(

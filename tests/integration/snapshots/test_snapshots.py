@@ -25,14 +25,14 @@ from pyraft import (
     StorageError,
     recover_cluster,
 )
-from pyraft.core.rules.election import Ballot
-from pyraft.core.state.node_state import BALLOT_KEY, encode_ballot
+from pyraft.core.rules.election import HardState
+from pyraft.core.state.node_state import HARD_STATE_KEY, encode_hard_state
 from pyraft.logstore import InmemStore
 from pyraft.runtime.limits import Limits
 from pyraft.runtime.threads import Runtime
 from pyraft.snapshots import FileSnapshotStore, InmemSnapshotStore, SnapshotMeta
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.support.clusters import ALONE, PATIENCE, Cluster, Recorder, config, eventually
+from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Cluster, Recorder, config, eventually
 
 SMALL = {"snapshot_threshold": 20, "snapshot_interval": 0.02, "trailing_logs": 5}
 
@@ -54,7 +54,7 @@ def test_snapshot_contains_state_and_metadata():
 
         future = raft.snapshot()
 
-        assert future.result(PATIENCE).index == raft.applied_index
+        assert future.result(WAIT_TIMEOUT).index == raft.applied_index
         assert future.meta.configuration.find("n1") is not None
         with future.open() as reader:
             assert reader.read() == b"\n".join(cluster.acknowledged)
@@ -77,7 +77,7 @@ def test_automatic_snapshots_compact_log_and_keep_trailing_entries():
 def test_server_restarts_from_snapshot_and_later_entries(trailing):
     with alone(trailing_logs=trailing) as cluster:
         cluster.start().write(10)
-        cluster.leader().raft.snapshot().result(PATIENCE)
+        cluster.leader().raft.snapshot().result(WAIT_TIMEOUT)
         cluster.write(3)
         cluster.stop("n1")
 
@@ -129,7 +129,7 @@ def test_new_voter_catches_up_from_snapshot():
         cluster.start()
         new = cluster.join("n4")
 
-        cluster.leader().raft.add_voter("n4", new.address, timeout=PATIENCE).result(PATIENCE)
+        cluster.leader().raft.add_voter("n4", new.address, timeout=WAIT_TIMEOUT).result(WAIT_TIMEOUT)
 
         cluster.check_nothing_lost()
 
@@ -141,7 +141,7 @@ def test_large_snapshot_is_sent_over_grpc_and_survives_restart(tmp_path):
         leader = cluster.leader()
         eventually(lambda: leader.raft.status().first_index > 20, "the log is compacted")
         new = cluster.join("n4")
-        cluster.change(lambda raft: raft.add_voter("n4", new.address, timeout=PATIENCE))
+        cluster.change(lambda raft: raft.add_voter("n4", new.address, timeout=WAIT_TIMEOUT))
         cluster.stop(*cluster.members)
 
         cluster.start()
@@ -210,7 +210,7 @@ def test_failed_fsm_snapshot_leaves_no_snapshot_and_server_continues(state, erro
         raft = cluster.leader().raft
 
         with pytest.raises(error, match=text):
-            raft.snapshot().result(PATIENCE)
+            raft.snapshot().result(WAIT_TIMEOUT)
 
         cluster.write(2)
         assert raft.status().snapshot_index == 0
@@ -235,7 +235,7 @@ def test_sink_accepts_any_buffer_type():
 
         taken = cluster.leader().raft.snapshot()
 
-        assert taken.result(PATIENCE).size == 4003
+        assert taken.result(WAIT_TIMEOUT).size == 4003
         assert taken.open().read() == numbers.tobytes() + b"123"
 
 
@@ -244,7 +244,7 @@ def test_server_continues_when_fsm_snapshot_raises():
         cluster.start().write(20)
 
         with pytest.raises(SnapshotFailedError, match="not today"):
-            cluster.leader().raft.snapshot().result(PATIENCE)
+            cluster.leader().raft.snapshot().result(WAIT_TIMEOUT)
 
         cluster.write(1)
 
@@ -259,7 +259,7 @@ class UnrestorableFSM(Recorder):
 def test_server_does_not_start_if_fsm_restore_fails():
     with alone() as cluster:
         cluster.start().write(2)
-        cluster.leader().raft.snapshot().result(PATIENCE)
+        cluster.leader().raft.snapshot().result(WAIT_TIMEOUT)
         cluster.stop("n1")
         cluster._make_fsm = UnrestorableFSM
 
@@ -279,12 +279,12 @@ class OutdatedFSM(Recorder):
 
 @pytest.mark.parametrize("trailing", [0, 100])
 def test_snapshot_rejected_by_fsm_is_skipped_only_if_log_covers_it(tmp_path, trailing):
-    settings = config(ALONE, trailing_logs=trailing)
+    settings = config(SINGLE_SERVER_TIMEOUT, trailing_logs=trailing)
     with open_alone(tmp_path, config=settings) as raft:
-        raft.wait_for_leader(PATIENCE)
+        raft.wait_for_leader(WAIT_TIMEOUT)
         for command in (b"one", b"two"):
-            raft.apply(command).result(PATIENCE)
-            raft.snapshot().result(PATIENCE)
+            raft.apply(command).result(WAIT_TIMEOUT)
+            raft.snapshot().result(WAIT_TIMEOUT)
 
     if not trailing:
         with pytest.raises(FSMFailedError, match=r"colour.*no data was lost\. Fix the FSM"):
@@ -292,7 +292,7 @@ def test_snapshot_rejected_by_fsm_is_skipped_only_if_log_covers_it(tmp_path, tra
         return
     fsm = OutdatedFSM()
     with open_alone(tmp_path, config=settings, fsm=fsm) as raft:
-        raft.read_index().result(PATIENCE)
+        raft.read_index().result(WAIT_TIMEOUT)
         assert fsm.applied == [b"one", b"two"]
 
 
@@ -306,9 +306,9 @@ def test_follower_stops_if_fsm_cannot_restore_received_snapshot():
         cluster._make_fsm = UnrestorableFSM
         new = cluster.join("n4")
 
-        cluster.leader().raft.add_nonvoter("n4", new.address).result(PATIENCE)
+        cluster.leader().raft.add_nonvoter("n4", new.address).result(WAIT_TIMEOUT)
 
-        assert new.raft.wait_stopped(PATIENCE)
+        assert new.raft.wait_stopped(WAIT_TIMEOUT)
         assert isinstance(new.raft.failure, FSMFailedError)
         assert "what is this?" in str(new.raft.failure)
 
@@ -329,7 +329,7 @@ def test_leader_replaces_corrupt_snapshot_for_follower_that_needs_it():
         cluster.start().write(10)
         for member in cluster.members.values():
             eventually(lambda m=member: len(m.fsm.applied) == 10, "applied")
-            member.raft.snapshot().result(PATIENCE)
+            member.raft.snapshot().result(WAIT_TIMEOUT)
         cluster.stop(*cluster.members)
         cluster.start()
         leader = cluster.leader()
@@ -344,7 +344,7 @@ def test_leader_replaces_corrupt_snapshot_for_follower_that_needs_it():
         cluster.write(3)
         new = cluster.join("n4")
 
-        leader.raft.add_voter("n4", new.address, timeout=PATIENCE).result(PATIENCE)
+        leader.raft.add_voter("n4", new.address, timeout=WAIT_TIMEOUT).result(WAIT_TIMEOUT)
 
         cluster.check_nothing_lost()
 
@@ -359,7 +359,7 @@ def test_leader_replaces_corrupt_snapshot_without_new_entries(tiny_log_cache):
     with Cluster(settings=config(2.0, trailing_logs=0), make_snapshots=CorruptibleStore) as cluster:
         cluster.start().write(10)
         leader = cluster.leader()
-        damaged = leader.raft.snapshot().result(PATIENCE).id
+        damaged = leader.raft.snapshot().result(WAIT_TIMEOUT).id
         eventually(lambda: leader.store.last_index() == 0, "the log is compacted")
         original = leader.snapshots.open
 
@@ -370,7 +370,7 @@ def test_leader_replaces_corrupt_snapshot_without_new_entries(tiny_log_cache):
         leader.snapshots.open = open
         new = cluster.join("n4")
 
-        leader.raft.add_voter("n4", new.address, timeout=PATIENCE).result(PATIENCE)
+        leader.raft.add_voter("n4", new.address, timeout=WAIT_TIMEOUT).result(WAIT_TIMEOUT)
 
         cluster.check_nothing_lost()
 
@@ -389,11 +389,11 @@ def test_older_snapshot_is_not_sent_if_log_is_compacted_past_it(tmp_path, tiny_l
         cluster.start().write(10)
         leader = cluster.leader()
         behind, other = cluster.followers(leader)
-        leader.raft.snapshot().result(PATIENCE)
+        leader.raft.snapshot().result(WAIT_TIMEOUT)
         eventually(lambda: behind.raft.last_index == leader.raft.last_index, "the follower has caught up")
         cluster.stop(behind.id)
         cluster.write(20, among=[leader.id, other.id])
-        newest = leader.raft.snapshot().result(PATIENCE)
+        newest = leader.raft.snapshot().result(WAIT_TIMEOUT)
         eventually(lambda: leader.store.first_index() > 20, "the log is compacted")
         [directory] = [path.parents[1] for path in tmp_path.glob(f"*/snapshots/{newest.id}")]
         corrupt(directory, newest.id)
@@ -406,13 +406,13 @@ def test_older_snapshot_is_not_sent_if_log_is_compacted_past_it(tmp_path, tiny_l
 def test_server_does_not_fall_back_when_newest_snapshot_is_unlisted(tmp_path):
     with Cluster(
         ["n1"],
-        settings=config(ALONE, trailing_logs=0),
+        settings=config(SINGLE_SERVER_TIMEOUT, trailing_logs=0),
         make_snapshots=lambda: FileSnapshotStore(tmp_path, retain=2),
     ) as cluster:
         cluster.start()
         for _ in range(2):
             cluster.write(3)
-            newest = cluster.leader().raft.snapshot().result(PATIENCE)
+            newest = cluster.leader().raft.snapshot().result(WAIT_TIMEOUT)
         eventually(lambda: cluster.members["n1"].store.last_index() == 0, "the log is compacted")
         cluster.stop("n1")
         corrupt(tmp_path, newest.id, "meta.json")
@@ -434,7 +434,7 @@ def received(snapshots, index):
 @pytest.mark.parametrize("how", ["start", "recover"])
 def test_server_without_log_does_not_fall_back_from_corrupt_snapshot(tmp_path, how):
     snapshots, store = FileSnapshotStore(tmp_path, retain=2), InmemStore()
-    store.set(BALLOT_KEY, encode_ballot(Ballot(1)))
+    store.set(HARD_STATE_KEY, encode_hard_state(HardState(1)))
     received(snapshots, 50)
     corrupt(tmp_path, received(snapshots, 100))
     settings = dataclasses.replace(config(), local_id="n1")
@@ -461,7 +461,7 @@ class SupersedingStore(InmemSnapshotStore):
 
 
 def test_snapshots_continue_after_one_is_superseded_while_written():
-    settings = config(ALONE, snapshot_threshold=10, snapshot_interval=0.01)
+    settings = config(SINGLE_SERVER_TIMEOUT, snapshot_threshold=10, snapshot_interval=0.01)
     with Cluster(["n1"], settings=settings, make_snapshots=SupersedingStore) as cluster:
         cluster.start().write(10)
         member = cluster.members["n1"]
@@ -480,7 +480,7 @@ def test_full_disk_fails_snapshot_but_not_server():
     with Cluster(["n1"], settings=config(0.05), make_snapshots=Full) as cluster:
         cluster.start().write(2)
 
-        error = cluster.leader().raft.snapshot().exception(PATIENCE)
+        error = cluster.leader().raft.snapshot().exception(WAIT_TIMEOUT)
 
         assert "No space left on device" in str(error)
         cluster.write(1)
@@ -496,16 +496,16 @@ def test_snapshot_fails_if_store_cannot_list_it(error):
                 raise error
             return super().list()
 
-    with Cluster(["n1"], settings=config(ALONE), make_snapshots=Unlisted) as cluster:
+    with Cluster(["n1"], settings=config(SINGLE_SERVER_TIMEOUT), make_snapshots=Unlisted) as cluster:
         cluster.start().write(2)
         leader = cluster.leader()
         leader.snapshots.fails = True
 
         with pytest.raises(StorageError, match="too many open files"):
-            leader.raft.snapshot().result(PATIENCE)
+            leader.raft.snapshot().result(WAIT_TIMEOUT)
 
         leader.snapshots.fails = False
-        assert leader.raft.snapshot().result(PATIENCE).index >= 3
+        assert leader.raft.snapshot().result(WAIT_TIMEOUT).index >= 3
 
 
 class SlowlyWritten(Recorder):
@@ -521,7 +521,7 @@ class SlowlyWritten(Recorder):
         class Writing(FSMSnapshot):
             def persist(self, sink):
                 fsm.writing.set()
-                fsm.go_on.wait(PATIENCE)
+                fsm.go_on.wait(WAIT_TIMEOUT)
                 sink.write(state)
 
         return Writing()
@@ -532,15 +532,15 @@ def test_snapshot_requested_during_another_includes_all_acknowledged_writes():
         cluster.start().write(1)
         leader = cluster.leader()
         first = leader.raft.snapshot()
-        assert leader.fsm.writing.wait(PATIENCE)
+        assert leader.fsm.writing.wait(WAIT_TIMEOUT)
         written = leader.raft.apply(b"meanwhile")
-        written.result(PATIENCE)
+        written.result(WAIT_TIMEOUT)
 
         second = leader.raft.snapshot()
         leader.fsm.go_on.set()
 
-        assert first.result(PATIENCE).index < written.index
-        assert second.result(PATIENCE).index >= written.index
+        assert first.result(WAIT_TIMEOUT).index < written.index
+        assert second.result(WAIT_TIMEOUT).index >= written.index
 
 
 def test_restore_waits_for_snapshot_in_progress():
@@ -548,14 +548,14 @@ def test_restore_waits_for_snapshot_in_progress():
         cluster.start().write(1)
         leader = cluster.leader()
         taken = leader.raft.snapshot()
-        assert leader.fsm.writing.wait(PATIENCE)
+        assert leader.fsm.writing.wait(WAIT_TIMEOUT)
 
         meta = SnapshotMeta("backup", 0, 0, Configuration(), 0, size=6)
         restored = leader.raft.restore(meta, io.BytesIO(b"backup"))
         leader.fsm.go_on.set()
 
-        taken.result(PATIENCE)
-        restored.result(PATIENCE)
+        taken.result(WAIT_TIMEOUT)
+        restored.result(WAIT_TIMEOUT)
         assert leader.fsm.applied == [b"backup"]
 
 
@@ -572,20 +572,20 @@ def test_fsm_snapshot_captured_during_shutdown_is_released():
     class Slow(Recorder):
         def snapshot(self):
             capturing.set()
-            go_on.wait(PATIENCE)
+            go_on.wait(WAIT_TIMEOUT)
             return Held()
 
     with alone(Slow) as cluster:
         cluster.start().write(1)
         raft = cluster.leader().raft
         asked = raft.snapshot()
-        assert capturing.wait(PATIENCE)
+        assert capturing.wait(WAIT_TIMEOUT)
 
         stopped = raft.shutdown()
-        assert isinstance(asked.exception(PATIENCE), RaftShutdownError)
+        assert isinstance(asked.exception(WAIT_TIMEOUT), RaftShutdownError)
         go_on.set()
 
-        stopped.result(PATIENCE)
+        stopped.result(WAIT_TIMEOUT)
         assert released.is_set()
 
 
@@ -600,19 +600,19 @@ def test_failed_compaction_stops_server_and_resolves_snapshot_future():
         leader.store.delete_range = fails
         future = leader.raft.snapshot()
 
-        assert future.result(PATIENCE).index > 3  # the snapshot is already durable
-        assert leader.raft.wait_stopped(PATIENCE)
+        assert future.result(WAIT_TIMEOUT).index > 3  # the snapshot is already durable
+        assert leader.raft.wait_stopped(WAIT_TIMEOUT)
         assert isinstance(leader.raft.failure, StorageError)
 
 
 def test_configuration_survives_in_snapshot_after_compaction():
     with cluster_with(trailing_logs=0) as cluster:
         cluster.start()
-        cluster.leader().raft.add_nonvoter("n9", "n9:1").result(PATIENCE)
+        cluster.leader().raft.add_nonvoter("n9", "n9:1").result(WAIT_TIMEOUT)
         cluster.write(3)
         for member in cluster.members.values():
             eventually(lambda m=member: len(m.fsm.applied) == 3, "applied")
-            member.raft.snapshot().result(PATIENCE)
+            member.raft.snapshot().result(WAIT_TIMEOUT)
             eventually(lambda m=member: m.store.last_index() == 0, "nothing is left in the log")
         cluster.stop(*cluster.members)
 
@@ -628,7 +628,7 @@ def test_opened_snapshot_is_a_stream():
     with alone() as cluster:
         cluster.start().write(1)
         future = cluster.leader().raft.snapshot()
-        future.result(PATIENCE)
+        future.result(WAIT_TIMEOUT)
 
         assert isinstance(future.open(), io.IOBase)
 
@@ -641,17 +641,17 @@ def open_alone(directory, **options):
         id="n1",
         bootstrap={"n1": address},
         transport=InmemTransport(InmemNetwork(), address),
-        **{"fsm": Recorder(), "config": config(ALONE, trailing_logs=1), **options},
+        **{"fsm": Recorder(), "config": config(SINGLE_SERVER_TIMEOUT, trailing_logs=1), **options},
     )
 
 
 def take_snapshots(raft, count):
     """Write a command and take a snapshot ``count`` times. Return the snapshot IDs, oldest first."""
-    raft.wait_for_leader(PATIENCE)
+    raft.wait_for_leader(WAIT_TIMEOUT)
     taken = []
     for _ in range(count):
-        raft.apply(b"x").result(PATIENCE)
-        taken.append(raft.snapshot().result(PATIENCE).id)
+        raft.apply(b"x").result(WAIT_TIMEOUT)
+        taken.append(raft.snapshot().result(WAIT_TIMEOUT).id)
     return taken
 
 
@@ -672,8 +672,8 @@ def test_open_with_custom_snapshot_store_creates_no_default_store(tmp_path):
 
     with open_alone(tmp_path / "n1", snapshot_store=snapshots) as raft:  # restarts from the custom store
         assert raft.status().snapshot_index == snapshots.list()[0].index
-        raft.wait_for_leader(PATIENCE)
-        assert raft.apply(b"x").result(PATIENCE) == 4
+        raft.wait_for_leader(WAIT_TIMEOUT)
+        assert raft.apply(b"x").result(WAIT_TIMEOUT) == 4
 
     with pytest.raises(CorruptStoreError, match="the entries in between are lost"):
         open_alone(tmp_path / "n1", snapshot_store=InmemSnapshotStore())
@@ -687,7 +687,7 @@ def test_snapshot_can_be_opened_after_duplicate_replaces_it(tmp_path):
     with Cluster(["n1"], settings=config(0.05), make_snapshots=lambda: snapshots) as cluster:
         cluster.start().write(3)
         taken = cluster.leader().raft.snapshot()
-        meta = taken.result(PATIENCE)
+        meta = taken.result(WAIT_TIMEOUT)
         with taken.open() as reader:
             state = reader.read()
         transport = InmemTransport(InmemNetwork(), "n1:1")

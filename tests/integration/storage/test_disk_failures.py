@@ -21,7 +21,7 @@ from pyraft import (
     StoreFullError,
 )
 from pyraft.logstore import InmemStore, LMDBStore
-from tests.support.clusters import ALONE, PATIENCE, Cluster, config, leaves_no_thread
+from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Cluster, assert_no_thread_leak, config
 
 # -- corrupt files --
 
@@ -75,7 +75,7 @@ CORRUPTIONS = {
 
 @pytest.mark.parametrize("damage", CORRUPTIONS, ids=lambda damage: damage.__name__)
 def test_corrupt_directory_is_rejected_and_suggested_fix_works(tmp_path, damage):
-    with leaves_no_thread(), Cluster(root=tmp_path) as cluster:
+    with assert_no_thread_leak(), Cluster(root=tmp_path) as cluster:
         victim = cluster.start().followers(of=cluster.leader())[0].id
         cluster.write(5)
         cluster.check_nothing_lost()
@@ -105,7 +105,7 @@ def test_corrupt_directory_is_rejected_and_suggested_fix_works(tmp_path, damage)
 
 def test_bit_flip_found_during_replay_stops_only_that_server(tmp_path):
     """Opening the store reads only the ends of the log; the FSM thread reads the rest."""
-    with leaves_no_thread(), Cluster(root=tmp_path) as cluster:
+    with assert_no_thread_leak(), Cluster(root=tmp_path) as cluster:
         victim = cluster.members[cluster.start().followers(of=cluster.leader())[0].id]
         cluster.write(20)
         cluster.check_nothing_lost()
@@ -115,7 +115,7 @@ def test_bit_flip_found_during_replay_stops_only_that_server(tmp_path):
 
         cluster.start(victim.id)
 
-        assert victim.raft.wait_stopped(timeout=PATIENCE)
+        assert victim.raft.wait_stopped(timeout=WAIT_TIMEOUT)
         assert type(victim.raft.failure) is CorruptStoreError
         for words in ("is corrupt", "does not match its checksum", "move its data directory away"):
             assert words in str(victim.raft.failure)
@@ -124,7 +124,7 @@ def test_bit_flip_found_during_replay_stops_only_that_server(tmp_path):
         rejected = victim.raft.apply(b"x").exception(timeout=0)
         assert type(rejected) is RaftShutdownError
         assert rejected.__cause__ is victim.raft.failure
-        victim.raft.shutdown().result(timeout=PATIENCE)
+        victim.raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
         others = [id for id in cluster.members if id != victim.id]
         cluster.write(5, among=others)
@@ -202,13 +202,13 @@ def is_caused_by(error, cause):
 @pytest.mark.parametrize("trouble", FAULTS)
 def test_leader_with_failing_disk_stops_and_no_acknowledged_write_is_lost(tmp_path, trouble):
     trouble = FAULTS[trouble]
-    with leaves_no_thread(), DiskCluster(tmp_path) as cluster:
+    with assert_no_thread_leak(), DiskCluster(tmp_path) as cluster:
         victim = cluster.start().leader()
         cluster.write(5)
 
         trouble.inject(victim.store)
         futures = cluster.push(victim, until=lambda: victim.raft.state is not RaftState.LEADER)
-        assert victim.raft.wait_stopped(timeout=PATIENCE)
+        assert victim.raft.wait_stopped(timeout=WAIT_TIMEOUT)
 
         failure = victim.raft.failure
         assert type(failure) is trouble.kind
@@ -225,7 +225,7 @@ def test_leader_with_failing_disk_stops_and_no_acknowledged_write_is_lost(tmp_pa
         assert type(failed[0]) is LeadershipLostError
         rejected = victim.raft.apply(b"x").exception(timeout=0)
         assert rejected.__cause__ is failure
-        victim.raft.shutdown().result(timeout=PATIENCE)
+        victim.raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
         others = [id for id in cluster.members if id != victim.id]
         cluster.write(5, among=others)
@@ -239,7 +239,7 @@ def test_leader_with_failing_disk_stops_and_no_acknowledged_write_is_lost(tmp_pa
 @pytest.mark.parametrize("trouble", FAULTS)
 def test_follower_with_failing_disk_stops_and_cluster_continues(tmp_path, trouble):
     trouble = FAULTS[trouble]
-    with leaves_no_thread(), DiskCluster(tmp_path) as cluster:
+    with assert_no_thread_leak(), DiskCluster(tmp_path) as cluster:
         leader = cluster.start().leader()
         victim = cluster.followers(of=leader)[0]
         cluster.write(5)
@@ -248,14 +248,14 @@ def test_follower_with_failing_disk_stops_and_cluster_continues(tmp_path, troubl
         term = leader.raft.term
         others = [id for id in cluster.members if id != victim.id]
         cluster.push(leader, until=lambda: not victim.runs)
-        assert victim.raft.wait_stopped(timeout=PATIENCE)
+        assert victim.raft.wait_stopped(timeout=WAIT_TIMEOUT)
 
         assert type(victim.raft.failure) is trouble.kind
         for words in (str(tmp_path / victim.id), *trouble.words):
             assert words in str(victim.raft.failure)
         cluster.write(5, among=others)
         assert leader.raft.term >= term
-        victim.raft.shutdown().result(timeout=PATIENCE)
+        victim.raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
         cluster.close_store(victim.id)
         cluster.start(victim.id)
@@ -265,17 +265,17 @@ def test_follower_with_failing_disk_stops_and_cluster_continues(tmp_path, troubl
 
 def test_vote_is_not_granted_if_it_cannot_be_persisted(tmp_path):
     """The server with the failing disk stops instead of voting, and the other two elect a leader."""
-    with leaves_no_thread(), DiskCluster(tmp_path) as cluster:
+    with assert_no_thread_leak(), DiskCluster(tmp_path) as cluster:
         victim = cluster.members["n3"]
         cluster.start("n3")
         fail_before(errno.EIO)(victim.store)
         cluster.start("n1", "n2")
 
         # Whether n3 campaigns or receives a vote request, it must first persist its hard state.
-        assert victim.raft.wait_stopped(timeout=PATIENCE)
+        assert victim.raft.wait_stopped(timeout=WAIT_TIMEOUT)
         assert type(victim.raft.failure) is StorageError
         cluster.leader(among=["n1", "n2"])
-        victim.raft.shutdown().result(timeout=PATIENCE)
+        victim.raft.shutdown().result(timeout=WAIT_TIMEOUT)
         cluster.close_store("n3")
         cluster.start("n3")
         cluster.check_nothing_lost()
@@ -291,21 +291,21 @@ def test_any_custom_store_exception_stops_server_with_storage_error():
             super().store_logs(logs)
 
     with (
-        leaves_no_thread(),
-        Cluster(["n1"], settings=config(ALONE), make_store=lambda id: Failing()) as cluster,
+        assert_no_thread_leak(),
+        Cluster(["n1"], settings=config(SINGLE_SERVER_TIMEOUT), make_store=lambda id: Failing()) as cluster,
     ):
         leader = cluster.start().leader()
         cluster.write()
         leader.store.fails = True
-        error = leader.raft.apply(b"x").exception(timeout=PATIENCE)
+        error = leader.raft.apply(b"x").exception(timeout=WAIT_TIMEOUT)
 
         assert type(error) is LeadershipLostError
-        assert leader.raft.wait_stopped(timeout=PATIENCE)
+        assert leader.raft.wait_stopped(timeout=WAIT_TIMEOUT)
         assert type(leader.raft.failure) is StorageError
         assert error.__cause__ is leader.raft.failure
         assert "the log store failed to append entries" in str(leader.raft.failure)
         assert "my driver's own error" in str(leader.raft.failure)
-        leader.raft.shutdown().result(timeout=PATIENCE)
+        leader.raft.shutdown().result(timeout=WAIT_TIMEOUT)
 
         leader.store.fails = False
         cluster.start()

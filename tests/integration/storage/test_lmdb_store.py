@@ -250,7 +250,7 @@ def test_newer_meta_page_determines_required_file_size(path, small_commits):
 
 def test_file_missing_only_free_pages_is_healthy(path, monkeypatch):
     """LMDB does not write a page that one transaction both allocates at the end of the file and frees."""
-    monkeypatch.setattr(journal, "LARGEST_RECORD", 0)  # commit each entry directly to LMDB
+    monkeypatch.setattr(journal, "MAX_RECORD_BYTES", 0)  # commit each entry directly to LMDB
     store = LMDBStore(path, sync=False)
     # positive: append that many; negative: replace from that index
     steps = [39, -20, 42, 9, 31, -36, 38, 60, -116, 49, -128, 36, -27, -15]
@@ -327,7 +327,7 @@ def test_leaked_page_is_not_corruption(path):
     (leak,) = verify(str(file))
 
     assert "a leak" in leak
-    assert lmdb_file._look_at_pages(file) == []
+    assert lmdb_file._verify_pages(file) == []
 
 
 OPEN_CORRUPT = """
@@ -824,10 +824,10 @@ def test_macos_also_flushes_last_page(path, monkeypatch):
     store = LMDBStore(path)
     environment = store._environment.env
     monkeypatch.setattr(store._environment, "env", Environment())
-    monkeypatch.setattr(store._environment, "_flushes_again", False)
+    monkeypatch.setattr(store._environment, "_needs_extra_sync", False)
     store.set(b"CurrentTerm", b"7")
     assert not flushed  # LMDB has already flushed it
-    monkeypatch.setattr(store._environment, "_flushes_again", True)
+    monkeypatch.setattr(store._environment, "_needs_extra_sync", True)
     store.set(b"CurrentTerm", b"8")
     assert flushed == [True]
     store.close()
@@ -952,7 +952,7 @@ def test_close_grow_and_abort_wait_for_active_reader(path, act):
     reader.start()
     inside.wait()
     writer.start()
-    while not store._environment._gate._closed and writer.is_alive():
+    while not store._environment._map_lock._has_writer and writer.is_alive():
         pass
     leave.set()
     reader.join()
@@ -1557,4 +1557,4 @@ def test_killed_reader_in_another_process_does_not_grow_file(path):
 @pytest.mark.parametrize("page_bytes", [4096, 16384, 65536])
 def test_space_is_reserved_for_every_page_size(page_bytes):
     """Moving a journal record changes at least a leaf, a branch and the free list in each database."""
-    assert environment.room_for_tail(0, page_bytes) >= 10 * page_bytes
+    assert environment.space_for_tail(0, page_bytes) >= 10 * page_bytes

@@ -25,10 +25,10 @@ class StoreMachine(RuleBasedStateMachine):
     @initialize()
     def open_new(self):
         self.home = Path(tempfile.mkdtemp(prefix="pyraft-model-"))
-        self.kept = records.BLOCK_BYTES, journal.FILE_BYTES, journal.LARGEST_RECORD
+        self.kept = records.BLOCK_BYTES, journal.FILE_BYTES, journal.MAX_RECORD_BYTES
         records.BLOCK_BYTES = 1000  # so that a batch spans several blocks
         # So that the journal fills quickly.
-        journal.FILE_BYTES, journal.LARGEST_RECORD = 8 * journal.BLOCK, 10_000
+        journal.FILE_BYTES, journal.MAX_RECORD_BYTES = 8 * journal.BLOCK, 10_000
         self.model: dict[int, Log] = {}
         self.values: dict[bytes, bytes] = {}
         self.term = 0
@@ -37,7 +37,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     def teardown(self):
         if hasattr(self, "store"):
-            records.BLOCK_BYTES, journal.FILE_BYTES, journal.LARGEST_RECORD = self.kept
+            records.BLOCK_BYTES, journal.FILE_BYTES, journal.MAX_RECORD_BYTES = self.kept
             self.store.close()
             shutil.rmtree(self.home)
 

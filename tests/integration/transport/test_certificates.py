@@ -71,8 +71,8 @@ class Echo:
 
 @pytest.mark.parametrize("make", [TcpTransport, GrpcTransport])
 def test_both_sides_reload_certificates_without_a_restart(make, tmp_path, monkeypatch):
-    monkeypatch.setattr("pyraft.transport.tls._LOOK_AGAIN", 0.0)
-    monkeypatch.setattr("pyraft.transport.tls._LOOK_EVERY", 0.0)
+    monkeypatch.setattr("pyraft.transport.tls._MIN_RELOAD_INTERVAL", 0.0)
+    monkeypatch.setattr("pyraft.transport.tls._RELOAD_INTERVAL", 0.0)
     tls, renewed, untrusted = (in_folder(tmp_path, name) for name in ("old", "new", "stranger"))
     here, there = (make("127.0.0.1:0", tls=tls) for _ in range(2))
     client = make("127.0.0.1:0", tls=renewed)

@@ -155,7 +155,7 @@ def test_slow_receiver_is_not_considered_dead(pair, handler):
 
 def test_timeouts_on_another_connection_do_not_abort_the_snapshot(pair, handler, monkeypatch):
     """A snapshot that saturates a slow link also causes timeouts, and aborting would restart it endlessly."""
-    monkeypatch.setattr(grpc_transport, "_SILENT_SECONDS", 0.1)
+    monkeypatch.setattr(grpc_transport, "_RECONNECT_AFTER_SECONDS", 0.1)
     sender, address = pair
     peer, vote = Server("b", address), RequestVoteRequest(HEADER, 7, 3, 2)
     assert sender.call(peer, vote, 10) == GRANTED
@@ -164,7 +164,7 @@ def test_timeouts_on_another_connection_do_not_abort_the_snapshot(pair, handler,
     outcome = send(pair, source, 1000)
     assert handler.began.wait(10)
 
-    for _ in range(grpc_transport._SILENT_CALLS):
+    for _ in range(grpc_transport._RECONNECT_AFTER_TIMEOUTS):
         with suppress(TransportError):
             sender.call(peer, vote, 0.1)
     assert sender.call(peer, vote, 10) == GRANTED
@@ -194,7 +194,7 @@ def connected():
         plain = socket.create_connection(listener.getsockname(), timeout=20)
         sock, _ = listener.accept()
     runtime = ThreadRuntime()
-    connection = tcp_connection.Connection(runtime, lambda job: runtime.spawn("job", job), 20.0, sock)
+    connection = tcp_connection.TcpConnection(runtime, lambda job: runtime.spawn("job", job), 20.0, sock)
     with plain, closing(connection):
         yield connection, plain
 
@@ -208,23 +208,23 @@ def eventually(condition, seconds=20.0):
 
 def test_connection_reports_how_long_an_ack_is_outstanding(connected):
     connection, plain = connected
-    assert connection.unanswered() is None
+    assert connection.seconds_without_ack() is None
     swallow_what_comes_to(plain)
-    assert connection.unanswered() is None
+    assert connection.seconds_without_ack() is None
 
     connection.put(b"x")
 
-    eventually(lambda: (connection.unanswered() or 0.0) > 0.3)
+    eventually(lambda: (connection.seconds_without_ack() or 0.0) > 0.3)
     connection.close()
-    assert connection.unanswered() is None
+    assert connection.seconds_without_ack() is None
 
 
 def test_peer_with_a_full_receive_buffer_still_acknowledges(connected):
     connection, plain = connected
     connection.put(bytes(30_000_000))
-    eventually(lambda: connection.unanswered() is None)
+    eventually(lambda: connection.seconds_without_ack() is None)
     time.sleep(1.0)
-    assert (connection.unanswered() or 0.0) < 1.0
+    assert (connection.seconds_without_ack() or 0.0) < 1.0
 
     swallow_what_comes_to(plain)
-    eventually(lambda: (connection.unanswered() or 0.0) > 1.0)
+    eventually(lambda: (connection.seconds_without_ack() or 0.0) > 1.0)

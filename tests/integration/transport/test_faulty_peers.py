@@ -9,7 +9,15 @@ import grpc
 import pytest
 
 from pyraft import Raft, RaftState
-from tests.support.clusters import PATIENCE, Cluster, Member, Recorder, config, eventually, leaves_no_thread
+from tests.support.clusters import (
+    WAIT_TIMEOUT,
+    Cluster,
+    Member,
+    Recorder,
+    assert_no_thread_leak,
+    config,
+    eventually,
+)
 
 
 class Listener:
@@ -38,7 +46,7 @@ class Listener:
         self._socket.close()
         for connection in self._connections:
             connection.close()
-        self._thread.join(PATIENCE)
+        self._thread.join(WAIT_TIMEOUT)
 
 
 GARBAGE = os.urandom(10_000)
@@ -54,7 +62,7 @@ BAD_PEERS = {
 @pytest.mark.parametrize("kind", BAD_PEERS)
 def test_quorum_keeps_working_and_logs_the_faulty_peer(kind, caplog):
     caplog.set_level(logging.INFO, "pyraft")
-    with leaves_no_thread():
+    with assert_no_thread_leak():
         bad = BAD_PEERS[kind]()
         with Cluster(["n1", "n2"], settings=config(0.5), over_grpc=True) as cluster:
             address = bad if isinstance(bad, str) else bad.address
@@ -77,7 +85,7 @@ def test_quorum_keeps_working_and_logs_the_faulty_peer(kind, caplog):
 
 def test_server_at_another_members_address_cannot_vote_for_that_member(caplog):
     caplog.set_level(logging.INFO, "pyraft")
-    with leaves_no_thread(), Cluster(["n1", "n2", "n3"]) as cluster:
+    with assert_no_thread_leak(), Cluster(["n1", "n2", "n3"]) as cluster:
         n1, n2, n3 = cluster.members.values()
         n1.address, n2.address, n3.address = n2.address, n3.address, n1.address
         cluster.start()  # the configuration records these addresses
@@ -95,7 +103,7 @@ def test_server_at_another_members_address_cannot_vote_for_that_member(caplog):
 def test_bootstrapping_server_logs_which_peers_it_is_waiting_for(tmp_path, caplog):
     caplog.set_level(logging.INFO, "pyraft")
     with (
-        leaves_no_thread(),
+        assert_no_thread_leak(),
         Cluster(["n1", "n2"], root=tmp_path, settings=config(0.5), over_grpc=True) as cluster,
     ):
         cluster.members["n3"] = Member("n3", "no-such-host.invalid:7000")
@@ -121,7 +129,7 @@ GARBAGE_REQUESTS = {
 
 
 def test_garbage_on_the_member_port_does_not_disrupt_the_cluster():
-    with leaves_no_thread(), Cluster(settings=config(0.5), over_grpc=True) as cluster:
+    with assert_no_thread_leak(), Cluster(settings=config(0.5), over_grpc=True) as cluster:
         leader = cluster.start().leader()
         cluster.write()
         term = leader.raft.term
@@ -129,10 +137,10 @@ def test_garbage_on_the_member_port_does_not_disrupt_the_cluster():
         for member in cluster.members.values():
             host, port = member.address.split(":")
             for garbage in GARBAGE_REQUESTS.values():
-                one = socket.create_connection((host, int(port)), timeout=PATIENCE)
+                one = socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT)
                 one.sendall(garbage)
                 sockets.append(one)
-            sockets += [socket.create_connection((host, int(port)), timeout=PATIENCE) for _ in range(20)]
+            sockets += [socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT) for _ in range(20)]
 
         cluster.write(20)  # while all these connections are open
         for one in sockets:
@@ -158,7 +166,7 @@ METHODS = [
     ids=["empty", "ones", "random", "a length beyond the end", "an invalid entry"],
 )
 def test_garbage_grpc_payload_does_not_hang_or_disrupt_the_cluster(payload):
-    with leaves_no_thread(), Cluster(settings=config(0.5), over_grpc=True) as cluster:
+    with assert_no_thread_leak(), Cluster(settings=config(0.5), over_grpc=True) as cluster:
         leader = cluster.start().leader()
         cluster.write(3)
         term = leader.raft.term
@@ -168,9 +176,9 @@ def test_garbage_grpc_payload_does_not_hang_or_disrupt_the_cluster(payload):
                     path = f"/RaftTransport/{method}"
                     try:
                         if "Pipeline" in method:
-                            list(channel.stream_stream(path)(iter([payload] * 3), timeout=PATIENCE))
+                            list(channel.stream_stream(path)(iter([payload] * 3), timeout=WAIT_TIMEOUT))
                         else:
-                            channel.unary_unary(path)(payload, timeout=PATIENCE)
+                            channel.unary_unary(path)(payload, timeout=WAIT_TIMEOUT)
                     except grpc.RpcError as error:
                         assert error.code() is not grpc.StatusCode.DEADLINE_EXCEEDED, method
         cluster.write(3)
@@ -182,7 +190,7 @@ def test_garbage_grpc_payload_does_not_hang_or_disrupt_the_cluster(payload):
 
 def test_newly_opened_server_can_be_shut_down_immediately(tmp_path):
     listener = Listener(b"")
-    with leaves_no_thread():
+    with assert_no_thread_leak():
         raft = Raft.open(
             str(tmp_path),
             id="n1",

@@ -13,7 +13,7 @@ import pytest
 from pyraft import ReadTimeoutError, Server
 from pyraft.messages import AppendEntriesRequest, RpcHeader
 from pyraft.transport import GrpcTransport, TcpTransport
-from tests.support.clusters import PATIENCE, Cluster, Member, config, eventually
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, Member, config, eventually
 
 
 @contextmanager
@@ -36,7 +36,7 @@ def proxy():
     yield f"127.0.0.1:{listener.getsockname()[1]}", lambda: len(calls)
     listener.shutdown(socket.SHUT_RDWR)
     listener.close()
-    thread.join(PATIENCE)
+    thread.join(WAIT_TIMEOUT)
 
 
 @contextmanager
@@ -54,7 +54,7 @@ def other_grpc_server():
         port = server.add_insecure_port("127.0.0.1:0")
         server.start()
         yield f"127.0.0.1:{port}", lambda: len(calls)
-        server.stop(None).wait(PATIENCE)
+        server.stop(None).wait(WAIT_TIMEOUT)
 
 
 @pytest.mark.parametrize(("transport", "service"), [("over_tcp", proxy), ("over_grpc", other_grpc_server)])
@@ -85,10 +85,10 @@ def test_read_waits_for_a_new_leader_if_a_foreign_service_has_the_old_port(trans
         kind = TcpTransport if service is proxy else GrpcTransport
         with closing(kind("127.0.0.1:0")) as leader:  # the leader sends one heartbeat and stops
             heartbeat = AppendEntriesRequest(RpcHeader("n2", address), raft.term + 1)
-            leader.call(Server("n1", cluster.members["n1"].address), heartbeat, PATIENCE)
+            leader.call(Server("n1", cluster.members["n1"].address), heartbeat, WAIT_TIMEOUT)
 
         read = raft.read_index(timeout=0.5)
 
         with pytest.raises(ReadTimeoutError):
-            read.result(PATIENCE)
+            read.result(WAIT_TIMEOUT)
         assert calls()

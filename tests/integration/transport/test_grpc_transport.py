@@ -25,7 +25,7 @@ from pyraft.messages import (
     RequestVoteResponse,
     RpcHeader,
 )
-from pyraft.runtime.executor import Workers
+from pyraft.runtime.executor import DaemonExecutor
 from pyraft.runtime.threads import ThreadRuntime
 from pyraft.transport import GrpcTransport, Tls
 from pyraft.transport import grpc_transport as module
@@ -199,7 +199,7 @@ ROOT = os.path.abspath(os.path.join(__file__, *[os.pardir] * 4))
 
 @pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="needs SIGSTOP")
 def test_frozen_peer_is_detected_and_reached_again_after_it_resumes(make, monkeypatch):
-    monkeypatch.setattr(module, "_SILENT_SECONDS", 0.1)
+    monkeypatch.setattr(module, "_RECONNECT_AFTER_SECONDS", 0.1)
     server = subprocess.Popen(
         [sys.executable, "-c", FROZEN_SERVER.format(root=ROOT)],
         stdin=subprocess.PIPE,
@@ -367,7 +367,7 @@ def test_error_response_has_the_same_status_and_text_as_in_go(raw):
 
 
 def test_unimplemented_rpc_raises_unsupported_protocol_error(make):
-    foreign = grpc.server(Workers(ThreadRuntime(), "foreign", 4))
+    foreign = grpc.server(DaemonExecutor(ThreadRuntime(), "foreign", 4))
     port = foreign.add_insecure_port("127.0.0.1:0")
     foreign.start()
     try:
@@ -385,7 +385,7 @@ def test_malformed_response_raises_transport_error(make, answer):
             lambda requests, context: (answer for _ in requests)
         ),
     }
-    workers = Workers(ThreadRuntime(), "foreign", 4)
+    workers = DaemonExecutor(ThreadRuntime(), "foreign", 4)
     foreign = grpc.server(workers, handlers=[grpc.method_handlers_generic_handler("RaftTransport", handlers)])
     port = foreign.add_insecure_port("127.0.0.1:0")
     foreign.start()
@@ -479,7 +479,7 @@ def test_streams_do_not_starve_vote_requests_of_workers(make, monkeypatch):
 
 
 def test_stream_read_ahead_is_bounded(make, monkeypatch):
-    monkeypatch.setattr(grpc_server, "_MAX_UNANSWERED", 4)
+    monkeypatch.setattr(grpc_server, "_MAX_PENDING", 4)
     handler = Keeping()
     server, events = make(handler), SimpleQueue()
     stream = make().pipeline(peer_of(server), events.put, events.put)
@@ -502,7 +502,7 @@ def test_requests_of_a_closed_stream_are_abandoned(make):
     stream = make().pipeline(peer_of(server), print, print)
     stream.send(append(1))
     rpc = handler.received.get(timeout=10)
-    eventually(lambda: any(stream._unanswered for stream in server._streams))
+    eventually(lambda: any(stream._pending for stream in server._streams))
     assert not rpc.abandoned
     stream.close()
     eventually(lambda: rpc.abandoned)

@@ -21,7 +21,7 @@ from pyraft.messages import (
 from pyraft.transport import GrpcTransport, TcpTransport
 from pyraft.transport._grpc import codec as grpc_codec
 from pyraft.transport._tcp import codec as tcp_codec
-from tests.support.clusters import ALONE, Cluster, config, eventually
+from tests.support.clusters import SINGLE_SERVER_TIMEOUT, Cluster, config, eventually
 
 GO_ERROR_TEXT = "operation not supported with current protocol version"
 
@@ -30,7 +30,7 @@ GO_ERROR_TEXT = "operation not supported with current protocol version"
 def cluster(request):
     """A single-server cluster that has elected its leader."""
     over = {f"over_{request.param}": True}
-    with Cluster(["n1"], settings=config(ALONE), **over) as cluster:
+    with Cluster(["n1"], settings=config(SINGLE_SERVER_TIMEOUT), **over) as cluster:
         cluster.start()
         cluster.leader()
         cluster.over_tcp = request.param == "tcp"
@@ -154,7 +154,7 @@ GARBAGE = {
 
 @pytest.mark.parametrize("garbage", GARBAGE.values(), ids=GARBAGE)
 def test_garbage_closes_the_connection_and_uses_bounded_memory(garbage):
-    with Cluster(["n1"], settings=config(ALONE), over_tcp=True) as cluster:
+    with Cluster(["n1"], settings=config(SINGLE_SERVER_TIMEOUT), over_tcp=True) as cluster:
         cluster.start()
         leader = cluster.leader()
         host, _, port = leader.address.rpartition(":")

@@ -31,7 +31,7 @@ def test_an_encrypted_key_is_rejected(files):
 
 
 def test_the_old_key_stays_in_use_when_an_encrypted_one_replaces_it(files, monkeypatch):
-    monkeypatch.setattr(certificates, "_LOOK_AGAIN", 0)
+    monkeypatch.setattr(certificates, "_MIN_RELOAD_INTERVAL", 0)
     certificate, key, ca, locked = files
     tls = Tls.from_files(certificate, key, ca)
     in_use = certificates.Certificates(ThreadRuntime(), tls)

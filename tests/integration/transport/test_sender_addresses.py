@@ -9,7 +9,7 @@ from pyraft.core.rpc_handlers import with_sender
 from pyraft.errors import TransportError
 from pyraft.messages import AppendEntriesRequest, AppendEntriesResponse, RequestVoteRequest, RpcHeader
 from pyraft.transport import InmemNetwork, InmemTransport, TcpTransport
-from tests.support.clusters import PATIENCE, Recorder, config, eventually
+from tests.support.clusters import WAIT_TIMEOUT, Recorder, config, eventually
 
 MEMBERS = Configuration.of_voters({"n1": "n1:1", "n2": "n2:1", "n3:1": "n3:1"})
 
@@ -36,10 +36,10 @@ def test_a_member_of_an_old_go_version_is_elected_and_followed(tmp_path):
     with closing(InmemTransport(network, "n2:1")) as go:
         store_of = {"fsm": Recorder(), "transport": InmemTransport(network, "n1:1"), "config": config(60.0)}
         with Raft.open(tmp_path / "n1", id="n1", **store_of) as raft:
-            raft.bootstrap_cluster(Configuration.of_voters(members)).result(PATIENCE)
+            raft.bootstrap_cluster(Configuration.of_voters(members)).result(WAIT_TIMEOUT)
             n1 = Server("n1", "n1:1")
-            assert go.call(n1, RequestVoteRequest(old, 5, 1, 1), PATIENCE).granted
-            assert go.call(n1, AppendEntriesRequest(old, 5), PATIENCE).success
+            assert go.call(n1, RequestVoteRequest(old, 5, 1, 1), WAIT_TIMEOUT).granted
+            assert go.call(n1, AppendEntriesRequest(old, 5), WAIT_TIMEOUT).success
             assert (raft.leader_id, raft.leader_address) == ("n2", "n2:1")
 
 
@@ -53,13 +53,13 @@ def test_leader_reports_a_member_that_advertises_a_different_address(tmp_path):
     own = second.local_address
     ours = own.replace("localhost", "127.0.0.1")
     with start("n1", first, bootstrap={"n1": first.local_address}) as raft, start("n2", second):
-        raft.wait_for_leader(PATIENCE)
-        raft.add_nonvoter("n2", ours).result(PATIENCE)
+        raft.wait_for_leader(WAIT_TIMEOUT)
+        raft.add_nonvoter("n2", ours).result(WAIT_TIMEOUT)
         says = f"call add_nonvoter('n2', '{own}')"
         eventually(
             lambda: any(says in text for text in raft.status().problems), "the problem suggests the fix"
         )
-        raft.add_nonvoter("n2", own).result(PATIENCE)
+        raft.add_nonvoter("n2", own).result(WAIT_TIMEOUT)
         eventually(lambda: raft.status().problems == (), "the problem is cleared")
 
 
@@ -106,7 +106,7 @@ def test_address_mismatch_is_not_reported_for_a_go_member(tmp_path, is_go):
             config=config(0.3),
             bootstrap={"n1": ours.local_address},
         ) as raft:
-            raft.wait_for_leader(PATIENCE)
-            raft.add_nonvoter("n2", number.replace("127.0.0.1", "localhost")).result(PATIENCE)
+            raft.wait_for_leader(WAIT_TIMEOUT)
+            raft.add_nonvoter("n2", number.replace("127.0.0.1", "localhost")).result(WAIT_TIMEOUT)
             eventually(lambda: member.times > 2, "the leader has handled the first response")
             assert any(number in text for text in raft.status().problems) is not is_go

@@ -1,12 +1,12 @@
 """Tests for complete clusters over the TCP transport."""
 
 from pyraft.transport import TcpTransport
-from tests.support.clusters import PATIENCE, Cluster, config, eventually, leaves_no_thread
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, assert_no_thread_leak, config, eventually
 
 
 def test_tcp_cluster_commits_writes_and_survives_leader_failure(tmp_path):
     settings = config(0.5, max_append_entries=64)
-    with leaves_no_thread(), Cluster(root=tmp_path, settings=settings, over_tcp=True) as cluster:
+    with assert_no_thread_leak(), Cluster(root=tmp_path, settings=settings, over_tcp=True) as cluster:
         cluster.start()
         first = cluster.leader()
         assert isinstance(first.raft._node.context.transport, TcpTransport)
@@ -20,7 +20,7 @@ def test_tcp_cluster_commits_writes_and_survives_leader_failure(tmp_path):
 
 def test_lagging_follower_receives_a_snapshot_over_tcp(tmp_path):
     settings = config(1.0, snapshot_threshold=20, snapshot_interval=0.02, trailing_logs=5)
-    with leaves_no_thread(), Cluster(root=tmp_path, settings=settings, over_tcp=True) as cluster:
+    with assert_no_thread_leak(), Cluster(root=tmp_path, settings=settings, over_tcp=True) as cluster:
         cluster.start().write(3)
         away = cluster.followers(cluster.leader())[0]
         cluster.stop(away.id)
@@ -39,9 +39,9 @@ def test_lagging_follower_receives_a_snapshot_over_tcp(tmp_path):
 
 
 def test_follower_read_over_tcp_sees_acknowledged_writes(tmp_path):
-    with leaves_no_thread(), Cluster(root=tmp_path, settings=config(0.5), over_tcp=True) as cluster:
+    with assert_no_thread_leak(), Cluster(root=tmp_path, settings=config(0.5), over_tcp=True) as cluster:
         cluster.start()
         cluster.write(3)
         for member in cluster.followers(cluster.leader()):
-            member.raft.read_index(PATIENCE).result(PATIENCE)
+            member.raft.read_index(WAIT_TIMEOUT).result(WAIT_TIMEOUT)
             assert set(cluster.acknowledged) <= set(member.fsm.applied)

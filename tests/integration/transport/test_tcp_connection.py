@@ -10,7 +10,7 @@ import pytest
 
 from pyraft.runtime.threads import ThreadRuntime
 from pyraft.transport._tcp import connection as tcp_connection
-from pyraft.transport._tcp.connection import Connection
+from pyraft.transport._tcp.connection import TcpConnection
 
 
 def submit(job):
@@ -23,7 +23,7 @@ def pair():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         plain = socket.create_connection(listener.getsockname(), timeout=20)
         sock, _ = listener.accept()
-    with plain, closing(Connection(ThreadRuntime(), submit, 20.0, sock)) as connection:
+    with plain, closing(TcpConnection(ThreadRuntime(), submit, 20.0, sock)) as connection:
         yield connection, plain
 
 
@@ -95,7 +95,7 @@ def test_tcp_self_connect_is_treated_as_connection_refused(monkeypatch):
     """The request would otherwise be echoed back and mistaken for a response from a peer that is down."""
     address = free_address()
     monkeypatch.setattr(tcp_connection.socket, "socket", OnThePeersPort)
-    connection = Connection(ThreadRuntime(), submit, 20.0)
+    connection = TcpConnection(ThreadRuntime(), submit, 20.0)
     with closing(connection), pytest.raises(ConnectionRefusedError):
         connection.connect(addresses_of(address), ThreadRuntime().now() + 20)
     monkeypatch.undo()
@@ -125,10 +125,10 @@ def test_unresponsive_address_leaves_time_to_try_the_next(monkeypatch):
 
     monkeypatch.setattr(tcp_connection.socket, "socket", Swallowed)
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        connection = Connection(clock, submit, 20.0)
+        connection = TcpConnection(clock, submit, 20.0)
         with closing(connection):
             connection.connect(addresses_of(silent, silent, listener.getsockname()), deadline=60.0)
-            assert connection.is_quiet
+            assert connection.is_idle
     assert clock.seconds < 60
 
 

@@ -283,7 +283,7 @@ def test_restarted_peer_is_reached_despite_stale_pooled_connections(make):
         assert client.call(peer, VOTE, 10) == GRANTED
         old = client._peers[peer.address]._idle[0]
         again.close()
-        eventually(lambda: not old.connection.is_quiet)
+        eventually(lambda: not old.connection.is_idle)
         with closing(TcpTransport(peer.address)) as third:
             third.serve(Answering())
             assert client.call(peer, VOTE, 10) == GRANTED
@@ -323,7 +323,7 @@ def test_listener_backs_off_and_retries_when_accept_fails(make, caplog):
     server.serve(Answering())
 
     assert make().call(peer_of(server), VOTE, 10) == GRANTED
-    assert [pauses.get(timeout=1) for _ in range(3)] == [module._ACCEPT_AGAIN_SECONDS] * 3
+    assert [pauses.get(timeout=1) for _ in range(3)] == [module._ACCEPT_RETRY_SECONDS] * 3
     assert pauses.empty()
     assert caplog.text.count("failed to accept a connection") == 3
 
@@ -366,7 +366,7 @@ def test_incomplete_message_closes_the_connection_after_a_timeout(make, caplog):
 @pytest.fixture
 def receive_timeouts(monkeypatch):
     """Make three out of every four ``receive`` calls time out."""
-    real = module.Connection.receive
+    real = module.TcpConnection.receive
     seen = []
 
     def receive(self, timeout, *rest):
@@ -375,7 +375,7 @@ def receive_timeouts(monkeypatch):
             raise TimeoutError("timed out")
         return real(self, timeout, *rest)
 
-    monkeypatch.setattr(module.Connection, "receive", receive)
+    monkeypatch.setattr(module.TcpConnection, "receive", receive)
     return seen
 
 
@@ -384,7 +384,7 @@ def test_idle_connection_stays_open(make, receive_timeouts):
     with connect(server) as quiet:
         for _ in range(2):
             quiet.sendall(wire.encode_request(VOTE))
-            assert quiet.recv(1000) == wire.encode_answer(wire.call_of(VOTE), GRANTED)
+            assert quiet.recv(1000) == wire.encode_result(wire.rpc_type(VOTE), GRANTED)
     assert len(receive_timeouts) >= 8
 
 
@@ -393,9 +393,9 @@ def test_invalid_field_gets_an_error_and_the_connection_stays_open(make):
     with connect(server) as remote:
         remote.sendall(b"\x01" + tcp_values.pack({"Term": "seven"}) + wire.encode_request(VOTE))
         stream = tcp_reader.MessageReader(lambda _: remote.recv(4096))
-        stream.begin()
-        assert "invalid RequestVote request: Term must be" in wire.read_answer(stream, wire.call_of(VOTE))
-        assert wire.read_answer(stream, wire.call_of(VOTE)) == GRANTED
+        stream.start_message()
+        assert "invalid RequestVote request: Term must be" in wire.read_result(stream, wire.rpc_type(VOTE))
+        assert wire.read_result(stream, wire.rpc_type(VOTE)) == GRANTED
 
 
 def test_handler_error_is_sent_verbatim(make):
@@ -441,7 +441,7 @@ def go_server():
                 data = sock.recv(65536)
                 asked.append(data[0])
                 if data[0] < 4:  # an old version without pre-vote
-                    sock.sendall(wire.encode_answer(wire.call_of(VOTE), GRANTED))
+                    sock.sendall(wire.encode_result(wire.rpc_type(VOTE), GRANTED))
 
     asked = []
     listener = socket.create_server(("127.0.0.1", 0))
@@ -498,7 +498,7 @@ def test_unsupported_rpcs_are_not_sent_repeatedly_to_a_go_server(make, go_server
         return len(asked)
 
     assert [ask(), ask(), ask(), ask(StandingRequest(HEADER))] == [3, 6, 6, 6]
-    monkeypatch.setattr(ThreadRuntime, "now", lambda _: time.monotonic() + tcp_client._STRANGER_SECONDS)
+    monkeypatch.setattr(ThreadRuntime, "now", lambda _: time.monotonic() + tcp_client._UNSUPPORTED_SECONDS)
     assert [ask(), ask()] == [9, 9]
     client.forget(peer)
     assert ask() == 12
@@ -507,10 +507,10 @@ def test_unsupported_rpcs_are_not_sent_repeatedly_to_a_go_server(make, go_server
 def test_older_server_without_ask_rpc_still_gets_read_index_requests(make):
     client, peer = make(), peer_of(make(Answering()))
     for _ in range(2):
-        client._connect(peer).hung_up_on(wire.call_of(AskRequest(HEADER, "b")))
+        client._connect(peer).record_close(wire.rpc_type(AskRequest(HEADER, "b")))
     with pytest.raises(UnsupportedProtocolError, match="according to earlier attempts"):
         client.call(peer, AskRequest(HEADER, "b", b"?"), 10)
-    assert not client._connect(peer).is_stranger_to(wire.call_of(READ_INDEX))
+    assert not client._connect(peer).is_unsupported(wire.rpc_type(READ_INDEX))
 
 
 def test_ask_request_is_not_resent_after_the_connection_breaks(make):
@@ -521,11 +521,11 @@ def test_ask_request_is_not_resent_after_the_connection_breaks(make):
             with listener.accept()[0] as sock:
                 pieces = iter([sock.recv(65536), b""])
                 reader = tcp_reader.MessageReader(lambda _, pieces=pieces: next(pieces))
-                reader.begin()
+                reader.start_message()
                 call, fields = wire.read_request(reader)
                 asked.append(call.decode_request(fields).data)
                 if len(asked) == 2:
-                    sock.sendall(wire.encode_answer(call, AskResponse(GRANTED.header)))
+                    sock.sendall(wire.encode_result(call, AskResponse(GRANTED.header)))
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         thread = threading.Thread(target=serve, daemon=True)
@@ -548,14 +548,14 @@ def test_unsupported_rpc_is_tried_again_after_the_peer_restarts(make):
     peer = peer_of(server)
     assert client.call(peer, VOTE, 10) == GRANTED  # pools a connection that closes with the server
     for _ in range(2):
-        client._connect(peer).hung_up_on(wire.call_of(READ_INDEX))
+        client._connect(peer).record_close(wire.rpc_type(READ_INDEX))
     with pytest.raises(UnsupportedProtocolError):
         client.call(peer, READ_INDEX, 10)
     server.close()
 
     with closing(TcpTransport(server.local_address)) as again:
         again.serve(ReadIndexHandler())
-        eventually(lambda: not client._connect(peer)._idle[0].connection.is_quiet)
+        eventually(lambda: not client._connect(peer)._idle[0].connection.is_idle)
         assert client.call(peer, VOTE, 10) == GRANTED
         assert client.call(peer, READ_INDEX, 10).index == 9
 
@@ -707,7 +707,7 @@ def test_go_sender_receives_an_early_response_after_sending_everything(make):
         go.sendall(tcp_requests.encode_install_snapshot(snapshot(3 << 20)) + bytes(3 << 20))
         assert go.recv(1000) == tcp_values.pack("boom 42") + b"\xc0"
         go.sendall(wire.encode_request(VOTE))  # the stream is still in sync
-        assert go.recv(1000) == wire.encode_answer(wire.call_of(VOTE), GRANTED)
+        assert go.recv(1000) == wire.encode_result(wire.rpc_type(VOTE), GRANTED)
 
 
 def test_snapshot_includes_buffered_bytes_and_gets_a_go_format_response(make):
@@ -716,7 +716,7 @@ def test_snapshot_includes_buffered_bytes_and_gets_a_go_format_response(make):
     with connect(server) as go:
         go.sendall(tcp_requests.encode_install_snapshot(snapshot(11)) + b"hello world")
         answer = InstallSnapshotResponse(GRANTED.header, 7, True)
-        assert go.recv(1000) == wire.encode_answer(wire.INSTALL_SNAPSHOT, answer)
+        assert go.recv(1000) == wire.encode_result(wire.INSTALL_SNAPSHOT, answer)
     assert handler.read == 11
 
 
@@ -777,7 +777,7 @@ def test_newer_snapshot_from_the_same_sender_replaces_the_older(make):
 
 
 def test_stalled_snapshot_sender_times_out(make, monkeypatch):
-    monkeypatch.setattr(tcp_server, "PATIENCE_SECONDS", 0.2)
+    monkeypatch.setattr(tcp_server, "RECEIVE_TIMEOUT_SECONDS", 0.2)
     server = make(Answering())
     with connect(server) as go:
         go.sendall(tcp_requests.encode_install_snapshot(snapshot(100)) + b"x")

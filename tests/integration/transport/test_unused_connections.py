@@ -12,7 +12,7 @@ from tests.integration.transport.test_grpc_transport import GRANTED, VOTE, Answe
 
 @pytest.mark.parametrize("kind", [GrpcTransport, TcpTransport])
 def test_unused_connections_are_closed_when_a_new_peer_is_contacted(kind, monkeypatch):
-    monkeypatch.setattr(network, "UNUSED_SECONDS", 0.0)
+    monkeypatch.setattr(network, "IDLE_SECONDS", 0.0)
     answers = SimpleQueue()
     with (
         closing(kind("127.0.0.1:0")) as client,

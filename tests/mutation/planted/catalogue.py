@@ -53,7 +53,7 @@ STORE = Suite(
         (
             "holes accepted",
             "logstore/_lmdb/journal.py",
-            "if any(file.is_whole(sector) for sector in behind if file.tags[sector] > expected):",
+            "if any(file.is_intact(sector) for sector in behind if file.tags[sector] > expected):",
             "if False:",
         ),
         (
@@ -83,20 +83,20 @@ STORE = Suite(
         (
             "zeros of the first journals are damage",
             "logstore/_lmdb/journal.py",
-            "self._may_be_zeros = content.startswith(_MAGIC_OF_ZEROS)",
+            "self._may_be_zeros = content.startswith(_LEGACY_MAGIC)",
             "self._may_be_zeros = False",
         ),
         (
             "zeros are nothing",
             "logstore/_lmdb/journal.py",
-            "self._may_be_zeros = content.startswith(_MAGIC_OF_ZEROS)",
+            "self._may_be_zeros = content.startswith(_LEGACY_MAGIC)",
             "self._may_be_zeros = True",
         ),
         (
             "older is damage",
             "logstore/_lmdb/journal.py",
-            ("        if self.is_whole(sector):\n            return self.tags[sector] == tag\n"),
-            ("        if self.is_whole(sector) and self.tags[sector] == tag:\n            return True\n"),
+            ("        if self.is_intact(sector):\n            return self.tags[sector] == tag\n"),
+            ("        if self.is_intact(sector) and self.tags[sector] == tag:\n            return True\n"),
         ),
         (
             "any whole sector counts",
@@ -107,7 +107,7 @@ STORE = Suite(
         (
             "first sector only",
             "logstore/_lmdb/journal.py",
-            "if not all([file.is_of(sector, tag) for sector in sectors]):",
+            "if not all([file.belongs_to(sector, tag) for sector in sectors]):",
             "if False:",
         ),
         (
@@ -191,7 +191,7 @@ STORE = Suite(
         (
             "pages not looked at",
             "logstore/_lmdb/verify.py",
-            "    findings = _look_at_pages(path)\n",
+            "    findings = _verify_pages(path)\n",
             "    findings: list[str] = []\n",
         ),
         (
@@ -227,7 +227,7 @@ STORE = Suite(
         (
             "any size",
             "logstore/_lmdb/journal.py",
-            "size <= LARGEST_RECORD and ",
+            "size <= MAX_RECORD_BYTES and ",
             "",
         ),
         (
@@ -270,7 +270,7 @@ STORE = Suite(
             "missing is made",
             "logstore/_lmdb/journal.py",
             (
-                "raise JournalDamage(\n"
+                "raise JournalCorruptError(\n"
                 '                "the file is missing although the database refers to it, so acknowledged '
                 'entries may be "\n'
                 '                "lost; the directory may have been copied incompletely"'
@@ -303,7 +303,7 @@ STORE = Suite(
         (
             "journal not begun anew",
             "logstore/lmdb_store.py",
-            "            self._journal.begin(content.epoch)\n",
+            "            self._journal.start_epoch(content.epoch)\n",
             "            pass\n",
         ),
         (
@@ -343,19 +343,19 @@ STORE = Suite(
         (
             "no room check",
             "logstore/lmdb_store.py",
-            "if not self._journal.has_room(size) or not environment.has_room_for_tail(tail):",
-            "if not self._journal.has_room(size):",
+            "if not self._journal.can_fit(size) or not environment.can_fit_tail(tail):",
+            "if not self._journal.can_fit(size):",
         ),
         (
             "not taken over at close",
             "logstore/lmdb_store.py",
-            ("                    self._take_over_tail()\n            finally"),
+            ("                    self._flush_tail()\n            finally"),
             ("                    pass\n            finally"),
         ),
         (
             "journal not locked",
             "logstore/_lmdb/directory.py",
-            "            self._journal_lock.take()\n",
+            "            self._journal_lock.acquire()\n",
             "            pass\n",
         ),
         (
@@ -430,13 +430,13 @@ STORE = Suite(
         (
             "cut tail whole",
             "logstore/_lmdb/database.py",
-            "kept.extend(left_of(read_block(*item), runs))",
+            "kept.extend(remaining_blocks(read_block(*item), runs))",
             "kept.append(read_block(*item))",
         ),
         (
             "failed commit not latched",
             "logstore/_lmdb/environment.py",
-            "            self.latch(error)\n            raise write_error(",
+            "            self.disable_writes(error)\n            raise write_error(",
             "            raise write_error(",
         ),
     ),
@@ -450,16 +450,16 @@ LANES = Suite(
             "asleep after looking for a lane",
             "runtime/wakeups.py",
             (
-                "        self._sleepers.append(sleeper)\n"
+                "        self._waiters.append(waiter)\n"
                 "        if self._take_lane():\n"
-                "            self.go_on()\n"
+                "            self.wake_next()\n"
             ),
             (
                 "        if self._take_lane():\n"
-                "            self._sleepers.append(sleeper)\n"
-                "            self.go_on()\n"
+                "            self._waiters.append(waiter)\n"
+                "            self.wake_next()\n"
                 "        else:\n"
-                "            self._sleepers.append(sleeper)\n"
+                "            self._waiters.append(waiter)\n"
             ),
         ),
         (
@@ -471,25 +471,29 @@ LANES = Suite(
         (
             "the next not woken by who was woken",
             "runtime/threads.py",
-            ("            except AttributeError:\n                self._lanes.go_on()\n            else:"),
+            (
+                "            except AttributeError:\n"
+                "                self._chain.wake_next()\n"
+                "            else:"
+            ),
             ("            except AttributeError:\n                pass\n            else:"),
         ),
         (
             "lanes not mended",
             "runtime/threads.py",
-            ("                if is_stalled:\n                    self._lanes.mend()\n"),
+            ("                if is_stalled:\n                    self._chain.reset_lanes()\n"),
             "                pass\n",
         ),
         (
             "moved not looked at when it has happened",
             "runtime/threads.py",
-            ("            if self._happened:\n                return self._lanes.moved == moved\n"),
+            ("            if self._is_set:\n                return self._chain.moved == moved\n"),
             "",
         ),
         (
             "never out of time while lanes move",
             "runtime/threads.py",
-            "return self._lanes.moved == moved\n",
+            "return self._chain.moved == moved\n",
             "return True\n",
         ),
         (
@@ -518,13 +522,13 @@ LANES = Suite(
             "asleep after looking whether it happened",
             "runtime/threads.py",
             (
-                "            self._asleep = True\n"
-                "            if not self._happened:\n"
+                "            self._waiting = True\n"
+                "            if not self._is_set:\n"
                 "                is_stalled"
             ),
             (
-                "            if not self._happened:\n"
-                "                self._asleep = True\n"
+                "            if not self._is_set:\n"
+                "                self._waiting = True\n"
                 "                is_stalled"
             ),
         ),
@@ -541,8 +545,8 @@ LANES = Suite(
         (
             "woken before it happened",
             "runtime/threads.py",
-            ("            self._happened = True\n            self._lanes.wake(self)"),
-            ("            self._lanes.wake(self)\n            self._happened = True"),
+            ("            self._is_set = True\n            self._chain.wake(self)"),
+            ("            self._chain.wake(self)\n            self._is_set = True"),
         ),
     ),
 )
@@ -558,43 +562,46 @@ CALLERS = Suite(
         (
             "the wait has no timer of its own",
             "core/leader/leader.py",
-            "        return min([self._lease.check_at, self._callers.ends_at, soonest, *self._peers.wake_at()])\n",
-            "        return min([self._lease.check_at, soonest, *self._peers.wake_at()])\n",
+            "        return min([self._check_quorum.check_at, self._batch_delay.ends_at, soonest, "
+            "*self._peers.wake_at()])\n",
+            "        return min([self._check_quorum.check_at, soonest, *self._peers.wake_at()])\n",
         ),
         (
             "the timer not set when the wait begins",
             "core/leader/leader.py",
-            "                    wake_at = min(wake_at, self._callers.ends_at)\n",
+            "                    wake_at = min(wake_at, self._batch_delay.ends_at)\n",
             "",
         ),
         (
             "what ends a wait begins another",
             "core/leader/append.py",
-            "        if not self.callers.end() and self.callers.begin(is_refusing):\n",
-            "        self.callers.end()\n        if self.callers.begin(is_refusing):\n",
+            "        if not self.batch_delay.stop() and self.batch_delay.start(is_rejecting):\n",
+            "        self.batch_delay.stop()\n        if self.batch_delay.start(is_rejecting):\n",
         ),
         (
             "waits for the rest of a queue",
             "core/leader/append.py",
-            "        if goes_on or is_refusing:",
-            "        if is_refusing:",
+            "        if had_backlog or is_rejecting:",
+            "        if is_rejecting:",
         ),
         (
             "waits while commands are refused",
             "core/leader/append.py",
-            "        if goes_on or is_refusing:\n",
-            "        if goes_on:\n",
+            "        if had_backlog or is_rejecting:\n",
+            "        if had_backlog:\n",
         ),
         (
             "waits with nothing",
             "core/leader/append.py",
-            "        if not len(node.proposals) or node.proposals.has(",
-            "        if node.proposals.has(",
+            "        if not len(node.proposals) or node.proposals.has_at_least(",
+            "        if node.proposals.has_at_least(",
         ),
         (
             "waits with a whole batch",
             "core/leader/append.py",
-            " or node.proposals.has(config.max_append_entries, config.max_append_bytes):\n",
+            " or node.proposals.has_at_least(\n"
+            "            config.max_append_entries, config.max_append_bytes\n"
+            "        ):\n",
             ":\n",
         ),
         (
@@ -606,9 +613,10 @@ CALLERS = Suite(
         (
             "mark cleared while it waits",
             "core/leader/append.py",
-            "        if not self.callers.end() and self.callers.begin(is_refusing):\n            return None\n",
+            "        if not self.batch_delay.stop() and self.batch_delay.start(is_rejecting):\n"
+            "            return None\n",
             (
-                "        if not self.callers.end() and self.callers.begin(is_refusing):\n"
+                "        if not self.batch_delay.stop() and self.batch_delay.start(is_rejecting):\n"
                 "            node.proposals.channel.clear()\n"
                 "            return None\n"
             ),
@@ -616,20 +624,20 @@ CALLERS = Suite(
         (
             "takes after its lease",
             "core/leader/leader.py",
-            "        if now >= self._callers.ends_at and transition is None and self._departure is None:\n",
-            "        if now >= self._callers.ends_at and self._departure is None:\n",
+            "        if now >= self._batch_delay.ends_at and transition is None and self._step_down is None:\n",
+            "        if now >= self._batch_delay.ends_at and self._step_down is None:\n",
         ),
         (
             "takes though it is no member",
             "core/leader/leader.py",
-            "        if now >= self._callers.ends_at and transition is None and self._departure is None:\n",
-            "        if now >= self._callers.ends_at and transition is None:\n",
+            "        if now >= self._batch_delay.ends_at and transition is None and self._step_down is None:\n",
+            "        if now >= self._batch_delay.ends_at and transition is None:\n",
         ),
         (
             "a slow write after a wait is forgotten",
             "core/leader/leader.py",
-            "            transition = self._appending.append_waiting()\n        return transition\n",
-            "            self._appending.append_waiting()\n        return transition\n",
+            "            transition = self._appender.append_queued()\n        return transition\n",
+            "            self._appender.append_queued()\n        return transition\n",
         ),
         (
             "callers not hurried",
@@ -652,8 +660,9 @@ CALLERS = Suite(
         (
             "a wait puts all timers off",
             "core/leader/leader.py",
-            "                    wake_at = min(wake_at, self._callers.ends_at)\n",
-            "                    wake_at = self._callers.ends_at if self._callers.ends_at < 1e300 else wake_at\n",
+            "                    wake_at = min(wake_at, self._batch_delay.ends_at)\n",
+            "                    wake_at = self._batch_delay.ends_at if self._batch_delay.ends_at < "
+            "1e300 else wake_at\n",
         ),
         (
             "a full queue pokes",
@@ -664,26 +673,26 @@ CALLERS = Suite(
         (
             "every one that finds it full insists",
             "core/state/proposals.py",
-            "        if self._is_told_full:\n",
+            "        if self._reported_full:\n",
             "        if False:\n",
         ),
         (
             "the callers of commands unknown",
             "runtime/threads.py",
-            "        return self._command_lanes.then(call)\n",
+            "        return self._command_chain.call_when_empty(call)\n",
             "        return False\n",
         ),
         (
             "hurrying does nothing",
             "runtime/threads.py",
-            "        self._command_lanes.hurry()\n",
+            "        self._command_chain.hurry()\n",
             "        pass\n",
         ),
         (
             "commands and all else in the same lanes",
             "runtime/threads.py",
-            "        return CallerSignal(self._command_lanes if is_command else self._lanes)\n",
-            "        return CallerSignal(self._command_lanes)\n",
+            "        return CallerSignal(self._command_chain if is_command else self._chain)\n",
+            "        return CallerSignal(self._command_chain)\n",
         ),
         (
             "nobody looks after the lanes",
@@ -700,16 +709,12 @@ CALLERS = Suite(
         (
             "told before anybody was asked",
             "runtime/wakeups.py",
+            ("        self._on_empty.append(call)\n        if self._is_busy():\n            return True\n"),
             (
-                "        self._then.append(call)\n"
-                "        if self._is_somebody_on_the_way():\n"
+                "        if self._is_busy():\n"
+                "            self._on_empty.append(call)\n"
                 "            return True\n"
-            ),
-            (
-                "        if self._is_somebody_on_the_way():\n"
-                "            self._then.append(call)\n"
-                "            return True\n"
-                "        self._then.append(call)\n"
+                "        self._on_empty.append(call)\n"
             ),
         ),
         (
@@ -719,21 +724,21 @@ CALLERS = Suite(
                 "                if len(self._free) < self._width:  # ``reset_lanes`` may have created "
                 "surplus lanes\n"
                 "                    self._free.append(None)\n"
-                "                if not self._sleepers:\n"
-                "                    self._tell()\n"
+                "                if not self._waiters:\n"
+                "                    self._handle_empty()\n"
             ),
             (
-                "                self._tell()\n"
+                "                self._handle_empty()\n"
                 "                if len(self._free) < self._width:\n"
                 "                    self._free.append(None)\n"
-                "                if not self._sleepers:\n"
+                "                if not self._waiters:\n"
             ),
         ),
         (
             "only who stands in line is on the way",
             "runtime/wakeups.py",
-            "        return bool(self._sleepers) or len(self._free) < self._width\n",
-            "        return bool(self._sleepers)\n",
+            "        return bool(self._waiters) or len(self._free) < self._width\n",
+            "        return bool(self._waiters)\n",
         ),
         (
             "wide for ever",
@@ -744,14 +749,14 @@ CALLERS = Suite(
         (
             "mended at every look",
             "runtime/wakeups.py",
-            "        elif now - self._still_since >= _STUCK_AFTER:\n",
+            "        elif now - self._last_progress_at >= _STALL_TIMEOUT:\n",
             "        else:\n",
         ),
         (
             "a line that moves is mended",
             "runtime/wakeups.py",
-            "            self._moved_at_look, self._still_since = self.moved, now\n",
-            "            self._moved_at_look = self.moved\n",
+            "            self._moved_at_poll, self._last_progress_at = self.moved, now\n",
+            "            self._moved_at_poll = self.moved\n",
         ),
         (
             "waits for a slow line",
@@ -768,25 +773,25 @@ CALLERS = Suite(
         (
             "some lanes not looked after",
             "runtime/threads.py",
-            "            self._command_lanes.look(now)\n            self._lanes.look(now)\n",
-            "            self._command_lanes.look(now)\n",
+            "            self._command_chain.poll(now)\n            self._chain.poll(now)\n",
+            "            self._command_chain.poll(now)\n",
         ),
         (
             "the commands' lane not looked after",
             "runtime/threads.py",
-            "            self._command_lanes.look(now)\n            self._lanes.look(now)\n",
-            "            self._lanes.look(now)\n",
+            "            self._command_chain.poll(now)\n            self._chain.poll(now)\n",
+            "            self._chain.poll(now)\n",
         ),
         (
             "told that it is full only once",
             "core/state/proposals.py",
-            "            self._is_told_full = False\n            self._find_oldest(first)\n",
+            "            self._reported_full = False\n            self._find_oldest(first)\n",
             "            self._find_oldest(first)\n",
         ),
         (
             "who may not wait does not ask for room",
             "core/state/proposals.py",
-            "            self._ask_for_room()\n            raise EnqueueTimeoutError(\n",
+            "            self._report_full()\n            raise EnqueueTimeoutError(\n",
             "            raise EnqueueTimeoutError(\n",
         ),
     ),
@@ -799,13 +804,13 @@ RECOVERY = Suite(
         (
             "a lost snapshot compared by index",
             "core/snapshot/startup.py",
-            "if position_of(meta) > last and not",
+            "if snapshot_position(meta) > last and not",
             "if meta.index > last.index and not",
         ),
         (
             "a lost snapshot compared by term",
             "core/snapshot/startup.py",
-            "if position_of(meta) > last and not",
+            "if snapshot_position(meta) > last and not",
             "if meta.term > last.term and not",
         ),
         (
@@ -823,7 +828,7 @@ RECOVERY = Suite(
         (
             "an unreadable one of the same entry ignored",
             "core/snapshot/startup.py",
-            "and position == position_of(restored)",
+            "and position == snapshot_position(restored)",
             "and False",
         ),
         (
@@ -836,7 +841,7 @@ RECOVERY = Suite(
             "equal members refused",
             "core/snapshot/startup.py",
             "if members != meta.configuration and not with_any_members",
-            "if position_of(meta) in passed_over and not with_any_members",
+            "if snapshot_position(meta) in skipped and not with_any_members",
         ),
         (
             "a recovery minds old members",
@@ -895,7 +900,7 @@ RECOVERY = Suite(
         (
             "a list while snapshots are completed",
             "snapshots/file_store.py",
-            "if dropping is self._dropping:",
+            "if dropping is self._deletion_marker:",
             "if True:",
         ),
         (
@@ -966,8 +971,9 @@ DISSERTATION = Suite(
         (
             "in force once committed",
             "core/leader/leader.py",
-            "        state.take_configurations([entry])\n        self._node.configurations_changed(before)",
-            "        self._node.configurations_changed(before)",
+            "        state.activate_configurations([entry])\n"
+            "        self._node.log_configuration_change(before)",
+            "        self._node.log_configuration_change(before)",
         ),
         (
             "never rolled back",
@@ -990,7 +996,7 @@ DISSERTATION = Suite(
         (
             "any round is good enough",
             "core/leader/membership.py",
-            "if node.runtime.now() - current.began < node.config.election_timeout:",
+            "if node.runtime.now() - current.started_at < node.config.election_timeout:",
             "if True:",
         ),
         (
@@ -1008,19 +1014,22 @@ DISSERTATION = Suite(
         (
             "whoever is given up is sent entries for ever",
             "core/leader/membership.py",
-            "        self._peers.end_strangers(self.is_preparing)\n",
+            "        self._peers.remove_non_members(self.is_preparing)\n",
             "",
         ),
         (
             "who cannot be reached is waited for",
             "core/leader/membership.py",
-            "elif now - max(heard, current.began) > _UNREACHABLE_AFTER * self._node.config.election_timeout:",
+            "elif (\n"
+            "            now - max(last_contact, current.started_at)\n"
+            "            > _UNREACHABLE_AFTER * self._node.config.election_timeout\n"
+            "        ):",
             "elif False:",
         ),
         (
             "a removed leader leads on",
             "core/leader/leader.py",
-            "        self._departure = Next(RoleName.STOP if stop else RoleName.FOLLOWER, drain=stop)",
+            "        self._step_down = Transition(RoleName.STOP if stop else RoleName.FOLLOWER, drain=stop)",
             "        pass",
         ),
         (
@@ -1056,7 +1065,7 @@ DISSERTATION = Suite(
         (
             "commands go on during a transfer",
             "core/leader/append.py",
-            "            self._refuse_during_transfer()\n            return None",
+            "            self._reject_during_transfer()\n            return None",
             "            pass",
         ),
         (
@@ -1068,7 +1077,7 @@ DISSERTATION = Suite(
         (
             "any voter is the best target",
             "core/leader/transfer.py",
-            "key=lambda voter: (self._is_heard(voter.id), self._match_of(voter.id))",
+            "key=lambda voter: (self._is_responsive(voter.id), self._match_index(voter.id))",
             "key=lambda voter: voter.id == 's2'",
         ),
         (
@@ -1092,31 +1101,31 @@ DISSERTATION = Suite(
         (
             "reads from before the commit need no round",
             "core/leader/read_index.py",
-            "        if early:\n            self._ask(early)",
-            "        for answer in early:\n            answer(self._node.state.commit_index)",
+            "        if deferred:\n            self._confirm(deferred)",
+            "        for callback in deferred:\n            callback(self._node.state.commit_index)",
         ),
         (
             "the read index of the end of the round",
             "core/leader/read_index.py",
-            "asked.answer(asked.commit)",
-            "asked.answer(self._node.state.commit_index)",
+            "read.callback(read.commit)",
+            "read.callback(self._node.state.commit_index)",
         ),
         (
             "a round from before the question",
             "core/leader/read_index.py",
-            "done = [asked for asked in self._asked if asked.at < confirmed]",
-            "done = list(self._asked)",
+            "done = [read for read in self._pending if read.at < confirmed]",
+            "done = list(self._pending)",
         ),
         (
             "a deposed leader leaves readers waiting",
             "core/leader/read_index.py",
-            "            answer(make_error())",
+            "            callback(make_error())",
             "            pass",
         ),
         (
             "a follower reads what it has applied",
             "core/read_index.py",
-            "self._questions.put(_Question(this_round, Server(*leader), until))",
+            "self._calls.put(_RoundRequest(this_round, Server(*leader), until))",
             "return node.state.commit_index",
         ),
         (
@@ -1134,10 +1143,11 @@ DISSERTATION = Suite(
         (
             "a transfer fails what is in flight",
             "core/leader/leader.py",
-            "                self._transfers.begin(request)\n",
-            "                from pyraft.errors import TransferFailedError\n\n"
-            "                self._transfers.begin(request)\n"
-            "                waiting = [f for b in self._commits.in_flight for f in b.futures if f]\n"
+            "                self._transfers.start(request)\n",
+            "                from pyraft.errors import TransferFailedError\n"
+            "\n"
+            "                self._transfers.start(request)\n"
+            "                waiting = [f for b in self._inflight.in_flight for f in b.futures if f]\n"
             "                self._node.notifier.fail(waiting, lambda: TransferFailedError('in flight'))\n",
         ),
         (
@@ -1150,10 +1160,10 @@ DISSERTATION = Suite(
             "who catches up counts for somebody else",
             "core/leader/inflight.py",
             "        commit = leader_commit_index(state.commit_index, matched, self.first_of_term)",
-            "        strangers = [p.session.match_index for id, p in self._peers.by_id.items()\n"
+            "        foreign_logs = [p.session.match_index for id, p in self._peers.by_id.items()\n"
             "                     if state.configuration.find(id) is None]\n"
-            "        if strangers:\n"
-            "            matched[-1] = max(matched[-1], *strangers, 0)\n"
+            "        if foreign_logs:\n"
+            "            matched[-1] = max(matched[-1], *foreign_logs, 0)\n"
             "        commit = leader_commit_index(state.commit_index, matched, self.first_of_term)",
         ),
         (
@@ -1171,8 +1181,8 @@ DISSERTATION = Suite(
         (
             "a chosen candidate waits for a while",
             "core/roles/base.py",
-            "    return Next(RoleName.TRANSFER_CANDIDATE)",
-            "    return Next(RoleName.FOLLOWER)",
+            "    return Transition(RoleName.TRANSFER_CANDIDATE)",
+            "    return Transition(RoleName.FOLLOWER)",
         ),
         (
             "a candidate without a vote counts itself",
@@ -1190,8 +1200,8 @@ DISSERTATION = Suite(
         (
             "a follower's read is answered at once",
             "core/leader/leader.py",
-            "            self._reads.read(_answer_read(node, rpc, self._leadership.term), self._may_read())",
-            "            _answer_read(node, rpc, self._leadership.term)(node.state.commit_index)",
+            "            self._reads.read(_rpc_callback(node, rpc, self._leadership.term), self._may_read())",
+            "            _rpc_callback(node, rpc, self._leadership.term)(node.state.commit_index)",
         ),
         (
             "contact counts from the answer on",
@@ -1202,20 +1212,24 @@ DISSERTATION = Suite(
         (
             "a change is done when it is appended",
             "core/leader/leader.py",
-            "        future._index = entry.index\n        state.take_configurations([entry])",
-            "        future._index = entry.index\n        self._node.notifier.resolve(future)\n"
-            "        state.take_configurations([entry])",
+            "        future._index = entry.index\n        state.activate_configurations([entry])",
+            "        future._index = entry.index\n"
+            "        self._node.notifier.resolve(future)\n"
+            "        state.activate_configurations([entry])",
         ),
         (
             "a leader hears whom it removes",
             "core/rpc_handlers.py",
-            "    is_heard = may_be_heard(members, node.current_leader(), candidate, request.leadership_transfer)",
-            "    is_heard = may_be_heard(members, None, candidate, request.leadership_transfer)",
+            "    is_considered = should_consider_candidate(\n"
+            "        members, node.current_leader(), candidate, request.leadership_transfer\n"
+            "    )",
+            "    is_considered = should_consider_candidate(members, None, candidate, "
+            "request.leadership_transfer)",
         ),
         (
             "a snapshot of an older term",
             "core/install_snapshot.py",
-            "    if request.term < state.ballot.term:",
+            "    if request.term < state.hard_state.term:",
             "    if False:",
         ),
         (
@@ -1227,7 +1241,7 @@ DISSERTATION = Suite(
         (
             "its members are not in force",
             "core/state/node_state.py",
-            "self.configurations = Configurations.of_snapshot(meta.configuration, meta.configuration_index)",
+            "self.configurations = Configurations.from_snapshot(meta.configuration, meta.configuration_index)",
             "pass",
         ),
         (
@@ -1243,18 +1257,23 @@ CONNECTIONS = Suite(
     "a dead connection is found, and who is slow is not taken for dead",
     ("tests/integration/transport/test_dead_connections.py",),
     (
-        ("nobody looks at the connection", "transport/tcp_transport.py", "            upload.look()\n", ""),
+        (
+            "nobody looks at the connection",
+            "transport/tcp_transport.py",
+            "            upload.check_connection()\n",
+            "",
+        ),
         (
             "a full machine is a dead one",
             "transport/_tcp/connection.py",
-            "is_due = on_their_way > 0 or probes > 1",
+            "is_due = unacknowledged > 0 or probes > 1",
             "is_due = True",
         ),
         (
             "probes for room count for nothing",
             "transport/_tcp/connection.py",
-            "is_due = on_their_way > 0 or probes > 1",
-            "is_due = on_their_way > 0",
+            "is_due = unacknowledged > 0 or probes > 1",
+            "is_due = unacknowledged > 0",
         ),
         ("no ping", "transport/grpc_transport.py", "                connections.ping()\n", ""),
         (
@@ -1283,25 +1302,25 @@ RESTORES = Suite(
         (
             "a snapshot is given up for what is not committed",
             "core/rpc_handlers.py",
-            "    if is_committed:\n        raise stranded(",
-            "    if True:\n        raise stranded(",
+            "    if is_committed:\n        raise diverged_error(",
+            "    if True:\n        raise diverged_error(",
         ),
         (
             "a snapshot is never given up",
             "core/rpc_handlers.py",
-            "    if is_committed:\n        raise stranded(",
-            "    if False:\n        raise stranded(",
+            "    if is_committed:\n        raise diverged_error(",
+            "    if False:\n        raise diverged_error(",
         ),
         (
             "a disputed leader is heard",
             "core/context.py",
-            "        if self.disputes(request.term):\n            return",
+            "        if self.is_diverged(request.term):\n            return",
             "        if False:\n            return",
         ),
         (
             "a disputed leader's heartbeats are answered",
             "core/rpc_handlers.py",
-            "    if is_heartbeat and node.disputes(request.term):",
+            "    if is_heartbeat and node.is_diverged(request.term):",
             "    if False:",
         ),
         (
@@ -1325,7 +1344,7 @@ RESTORES = Suite(
         (
             "a description's checksum is not compared",
             "snapshots/_file/meta.py",
-            "    if _OWN_CRC in _mapping(fields):",
+            "    if _META_CRC in _mapping(fields):",
             "    if not _mapping(fields):",
         ),
     ),
@@ -1350,7 +1369,8 @@ SLOW_LINKS = Suite(
         (
             "patience is given back at the first quick answer",
             "core/replication/flow_control.py",
-            "        elif answered_at - self._slow_at > _SLOW_FOR * self.patience / self.slowness:\n",
+            "        elif received_at - self._slow_at > _SLOWNESS_DECAY_TIMEOUTS * self.timeout / "
+            "self.slowness:\n",
             "        else:\n",
         ),
         (
@@ -1380,14 +1400,14 @@ SNAPSHOTS = Suite(
         (
             "who asks while a snapshot is written gets that one",
             "core/snapshot/snapshotter.py",
-            "        asked, self._served = self._served, []\n",
-            "        asked, self._served = self._served + self._everybody(), []\n",
+            "        futures, self._served = self._served, []\n",
+            "        futures, self._served = self._served + self._drain_requests(), []\n",
         ),
         (
             "a reader that hangs keeps later callers waiting",
             "core/snapshot/snapshotter.py",
-            "        self._given_up = self._restoring\n",
-            "        self._given_up = None\n",
+            "        self._aborted = self._restoring\n",
+            "        self._aborted = None\n",
         ),
         (
             "the main thread flushes a snapshot from outside",
@@ -1404,13 +1424,13 @@ SNAPSHOTS = Suite(
         (
             "whoever restores is not told that leadership was lost",
             "core/leader/user_restore.py",
-            "            self._node.notifier.fail([self._of], not_leading)\n",
+            "            self._node.notifier.fail([self._future], not_leading)\n",
             "",
         ),
         (
             "a snapshot that the FSM refuses is passed over whatever the log holds",
             "core/snapshot/startup.py",
-            "        if refused is not None and not _leads_on(log_store, meta, refused[0]):\n",
+            "        if rejected is not None and not _log_reaches(log_store, meta, rejected[0]):\n",
             "        if False:\n",
         ),
     ),
@@ -1423,7 +1443,7 @@ MIXED_SNAPSHOTS = Suite(
         (
             "whatever snapshot lies beside the log is that log's",
             "core/state/node_log.py",
-            "            self._refuse_another_logs(lineage)\n",
+            "            self._check_snapshot_matches(lineage)\n",
             "",
         ),
     ),
@@ -1483,13 +1503,13 @@ STATE_MACHINES = Suite(
         (
             "session keeps every answer",
             "store/session_table.py",
-            "if len(self._old) + len(self._new) >= MOST_ANSWERS or self._old_bytes >= MOST_ANSWER_BYTES:",
+            "if len(self._old) + len(self._new) >= MAX_RESULTS or self._old_bytes >= MAX_RESULT_BYTES:",
             "if False:",
         ),
         (
             "session limit depends on batches",
             "store/session_table.py",
-            "return len(self._new) == _NEW and self._new[0].answer is None",
+            "return len(self._new) == _RECENT_RESULTS and self._new[0].result is None",
             "return False",
         ),
         (
@@ -1507,7 +1527,7 @@ STATE_MACHINES = Suite(
         (
             "session end not told",
             "store/sessions.py",
-            "        if tell is not None:",
+            "        if notify is not None:",
             "        if False:",
         ),
         (
@@ -1525,21 +1545,22 @@ STATE_MACHINES = Suite(
         (
             "loan tokens tell who asked first",
             "store/semaphores.py",
-            "self.lent[ticket] = _Lent(asker, item, index)",
-            "self.lent[ticket] = _Lent(asker, item, ticket)",
+            "self.granted[ticket] = _GrantState(asker, item, index)",
+            "self.granted[ticket] = _GrantState(asker, item, ticket)",
         ),
         (
             "loan jumps the line",
             "store/semaphores.py",
-            "self.line.popitem(last=False)",
-            "self.line.popitem()",
+            "self.waiters.popitem(last=False)",
+            "self.waiters.popitem()",
         ),
         (
             "loan to a session that ends",
             "store/semaphores.py",
             "self._end_ticket(name, ticket, session, False)\n        for",
             "self._end_ticket(name, ticket, session, False)\n"
-            "            self._shelves[name].lend(index)\n        for",
+            "            self._semaphores[name].grant_available(index)\n"
+            "        for",
         ),
         (
             "loan comes back as new",
@@ -1550,7 +1571,7 @@ STATE_MACHINES = Suite(
         (
             "loan shelves stay",
             "store/semaphores.py",
-            "if shelf.is_idle():",
+            "if semaphore.is_idle():",
             "if False:",
         ),
         (
@@ -1580,8 +1601,8 @@ STATE_MACHINES = Suite(
         (
             "store cursor passes over a command",
             "store/changes.py",
-            "last = self._indexes[place - 1]",
-            "last = self._indexes[place]",
+            "last = self._indexes[position - 1]",
+            "last = self._indexes[position]",
         ),
     ),
 )
@@ -1599,20 +1620,20 @@ KEEPER = Suite(
         (
             "a session lives while its end is under way",
             "server/gateway/session_expiry.py",
-            " or session in self._ending:",
+            " or session in self._expiring:",
             ":",
         ),
         (
             "what was heard in an earlier term counts",
             "server/gateway/session_expiry.py",
-            "            self._clients, self._ending, self._queue = {}, set(), []\n",
-            "            self._ending = set()\n",
+            "            self._tracked, self._expiring, self._queue = {}, set(), []\n",
+            "            self._expiring = set()\n",
         ),
         (
             "a leader that stood still accuses its clients",
             "server/gateway/session_expiry.py",
-            "min(self._runtime.now() - self._woke, TICK_SECONDS)",
-            "self._runtime.now() - self._woke",
+            "min(self._runtime.now() - self._last_tick, TICK_SECONDS)",
+            "self._runtime.now() - self._last_tick",
         ),
         (
             "a leader without a majority ends sessions",
@@ -1629,7 +1650,7 @@ KEEPER = Suite(
         (
             "commands are no signs of life",
             "server/gateway/sessions.py",
-            "        self._keeper.hear(session)\n        futures: list[RaftFuture[bytes]] = []",
+            "        self._expiry.record_activity(session)\n        futures: list[RaftFuture[bytes]] = []",
             "      \n        futures: list[RaftFuture[bytes]] = []",
         ),
     ),

@@ -17,13 +17,13 @@ RULES = Suite(
         (
             "the log does not say how many sessions there may be",
             "store/sessions.py",
-            "            self._table.most = value\n",
+            "            self._table.max_sessions = value\n",
             "",
         ),
         (
             "a lock has as many slots as whoever asks last says",
             "store/store.py",
-            "        if there is not None and there != slots:",
+            "        if existing_slots is not None and existing_slots != slots:",
             "        if False:",
         ),
         (
@@ -36,30 +36,31 @@ RULES = Suite(
             "an item comes back behind all others",
             "store/semaphores.py",
             "_replace(attempt=lent.item.attempt + 1)",
-            "_replace(attempt=lent.item.attempt + 1, place=ticket)",
+            "_replace(attempt=lent.item.attempt + 1, position=ticket)",
         ),
         (
             "an item that is done comes back",
             "store/semaphores.py",
-            "        elif is_done and not self.slots:",
+            "        elif is_acked and not self.slots:",
             "        elif False:",
         ),
         (
             "who gives up stays in the line",
             "store/semaphores.py",
-            "            del self.line[ticket]",
+            "            del self.waiters[ticket]",
             "            pass",
         ),
         (
             "a ticket that is over gives back what another one has",
             "store/semaphores.py",
-            "        if (name, ticket) not in self._of_session.get(session, ()):\n            return False\n",
-            "        if (name, ticket) not in self._of_session.get(session, ()):\n"
-            "            lent = self._shelves[name].lent if name in self._shelves else {}\n"
-            "            if not lent:\n"
+            "        if (name, ticket) not in self._tickets_by_session.get(session, ()):\n"
+            "            return False\n",
+            "        if (name, ticket) not in self._tickets_by_session.get(session, ()):\n"
+            "            state = self._semaphores[name].granted if name in self._semaphores else {}\n"
+            "            if not state:\n"
             "                return False\n"
-            "            ticket = next(iter(lent))\n"
-            "            session = lent[ticket].asker.session\n",
+            "            ticket = next(iter(state))\n"
+            "            session = state[ticket].requester.session\n",
         ),
     ),
 )
@@ -77,7 +78,7 @@ KEEPER = Suite(
         (
             "a session that is ended is never looked at again",
             "server/gateway/session_expiry.py",
-            "        self._forgive(event.session)\n",
+            "        self._restart_ttl(event.session)\n",
             "",
         ),
     ),
@@ -90,38 +91,39 @@ CLIENT = Suite(
         (
             "a client counts from when it was answered",
             "client/session.py",
-            "max(self.alive_until, since + self._ttl * _CLOCKS_AGREE)",
-            "max(self.alive_until, self._runtime.through_sleep() + self._ttl * _CLOCKS_AGREE)",
+            "max(self.alive_until, since + self._ttl * _CLOCK_DRIFT_FACTOR)",
+            "max(self.alive_until, self._runtime.through_sleep() + self._ttl * _CLOCK_DRIFT_FACTOR)",
         ),
         (
             "a client counts on clocks that agree",
             "client/session.py",
-            "_CLOCKS_AGREE = 0.95",
-            "_CLOCKS_AGREE = 1.0",
+            "_CLOCK_DRIFT_FACTOR = 0.95",
+            "_CLOCK_DRIFT_FACTOR = 1.0",
         ),
         (
             "a client takes what was lent for another ticket",
             "client/recipes/grants.py",
-            "            asker = self._line.pop(lent.ticket, None)\n            if asker",
-            "            asker = self._line.pop(next(iter(self._line), 0), None)\n            if asker",
+            "            request = self._waiting.pop(grant.ticket, None)\n            if request",
+            "            request = self._waiting.pop(next(iter(self._waiting), 0), None)\n"
+            "            if request",
         ),
         (
             "who stands in line hears of his turn from one server alone",
             "client/recipes/grants.py",
-            "        if self._line:\n            self._ask_what_is_lent()\n",
+            "        if self._waiting:\n            self._poll_grants()\n",
             "",
         ),
         (
             "a server that is down makes a client wait longer for others",
             "client/http/retry.py",
-            "self._misses += self._now() - self._asked_at >= _SLOW_SECONDS",
-            "self._misses += 1",
+            "self._slow_failures += self._now() - self._started_at >= _SLOW_SECONDS",
+            "self._slow_failures += 1",
         ),
         (
             "a client sends what no server takes",
             "client/outbox.py",
-            "not command.is_told and len(command.data) <= most_command_bytes",
-            "not command.is_told",
+            "not command.is_reported and len(command.data) <= max_command_bytes",
+            "not command.is_reported",
         ),
         (
             "a program that fails when it hears of one lost lock keeps the others",
@@ -132,7 +134,7 @@ CLIENT = Suite(
         (
             "a lock that comes while its caller gives up is nobody's",
             "client/recipes/grants.py",
-            "        if self._is_given_up:\n            self._give_back()\n",
+            "        if self._is_abandoned:\n            self._release_result()\n",
             "",
         ),
     ),
@@ -145,8 +147,8 @@ MAPPING = Suite(
         (
             "a key that was deleted at once comes back when its writer notes it",
             "client/recipes/mapping.py",
-            "floor = max(self._gone.get(key, 0), self._index)",
-            "floor = self._gone.get(key, 0)",
+            "floor = max(self._tombstones.get(key, 0), self._index)",
+            "floor = self._tombstones.get(key, 0)",
         ),
     ),
 )
@@ -164,7 +166,7 @@ NEW_CLUSTERS = Suite(
         (
             "a client's ttl is like any other's",
             "client/session.py",
-            "ttl = _of_its_own(self._ttl, self._rng)",
+            "ttl = _unique_ttl(self._ttl, self._rng)",
             "ttl = self._ttl",
         ),
         (
@@ -188,7 +190,7 @@ NEW_CLUSTERS = Suite(
         (
             "a mapping keeps what it wrote in a cluster that is gone",
             "client/recipes/mapping.py",
-            "            self._index = _NEVER\n",
+            "            self._index = _MAX_INDEX\n",
             "            pass\n",
         ),
     ),
@@ -216,8 +218,8 @@ MEMBERS = Suite(
         (
             "a client looks for other members when it is time",
             "client/http/endpoints.py",
-            "            self._members = int(version)\n            self.look_soon()\n",
-            "            self._members = int(version)\n",
+            "            self._members_version = int(version)\n            self.schedule_discovery()\n",
+            "            self._members_version = int(version)\n",
         ),
     ),
 )
@@ -261,8 +263,8 @@ SLEEP = Suite(
         (
             "a client's clock sleeps with its machine",
             "client/recipes/grants.py",
-            "alive_until - self.core.runtime.through_sleep()",
-            "alive_until - self.core.runtime.now()",
+            "alive_until - self.context.runtime.through_sleep()",
+            "alive_until - self.context.runtime.now()",
         ),
     ),
 )

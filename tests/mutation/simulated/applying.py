@@ -16,7 +16,7 @@ MUTANTS = [
         "applied-before-the-snapshot-is-restored",
         "core/apply/fsm_runner.py",
         "                self._fsm.restore(source)\n",
-        "                self._stands_at(meta)\n                self._fsm.restore(source)\n",
+        "                self._set_position(meta)\n                self._fsm.restore(source)\n",
         "dissertation §6.4, step 4: who reads at the applied index finds that state",
     ),
     Mutant(
@@ -116,7 +116,7 @@ MUTANTS = [
     Mutant(
         "look-up-reaches-past-commands-that-have-futures",
         "core/apply/fsm_runner.py",
-        "        self._look_up = None\n        self._inbox.put(Committed(logs, futures))",
+        "        self._apply_request = None\n        self._inbox.put(Committed(logs, futures))",
         "        self._inbox.put(Committed(logs, futures))",
         "5: commands of a leader with a slow state machine are told that the server has stopped, and "
         "it runs on",

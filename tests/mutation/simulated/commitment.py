@@ -45,8 +45,8 @@ MUTANTS = [
     Mutant(
         "refusal-counted-as-a-match",
         "core/replication/append_entries.py",
-        "            asked = session.heard(sent_at)\n            if response.success:\n",
-        "            asked = session.heard(sent_at)\n            if response:\n",
+        "            is_awaited = session.record_response(sent_at)\n            if response.success:\n",
+        "            is_awaited = session.record_response(sent_at)\n            if response:\n",
         "Figure 2, Rules for Servers, Leaders: matchIndex moves if successful (hashicorp/raft C18)",
         also=(
             # Behind the no-op, as Figure 2 has it; ours begins at what is known to be committed.
@@ -68,17 +68,17 @@ MUTANTS = [
     Mutant(
         "answers-of-an-older-stream-taken",
         "core/replication/replicator.py",
-        "        stream, answers = Stream(), self._answers\n",
-        "        stream, answers = Stream(), self._answers\n"
-        '        stream.answers = self._window.__dict__.setdefault("answers", stream.answers)\n',
+        "        stream, handler = PipelineState(), self._responses\n",
+        "        stream, handler = PipelineState(), self._responses\n"
+        '        stream.responses = self._window.__dict__.setdefault("answers", stream.responses)\n',
         "hashicorp/raft D13, tikv/raft-rs #571: a late answer of an old session is taken for the new one's",
         threads=True,
     ),
     Mutant(
         "answers-matched-to-requests-of-a-broken-stream",
         "core/replication/replicator.py",
-        "        stream, answers = Stream(), self._answers\n",
-        "        stream, answers = Stream(), self._answers\n"
+        "        stream, handler = PipelineState(), self._responses\n",
+        "        stream, handler = PipelineState(), self._responses\n"
         '        stream.unanswered = self._window.__dict__.setdefault("unanswered", stream.unanswered)\n',
         "hashicorp/raft D10: what was on its way on a broken pipeline is not the next one's",
         threads=True,
@@ -86,8 +86,8 @@ MUTANTS = [
     Mutant(
         "follower-commits-more-than-was-proved",
         "core/rpc_handlers.py",
-        "    last_proven = request.prev_log_entry + len(request.entries)\n",
-        "    last_proven = state.log.last.index\n",
+        "    last_verified = request.prev_log_entry + len(request.entries)\n",
+        "    last_verified = state.log.last.index\n",
         "hashicorp/raft E10; Figure 2, AppendEntries, step 5: the index of the last *new* entry",
         also=(
             Edit(
@@ -128,7 +128,7 @@ MUTANTS = [
         also=(
             Edit(
                 "core/leader/append.py",
-                "            if peer.replicator.offer(logs, size, before, began)\n",
+                "            if peer.replicator.try_send_inline(logs, size, before, started_at)\n",
                 "            if not peer\n",
             ),
         ),
@@ -137,25 +137,27 @@ MUTANTS = [
     Mutant(
         "two-threads-on-one-stream",
         "core/replication/replicator.py",
-        " or not self._turn.take():\n            self._news.poke()\n",
-        ":\n            self._news.poke()\n",
+        " or not self._token.try_acquire():\n            self._wakeup.poke()\n",
+        ":\n            self._wakeup.poke()\n",
         "docs/design/threads: who works on a stream has the turn",
         threads=True,
     ),
     Mutant(
         "turn-not-waited-for",
         "core/replication/flow_control.py",
-        "        if not self.take():\n            self._is_wanted = True\n"
-        "            while not self.take():\n                events.append(self._inbox.take())\n"
+        "        if not self.try_acquire():\n"
+        "            self._is_wanted = True\n"
+        "            while not self.try_acquire():\n"
+        "                events.append(self._inbox.take())\n"
         "            self._is_wanted = False\n",
-        "        self.take()\n",
+        "        self.try_acquire()\n",
         "docs/design/threads: who works on a stream has the turn",
         threads=True,
     ),
     Mutant(
         "turn-given-back-in-silence",
         "core/replication/flow_control.py",
-        "        if self._is_wanted:\n            self._inbox.put(_TurnIsBack())\n",
+        "        if self._is_wanted:\n            self._inbox.put(_TokenReleased())\n",
         "",
         "docs/design/threads: publish first, look second, on either side",
         threads=True,
@@ -163,7 +165,7 @@ MUTANTS = [
     Mutant(
         "nobody-looks-for-the-answer",
         "core/replication/replicator.py",
-        "        return is_sent and self._wakes_at > now + min(commit_timeout, self._window.patience / 4)\n",
+        "        return is_sent and self._wakes_at > now + min(commit_timeout, self._window.timeout / 4)\n",
         "        return False\n",
         "§5.3: followers learn of the commit with the next message, also when nobody writes any more",
         threads=True,
@@ -192,8 +194,8 @@ MUTANTS = [
     Mutant(
         "who-forgot-the-last-commit-looks-as-before",
         "core/replication/heartbeat.py",
-        "response.last_log < holds or 0 < response.hint_index <= knows",
-        "response.last_log < holds",
+        "response.last_log < acknowledged or 0 < response.hint_index <= known_commit",
+        "response.last_log < acknowledged",
         "6: whoever has all entries has everything",
     ),
     Mutant(

@@ -13,36 +13,36 @@ MUTANTS = [
     Mutant(
         "vote-saved-after-the-reply",
         "core/rpc_handlers.py",
-        "        state.save_ballot(ballot)\n        granted",
-        "        state.ballot = ballot\n        granted",
+        "        state.save_hard_state(hard_state)\n        granted",
+        "        state.hard_state = hard_state\n        granted",
         "Figure 2: persistent state is updated before responding to RPCs",
         also=(
             Edit(
                 "core/roles/base.py",
-                "        rpc.respond(rpc_handlers.answer_request(node, rpc.request))",
-                "        before = node.state.ballot\n"
-                "        rpc.respond(rpc_handlers.answer_request(node, rpc.request))\n"
-                "        if node.state.ballot != before:\n"
-                "            from pyraft.core.state.node_state import BALLOT_KEY, encode_ballot\n"
+                "        rpc.respond(rpc_handlers.handle_request(node, rpc.request))",
+                "        previous_index = node.state.hard_state\n"
+                "        rpc.respond(rpc_handlers.handle_request(node, rpc.request))\n"
+                "        if node.state.hard_state != previous_index:\n"
+                "            from pyraft.core.state.node_state import HARD_STATE_KEY, encode_hard_state\n"
                 "\n"
-                "            node.state._stable.set(BALLOT_KEY, encode_ballot(node.state.ballot))",
+                "            node.state._stable.set(HARD_STATE_KEY, encode_hard_state(node.state.hard_state))",
             ),
         ),
     ),
     Mutant(
         "own-vote-saved-after-asking",
         "core/roles/candidate.py",
-        "            state.save_ballot(before.at_term(before.term + 1).voting_for(node.id))",
-        "            state.ballot = before.at_term(before.term + 1).voting_for(node.id)",
+        "            state.save_hard_state(before.at_term(before.term + 1).with_vote(node.id))",
+        "            state.hard_state = before.at_term(before.term + 1).with_vote(node.id)",
         "§5.2: the candidate votes for itself, and Figure 2: on disk, before it asks others",
         also=(
             Edit(
                 "core/roles/candidate.py",
-                "                self._ask_voter(voter, request)\n",
-                "                self._ask_voter(voter, request)\n"
-                "        from pyraft.core.state.node_state import BALLOT_KEY, encode_ballot\n"
+                "                self._request_vote(voter, request)\n",
+                "                self._request_vote(voter, request)\n"
+                "        from pyraft.core.state.node_state import HARD_STATE_KEY, encode_hard_state\n"
                 "\n"
-                "        state._stable.set(BALLOT_KEY, encode_ballot(state.ballot))\n",
+                "        state._stable.set(HARD_STATE_KEY, encode_hard_state(state.hard_state))\n",
             ),
         ),
         threads=True,
@@ -50,77 +50,81 @@ MUTANTS = [
     Mutant(
         "ballot-in-memory-before-disk",
         "core/state/node_state.py",
-        "        try:\n            self._stable.set(BALLOT_KEY, encode_ballot(ballot))",
-        "        self.ballot = ballot\n"
-        "        try:\n            self._stable.set(BALLOT_KEY, encode_ballot(ballot))",
+        "        try:\n            self._stable.set(HARD_STATE_KEY, encode_hard_state(hard_state))",
+        "        self.hard_state = hard_state\n"
+        "        try:\n"
+        "            self._stable.set(HARD_STATE_KEY, encode_hard_state(hard_state))",
         "state.py: memory never runs ahead of disk; a transport thread answers heartbeats from memory",
         threads=True,
     ),
     Mutant(
         "term-and-vote-in-two-writes",
         "core/state/node_state.py",
-        "            self._stable.set(BALLOT_KEY, encode_ballot(ballot))",
-        "            half = Ballot(ballot.term, self.ballot.voted_for, ballot.newborn)\n"
-        "            self._stable.set(BALLOT_KEY, encode_ballot(half))\n"
-        "            self._stable.set(BALLOT_KEY, encode_ballot(ballot))",
+        "            self._stable.set(HARD_STATE_KEY, encode_hard_state(hard_state))",
+        "            half = HardState(hard_state.term, self.hard_state.voted_for, hard_state.catch_up)\n"
+        "            self._stable.set(HARD_STATE_KEY, encode_hard_state(half))\n"
+        "            self._stable.set(HARD_STATE_KEY, encode_hard_state(hard_state))",
         "hashicorp/raft B11: a crash between the writes leaves the new term with the old candidate",
     ),
     Mutant(
         "adopted-term-not-saved",
         "core/state/node_state.py",
-        "            self.save_ballot(self.ballot.at_term(term))",
-        "            self.ballot = self.ballot.at_term(term)",
+        "            self.save_hard_state(self.hard_state.at_term(term))",
+        "            self.hard_state = self.hard_state.at_term(term)",
         "Figure 2: currentTerm is persistent",
     ),
     Mutant(
         "restart-forgets-the-vote",
         "core/state/node_state.py",
-        "        self.ballot = load_ballot(stable_store)\n",
-        "        stored = load_ballot(stable_store)\n"
-        "        self.ballot = Ballot(stored.term, None, stored.newborn)\n",
+        "        self.hard_state = load_hard_state(stable_store)\n",
+        "        stored = load_hard_state(stable_store)\n"
+        "        self.hard_state = HardState(stored.term, None, stored.catch_up)\n",
         "Figure 2: votedFor is persistent",
     ),
     Mutant(
         "ballot-write-error-swallowed",
         "core/state/node_state.py",
-        '            raise StorageError(f"failed to save term {ballot.term} to the stable store: '
-        '{error}") from error',
+        "            raise StorageError(\n"
+        '                f"failed to save term {hard_state.term} to the stable store: {error}"\n'
+        "            ) from error",
         "            pass",
         "docs/design/storage: a failed write stops the server (fsync errors in PostgreSQL, etcd)",
         also=(
             Edit(
                 "core/state/node_state.py",
-                "encode_ballot(ballot))\n        except NodeFailedError:\n            raise",
-                "encode_ballot(ballot))\n        except NodeFailedError:\n            pass",
+                "encode_hard_state(hard_state))\n        except NodeFailedError:\n            raise",
+                "encode_hard_state(hard_state))\n        except NodeFailedError:\n            pass",
             ),
         ),
     ),
     Mutant(
         "vote-without-looking-at-terms-of-entries",
         "core/rules/election.py",
-        "    if last > candidate_last:\n        return ballot",
-        "    if last.index > candidate_last.index:\n        return ballot",
+        "    if last > candidate_last:\n        return hard_state",
+        "    if last.index > candidate_last.index:\n        return hard_state",
         "§5.4.1: the later term of the last entry is more up to date, however short the log",
     ),
     Mutant(
         "vote-without-looking-at-the-length",
         "core/rules/election.py",
-        "    if last > candidate_last:\n        return ballot",
-        "    if last.term > candidate_last.term:\n        return ballot",
+        "    if last > candidate_last:\n        return hard_state",
+        "    if last.term > candidate_last.term:\n        return hard_state",
         "§5.4.1: of equal last terms the longer log is more up to date",
     ),
     Mutant(
         "second-vote-in-a-term",
         "core/rules/election.py",
-        "    if ballot.voted_for is None:\n        return ballot.voting_for(candidate)\n    return ballot",
-        "    return ballot.voting_for(candidate)",
+        "    if hard_state.voted_for is None:\n"
+        "        return hard_state.with_vote(candidate)\n"
+        "    return hard_state",
+        "    return hard_state.with_vote(candidate)",
         "Figure 2, RequestVote, step 2: votedFor is null or the candidate",
     ),
     Mutant(
         "vote-kept-into-the-next-term",
         "core/rules/election.py",
-        "Ballot(term, None, self.newborn, self.bound_for)",
-        "Ballot(term, self.voted_for, self.newborn, self.bound_for)",
+        "HardState(term, None, self.catch_up, self.max_lease_s)",
+        "HardState(term, self.voted_for, self.catch_up, self.max_lease_s)",
         "hashicorp/raft B11: the old candidate is granted the new term without a look at its log",
     ),
     Mutant(
@@ -133,8 +137,8 @@ MUTANTS = [
     Mutant(
         "pre-vote-changes-the-term",
         "core/rpc_handlers.py",
-        "    term = request.term if granted else state.ballot.term\n",
-        "    state.adopt_term(request.term)\n    term = request.term if granted else state.ballot.term\n",
+        "    term = request.term if granted else state.hard_state.term\n",
+        "    state.adopt_term(request.term)\n    term = request.term if granted else state.hard_state.term\n",
         "dissertation §9.6: a pre-vote does not change the voter's term",
     ),
     Mutant(
@@ -180,46 +184,54 @@ MUTANTS = [
     Mutant(
         "higher-term-ignored-by-the-leader",
         "core/leader/leader.py",
-        "case HigherTermSeen(session=session) if session.alive and not self._peers.is_leaving(session):",
+        "case HigherTermSeen(replication=session) if session.alive and not self._peers.is_leaving(\n"
+        "                    session\n"
+        "                ):",
         "case HigherTermSeen(session=session) if not self._leadership.alive:",
         "§5.1: a leader that learns of a higher term steps down",
     ),
     Mutant(
         "newborn-votes",
         "core/rules/election.py",
-        "    if ballot.newborn is not None and not ballot.newborn.may_vote_for(candidate_last):\n        return ballot",
-        "    if False:\n        return ballot",
+        "    if hard_state.catch_up is not None and not hard_state.catch_up.may_vote_for(candidate_last):\n"
+        "        return hard_state",
+        "    if False:\n        return hard_state",
         "docs/design/elections-and-empty-disks: a wiped disk never votes",
     ),
     Mutant(
         "newborn-votes-for-whoever-has-as-long-a-log",
         "core/rules/election.py",
-        "        return self.votes_for is not None and candidate_last >= self.votes_for\n",
-        "        return candidate_last.index >= self.target\n",
+        "        return self.min_candidate_log is not None and candidate_last >= self.min_candidate_log\n",
+        "        return candidate_last.index >= self.index\n",
         "docs/design/elections-and-empty-disks: only for who shows that it holds all that this server is to hold",
     ),
     Mutant(
         "removed-server-comes-by-its-former-votes",
         "core/rules/bootstrap.py",
-        "    if newborn.votes_for is None or begins:\n        return ballot\n",
-        "    if leader_commit >= 0:\n        return ballot\n",
+        "    if catch_up.min_candidate_log is None or is_new_cluster:\n        return hard_state\n",
+        "    if leader_commit >= 0:\n        return hard_state\n",
         "docs/design/elections-and-empty-disks: an empty log comes by configurations in which it was a voter",
     ),
     Mutant(
         "newborn-grows-up-too-early",
         "core/rules/bootstrap.py",
-        "        return last >= newborn.votes_for\n    if committed.term == newborn.term:\n",
+        "        return last >= catch_up.min_candidate_log\n    if committed.term == catch_up.term:\n",
         (
-            "        return last.index > 0\n    if committed.index > 0:\n        return True\n"
-            "    if committed.term == newborn.term:\n"
+            "        return last.index > 0\n"
+            "    if committed.index > 0:\n"
+            "        return True\n"
+            "    if committed.term == catch_up.term:\n"
         ),
         "docs/design/elections-and-empty-disks: it votes once it holds what it may have acknowledged before",
     ),
     Mutant(
         "votes-while-the-leader-is-heard",
         "core/rpc_handlers.py",
-        "    is_heard = may_be_heard(members, node.current_leader(), candidate, request.leadership_transfer)\n",
-        "    is_heard = may_be_heard(members, None, candidate, request.leadership_transfer)\n",
+        "    is_considered = should_consider_candidate(\n"
+        "        members, node.current_leader(), candidate, request.leadership_transfer\n"
+        "    )\n",
+        "    is_considered = should_consider_candidate(members, None, candidate, "
+        "request.leadership_transfer)\n",
         "4: dissertation §4.2.3: a server that was cut off, or removed, must not disturb the others",
     ),
     Mutant(
@@ -229,8 +241,8 @@ MUTANTS = [
         "                        # Draw a new timeout. Otherwise a candidate that cannot receive "
         "responses could time\n"
         "                        # out before this server in every round, and no election would succeed.\n"
-        "                        self._draw_patience()",
-        "                    if node.voted_at < voted_at:\n                        self._draw_patience()",
+        "                        self._randomize_timeout()",
+        "                    if node.voted_at < voted_at:\n                        self._randomize_timeout()",
         "9: a candidate that hears no votes stands again each time before the others' patience ends",
     ),
     Mutant(
@@ -246,7 +258,7 @@ MUTANTS = [
         "pre-vote-refused-for-a-vote-of-an-earlier-term",
         "core/rules/election.py",
         "    return last <= candidate_last\n",
-        "    return last <= candidate_last and ballot.voted_for in (None, candidate)\n",
+        "    return last <= candidate_last and hard_state.voted_for in (None, candidate)\n",
         "10: a condition is copied from the vote, without the step to the candidate's term that comes before it there",
     ),
     Mutant(
@@ -259,8 +271,8 @@ MUTANTS = [
     Mutant(
         "refused-pre-vote-hides-the-later-term",
         "core/rpc_handlers.py",
-        "    term = request.term if granted else state.ballot.term\n",
-        "    term = min(request.term, state.ballot.term) if not granted else request.term\n",
+        "    term = request.term if granted else state.hard_state.term\n",
+        "    term = min(request.term, state.hard_state.term) if not granted else request.term\n",
         "10: who has the best log and an old term never learns why it is refused",
     ),
     Mutant(
@@ -293,10 +305,11 @@ MUTANTS = [
     Mutant(
         "any-request-starts-the-followers-patience-anew",
         "core/roles/follower.py",
-        "                    voted_at = node.voted_at\n                    answer(node, event)\n",
+        "                    voted_at = node.voted_at\n                    handle_rpc(node, event)\n",
         "                    voted_at = node.voted_at\n"
-        "                    answer(node, event)\n"
-        "                    self._since = node.runtime.now()  # our slow disk is not the leader's silence\n",
+        "                    handle_rpc(node, event)\n"
+        "                    self._timer_started_at = node.runtime.now()  # our slow disk is not "
+        "the leader's silence\n",
         "9: the questions of a candidate that hears nobody keep the others from standing, so nobody "
         "leads for long",
     ),

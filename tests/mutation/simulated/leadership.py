@@ -13,8 +13,8 @@ MUTANTS = [
     Mutant(
         "lease-never-ends",
         "core/leader/check_quorum.py",
-        "        if self._ends_at(now) > now:\n",
-        "        if self._ends_at(now) > now or len(self._contacts()) > 1:\n",
+        "        if self._expires_at(now) > now:\n",
+        "        if self._expires_at(now) > now or len(self._contacts()) > 1:\n",
         "dissertation §6.2: a leader that reaches no majority steps down",
     ),
     Mutant(
@@ -43,8 +43,8 @@ MUTANTS = [
     Mutant(
         "old-order-to-stand-obeyed",
         "core/roles/base.py",
-        "    is_current = request.term in (0, node.state.ballot.term)  # hashicorp/raft sends no term\n",
-        "    is_current = request.term <= node.state.ballot.term\n",
+        "    is_current = request.term in (0, node.state.hard_state.term)  # hashicorp/raft sends no term\n",
+        "    is_current = request.term <= node.state.hard_state.term\n",
         "4: a message of a transfer that failed long ago",
     ),
     Mutant(
@@ -75,15 +75,15 @@ MUTANTS = [
     Mutant(
         "leader-speaks-while-its-disk-stalls",
         "core/state/leadership.py",
-        "        return self.alive and (began is None or now - began < patience)\n",
+        "        return self.alive and (started_at is None or now - started_at < timeout)\n",
         "        return self.alive\n",
         "9: a leader that cannot commit anything, and keeps the others from electing one who can",
     ),
     Mutant(
         "lease-not-looked-at-while-commands-wait",
         "core/leader/leader.py",
-        "        if now >= self._lease.check_at:\n",
-        "        if now >= self._lease.check_at and not self._commits.in_flight:\n",
+        "        if now >= self._check_quorum.check_at:\n",
+        "        if now >= self._check_quorum.check_at and not self._inflight.in_flight:\n",
         "9: a leader that hears nobody keeps the others from electing a better one",
     ),
     Mutant(
@@ -110,32 +110,32 @@ MUTANTS = [
     Mutant(
         "new-leader-keeps-office-until-its-first-commit",
         "core/leader/leader.py",
-        "            if self._lease.has_ended():\n",
-        "            if self._may_read() and self._lease.has_ended():\n",
+        "            if self._check_quorum.has_lost_quorum():\n",
+        "            if self._may_read() and self._check_quorum.has_lost_quorum():\n",
         "9: a leader that hears nobody from its election on never steps down, and keeps the others quiet",
     ),
     Mutant(
         "leader-on-its-way-out-needs-no-majority",
         "core/leader/check_quorum.py",
-        "        now = self._node.runtime.now()\n        if self._ends_at(now) > now:\n",
+        "        now = self._node.runtime.now()\n        if self._expires_at(now) > now:\n",
         "        if not self._node.state.is_voter:\n"
         "            return False  # it goes anyway, once its removal is committed\n"
         "        now = self._node.runtime.now()\n"
-        "        if self._ends_at(now) > now:\n",
+        "        if self._expires_at(now) > now:\n",
         "9: a leader that goes deaf while it removes or demotes itself stays, and nothing is committed",
     ),
     Mutant(
         "transfer-candidate-stays-one",
         "core/roles/candidate.py",
-        "                    return Next(RoleName.CANDIDATE)\n",
-        "                    return Next(RoleName.TRANSFER_CANDIDATE if self._is_transfer else "
-        "RoleName.CANDIDATE)\n",
+        "                    return Transition(RoleName.CANDIDATE)\n",
+        "                    return Transition(RoleName.TRANSFER_CANDIDATE if self._is_transfer "
+        "else RoleName.CANDIDATE)\n",
         "9: the target of a transfer that hears no votes deposes every later leader",
     ),
     Mutant(
         "leader-steps-down-for-a-term-that-was-only-asked-about",
         "core/leader/leader.py",
-        "        if node.state.ballot.term > self._leadership.term:\n",
+        "        if node.state.hard_state.term > self._leadership.term:\n",
         '        if getattr(request, "term", 0) > self._leadership.term:\n',
         "9: a deaf server's requests for votes end the office of a leader that has refused them",
     ),
@@ -150,9 +150,9 @@ MUTANTS = [
     Mutant(
         "every-command-puts-the-leaders-timer-off",
         "core/leader/leader.py",
-        "                    wake_at = min(wake_at, self._callers.ends_at)\n",
+        "                    wake_at = min(wake_at, self._batch_delay.ends_at)\n",
         "                    latest = node.runtime.now() + node.config.leader_lease_timeout\n"
-        "                    wake_at = min(latest, self._callers.ends_at)\n",
+        "                    wake_at = min(latest, self._batch_delay.ends_at)\n",
         "9: a leader that hears nobody keeps office while commands keep coming, and nobody else is elected",
     ),
     Mutant(

@@ -17,28 +17,28 @@ MUTANTS = [
     Mutant(
         "restart-forgets-a-promise",
         "core/state/lease_grant.py",
-        "runtime.now() + state.ballot.bound_for if state.ballot.bound_for else -inf",
+        "runtime.now() + state.hard_state.max_lease_s if state.hard_state.max_lease_s else -inf",
         "-inf",
         "etcd: LeaseBased reads need a quorum that does not vote, and a restarted voter has forgotten whom it heard",
     ),
     Mutant(
         "promise-only-in-memory",
         "core/read_lease.py",
-        "            node.state.save_ballot(replace(ballot, bound_for=config.heartbeat_timeout))",
-        "            node.state.ballot = replace(ballot, bound_for=config.heartbeat_timeout)",
+        "            node.state.save_hard_state(replace(hard_state, max_lease_s=config.heartbeat_timeout))",
+        "            node.state.hard_state = replace(hard_state, max_lease_s=config.heartbeat_timeout)",
         "Figure 2: what an answer promises is on the disk before",
     ),
     Mutant(
         "candidate-breaks-its-own-promise",
         "core/roles/candidate.py",
-        "        elif not state.is_alone and not begin_electing(node, node.id):",
-        "        elif self._is_transfer and not begin_electing(node, node.id):",
+        "        elif not state.is_sole_voter and not begin_vote(node, node.id):",
+        "        elif self._is_transfer and not begin_vote(node, node.id):",
         "dissertation §6.4.1: a vote for itself is one for somebody else than the leader",
     ),
     Mutant(
         "transfers-pass-over-promises",
         "core/read_lease.py",
-        "    return is_free_to_elect(node, candidate) and node.promise.begin_electing(candidate)",
+        "    return is_free_to_elect(node, candidate) and node.lease_grant.begin_vote(candidate)",
         "    return True",
         "dissertation §6.4.1: a transfer must end the lease, for voters hear the new candidate at once",
         also=(
@@ -60,21 +60,23 @@ MUTANTS = [
     Mutant(
         "lease-counted-from-the-promise",
         "core/replication/heartbeat.py",
-        "            session.promised_until = asked_at + seconds\n",
-        "            session.promised_until = self._runtime.through_sleep() + 2 * response.promised_ms / 1000\n",
+        "            session.lease_granted_until = requested_at + seconds\n",
+        "            session.lease_granted_until = self._runtime.through_sleep() + 2 * "
+        "response.promised_ms / 1000\n",
         "dissertation §6.4.1: from when the heartbeat was sent, and never longer than the others wait",
     ),
     Mutant(
         "lease-by-whoever-answers",
         "core/rules/read_lease.py",
-        "promises.get(voter.id, -inf) for voter in voters]",
-        "max(promises.values(), default=-inf) for voter in voters]",
+        "grants.get(voter.id, -inf) for voter in voters]",
+        "max(grants.values(), default=-inf) for voter in voters]",
         "§5.2: a majority of the voters, each counted for itself",
     ),
     Mutant(
         "lease-read-before-the-first-commit",
         "core/read_lease.py",
-        "    return commit if was_readable and leadership.is_readable and not node.fsm.is_on_trial else None",
+        "    return commit if was_readable and leadership.is_readable and not "
+        "node.fsm.has_staged_restore else None",
         "    return commit",
         "dissertation §6.4, step 1: a new leader may not know yet what is committed",
     ),

@@ -14,7 +14,10 @@ MUTANTS = [
         also=(
             Edit(
                 "core/state/node_log.py",
-                "        self._publish(_cut(self._recent, first) if first <= self.last.index else self._recent, logs)",
+                "        self._publish(\n"
+                "            _truncate_chunks(self._recent, first) if first <= self.last.index else "
+                "self._recent, logs\n"
+                "        )",
                 "        self._publish(self._recent, logs)",
             ),
         ),
@@ -37,28 +40,29 @@ MUTANTS = [
     Mutant(
         "foreign-log-believed-by-index-and-term",
         "core/state/foreign_logs.py",
-        "        return None if mark is None else _at(mark)\n",
+        "        return None if mark is None else _describe_checkpoint(mark)\n",
         "        return None\n",
         "§5.3: Log Matching holds within one cluster, and every young one has entries 1 and 2 of terms 1 and 2",
     ),
     Mutant(
         "checksum-forgets-the-data",
         "core/rules/log_checksum.py",
-        "    parts = [log.data if log.type is COMMAND and not log.extensions else _special(log) for log in logs]\n",
+        "    parts = [log.data if log.type is COMMAND and not log.extensions else "
+        "_encode_entry(log) for log in logs]\n",
         '    parts = [b"" for log in logs]\n',
         "lineage.py: an entry counts with what it means",
     ),
     Mutant(
         "checksum-forgotten-at-a-restart",
         "core/state/node_log.py",
-        "        checksum.begin(self.snapshot, lineage)\n",
-        '        checksum.begin(self.snapshot, b"")\n',
+        "        checksum.reset(self.snapshot, lineage)\n",
+        '        checksum.reset(self.snapshot, b"")\n',
         "running_checksum.py: what a snapshot covers is known by its description alone",
     ),
     Mutant(
         "checksum-not-taken-back-with-the-entries",
         "core/state/node_log.py",
-        "            self.checksum.cut(first - 1)\n",
+        "            self.checksum.truncate(first - 1)\n",
         "            self.checksum._points[-1] = self.checksum._points[-1]._replace(entry=first - 1)\n",
         "Figure 7: what a deposed leader left is replaced, and says nothing of the log after it",
     ),
@@ -79,8 +83,8 @@ MUTANTS = [
     Mutant(
         "entry-larger-than-one-read-is-not-found",
         "core/state/node_log.py",
-        "        if room < 0 and not (at_least_one and count == 0):\n",
-        "        if room < 0:\n",
+        "        if remaining < 0 and not (at_least_one and count == 0):\n",
+        "        if remaining < 0:\n",
         "1: an entry in memory that is larger than one read counts as lost: a server stops, or a peer stalls",
     ),
     Mutant(

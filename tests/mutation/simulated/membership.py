@@ -51,7 +51,7 @@ MUTANTS = [
     Mutant(
         "followers-keep-the-configuration-they-began-with",
         "core/rpc_handlers.py",
-        "        state.take_configurations(special)\n",
+        "        state.activate_configurations(special)\n",
         "        pass\n",
         "dissertation §4.1: a configuration is used as soon as it is in the log",
     ),
@@ -93,8 +93,8 @@ MUTANTS = [
     Mutant(
         "match-index-kept-for-a-server-that-comes-again",
         "core/leader/peers.py",
-        "            peer = self.by_id.pop(id)\n            self._publish_sessions()",
-        "            peer = self.by_id[id]\n            self._publish_sessions()",
+        "            peer = self.by_id.pop(id)\n            self._publish_peers()",
+        "            peer = self.by_id[id]\n            self._publish_peers()",
         "sessions.py: facts of another membership spell are dropped (hashicorp/raft, repl goroutines)",
     ),
     Mutant(
@@ -107,22 +107,23 @@ MUTANTS = [
     Mutant(
         "nobody-stands-with-an-uncommitted-configuration",
         "core/roles/follower.py",
-        "        if not state.may_be_needed:\n",
+        "        if not state.may_campaign:\n",
         "        open_change = state.configurations.latest_index != state.configurations.committed_index\n"
-        "        if not state.may_be_needed or open_change:\n",
+        "        if not state.may_campaign or open_change:\n",
         "2: 'wait until it is clear who votes': nobody makes it clear once the leader is lost for good",
     ),
     Mutant(
         "removed-server-deposes-the-leader",
         "core/leader/leader.py",
-        "if session.alive and not self._peers.is_leaving(session):",
+        "if session.alive and not self._peers.is_leaving(\n                    session\n                ):",
         "if session.alive:",
         "4: who is told of its removal may have stood for election meanwhile",
     ),
     Mutant(
         "change-forgotten-while-its-address-is-looked-at",
         "core/leader/membership.py",
-        "        if self._looking is not None:\n            requests.append(self._looking)\n",
+        "        if self._checking_address is not None:\n"
+        "            requests.append(self._checking_address)\n",
         "",
         "5: a request that is in no list for a moment",
     ),
@@ -151,10 +152,10 @@ MUTANTS = [
         "moved-voter-counts-as-just-heard",
         "core/leader/peers.py",
         "                contact = known.session.contact\n"
-        "                known.end()\n"
+        "                known.stop()\n"
         "                self.start(server)\n"
         "                self.by_id[server.id].session.contact = contact\n",
-        "                known.end()\n                self.start(server)\n",
+        "                known.stop()\n                self.start(server)\n",
         "3: a change of address counts as an answer, so a deposed leader that thaws serves stale reads",
     ),
     Mutant(
@@ -162,21 +163,21 @@ MUTANTS = [
         "core/leader/membership.py",
         "        if self._catching_up is not None:\n"
         "            requests.append(self._catching_up.request)\n"
-        "        if self._looking is not None:\n",
-        "        if self._looking is not None:\n",
+        "        if self._checking_address is not None:\n",
+        "        if self._checking_address is not None:\n",
         "5: add_voter never returns if its leader is deposed while the new server catches up",
     ),
     Mutant(
         "start-does-not-finish-growing-up",
         "core/node.py",
-        "        grow_up(context)\n",
+        "        finish_catch_up(context)\n",
         "",
         "8: a server that crashed between catching up and noting it stays a newborn, and nobody is elected",
     ),
     Mutant(
         "pre-vote-judged-by-the-members-of-a-shorter-log",
         "core/rpc_handlers.py",
-        "    members = _members_to_judge_by(state, candidate_last)\n"
+        "    members = _configuration_for_vote(state, candidate_last)\n"
         "    if node.foreign_logs.lacks_committed(request):\n",
         "    members = state.configuration\n    if node.foreign_logs.lacks_committed(request):\n",
         "2: who missed the entry that adds a voter refuses its pre-vote, so two of three never get a leader",
@@ -185,9 +186,9 @@ MUTANTS = [
         "election-needs-the-former-majority-too",
         "core/roles/candidate.py",
         "        if not is_elected(self._node.state.configuration, self._votes):\n            return None\n",
-        "        known = self._node.state.configurations\n"
-        "        if not all(is_elected(one, self._votes) for one in (known.latest, known.committed) "
-        "if one.servers):\n"
+        "        observed = self._node.state.configurations\n"
+        "        if not all(is_elected(one, self._votes) for one in (observed.latest, "
+        "observed.committed) if one.servers):\n"
         "            return None\n",
         "2: after a change whose commit the followers have not heard of, a majority of the members "
         "elects nobody",
@@ -203,13 +204,14 @@ MUTANTS = [
     Mutant(
         "change-that-changes-nothing-answered-at-once",
         "core/leader/membership.py",
-        "        if request is not self._looked and self._look(request, "
-        "configurations.latest.find(change.id)):\n",
-        "        if after == configurations.latest:  # not worth an entry\n"
+        "        if request is not self._address_checked and self._start_address_check(\n"
+        "            request, configurations.latest.find(change.id)\n"
+        "        ):\n",
+        "        if after == configurations.latest:\n"
         "            request.future._index = configurations.latest_index\n"
         "            self._node.notifier.resolve(request.future)\n"
         "            return\n"
-        "        if request is not self._looked and self._look(request, "
+        "        if request is not self._address_checked and self._start_address_check(request, "
         "configurations.latest.find(change.id)):\n",
         "3: a leader that thaws confirms a change of members from its old list, though the cluster "
         "has another",
@@ -217,7 +219,7 @@ MUTANTS = [
     Mutant(
         "removed-server-let-go-but-not-ended",
         "core/leader/peers.py",
-        "                self._leaving.pop(id).peer.end()\n",
+        "                self._leaving.pop(id).peer.stop()\n",
         "                del self._leaving[id]\n",
         "4: the leader goes on talking to a removed server, and steps down for the higher term that "
         "this one answers",
@@ -225,9 +227,9 @@ MUTANTS = [
     Mutant(
         "ballot-without-a-first-entry-counts-as-a-beginning",
         "core/roles/discovery.py",
-        "        ballot, is_new = ballot_on_arrival(state.ballot, node.id, self._heard)\n",
-        "        ballot, is_new = ballot_on_arrival(state.ballot, node.id, self._heard)\n"
-        "        is_new = is_new and not state.ballot.term  # nobody begins a cluster twice\n",
+        "        hard_state, is_new = state_after_discovery(state.hard_state, node.id, self._peer_info)\n",
+        "        hard_state, is_new = state_after_discovery(state.hard_state, node.id, self._peer_info)\n"
+        "        is_new = is_new and not state.hard_state.term  # nobody begins a cluster twice\n",
         "8: a new server that fell between its ballot and its first entry never begins its cluster",
     ),
 ]

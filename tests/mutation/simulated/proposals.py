@@ -8,16 +8,16 @@ MUTANTS = [
     Mutant(
         "in-flight-list-kept-across-a-step-down",
         "core/leader/inflight.py",
-        "        self.in_flight: deque[Batch] = deque()",
-        '        self.in_flight: deque[Batch] = node.__dict__.setdefault("in_flight", deque())',
+        "        self.in_flight: deque[InflightBatch] = deque()",
+        '        self.in_flight: deque[InflightBatch] = node.__dict__.setdefault("in_flight", deque())',
         "ARCHITECTURE, idea 3: what a leader knew goes when it goes",
         also=(Edit("core/leader/inflight.py", "        self.in_flight.clear()\n", ""),),
     ),
     Mutant(
         "in-flight-futures-never-fail",
         "core/leader/leader.py",
-        "        futures = self._commits.give_up() + futures_of(self._appending.taken)\n",
-        "        futures = futures_of(self._appending.taken)\n",
+        "        futures = self._inflight.drain() + futures_of(self._appender.taken)\n",
+        "        futures = futures_of(self._appender.taken)\n",
         "docs/design/threads: whoever stops fails what it still holds (hashicorp/raft F3)",
     ),
     Mutant(
@@ -46,8 +46,9 @@ MUTANTS = [
     Mutant(
         "partly-committed-batch-mixes-up-its-futures",
         "core/leader/inflight.py",
-        "                rest = Batch(batch.logs[count:], batch.futures[count:], batch.began)",
-        "                rest = Batch(batch.logs[count:], batch.futures[: len(batch.logs) - count], batch.began)",
+        "                rest = InflightBatch(batch.logs[count:], batch.futures[count:], batch.appended_at)",
+        "                rest = InflightBatch(batch.logs[count:], batch.futures[: len(batch.logs) - "
+        "count], batch.appended_at)",
         "docs/design/threads: futures are matched by index and term",
     ),
     Mutant(
@@ -72,9 +73,9 @@ MUTANTS = [
             ),
             Edit(
                 "core/leader/leader.py",
-                "        futures = self._commits.give_up() + futures_of(self._appending.taken)\n",
-                "        futures = self._commits.give_up() + futures_of(self._appending.taken)\n"
-                "        handed = getattr(self._commits, '_handed', [])\n"
+                "        futures = self._inflight.drain() + futures_of(self._appender.taken)\n",
+                "        futures = self._inflight.drain() + futures_of(self._appender.taken)\n"
+                "        handed = getattr(self._inflight, '_handed', [])\n"
                 "        futures += [f for f in handed if f is not None and not f.done()]\n",
             ),
         ),
@@ -99,7 +100,7 @@ MUTANTS = [
     Mutant(
         "waiting-commands-forgotten-at-the-end",
         "core/node.py",
-        "        context.notifier.fail(futures_of(waiting), refused)\n",
+        "        context.notifier.fail(futures_of(waiting), make_error)\n",
         "",
         "hashicorp/raft F3: every queue is drained when a server stops",
     ),
@@ -151,9 +152,9 @@ MUTANTS = [
         "bytes-of-abandoned-requests-stay-waiting",
         "core/context.py",
         "                if isinstance(event, IncomingRpc):\n"
-        "                    self.forget_rpc_bytes(event.size_bytes)\n",
+        "                    self.release_rpc_bytes(event.size_bytes)\n",
         "                if isinstance(event, IncomingRpc) and not event.abandoned:\n"
-        "                    self.forget_rpc_bytes(event.size_bytes)\n",
+        "                    self.release_rpc_bytes(event.size_bytes)\n",
         "7: requests whose callers gave up stay counted, until the server tells everybody that it is busy",
     ),
     Mutant(
@@ -189,7 +190,7 @@ MUTANTS = [
         "questions-of-members-counted-as-waiting-for-main",
         "core/node.py",
         "        if isinstance(request, AskRequest):\n"
-        "            self.questions.receive(rpc, request)\n"
+        "            self.app_rpc.receive(rpc, request)\n"
         "            return\n",
         "",
         "7: the bytes of every question of another member stay counted, until the server refuses all "
@@ -200,7 +201,7 @@ MUTANTS = [
                 "            return\n        self._inbox.put(rpc)\n",
                 "            return\n"
                 "        if isinstance(request, AskRequest):\n"
-                "            self.questions.receive(rpc, request)\n"
+                "            self.app_rpc.receive(rpc, request)\n"
                 "            return\n"
                 "        self._inbox.put(rpc)\n",
             ),

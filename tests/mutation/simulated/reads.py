@@ -13,15 +13,15 @@ MUTANTS = [
     Mutant(
         "read-without-a-round",
         "core/leader/read_index.py",
-        "        confirmed = majority_contact(self._contacts())\n",
+        "        confirmed = quorum_contact(self._contacts())\n",
         "        confirmed = inf\n",
         "dissertation §6.4, step 3: a leader may have been deposed without knowing",
     ),
     Mutant(
         "read-confirmed-by-an-earlier-answer",
         "core/leader/read_index.py",
-        "        confirmed = majority_contact(self._contacts())\n",
-        "        confirmed = majority_contact(self._contacts()) + self._node.config.leader_lease_timeout\n",
+        "        confirmed = quorum_contact(self._contacts())\n",
+        "        confirmed = quorum_contact(self._contacts()) + self._node.config.leader_lease_timeout\n",
         "dissertation §6.4, step 3: the round begins after the question",
     ),
     Mutant(
@@ -34,8 +34,8 @@ MUTANTS = [
     Mutant(
         "new-leader-reads-and-changes-at-once",
         "core/leader/leader.py",
-        "        return self._node.state.commit_index >= self._commits.first_of_term and",
-        "        return self._node.state.commit_index >= 0 and",
+        "self._node.state.commit_index >= self._inflight.first_of_term and",
+        "self._node.state.commit_index >= 0 and",
         "dissertation §6.4, step 1, and the erratum to §4.1: not before an entry of its own term is committed",
     ),
     Mutant(
@@ -48,15 +48,15 @@ MUTANTS = [
     Mutant(
         "read-answered-with-a-backup-right-behind-it",
         "core/apply/fsm_runner.py",
-        "        if self.is_on_trial or self._fsm_log.snapshot.index > self.applied_index:\n",
+        "        if self.has_staged_restore or self._fsm_log.snapshot.index > self.applied_index:\n",
         "        if self._fsm_log.snapshot.index > self.applied_index:\n",
         "docs/how-to/read-consistently.md: a read does not complete while a backup is being restored",
     ),
     Mutant(
         "read-answered-with-a-snapshot-right-behind-it",
         "core/apply/fsm_runner.py",
-        "        if self.is_on_trial or self._fsm_log.snapshot.index > self.applied_index:\n",
-        "        if self.is_on_trial:\n",
+        "        if self.has_staged_restore or self._fsm_log.snapshot.index > self.applied_index:\n",
+        "        if self.has_staged_restore:\n",
         "docs/how-to/read-consistently.md: a leader's snapshot may be a backup that is never committed",
     ),
     Mutant(
@@ -70,32 +70,33 @@ MUTANTS = [
     Mutant(
         "late-reads-join-the-question-under-way",
         "core/read_index.py",
-        "                self._waiting.append(event)\n                self._soonest",
-        "                (self._asking or self._waiting).append(event)\n                self._soonest",
+        "                self._waiting.append(event)\n                self._next_deadline",
+        "                (self._in_round or self._waiting).append(event)\n"
+        "                self._next_deadline",
         "3: one question for all that wait, also for those who came after it was asked",
     ),
     Mutant(
         "one-proof-for-all-questions",
         "core/leader/read_index.py",
-        "        done = [asked for asked in self._asked if asked.at < confirmed]\n"
-        "        self._asked = [asked for asked in self._asked if asked.at >= confirmed]\n",
-        "        done = self._asked if self._asked[0].at < confirmed else []\n"
-        "        self._asked = [] if done else self._asked\n",
+        "        done = [read for read in self._pending if read.at < confirmed]\n"
+        "        self._pending = [read for read in self._pending if read.at >= confirmed]\n",
+        "        done = self._pending if self._pending[0].at < confirmed else []\n"
+        "        self._pending = [] if done else self._pending\n",
         "3: the first question is proved, and the others are taken along",
     ),
     Mutant(
         "every-question-puts-the-answer-off",
         "core/leader/read_index.py",
-        "        self._asked += [_Asked(now, commit, answer) for answer in answers]\n",
-        "        self._asked = [asked._replace(at=now) for asked in self._asked]\n"
-        "        self._asked += [_Asked(now, commit, answer) for answer in answers]\n",
+        "        self._pending += [_PendingRead(now, commit, callback) for callback in callbacks]\n",
+        "        self._pending = [read._replace(at=now) for read in self._pending]\n"
+        "        self._pending += [_PendingRead(now, commit, callback) for callback in callbacks]\n",
         "3: with a slow link and many readers nobody ever gets an answer",
     ),
     Mutant(
         "questions-forgotten-when-a-leader-steps-down",
         "core/leader/read_index.py",
-        "        answers = [*self._early, *(asked.answer for asked in self._asked)]\n",
-        "        answers = [*self._early]\n",
+        "        callbacks = [*self._deferred, *(read.callback for read in self._pending)]\n",
+        "        callbacks = [*self._deferred]\n",
         "5: one of two lists is forgotten at the end",
     ),
     Mutant(
@@ -108,8 +109,8 @@ MUTANTS = [
     Mutant(
         "round-cut-to-the-least-patient-reader",
         "core/read_index.py",
-        "        most_patient = max(read.deadline for read in self._asking)\n",
-        "        most_patient = min(read.deadline for read in self._asking)\n",
+        "        latest_deadline = max(read.deadline for read in self._in_round)\n",
+        "        latest_deadline = min(read.deadline for read in self._in_round)\n",
         "3: while impatient readers keep coming over a slow link, the patient ones get no answer either",
     ),
     Mutant(
@@ -140,15 +141,15 @@ MUTANTS = [
         "core/leader/read_index.py",
         "        now, commit = self._node.runtime.now(), self._node.state.commit_index\n",
         "        now = self._node.runtime.now()\n"
-        "        commit = self._asked[-1].commit if self._asked else self._node.state.commit_index\n",
+        "        commit = self._pending[-1].commit if self._pending else self._node.state.commit_index\n",
         "3: a read that reaches the leader while another question waits gets that one's index and "
         "misses later writes",
     ),
     Mutant(
         "deadlines-of-reads-between-rounds-forgotten",
         "core/read_index.py",
-        "        left = [*self._waiting, *self._asking, *self._confirmed]\n",
-        "        left = [*self._asking, *self._confirmed]\n",
+        "        left = [*self._waiting, *self._in_round, *self._confirmed]\n",
+        "        left = [*self._in_round, *self._confirmed]\n",
         "5: once one read has timed out at a server without a leader, the others wait beyond their timeouts",
     ),
 ]

@@ -27,8 +27,8 @@ MUTANTS = [
     Mutant(
         "append-of-an-older-term-accepted",
         "core/rpc_handlers.py",
-        "    if request.term < state.ballot.term:",
-        "    if request.term < state.ballot.term and request.header.id == node.id:",
+        "    if request.term < state.hard_state.term:",
+        "    if request.term < state.hard_state.term and request.header.id == node.id:",
         "Figure 2, AppendEntries, step 1",
     ),
     Mutant(
@@ -54,8 +54,8 @@ MUTANTS = [
         also=(
             Edit(
                 "core/rpc_handlers.py",
-                "        if missing[0].index <= state.commit_index:\n            return _refuse",
-                "        if missing[0].index < 1:\n            return _refuse",
+                "        if missing[0].index <= state.commit_index:\n            return _reject_conflict",
+                "        if missing[0].index < 1:\n            return _reject_conflict",
             ),
         ),
     ),
@@ -71,8 +71,8 @@ MUTANTS = [
         also=(
             Edit(
                 "core/roles/base.py",
-                "        rpc.respond(rpc_handlers.answer_request(node, rpc.request))",
-                "        rpc.respond(rpc_handlers.answer_request(node, rpc.request))\n"
+                "        rpc.respond(rpc_handlers.handle_request(node, rpc.request))",
+                "        rpc.respond(rpc_handlers.handle_request(node, rpc.request))\n"
                 "        if node.state.log._unwritten:\n"
                 "            node.state.log.write_staged()",
             ),
@@ -81,8 +81,8 @@ MUTANTS = [
     Mutant(
         "part-of-a-batch-acknowledged-as-a-whole",
         "core/rpc_handlers.py",
-        "        refusal = _store_missing(node, request, missing, commit)\n",
-        "        refusal = _store_missing(node, request, missing[:8], commit)\n",
+        "        error = _store_missing(node, request, missing, commit)\n",
+        "        error = _store_missing(node, request, missing[:8], commit)\n",
         "Figure 2, AppendEntries, step 4: append any new entries, all of them",
     ),
     Mutant(
@@ -99,7 +99,7 @@ MUTANTS = [
         "entries-labelled-with-the-live-term",
         "core/leader/append.py",
         "        term = self._leadership.term\n        now",
-        "        term = self._node.state.ballot.term\n        now",
+        "        term = self._node.state.hard_state.term\n        now",
         "hashicorp/raft A5, #695: entries of a term that this server does not lead",
         also=(
             Edit(
@@ -113,15 +113,15 @@ MUTANTS = [
     Mutant(
         "no-entry-at-the-beginning-of-a-term",
         "core/leader/leader.py",
-        "        return self._appending.append([self._appending.first_entry()], [None])",
+        "        return self._appender.append([self._appender.first_entry()], [None])",
         "        return None",
         "§8: a leader commits a no-op at the start of its term",
     ),
     Mutant(
         "rejected-request-never-steps-back",
         "core/replication/progress.py",
-        "        return next_index_after_hint(refused, agreement)\n",
-        "        return min(refused, response.last_log + 1)\n",
+        "        return next_index_after_hint(rejected, agreement)\n",
+        "        return min(rejected, response.last_log + 1)\n",
         "§5.3: the leader decrements nextIndex and retries",
     ),
     Mutant(
@@ -143,7 +143,7 @@ MUTANTS = [
     Mutant(
         "answered-requests-stay-in-flight",
         "core/replication/append_entries.py",
-        "        self._session.in_flight = len(stream.unanswered)\n        now = self._runtime.now()\n",
+        "        self._session.in_flight = len(stream.outstanding)\n        now = self._runtime.now()\n",
         "        now = self._runtime.now()\n",
         "7: a number is set where requests go out and not where answers come in",
     ),
@@ -191,8 +191,8 @@ MUTANTS = [
     Mutant(
         "heartbeats-count-as-answers-to-entries",
         "core/replication/flow_control.py",
-        "        return max(self.in_flight[0].at, self.heard_at)\n",
-        "        return max(self.in_flight[0].at, self.heard_at, self._session.contact)\n",
+        "        return max(self.in_flight[0].at, self.last_response_at)\n",
+        "        return max(self.in_flight[0].at, self.last_response_at, self._session.contact)\n",
         "6: a server that was away for a moment never gets the last entries that were lost on their "
         "way to it",
     ),

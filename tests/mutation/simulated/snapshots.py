@@ -73,15 +73,16 @@ MUTANTS = [
     Mutant(
         "installed-snapshot-not-restored",
         "core/apply/fsm_runner.py",
-        "                self._fsm.restore(source)\n            self._stands_at(meta)\n",
-        "                source.read()\n            self._stands_at(meta)\n",
+        "                self._fsm.restore(source)\n            self._set_position(meta)\n",
+        "                source.load()\n            self._set_position(meta)\n",
         "Figure 13, step 8: reset the state machine using the snapshot's contents",
     ),
     Mutant(
         "state-restored-and-entries-applied-again",
         "core/apply/fsm_runner.py",
-        "        if restored is not None:\n            self._stands_at(restored)\n",
-        "        if restored is not None:\n            self._stands_at(restored)\n"
+        "        if restored is not None:\n            self._set_position(restored)\n",
+        "        if restored is not None:\n"
+        "            self._set_position(restored)\n"
         "            if log.first_index:\n"
         "                self.applied_index = min(restored.index, log.first_index - 1)\n",
         "§7: what the snapshot covers is applied already, though the log may still hold it",
@@ -97,14 +98,15 @@ MUTANTS = [
         "snapshot-without-its-configuration",
         "core/state/node_state.py",
         "            log.reset(position, meta.lineage)\n"
-        "            self.configurations = Configurations.of_snapshot(meta.configuration, meta.configuration_index)\n",
+        "            self.configurations = Configurations.from_snapshot(meta.configuration, "
+        "meta.configuration_index)\n",
         "            log.reset(position, meta.lineage)\n",
         "Figure 13, step 8: load the snapshot's cluster configuration",
     ),
     Mutant(
         "compaction-stops-after-one-step",
         "core/context.py",
-        "            self._compacting = True\n            self.inbox.put(CompactFurther())\n",
+        "            self._compacting = True\n            self.inbox.put(CompactionPending())\n",
         "            pass\n",
         "1: whoever drops the second message of a chain sees nothing as long as one step is enough",
     ),
@@ -118,8 +120,8 @@ MUTANTS = [
     Mutant(
         "old-log-kept-behind-an-installed-snapshot",
         "core/install_snapshot.py",
-        "    grow_up(node)\n    node.compact()\n",
-        "    grow_up(node)\n",
+        "    finish_catch_up(node)\n    node.compact()\n",
+        "    finish_catch_up(node)\n",
         "1: only one of two ways to a new snapshot drops what it covers",
     ),
     Mutant(
@@ -162,9 +164,9 @@ MUTANTS = [
     Mutant(
         "last-step-of-a-compaction-looks-like-a-stalled-disk",
         "core/context.py",
-        "        if leadership is not None:\n            leadership.write_began_at = None\n",
+        "        if leadership is not None:\n            leadership.write_started_at = None\n",
         "        if leadership is not None and self._compacting:\n"
-        "            leadership.write_began_at = None\n",
+        "            leadership.write_started_at = None\n",
         "4: a leader that takes a snapshot and then gets no command falls silent and loses its office",
     ),
     Mutant(
@@ -184,8 +186,8 @@ MUTANTS = [
     Mutant(
         "snapshot-asked-for-during-a-capture-waits-for-the-next-look",
         "core/snapshot/snapshotter.py",
-        "        while (self._restores or self._asked) and not self._stopping:\n",
-        "        if (self._restores or self._asked) and not self._stopping:\n",
+        "        while (self._restores or self._requests) and not self._stopping:\n",
+        "        if (self._restores or self._requests) and not self._stopping:\n",
         "5: snapshot() or restore() that is called while another snapshot is captured is answered "
         "minutes late",
     ),

@@ -58,12 +58,12 @@ MUTANTS = [
         "callers-who-come-told-by-a-poke",
         "core/leader/append.py",
         "        if not node.runtime.after_callers(node.proposals.channel.insist):\n",
-        "        if not node.runtime.after_callers(node.proposals.channel.poke):\n",
+        "        if not node.runtime.after_callers(node.proposals.channel.notify):\n",
         "docs/design/threads: the queue's mark is set while the leader waits for callers",
         also=(
             Edit(
                 "core/leader/append.py",
-                "        self.ends_at = node.runtime.now() + LONGEST_WAIT_FOR_CALLERS\n",
+                "        self.ends_at = node.runtime.now() + MAX_BATCH_DELAY\n",
                 "        self.ends_at = 1e9\n",
             ),
         ),
@@ -74,7 +74,7 @@ MUTANTS = [
         "        if len(node.proposals):\n"
         "            node.proposals.channel.poke()  # via the inbox, so that pending RPCs are "
         "handled first\n"
-        "            self.callers.left_some = True\n",
+        "            self.batch_delay.has_backlog = True\n",
         "",
         "hashicorp/raft D9: one batch for each wake-up, the rest waits for the next one",
         # While entries are applied, the FSM's own notifications would hide the lost one.
@@ -128,8 +128,8 @@ MUTANTS = [
     Mutant(
         "heartbeat-thread-ignores-the-term",
         "core/rpc_handlers.py",
-        "        request.term != state.ballot.term\n        or state.role",
-        "        request.term < state.ballot.term\n        or state.role",
+        "        request.term != state.hard_state.term\n        or state.role",
+        "        request.term < state.hard_state.term\n        or state.role",
         "hashicorp/raft A5: the fast path answers only in its own term",
         threads=True,
     ),

@@ -6,7 +6,7 @@ import pytest
 
 from pyraft.config import Config
 from pyraft.testing import SimCluster
-from pyraft.testing.checkers.availability import Availability
+from pyraft.testing.checkers.availability import AvailabilityChecker
 
 QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 
@@ -22,7 +22,7 @@ def cluster():
 def violations_in(cluster):
     """Return the violations that are reported if the cluster stays in its current state for ten seconds."""
     violations = []
-    checker = Availability(
+    checker = AvailabilityChecker(
         cluster.checker, cluster, lambda invariant, what: violations.append(f"{invariant}: {what}")
     )
     for _ in range(100):

@@ -8,24 +8,24 @@ import pytest
 
 from pyraft.config import Config
 from pyraft.core.context import NodeContext
-from pyraft.core.leader.append import Appending
+from pyraft.core.leader.append import Appender
 from pyraft.core.leader.membership import MembershipChanges
-from pyraft.core.rules.election import Newborn
-from pyraft.core.state.leadership import Session
+from pyraft.core.rules.election import CatchUpTarget
+from pyraft.core.state.leadership import PeerReplication
 from pyraft.core.state.node_state import RaftState
 from pyraft.errors import EnqueueTimeoutError, NotLeaderError, NotVoterError, RaftShutdownError
 from pyraft.futures import ApplyFuture, IndexFuture
 from pyraft.messages import TimeoutNowRequest, TimeoutNowResponse
 from pyraft.runtime.limits import Limits
 from pyraft.testing import SimCluster
-from pyraft.testing.checkers.futures import Kind, leads_in
+from pyraft.testing.checkers.futures import ApiCallKind, leader_term
 from pyraft.testing.faults.corner_cases import LateOrders
 from pyraft.testing.faults.membership import ChangeAtThaw
-from pyraft.testing.harness.workload import Patience, submit_all
-from pyraft.testing.liveness.leadership import Survival
+from pyraft.testing.harness.workload import CallTimeouts, submit_all
+from pyraft.testing.liveness.leadership import MinorityLossChecks
 from pyraft.testing.sim.violation import Violation
 from pyraft.testing.sim_kv import encode_command
-from tests.support.compiled_core import replaces_a_part
+from tests.support.compiled_core import patches_core
 
 QUICK = Config(
     heartbeat_timeout=0.2,
@@ -48,9 +48,9 @@ def cluster():
 
 
 def quiescence_checks(cluster):
-    from pyraft.testing.liveness.final import AtRest
+    from pyraft.testing.liveness.final import QuiescenceCheck
 
-    return AtRest(cluster, cluster.checker.broken)
+    return QuiescenceCheck(cluster, cluster.checker.violate)
 
 
 def test_idle_cluster_finishes_compaction_at_one_entry_per_step(cluster):
@@ -73,7 +73,7 @@ def test_uncompacted_log_is_detected_while_a_server_is_down(cluster, monkeypatch
     monkeypatch.setattr(NodeContext, "compact", lambda node: None)
 
     with pytest.raises(Violation, match="rest: n. has not compacted its log"):
-        Survival(cluster, cluster.checker.broken)._let_log_be_cut()
+        MinorityLossChecks(cluster, cluster.checker.violate)._trigger_compaction()
 
 
 def test_leaked_rpc_byte_count_is_detected(cluster):
@@ -84,7 +84,7 @@ def test_leaked_rpc_byte_count_is_detected(cluster):
 
 
 def test_leaked_in_flight_byte_count_is_detected(cluster):
-    next(iter(cluster.leader().sessions.values())).carries = lambda: 7
+    next(iter(cluster.leader().sessions.values())).in_flight_bytes = lambda: 7
 
     with pytest.raises(Violation, match=r"counts 7 bytes in flight to n\d"):
         quiescence_checks(cluster).check()
@@ -92,9 +92,9 @@ def test_leaked_in_flight_byte_count_is_detected(cluster):
 
 def test_caught_up_server_that_does_not_vote_is_detected(cluster):
     state = cluster.leader().raft._state
-    state.ballot = replace(state.ballot, newborn=Newborn(0, 0))
+    state.hard_state = replace(state.hard_state, catch_up=CatchUpTarget(0, 0))
 
-    assert "cannot vote" in next(quiescence_checks(cluster)._wrong())
+    assert "cannot vote" in next(quiescence_checks(cluster)._cluster_problems())
 
 
 @pytest.mark.parametrize("counter", ["_recent_count", "_recent_size"])
@@ -106,15 +106,15 @@ def test_wrong_log_cache_accounting_is_detected(cluster, counter):
         quiescence_checks(cluster).check()
 
 
-@replaces_a_part
+@patches_core
 def test_leaked_unapplied_byte_count_is_detected(cluster, monkeypatch):
-    append = Appending.append
+    append = Appender.append
 
     def leak(appending, *arguments):
         appending._unapplied_bytes += 1
         return append(appending, *arguments)
 
-    monkeypatch.setattr(Appending, "append", leak)
+    monkeypatch.setattr(Appender, "append", leak)
     cluster.apply(encode_command("k", ("get",)))
 
     with pytest.raises(Violation, match="rest: .* is still waiting for its state machine"):
@@ -123,7 +123,7 @@ def test_leaked_unapplied_byte_count_is_detected(cluster, monkeypatch):
 
 def test_unresolved_command_is_detected(cluster):
     leader = cluster.leader()
-    cluster.checker.asked(leader, leader.group, b"forgotten", ApplyFuture(cluster.world))
+    cluster.checker.command_submitted(leader, leader.group, b"forgotten", ApplyFuture(cluster.world))
 
     with pytest.raises(Violation, match="1 commands on n. are still pending"):
         quiescence_checks(cluster).check()
@@ -131,7 +131,7 @@ def test_unresolved_command_is_detected(cluster):
 
 def test_shutdown_error_from_a_running_server_is_detected(cluster):
     leader, future = cluster.leader(), ApplyFuture(cluster.world)
-    cluster.checker.asked(leader, leader.group, b"refused", future)
+    cluster.checker.command_submitted(leader, leader.group, b"refused", future)
 
     future.try_set_exception(RaftShutdownError())
 
@@ -143,7 +143,7 @@ def test_not_leader_error_is_valid_if_the_server_was_elected_meanwhile(cluster):
     leader, future = cluster.leader(), ApplyFuture(cluster.world)
     future.try_set_exception(NotLeaderError(leader.id, None, None))
 
-    cluster.checker.asked(leader, leader.group, b"refused", future, 0)
+    cluster.checker.command_submitted(leader, leader.group, b"refused", future, 0)
 
     cluster.run(0.1)
     assert cluster.checker.coverage["refused: not leader"]
@@ -151,16 +151,16 @@ def test_not_leader_error_is_valid_if_the_server_was_elected_meanwhile(cluster):
 
 def test_server_does_not_count_as_leader_before_it_publishes_its_role(cluster, monkeypatch):
     leader = cluster.leader()
-    assert leads_in(leader) == leader.raft.term
+    assert leader_term(leader) == leader.raft.term
 
     monkeypatch.setattr(leader.raft._state, "role", RaftState.CANDIDATE)
 
-    assert leads_in(leader) == 0
+    assert leader_term(leader) == 0
 
 
 def test_not_leader_error_from_the_leader_is_detected(cluster):
     leader, future = cluster.leader(), ApplyFuture(cluster.world)
-    cluster.checker.asked(leader, leader.group, b"refused", future)
+    cluster.checker.command_submitted(leader, leader.group, b"refused", future)
 
     future.try_set_exception(NotLeaderError(leader.id, None, None))
 
@@ -173,16 +173,20 @@ def test_not_leader_error_from_the_leader_is_detected(cluster):
 @pytest.mark.parametrize(
     ("kind", "error", "text"),
     [
-        (Kind.VERIFY, NotLeaderError("n1", None, None), "failed with NotLeaderError, but the server was"),
-        (Kind.CHANGE, EnqueueTimeoutError("late"), "was rejected but is in the log as entry 3"),
-        (Kind.CAMPAIGN, NotVoterError("none"), "but the server is a voter"),
+        (
+            ApiCallKind.VERIFY,
+            NotLeaderError("n1", None, None),
+            "failed with NotLeaderError, but the server was",
+        ),
+        (ApiCallKind.CHANGE, EnqueueTimeoutError("late"), "was rejected but is in the log as entry 3"),
+        (ApiCallKind.CAMPAIGN, NotVoterError("none"), "but the server is a voter"),
     ],
 )
 def test_request_that_fails_with_the_wrong_error_is_detected(cluster, kind, error, text):
     future: IndexFuture[None] = IndexFuture(cluster.world)
     future._index = 3
-    questions = cluster.checker.questions
-    questions.asked(questions.asking(cluster.leader(), kind), future)
+    questions = cluster.checker.api_calls
+    questions.track(questions.prepare(cluster.leader(), kind), future)
 
     future.try_set_exception(error)
 
@@ -192,8 +196,8 @@ def test_request_that_fails_with_the_wrong_error_is_detected(cluster, kind, erro
 
 def test_leadership_transfer_that_never_times_out_is_detected(cluster):
     future: IndexFuture[None] = IndexFuture(cluster.world)
-    questions = cluster.checker.questions
-    questions.asked(questions.asking(cluster.leader(), Kind.TRANSFER), future)
+    questions = cluster.checker.api_calls
+    questions.track(questions.prepare(cluster.leader(), ApiCallKind.TRANSFER), future)
 
     with pytest.raises(
         Violation, match=r"transfer: a leadership transfer on n\d is still pending after 2\.\d+ s"
@@ -201,9 +205,9 @@ def test_leadership_transfer_that_never_times_out_is_detected(cluster):
         cluster.run(4)
 
 
-@replaces_a_part
+@patches_core
 def test_leader_that_keeps_sending_while_its_disk_stalls_is_detected(cluster, monkeypatch):
-    monkeypatch.setattr(Session, "may_send", lambda session, now, patience: session.alive)
+    monkeypatch.setattr(PeerReplication, "may_send", lambda session, now, patience: session.alive)
     leader = cluster.leader()
     cluster.slow_disk(leader, 10.0)
     leader.raft.apply(encode_command("x", ("put", "1")))
@@ -220,7 +224,7 @@ def test_failure_to_remove_a_lost_server_is_detected(cluster, monkeypatch):
     with pytest.raises(
         Violation, match=f"I14: {lost.id} failed permanently, and the remaining servers cannot remove it"
     ):
-        Survival(cluster, cluster.checker.broken)._check_removal(lost.id)
+        MinorityLossChecks(cluster, cluster.checker.violate)._check_removal(lost.id)
 
 
 def test_stalled_quorum_is_reported_with_its_vote_rejections(cluster):
@@ -232,7 +236,7 @@ def test_stalled_quorum_is_reported_with_its_vote_rejections(cluster):
     cluster.block(first, second)
 
     with pytest.raises(Violation, match=r"I14: while they stand(.|\n)*no leader; latest vote") as caught:
-        Survival(cluster, cluster.checker.broken)._check_goes_on("while they stand")
+        MinorityLossChecks(cluster, cluster.checker.violate)._check_progress("while they stand")
     assert "pre-vote of term" in str(caught.value)
 
 
@@ -243,7 +247,7 @@ def test_commands_rejected_behind_a_slow_fsm_have_no_effect():
         leader = cluster.leader()
         leader.fsm_delay = 0.1
 
-        outcomes = submit_all(cluster, leader, commands, Patience(room=0.0))
+        outcomes = submit_all(cluster, leader, commands, CallTimeouts(enqueue=0.0))
         leader.fsm_delay = 0.0
         text = cluster.apply(encode_command("k", ("get",)))
 

@@ -13,9 +13,9 @@ from pyraft.core.state.node_log import NodeLog
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.checkers.state import WINDOWS
 from pyraft.testing.liveness import crash_recovery
-from pyraft.testing.liveness.crash_recovery import HalfDone
-from pyraft.testing.liveness.final import EndChecks
-from tests.support.compiled_core import replaces_a_part
+from pyraft.testing.liveness.crash_recovery import CrashRecoveryCheck
+from pyraft.testing.liveness.final import FinalChecks
+from tests.support.compiled_core import patches_core
 
 NO_TRAILING_LOGS = Config(trailing_logs=0)
 OLD_LOG_LEFT = "stopped between a leader's snapshot and the end of the old log"
@@ -32,9 +32,9 @@ def cluster():
 
 def die(cluster, way, window):
     """Repeat ``way`` until a server crashes in ``window``. An interrupted write may still reach the disk."""
-    exercise, rng = HalfDone(cluster), Random(1)
+    exercise, rng = CrashRecoveryCheck(cluster), Random(1)
     for _ in range(40):
-        getattr(exercise, way)(exercise._leader_at_work(), rng)
+        getattr(exercise, way)(exercise._wait_for_leader(), rng)
         cluster.scheduler.unhold(exercise)
         cluster.heal()
         cluster.revive_all()
@@ -43,14 +43,14 @@ def die(cluster, way, window):
     pytest.fail(f"no server died in the window {window!r}")
 
 
-@replaces_a_part
+@patches_core
 @pytest.mark.parametrize("way", ["_with_lagging_log", "_with_diverged_log"])
 def test_restart_that_trusts_a_log_replaced_by_a_snapshot_is_detected(cluster, way, monkeypatch):
-    monkeypatch.setattr(NodeLog, "_fit_to_snapshot", lambda log: None)
+    monkeypatch.setattr(NodeLog, "_reconcile_with_snapshot", lambda log: None)
 
     with pytest.raises(Violation, match=r"start: n\d failed to start after a crash|I\d: n\d"):
         die(cluster, way, OLD_LOG_LEFT)
-        EndChecks(cluster).check_equal_states(10.0)
+        FinalChecks(cluster).check_equal_states(10.0)
 
 
 def test_restart_that_does_not_resume_compaction_is_detected(cluster, monkeypatch):
@@ -67,25 +67,27 @@ def test_restart_that_does_not_resume_compaction_is_detected(cluster, monkeypatc
         Violation, match=r"rest: n\d has not compacted its log, .* \d+ although its snapshot ends"
     ):
         die(cluster, "_during_local_snapshot", OWN_LOG_LEFT)
-        EndChecks(cluster).check_rest()
+        FinalChecks(cluster).check_quiescence()
 
 
 def test_old_log_kept_after_installing_a_snapshot_is_detected(cluster, monkeypatch):
-    compact, grow_up, installed = NodeContext.compact, install_snapshot.grow_up, []
-    monkeypatch.setattr(install_snapshot, "grow_up", lambda node: grow_up(node) or installed.append(node))
+    compact, grow_up, installed = NodeContext.compact, install_snapshot.finish_catch_up, []
+    monkeypatch.setattr(
+        install_snapshot, "finish_catch_up", lambda node: grow_up(node) or installed.append(node)
+    )
     monkeypatch.setattr(
         NodeContext, "compact", lambda node: installed.remove(node) if node in installed else compact(node)
     )
 
-    monkeypatch.setattr(crash_recovery, "_OR_NONE", [None])
-    exercise = HalfDone(cluster)
+    monkeypatch.setattr(crash_recovery, "_STEPS_OR_NO_CRASH", [None])
+    exercise = CrashRecoveryCheck(cluster)
     exercise._with_complete_log(cluster.leader(), Random(1))
     cluster.scheduler.unhold(exercise)
 
     with pytest.raises(
         Violation, match=r"rest: n\d has not compacted its log, .* \d+ although its snapshot ends"
     ):
-        EndChecks(cluster).check_rest()
+        FinalChecks(cluster).check_quiescence()
 
 
 @pytest.mark.parametrize(
@@ -101,5 +103,5 @@ def test_server_recovers_from_a_crash_during_a_snapshot(cluster, way, window):
 
     die(cluster, way, window)
 
-    EndChecks(cluster).check_equal_states(60.0)
-    EndChecks(cluster).check_rest()
+    FinalChecks(cluster).check_equal_states(60.0)
+    FinalChecks(cluster).check_quiescence()

@@ -10,13 +10,13 @@ import pytest
 from pyraft.configuration import Configuration
 from pyraft.core.apply.fsm_runner import FsmRunner
 from pyraft.core.leader import inflight
-from pyraft.core.leader.check_quorum import Lease
+from pyraft.core.leader.check_quorum import CheckQuorum
 from pyraft.core.node import Node
 from pyraft.core.replication.heartbeat import Heartbeat
 from pyraft.core.replication.replicator import Replicator
 from pyraft.core.roles import candidate
 from pyraft.core.roles.follower import Follower
-from pyraft.core.rules.election import Ballot
+from pyraft.core.rules.election import HardState
 from pyraft.core.state.events import NodeFailed
 from pyraft.core.state.node_state import NodeState, RaftState
 from pyraft.errors import ConfigError, NotLeaderError, StorageError
@@ -33,13 +33,13 @@ from pyraft.messages import (
 from pyraft.snapshots import SnapshotMeta
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.checkers.coverage import SITUATIONS, Coverage, never_reached
-from pyraft.testing.checkers.fsm import RestoreWatch
-from pyraft.testing.checkers.futures import Outcome
+from pyraft.testing.checkers.fsm import RestoreChecker
+from pyraft.testing.checkers.futures import CommandOutcome
 from pyraft.testing.checkers.state import DiskLog
 from pyraft.testing.faults.restore import restore
 from pyraft.testing.sim.disk import StoredSnapshot, Transaction
 from pyraft.testing.sim_kv import encode_command
-from tests.support.compiled_core import replaces_a_part
+from tests.support.compiled_core import patches_core
 
 PUT = encode_command("x", ("put", "1"))
 
@@ -226,7 +226,7 @@ def test_applied_index_ahead_of_a_restore_is_detected(busy):
 
 def test_leader_that_appends_after_voting_in_a_later_term_is_detected(busy):
     first, _ = others(busy)
-    busy.checker.seen(first.id).ballot = Ballot(3, "n9")
+    busy.checker.seen(first.id).hard_state = HardState(3, "n9")
 
     busy.checker.disk_changed(first.id, Transaction(logs=(Log(6, 2),)))
 
@@ -244,10 +244,10 @@ def test_acknowledged_but_uncommitted_membership_change_is_detected(busy):
 
 
 def test_membership_change_based_on_the_wrong_configuration_is_detected(busy):
-    busy.checker.member_watch.before[6] = 1
+    busy.checker.membership.previous_index[6] = 1
 
-    busy.checker.check_follows(6, 1)
-    busy.checker.check_follows(6, 4)
+    busy.checker.check_prev_index(6, 1)
+    busy.checker.check_prev_index(6, 4)
 
     assert_violation(busy, "I10", "required configuration 4, but configuration 1 was in effect")
 
@@ -265,7 +265,7 @@ def test_rejected_command_that_is_committed_is_detected(busy):
 
 
 def test_caller_that_is_not_woken_is_detected(busy):
-    outcome = Outcome(PUT)
+    outcome = CommandOutcome(PUT)
     outcome.answered_at = busy.now - 1.0
 
     busy.checker.woken(busy.leader(), outcome, 0.0)
@@ -276,7 +276,7 @@ def test_caller_that_is_not_woken_is_detected(busy):
 def test_future_whose_result_changes_is_detected(busy):
     first = busy.leader()
     future = first.raft.apply(PUT)
-    busy.checker.asked(first, first.group, PUT, future)
+    busy.checker.command_submitted(first, first.group, PUT, future)
     busy.run(0.2)
     assert future.done()
 
@@ -295,7 +295,7 @@ def test_candidate_that_wins_with_only_its_own_vote_is_detected(start, monkeypat
     assert_violation(start(), "I1", "without a quorum", 5)
 
 
-@replaces_a_part
+@patches_core
 def test_committing_older_term_entries_by_counting_replicas_is_detected(start, monkeypatch):
     monkeypatch.setattr(
         inflight,
@@ -306,7 +306,7 @@ def test_committing_older_term_entries_by_counting_replicas_is_detected(start, m
     assert_violation(start(), "I6", "of term 1 by counting", 5)
 
 
-@replaces_a_part
+@patches_core
 def test_commit_without_a_quorum_is_detected(start, monkeypatch):
     monkeypatch.setattr(inflight, "leader_commit_index", lambda now, matched, first: max(matched))
 
@@ -314,13 +314,15 @@ def test_commit_without_a_quorum_is_detected(start, monkeypatch):
 
 
 def test_hard_state_kept_only_in_memory_is_detected(start, monkeypatch):
-    monkeypatch.setattr(NodeState, "save_ballot", lambda self, ballot: setattr(self, "ballot", ballot))
+    monkeypatch.setattr(
+        NodeState, "save_hard_state", lambda self, ballot: setattr(self, "hard_state", ballot)
+    )
 
     assert_violation(start(), "I8", "is acting on", 5)
 
 
 def test_leader_that_skips_check_quorum_is_detected(busy, monkeypatch):
-    monkeypatch.setattr(Lease, "has_ended", lambda self: False)
+    monkeypatch.setattr(CheckQuorum, "has_lost_quorum", lambda self: False)
 
     busy.partition([busy.leader()])
 
@@ -329,7 +331,7 @@ def test_leader_that_skips_check_quorum_is_detected(busy, monkeypatch):
 
 def test_leader_that_skips_check_quorum_is_detected_despite_pauses(busy, monkeypatch):
     """Only the time spent paused is excused, not the entire interval between two checks."""
-    monkeypatch.setattr(Lease, "has_ended", lambda self: False)
+    monkeypatch.setattr(CheckQuorum, "has_lost_quorum", lambda self: False)
     old = busy.leader()
     busy.partition([old])
 
@@ -349,7 +351,7 @@ def test_follower_that_never_campaigns_is_detected(busy, monkeypatch):
     with pytest.raises(Violation, match="campaign: n\\d did not start an election"):
         for _ in range(100):
             busy.run(0.05)
-            busy.checker.timekeeper.tick()
+            busy.checker.timing.tick()
 
 
 def test_snapshot_lost_in_transit_is_no_excuse_for_not_campaigning(busy, monkeypatch):
@@ -366,7 +368,7 @@ def test_snapshot_lost_in_transit_is_no_excuse_for_not_campaigning(busy, monkeyp
     with pytest.raises(Violation, match="campaign: n\\d did not start an election"):
         for _ in range(100):
             busy.run(0.05)
-            busy.checker.timekeeper.tick()
+            busy.checker.timing.tick()
 
 
 def test_campaign_deadline_of_a_wiped_server_starts_once_it_may_campaign(start):
@@ -379,7 +381,7 @@ def test_campaign_deadline_of_a_wiped_server_starts_once_it_may_campaign(start):
     cluster.restart(wiped)
     for _ in range(200):
         cluster.run(0.05)
-        cluster.checker.timekeeper.tick()
+        cluster.checker.timing.tick()
     members = cluster.checker.seen(wiped.id).disk.members
     assert not members.is_voter(wiped.id)
 
@@ -387,7 +389,7 @@ def test_campaign_deadline_of_a_wiped_server_starts_once_it_may_campaign(start):
     assert cluster.scheduler.wait_until(lambda: wiped.disk.last_index == 1, cluster.now + 20.0)
     cluster.partition(*isolated)
     cluster.run(0.05)
-    cluster.checker.timekeeper.tick()
+    cluster.checker.timing.tick()
 
     cluster.run_until(lambda: wiped.raft.state is RaftState.CANDIDATE)
 
@@ -401,7 +403,7 @@ def test_follower_with_a_slow_disk_write_is_excused(busy):
     busy.partition([follower])
     while busy.held_for() > 0:
         busy.run(0.05)
-        busy.checker.timekeeper.tick()
+        busy.checker.timing.tick()
 
     busy.heal()
     busy.check()
@@ -409,7 +411,7 @@ def test_follower_with_a_slow_disk_write_is_excused(busy):
 
 def test_leader_paused_between_two_checks_is_excused(busy):
     """No check may have run during the pause, because checks run only when a message is sent."""
-    leader, timekeeper = busy.leader(), busy.checker.timekeeper
+    leader, timekeeper = busy.leader(), busy.checker.timing
     busy.scheduler.hold("the others", lambda task: task.group is not leader.group)
     busy.run(0.1)
     timekeeper.tick()
@@ -493,7 +495,7 @@ def test_paused_thread_may_outlive_the_shutdown(busy):
 
     follower.raft.shutdown().result(60.0)
 
-    busy.checker.ends.check_stopped(follower, group)
+    busy.checker.shutdowns.check_stopped(follower, group)
 
 
 def test_leaked_thread_is_not_excused_by_another_paused_thread(busy):
@@ -501,12 +503,12 @@ def test_leaked_thread_is_not_excused_by_another_paused_thread(busy):
     pause_next_thread(busy, follower, lambda task: task.name.endswith("-main"), 30.0)
     busy.restart(follower)
     group = follower.group
-    busy.scheduler.spawn("left-over", lambda: busy.scheduler.sleep(5.0), group, is_ours=True)
+    busy.scheduler.spawn("left-over", lambda: busy.scheduler.sleep(5.0), group, is_internal=True)
 
     follower.raft.shutdown().result(60.0)
 
     with pytest.raises(Violation, match="I12: the shutdown of .* left threads"):
-        busy.checker.ends.check_stopped(follower, group)
+        busy.checker.shutdowns.check_stopped(follower, group)
 
 
 def test_wait_is_measured_from_when_threads_were_resumed(busy):
@@ -517,21 +519,21 @@ def test_wait_is_measured_from_when_threads_were_resumed(busy):
     scheduler.unhold("callers")
 
     assert busy.now - began > 0.99
-    assert busy.checker.timekeeper.could_act_for("n1", began) == 0.0
+    assert busy.checker.timing.could_act_for("n1", began) == 0.0
     busy.run(0.5)
-    assert 0.4 < busy.checker.timekeeper.could_act_for("n1", began) < 0.6
+    assert 0.4 < busy.checker.timing.could_act_for("n1", began) < 0.6
 
 
-@replaces_a_part
+@patches_core
 def test_replicator_that_is_never_notified_is_detected(busy, monkeypatch):
-    monkeypatch.setattr(Replicator, "poke", lambda self: None)
-    monkeypatch.setattr(Replicator, "offer", lambda self, *of_entries: False)
+    monkeypatch.setattr(Replicator, "notify", lambda self: None)
+    monkeypatch.setattr(Replicator, "try_send_inline", lambda self, *of_entries: False)
 
     with pytest.raises(Violation, match="latency: .* on a healthy cluster|I14: .* form a healthy quorum"):
         busy.check()
 
 
-@replaces_a_part
+@patches_core
 def test_results_delivered_to_the_wrong_callers_are_detected(start, monkeypatch):
     committed = FsmRunner.committed
     monkeypatch.setattr(
@@ -555,7 +557,7 @@ def test_future_that_can_be_resolved_twice_is_detected(start, monkeypatch):
     cluster = start()
     first = cluster.leader()
     future = first.raft.apply(PUT)
-    cluster.checker.asked(first, first.group, PUT, future)
+    cluster.checker.command_submitted(first, first.group, PUT, future)
     cluster.run(0.2)
 
     future.try_set_exception(NotLeaderError("n1"))
@@ -603,15 +605,15 @@ def test_repeatedly_paused_thread_is_not_excused_forever(busy):
 
     def go_on():
         while busy.now < 1000:
-            scheduler.hold_up(0.001)
+            scheduler.delay(0.001)
             scheduler.sleep(0.03)
 
-    scheduler.spawn("left-over", go_on, group, is_ours=True)
+    scheduler.spawn("left-over", go_on, group, is_internal=True)
     for server in busy.servers.values():  # Stop every server, so that no other checker reports first.
         server.raft.shutdown().result(60.0)
 
     with pytest.raises(Violation, match="I12: .* left threads"):
-        busy.checker.ends.check_stopped(follower, group)
+        busy.checker.shutdowns.check_stopped(follower, group)
 
 
 def test_server_blocked_on_a_lock_of_a_paused_thread_is_excused(busy):
@@ -630,7 +632,7 @@ def test_server_blocked_on_a_lock_of_a_paused_thread_is_excused(busy):
     busy.partition([follower])
     for _ in range(100):
         busy.run(0.05)
-        busy.checker.timekeeper.tick()
+        busy.checker.timing.tick()
 
     scheduler.unhold("callers")
     busy.heal()
@@ -657,15 +659,15 @@ def test_restored_state_is_compared_in_the_fsms_own_encoding(restores):
         return state.lower()
 
     told = []
-    watch = RestoreWatch(lambda invariant, text: told.append(invariant), written_anew)
+    watch = RestoreChecker(lambda invariant, text: told.append(invariant), written_anew)
     meta = SnapshotMeta("1-5-1", 5, 1, Configuration(), 0, 3)
-    watch.begins(DiskLog(), StoredSnapshot(meta, b"ABC"))
+    watch.record_restore(DiskLog(), StoredSnapshot(meta, b"ABC"))
 
-    watch.kept("n2", StoredSnapshot(meta, b"ABC"))
+    watch.check_stored("n2", StoredSnapshot(meta, b"ABC"))
     assert told == []
-    watch.kept("n2", StoredSnapshot(meta, b"abc"))
+    watch.check_stored("n2", StoredSnapshot(meta, b"abc"))
     assert told == ([] if restores else ["I5"])
-    watch.kept("n2", StoredSnapshot(meta, b"abd"))
+    watch.check_stored("n2", StoredSnapshot(meta, b"abd"))
     assert told[-1:] == ["I5"]
 
 

@@ -7,18 +7,18 @@ from math import inf
 import pytest
 
 from pyraft.core import node, read_index
-from pyraft.core.app_rpc import Questions
+from pyraft.core.app_rpc import AppRpc
 from pyraft.core.apply import fsm_runner
 from pyraft.core.apply.fsm_runner import FsmRunner
 from pyraft.core.context import NodeContext
 from pyraft.core.leader.peers import Peers
-from pyraft.core.leader.read_index import ReadRounds
-from pyraft.core.leader.transfer import Transfers
-from pyraft.core.read_index import Reader
+from pyraft.core.leader.read_index import ReadIndexRounds
+from pyraft.core.leader.transfer import LeadershipTransfer
+from pyraft.core.read_index import ReadIndexThread
 from pyraft.core.rules import timing
 from pyraft.core.snapshot.snapshotter import Snapshotter
 from pyraft.core.state.events import SnapshotTaken
-from pyraft.core.state.leadership import Session
+from pyraft.core.state.leadership import PeerReplication
 from pyraft.core.state.node_log import NodeLog
 from pyraft.core.state.proposals import ProposalQueue
 from pyraft.errors import RaftShutdownError
@@ -26,17 +26,17 @@ from pyraft.log import LogType
 from pyraft.runtime.limits import Limits
 from pyraft.runtime.waiters import Waiters
 from pyraft.testing import SimCluster, Violation
-from pyraft.testing.faults.election import ELECTION_TRAPS, AskFormerLeader, AskNewLeader, LateVotes
-from pyraft.testing.faults.membership import MEMBER_TRAPS, CutWithNonvoters, DemotesItself
-from pyraft.testing.faults.snapshot import SNAPSHOT_TRAPS, ContradictingSnapshot, SnapshotInTheMiddle
-from pyraft.testing.faults.targeted import Plot
-from pyraft.testing.faults.threads import TRAPS
-from pyraft.testing.liveness.drill import Drill
-from pyraft.testing.liveness.final import EndChecks
-from pyraft.testing.liveness.latency import Crowds, Exercises
-from pyraft.testing.liveness.leadership import Survival
+from pyraft.testing.faults.election import ELECTION_FAULTS, AskFormerLeader, AskNewLeader, LateVotes
+from pyraft.testing.faults.membership import MEMBERSHIP_FAULTS, CutWithNonvoters, DemotesItself
+from pyraft.testing.faults.snapshot import SNAPSHOT_FAULTS, ContradictingSnapshot, SnapshotInTheMiddle
+from pyraft.testing.faults.targeted import FaultScript
+from pyraft.testing.faults.threads import THREAD_FAULTS
+from pyraft.testing.liveness.drill import LatencyCheck
+from pyraft.testing.liveness.final import FinalChecks
+from pyraft.testing.liveness.latency import LatencyScenarios, LoadChecks
+from pyraft.testing.liveness.leadership import MinorityLossChecks
 from pyraft.testing.sim_kv import encode_command
-from tests.support.compiled_core import replaces_a_part
+from tests.support.compiled_core import patches_core
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def test_contact_time_later_than_the_request_is_detected(cluster, monkeypatch):
         session.contact = max(session.contact, sent_at + 0.001)
         return False
 
-    monkeypatch.setattr(Session, "heard", heard)
+    monkeypatch.setattr(PeerReplication, "record_response", heard)
 
     with pytest.raises(
         Violation, match=r"lease: n\d recorded contact with n\d at a time .* s after its latest request"
@@ -62,7 +62,7 @@ def test_match_index_beyond_the_peers_log_is_detected(cluster):
     leader = cluster.leader()
     cluster.run(0.5)
 
-    leader.raft._node.context.leadership.sessions["n1" if leader.id != "n1" else "n2"].match_index = 99
+    leader.raft._node.context.leadership.peers["n1" if leader.id != "n1" else "n2"].match_index = 99
 
     with pytest.raises(Violation, match=r"I6: n\d has match index 99 for n\d, whose durable log ends at \d"):
         cluster.run(1.0)
@@ -76,7 +76,7 @@ def test_waiters_that_are_never_woken_are_detected(cluster, monkeypatch):
         cluster.check()
 
 
-@replaces_a_part
+@patches_core
 def test_barrier_resolved_at_commit_instead_of_apply_is_detected(cluster, monkeypatch):
     committed = FsmRunner.committed
 
@@ -92,7 +92,7 @@ def test_barrier_resolved_at_commit_instead_of_apply_is_detected(cluster, monkey
         cluster.check()
 
 
-@replaces_a_part
+@patches_core
 def test_repeatedly_failing_replication_streams_are_detected(cluster, monkeypatch):
     stage = NodeLog.stage
 
@@ -110,7 +110,7 @@ def test_repeatedly_failing_replication_streams_are_detected(cluster, monkeypatc
         cluster.check()
 
 
-@replaces_a_part
+@patches_core
 def test_restarted_server_that_misses_the_last_commit_is_detected(cluster, monkeypatch):
     cluster.client(rate=20.0)
     cluster.run(2.0)
@@ -122,7 +122,7 @@ def test_restarted_server_that_misses_the_last_commit_is_detected(cluster, monke
 
 
 def test_leader_that_rejects_commands_after_a_failed_transfer_is_detected(cluster, monkeypatch):
-    monkeypatch.setattr(Transfers, "_clear", lambda transfers: setattr(transfers, "_deadline", inf))
+    monkeypatch.setattr(LeadershipTransfer, "_clear", lambda transfers: setattr(transfers, "_deadline", inf))
     cluster.leader()
 
     with pytest.raises(Violation, match=r"n\d failed to transfer leadership"):
@@ -135,7 +135,7 @@ def shut_down_under_load(cluster, *, half_applied):
     draw = cluster.scheduler.random("end at work")
     draw.random = lambda: 0.0 if half_applied else 0.9
     cluster.scheduler.random = lambda name: draw
-    Drill(cluster, cluster.checker.broken).check_end_at_work()
+    LatencyCheck(cluster, cluster.checker.violate).check_shutdown_under_load()
 
 
 @pytest.mark.parametrize("half_applied", [False, True])
@@ -153,7 +153,7 @@ def test_queued_commands_left_unresolved_at_shutdown_are_detected(cluster, monke
         shut_down_under_load(cluster, half_applied=False)
 
 
-@replaces_a_part
+@patches_core
 def test_current_batch_left_unresolved_at_shutdown_is_detected(cluster, monkeypatch):
     monkeypatch.setattr(FsmRunner, "_dispose", lambda runner, event: None)
 
@@ -161,7 +161,7 @@ def test_current_batch_left_unresolved_at_shutdown_is_detected(cluster, monkeypa
         shut_down_under_load(cluster, half_applied=True)
 
 
-@replaces_a_part
+@patches_core
 def test_snapshot_future_left_unresolved_at_shutdown_is_detected(cluster, monkeypatch):
     dispose = node._dispose
     monkeypatch.setattr(
@@ -181,7 +181,7 @@ def test_committed_commands_reported_as_not_applied_are_detected(cluster, monkey
 
 
 def test_readded_server_that_never_catches_up_is_detected(monkeypatch):
-    monkeypatch.setattr(Peers, "begin_catching_up", lambda peers, server: None)
+    monkeypatch.setattr(Peers, "start_catch_up", lambda peers, server: None)
 
     with (
         SimCluster(3, 6) as cluster,
@@ -200,11 +200,11 @@ def test_readmission_check_is_skipped_if_the_leader_has_a_corrupt_record(seed, i
         leader = cluster.leader()
         if is_damaged:
             leader.disk.flip_bit(4)  # Only a server that starts from scratch needs this entry.
-            cluster.checker.damaged(leader.id)
+            cluster.checker.disk_corrupted(leader.id)
 
-        Exercises(cluster, cluster.checker.broken).check_readmission(leader)
+        LatencyScenarios(cluster, cluster.checker.violate).check_readmission(leader)
 
-        EndChecks(cluster).check_equal_states(10.0)
+        FinalChecks(cluster).check_equal_states(10.0)
         assert len(cluster.checker.members.voters) == 3
         assert ("removed server renewed" in cluster.checker.coverage) is not is_damaged
 
@@ -223,7 +223,7 @@ def test_readmission_check_is_skipped_if_the_leader_has_a_corrupt_record(seed, i
 )
 def test_targeted_fault_reaches_its_trigger(kind, moment, monkeypatch):
     noted = []
-    monkeypatch.setattr(Plot, "note", lambda plot, *what: noted.append(what[0]))
+    monkeypatch.setattr(FaultScript, "record", lambda plot, *what: noted.append(what[0]))
     with SimCluster(5, 3, faults=[kind(0.5, 2.0)]) as cluster:
         cluster.client(rate=40.0)
         cluster.run(4.0)
@@ -232,7 +232,9 @@ def test_targeted_fault_reaches_its_trigger(kind, moment, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "kind", (*TRAPS, *ELECTION_TRAPS, *MEMBER_TRAPS, *SNAPSHOT_TRAPS), ids=lambda kind: kind.name
+    "kind",
+    (*THREAD_FAULTS, *ELECTION_FAULTS, *MEMBERSHIP_FAULTS, *SNAPSHOT_FAULTS),
+    ids=lambda kind: kind.name,
 )
 def test_cluster_recovers_from_a_targeted_fault(kind):
     with SimCluster(5, 3, faults=[kind(0.5, 2.0)]) as cluster:
@@ -246,14 +248,14 @@ def test_cluster_recovers_from_a_targeted_fault(kind):
 
 
 def test_stale_read_index_under_load_is_detected(cluster, monkeypatch):
-    leader, ask_leader = cluster.leader(), Reader._ask_leader
+    leader, ask_leader = cluster.leader(), ReadIndexThread._request_read_index
     cluster.run(0.5)
-    monkeypatch.setattr(Reader, "_ask_leader", lambda reader: ask_leader(reader) - 1)
+    monkeypatch.setattr(ReadIndexThread, "_request_read_index", lambda reader: ask_leader(reader) - 1)
 
     with pytest.raises(
         Violation, match=r"I13: n\d returned read index \d+, but entry \d+ was committed before"
     ):
-        Crowds(cluster, cluster.checker.broken).check_crowd(leader)
+        LoadChecks(cluster, cluster.checker.violate).check_concurrent_reads(leader)
 
 
 @pytest.mark.parametrize("seed", range(1, 5))  # The check draws its requests at random.
@@ -265,13 +267,13 @@ def test_load_check_sends_no_reads_to_a_lagging_member(seed):
         cluster.partition([first])
         cluster.apply(encode_command("k", ("get",)))
 
-        Crowds(cluster, cluster.checker.broken).check_crowd(leader)
+        LoadChecks(cluster, cluster.checker.violate).check_concurrent_reads(leader)
 
         assert first.raft.applied_index < leader.raft.applied_index
 
 
 def test_read_round_restarted_by_every_request_is_detected(cluster, monkeypatch):
-    leader, ask = cluster.leader(), ReadRounds._ask
+    leader, ask = cluster.leader(), ReadIndexRounds._confirm
     cluster.run(0.5)
 
     def put_off(rounds, answers):
@@ -279,11 +281,11 @@ def test_read_round_restarted_by_every_request_is_detected(cluster, monkeypatch)
         rounds._asked = [asked._replace(at=now) for asked in rounds._asked]
         ask(rounds, answers)
 
-    monkeypatch.setattr(ReadRounds, "_ask", put_off)
+    monkeypatch.setattr(ReadIndexRounds, "_confirm", put_off)
     others = [server for server in cluster.servers.values() if server is not leader]
 
     with pytest.raises(Violation, match=r"latency: n\d completed none of its first verify_leader"):
-        Crowds(cluster, cluster.checker.broken)._check_steady_questions(leader, others)
+        LoadChecks(cluster, cluster.checker.violate)._check_steady_calls(leader, others)
 
 
 def test_read_request_limited_to_the_shortest_timeout_is_detected(cluster, monkeypatch):
@@ -293,41 +295,41 @@ def test_read_request_limited_to_the_shortest_timeout_is_detected(cluster, monke
     others = [server for server in cluster.servers.values() if server is not leader]
 
     with pytest.raises(Violation, match=r"latency: n\d did not complete its first read within"):
-        Crowds(cluster, cluster.checker.broken)._check_steady_questions(leader, others)
+        LoadChecks(cluster, cluster.checker.violate)._check_steady_calls(leader, others)
 
 
 def test_forgotten_second_snapshot_request_is_detected(cluster, monkeypatch):
-    leader, ask = cluster.leader(), Snapshotter.ask
+    leader, ask = cluster.leader(), Snapshotter.request
     cluster.run(0.5)
     asked = []
     monkeypatch.setattr(
         Snapshotter,
-        "ask",
+        "request",
         lambda snapshotter, future: asked.append(future) or len(asked) > 1 or ask(snapshotter, future),
     )
 
     with pytest.raises(Violation, match=r"I11: 2 of 3 snapshot requests on n\d did not complete"):
-        Crowds(cluster, cluster.checker.broken).check_snapshots(leader)
+        LoadChecks(cluster, cluster.checker.violate).check_snapshots(leader)
 
 
 def test_leaked_application_rpc_capacity_is_detected(cluster, monkeypatch):
     leader = cluster.leader()
     cluster.run(0.5)
-    monkeypatch.setattr(Questions, "_forget_asked", lambda questions: None)
+    monkeypatch.setattr(AppRpc, "_release_outbound", lambda questions: None)
 
     with pytest.raises(
         Violation, match=r"I11: application RPC 0 of 32 from n\d to n\d returned NotDeliveredError"
     ):
-        Crowds(cluster, cluster.checker.broken).check_programs(leader)
+        LoadChecks(cluster, cluster.checker.violate).check_app_rpcs(leader)
 
 
 def test_resumed_leader_that_forgets_pending_reads_is_detected(cluster, monkeypatch):
     cluster.leader()
     cluster.run(0.5)
-    monkeypatch.setattr(ReadRounds, "end", lambda rounds, make_error: None)
+    monkeypatch.setattr(ReadIndexRounds, "fail_all", lambda rounds, make_error: None)
 
     with pytest.raises(Violation, match=r"I11: \d calls on n\d did not complete after it resumed"):
-        Crowds(cluster, cluster.checker.broken).check_waking()
+        LoadChecks(cluster, cluster.checker.violate).check_resumed_leader()
 
 
 def test_needless_election_is_detected(monkeypatch):
@@ -339,12 +341,12 @@ def test_needless_election_is_detected(monkeypatch):
         with pytest.raises(
             Violation, match=r"office: the term changed .* after n\d campaigned while n\d was healthy"
         ):
-            Exercises(cluster, cluster.checker.broken).check_needless_candidate(leader)
+            LatencyScenarios(cluster, cluster.checker.violate).check_needless_candidate(leader)
 
 
 def test_leader_that_requires_contact_with_every_voter_is_detected(cluster, monkeypatch):
-    monkeypatch.setattr(timing, "majority_contact", min)
+    monkeypatch.setattr(timing, "quorum_contact", min)
     cluster.crash(next(server for server in cluster.servers.values() if server is not cluster.leader()))
 
     with pytest.raises(Violation, match="office: now, 4 consecutive leaders lost leadership"):
-        Survival(cluster, cluster.checker.broken)._check_keeps_leader("now")
+        MinorityLossChecks(cluster, cluster.checker.violate)._check_keeps_leader("now")

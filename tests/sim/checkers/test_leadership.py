@@ -9,10 +9,10 @@ import pytest
 from pyraft.config import Config
 from pyraft.core import rpc_handlers
 from pyraft.core.leader.peers import Peers
-from pyraft.core.leader.transfer import Transfers
+from pyraft.core.leader.transfer import LeadershipTransfer
 from pyraft.core.roles.follower import Follower
 from pyraft.testing import SimCluster, Violation
-from pyraft.testing.liveness.leadership import Offices
+from pyraft.testing.liveness.leadership import LeadershipChecks
 
 QUICK = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3, pre_vote=False)
 
@@ -27,15 +27,15 @@ def cluster():
 
 @pytest.fixture
 def offices(cluster):
-    return Offices(cluster, cluster.checker.broken)
+    return LeadershipChecks(cluster, cluster.checker.violate)
 
 
 def test_healthy_cluster_passes_all_leadership_checks(cluster, offices):
     leader = cluster.leader()
 
-    offices._check_nobody_stands()
-    offices.check_hands_over(random.Random(1))
-    offices._check_deaf(random.Random(1))
+    offices._check_no_campaigns()
+    offices.check_transfer(random.Random(1))
+    offices._check_one_way_partition(random.Random(1))
     offices._check_removed_meanwhile(random.Random(1))
 
     assert cluster.current_leader() is not leader
@@ -43,10 +43,12 @@ def test_healthy_cluster_passes_all_leadership_checks(cluster, offices):
 
 
 def test_followers_that_ignore_heartbeats_are_detected(cluster, offices, monkeypatch):
-    monkeypatch.setattr(Follower, "_election_at", lambda follower: follower._since + follower._patience)
+    monkeypatch.setattr(
+        Follower, "_election_at", lambda follower: follower._timer_started_at + follower._patience
+    )
 
     with pytest.raises(Violation, match="office: the cluster is idle, but a server campaigned in each of 4"):
-        offices._check_nobody_stands()
+        offices._check_no_campaigns()
 
 
 def test_servers_unaware_of_their_removal_may_campaign():
@@ -59,16 +61,18 @@ def test_servers_unaware_of_their_removal_may_campaign():
         before = cluster.checker.coverage.get("candidate became follower", 0)
 
         for _ in range(6):
-            Offices(cluster, cluster.checker.broken)._check_nobody_stands()
+            LeadershipChecks(cluster, cluster.checker.violate)._check_no_campaigns()
 
         assert cluster.checker.coverage["candidate became follower"] > before + 4
 
 
 def test_voters_disrupted_by_a_one_way_partitioned_candidate_are_detected(cluster, offices, monkeypatch):
-    monkeypatch.setattr(rpc_handlers, "may_be_heard", lambda members, leader, candidate, is_transfer: True)
+    monkeypatch.setattr(
+        rpc_handlers, "should_consider_candidate", lambda members, leader, candidate, is_transfer: True
+    )
 
     with pytest.raises(Violation, match=r"office: n\d cannot receive messages, but n\d adopted its term \d"):
-        offices._check_deaf(random.Random(1))
+        offices._check_one_way_partition(random.Random(1))
 
 
 def test_leader_deposed_by_a_removed_server_is_detected(cluster, offices, monkeypatch):
@@ -81,7 +85,7 @@ def test_leader_deposed_by_a_removed_server_is_detected(cluster, offices, monkey
 
 
 def test_transfer_that_never_sends_timeout_now_is_detected(cluster, offices, monkeypatch):
-    monkeypatch.setattr(Transfers, "_tell", lambda transfers, target: None)
+    monkeypatch.setattr(LeadershipTransfer, "_send_timeout_now", lambda transfers, target: None)
 
     with pytest.raises(Violation, match="transfer: 4 leadership transfers failed on a healthy cluster"):
-        offices.check_hands_over(random.Random(1))
+        offices.check_transfer(random.Random(1))

@@ -8,17 +8,17 @@ from pyraft.config import Config
 from pyraft.configuration import Configuration, Server
 from pyraft.core.apply.fsm_runner import FsmRunner
 from pyraft.core.leader import membership
-from pyraft.core.leader.check_quorum import Lease
-from pyraft.core.leader.inflight import Committing
+from pyraft.core.leader.check_quorum import CheckQuorum
+from pyraft.core.leader.inflight import InflightList
 from pyraft.core.leader.leader import Leader
-from pyraft.core.leader.read_index import ReadRounds
-from pyraft.core.leader.transfer import Transfers
+from pyraft.core.leader.read_index import ReadIndexRounds
+from pyraft.core.leader.transfer import LeadershipTransfer
 from pyraft.core.rules.membership import Configurations
 from pyraft.testing import SimCluster, Violation
-from pyraft.testing.checkers.futures import Kind
-from pyraft.testing.checkers.timing import Timekeeper
+from pyraft.testing.checkers.futures import ApiCallKind
+from pyraft.testing.checkers.timing import TimingChecker
 from pyraft.testing.faults.membership import AskAtThaw
-from pyraft.testing.harness.calls import ask
+from pyraft.testing.harness.calls import call_api
 from pyraft.testing.sim_kv import encode_command
 
 QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
@@ -34,7 +34,7 @@ def cluster():
 
 def on(server, kind, cluster, question, target=None):
     """Send the request from a simulated thread."""
-    cluster.scheduler.spawn("asker", lambda: ask(cluster, server, kind, question, 3.0, target))
+    cluster.scheduler.spawn("asker", lambda: call_api(cluster, server, kind, question, 3.0, target))
 
 
 def replace_leader(cluster):
@@ -59,15 +59,15 @@ def skip_quorum_confirmation(rounds):
 @pytest.mark.parametrize(
     ("kind", "question", "text"),
     [
-        (Kind.READ, lambda raft: raft.read_index(3), "was committed before the call"),
-        (Kind.VERIFY, lambda raft: raft.verify_leader(), "no majority of .* was still in that term"),
+        (ApiCallKind.READ, lambda raft: raft.read_index(3), "was committed before the call"),
+        (ApiCallKind.VERIFY, lambda raft: raft.verify_leader(), "no majority of .* was still in that term"),
     ],
 )
 def test_leader_that_skips_quorum_confirmation_is_detected(cluster, monkeypatch, kind, question, text):
-    monkeypatch.setattr(ReadRounds, "look", skip_quorum_confirmation)
-    monkeypatch.setattr(Lease, "has_ended", lambda lease: False)
+    monkeypatch.setattr(ReadIndexRounds, "poll", skip_quorum_confirmation)
+    monkeypatch.setattr(CheckQuorum, "has_lost_quorum", lambda lease: False)
     # Disable the CheckQuorum checker, which would report first.
-    monkeypatch.setattr(Timekeeper, "tick", lambda timekeeper: None)
+    monkeypatch.setattr(TimingChecker, "tick", lambda timekeeper: None)
     old, _ = replace_leader(cluster)
     cluster.apply(PUT)
 
@@ -87,7 +87,7 @@ def test_read_that_does_not_wait_for_the_fsm_is_detected(cluster, monkeypatch):
     slow.fsm_delay = 1.0
     cluster.apply(PUT)
 
-    on(slow, Kind.READ, cluster, lambda raft: raft.read_index(3))
+    on(slow, ApiCallKind.READ, cluster, lambda raft: raft.read_index(3))
 
     assert_violation(cluster, "I13", "its FSM has not applied")
 
@@ -96,11 +96,11 @@ def test_transfer_that_succeeds_before_the_target_leads_is_detected(cluster, mon
     def tell(transfers, target):
         transfers._node.notifier.resolve(transfers._future)
 
-    monkeypatch.setattr(Transfers, "_tell", tell)
+    monkeypatch.setattr(LeadershipTransfer, "_send_timeout_now", tell)
     leader = cluster.leader()
     target = next(id for id in cluster.servers if id != leader.id)
 
-    on(leader, Kind.TRANSFER, cluster, lambda raft: raft.leadership_transfer(target), target)
+    on(leader, ApiCallKind.TRANSFER, cluster, lambda raft: raft.leadership_transfer(target), target)
 
     assert_violation(cluster, "transfer", f"successful leadership transfer to {target}")
 
@@ -118,7 +118,7 @@ def test_two_concurrent_membership_changes_are_detected(cluster, monkeypatch):
 
 def test_membership_change_before_the_terms_first_commit_is_detected(cluster, monkeypatch):
     monkeypatch.setattr(Leader, "can_change", lambda leader: True)
-    monkeypatch.setattr(Committing, "advance", lambda commits: None)
+    monkeypatch.setattr(InflightList, "advance", lambda commits: None)
     _, new = replace_leader(cluster)
 
     new.raft.add_nonvoter("n9", "n9:1")
@@ -155,7 +155,7 @@ def test_configuration_that_is_not_rolled_back_is_detected(cluster, monkeypatch)
 def test_candidate_whose_configuration_differs_from_its_log_is_detected(cluster):
     leader = cluster.leader()
 
-    cluster.checker.member_watch.stands(leader.id, cluster.checker.seen(leader.id), Configuration())
+    cluster.checker.membership.check_campaign(leader.id, cluster.checker.seen(leader.id), Configuration())
 
     assert_violation(cluster, "I10", "is using .* but the latest configuration in its log is")
 
@@ -175,7 +175,7 @@ def test_non_voter_that_becomes_leader_is_detected(cluster):
     leader.raft.demote_voter(server.id).result(5)
     cluster.run(1)
 
-    cluster.checker.offices.elected(server, cluster.checker.seen(server.id), 99)
+    cluster.checker.elections.elected(server, cluster.checker.seen(server.id), 99)
 
     assert_violation(cluster, "I1", "not a voter in its own configuration", 0.001)
 
@@ -183,7 +183,7 @@ def test_non_voter_that_becomes_leader_is_detected(cluster):
 @pytest.mark.parametrize("is_broken", [False, True], ids=["as it is", "a leader that asks nobody"])
 def test_requests_at_resume_reach_deposed_leaders(monkeypatch, is_broken):
     if is_broken:
-        monkeypatch.setattr(ReadRounds, "look", skip_quorum_confirmation)
+        monkeypatch.setattr(ReadIndexRounds, "poll", skip_quorum_confirmation)
     with SimCluster(3, 1, config=QUICK, faults=[AskAtThaw(0.5, 3.0)]) as cluster:
         cluster.client(rate=20)
         if is_broken:

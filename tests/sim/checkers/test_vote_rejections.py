@@ -8,7 +8,7 @@ import pytest
 
 from pyraft.config import Config
 from pyraft.core import rpc_handlers
-from pyraft.core.rules.election import Ballot, LogPosition, Newborn
+from pyraft.core.rules.election import CatchUpTarget, HardState, LogPosition
 from pyraft.messages import (
     RequestPreVoteRequest,
     RequestPreVoteResponse,
@@ -17,10 +17,10 @@ from pyraft.messages import (
     RpcHeader,
 )
 from pyraft.testing import SimCluster
-from pyraft.testing.checkers.election import Refusals
-from pyraft.testing.liveness.leadership import Survival
+from pyraft.testing.checkers.election import VoteResponseLog
+from pyraft.testing.liveness.leadership import MinorityLossChecks
 from pyraft.testing.sim.violation import Violation
-from tests.support.compiled_core import replaces_a_part
+from tests.support.compiled_core import patches_core
 
 QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 VOTE = RequestVoteRequest, RequestVoteResponse
@@ -39,14 +39,14 @@ def cluster():
 
 def reason(cluster, voter, kind, ballot, candidate, ahead):
     """Return the reported reason why ``voter`` rejects a candidate whose log is ``ahead`` entries longer."""
-    seen = cluster.checker.known.seen(voter.id)
-    last, durable = seen.logs[-1], seen.ballot
+    seen = cluster.checker.observed.seen(voter.id)
+    last, durable = seen.logs[-1], seen.hard_state
     header = RpcHeader(id=candidate)
     request = kind[0](header, term=TERM, last_log_index=last.index + ahead, last_log_term=last.term)
-    refusals = Refusals()
-    seen.ballot = ballot
-    refusals.answered(2.0, voter.id, seen, request, kind[1](header, ballot.term, False))
-    seen.ballot = durable
+    refusals = VoteResponseLog()
+    seen.hard_state = ballot
+    refusals.record_response(2.0, voter.id, seen, request, kind[1](header, ballot.term, False))
+    seen.hard_state = durable
     [line] = refusals.lines([candidate])
     return line.split(" rejected: ")[1]
 
@@ -54,20 +54,20 @@ def reason(cluster, voter, kind, ballot, candidate, ahead):
 @pytest.mark.parametrize(
     ("kind", "ballot", "candidate", "ahead", "expected"),
     [
-        (VOTE, Ballot(TERM + 1), "n1", 0, f"it is in term {TERM + 1}"),
-        (VOTE, Ballot(TERM, "n2"), "n1", 0, "it already voted for n2"),
-        (PRE_VOTE, Ballot(TERM, "n2"), "n1", 0, NO_REASON),
-        (VOTE, Ballot(TERM), "n1", -1, r"its log ends at entry \d+ of term \d+, the candidate's at .*"),
-        (VOTE, Ballot(TERM), "stranger", 0, r"stranger is not a voter in its configuration \d+"),
-        (VOTE, Ballot(TERM), "stranger", 1, NO_REASON),
+        (VOTE, HardState(TERM + 1), "n1", 0, f"it is in term {TERM + 1}"),
+        (VOTE, HardState(TERM, "n2"), "n1", 0, "it already voted for n2"),
+        (PRE_VOTE, HardState(TERM, "n2"), "n1", 0, NO_REASON),
+        (VOTE, HardState(TERM), "n1", -1, r"its log ends at entry \d+ of term \d+, the candidate's at .*"),
+        (VOTE, HardState(TERM), "stranger", 0, r"stranger is not a voter in its configuration \d+"),
+        (VOTE, HardState(TERM), "stranger", 1, NO_REASON),
         (
             VOTE,
-            Ballot(TERM, newborn=Newborn(1, 9)),
+            HardState(TERM, catch_up=CatchUpTarget(1, 9)),
             "n1",
             0,
             "it started with an empty disk and has not caught up",
         ),
-        (VOTE, Ballot(TERM, newborn=Newborn(1, 9, LogPosition(1, 1))), "n1", 0, NO_REASON),
+        (VOTE, HardState(TERM, catch_up=CatchUpTarget(1, 9, LogPosition(1, 1))), "n1", 0, NO_REASON),
     ],
 )
 def test_reported_rejection_reason_is_the_one_that_applies(cluster, kind, ballot, candidate, ahead, expected):
@@ -77,10 +77,10 @@ def test_reported_rejection_reason_is_the_one_that_applies(cluster, kind, ballot
 
 
 def test_leader_rejects_a_pre_vote_because_it_is_the_leader(cluster):
-    assert reason(cluster, cluster.leader(), PRE_VOTE, Ballot(TERM - 1), "n1", 0) == "it is the leader"
+    assert reason(cluster, cluster.leader(), PRE_VOTE, HardState(TERM - 1), "n1", 0) == "it is the leader"
 
 
-@replaces_a_part
+@patches_core
 def test_unexplained_rejection_is_not_attributed_to_a_dead_leader(cluster, monkeypatch):
     leader = cluster.leader()
     monkeypatch.setattr(rpc_handlers, "would_vote", lambda *_: False)
@@ -88,7 +88,7 @@ def test_unexplained_rejection_is_not_attributed_to_a_dead_leader(cluster, monke
     crashed_at = cluster.now
 
     with pytest.raises(Violation, match="I14") as caught:
-        Survival(cluster, cluster.checker.broken)._check_goes_on("while they stand")
+        MinorityLossChecks(cluster, cluster.checker.violate)._check_progress("while they stand")
 
     told = re.findall(
         rf"(n\d) to (n\d) at ([\d.]+): .* rejected: no reason found .* leader {leader.id} ([\d.]+) s earlier",

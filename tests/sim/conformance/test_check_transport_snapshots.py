@@ -138,7 +138,7 @@ class IgnoresCancellation(InmemTransport):
 
 class LeavesSnapshotsAlone(InmemTransport):
     def close(self):
-        self._open = {one for one in self._open if "Snapshot" not in type(one).__name__}
+        self._in_flight = {one for one in self._in_flight if "Snapshot" not in type(one).__name__}
         super().close()
 
 

@@ -36,13 +36,13 @@ def trace(seed):
     events = []
     with SimCluster(servers=3, seed=seed, faults=draw_faults(Random(seed))) as cluster:
         scheduler = cluster.scheduler
-        note = scheduler.note
+        note = scheduler.record
 
         def record(*event):
             events.append((scheduler.steps, scheduler.time, scheduler.current.name, scheduler.digest, *event))
             note(*event)
 
-        scheduler.note = record
+        scheduler.record = record
         cluster.client(20)
         cluster.run(3)
     return events

@@ -197,7 +197,7 @@ def test_guard_leaves_a_monkeypatched_function_in_place(monkeypatch):
 
 def hang(work):
     scheduler = Scheduler(1)
-    scheduler.patience = 0.2
+    scheduler.watchdog_timeout = 0.2
     scheduler.spawn("bystander", lambda: scheduler.sleep(1000))
     scheduler.sleep(1)
     scheduler.spawn("hanging", work)
@@ -246,7 +246,7 @@ def test_hanging_state_machine_is_reported_and_the_cluster_can_be_closed():
             loop_forever()
 
     with SimCluster(servers=1, seed=1, fsm=Endless) as cluster:
-        cluster.scheduler.patience = 0.3
+        cluster.scheduler.watchdog_timeout = 0.3
         with pytest.raises(SimulationError, match=r"(?s)-fsm.*has not taken a step.*in loop_forever"):
             cluster.apply(encode_command("x", ("put", "1")))
 
@@ -268,11 +268,11 @@ def test_ctrl_c_stops_a_run_at_its_next_step():
 def test_ctrl_c_waits_for_a_task_that_is_slow_to_yield():
     class Driver(SimTask):
         @property
-        def turns(self):
+        def times_scheduled(self):
             return 0
 
-        @turns.setter
-        def turns(self, count):  # delays the task midway through passing on the run token
+        @times_scheduled.setter
+        def times_scheduled(self, count):  # delays the task midway through passing on the run token
             if interrupted:
                 select.select([], [], [], 0.3)
 

@@ -11,7 +11,7 @@ from pyraft.testing.sim.disk import SimDisk
 from pyraft.testing.sim.runtime import SimRuntime
 from pyraft.testing.sim.scheduler import Scheduler
 from pyraft.testing.sim.stores import SimStore
-from pyraft.testing.sim.tasks import Group, Killed, ServerDownError
+from pyraft.testing.sim.tasks import Killed, ServerDownError, TaskGroup
 
 
 @pytest.fixture
@@ -20,7 +20,7 @@ def scheduler():
 
 
 def open_store(scheduler, disk):
-    return SimStore(disk, SimRuntime(scheduler, Group("n1")))
+    return SimStore(disk, SimRuntime(scheduler, TaskGroup("n1")))
 
 
 def entries(first, last, term=1):
@@ -41,7 +41,7 @@ def test_sim_store_meets_the_log_store_contract(scheduler, tmp_path):
 def test_commit_in_flight_is_atomic_under_power_loss(seed):
     scheduler = Scheduler(seed)
     disk = SimDisk(scheduler, "n1")
-    runtime = SimRuntime(scheduler, Group("n1"))
+    runtime = SimRuntime(scheduler, TaskGroup("n1"))
     store = SimStore(disk, runtime)
     store.store_logs(entries(1, 5))
     disk.slow_by, disk.slow_until = 1.0, float("inf")
@@ -86,7 +86,7 @@ def test_write_that_fails_with_an_io_error_may_or_may_not_be_stored(scheduler):
     landed = set()
     for seed in range(10):
         disk = SimDisk(Scheduler(seed), "n1")
-        store = SimStore(disk, SimRuntime(disk._scheduler, Group("n1")))
+        store = SimStore(disk, SimRuntime(disk._scheduler, TaskGroup("n1")))
         disk.conditions.io_error = 1.0
         with pytest.raises(StorageError, match="input/output"):
             store.set(b"key", b"value")
@@ -98,7 +98,7 @@ def test_write_that_fails_with_an_io_error_may_or_may_not_be_stored(scheduler):
 @pytest.mark.parametrize("seed", range(10))
 def test_flipped_bit_is_detected_when_the_record_is_read(seed):
     disk = SimDisk(Scheduler(seed), "n1")
-    store = SimStore(disk, SimRuntime(disk._scheduler, Group("n1")))
+    store = SimStore(disk, SimRuntime(disk._scheduler, TaskGroup("n1")))
     store.store_logs(entries(1, 3))
 
     disk.flip_bit(2)

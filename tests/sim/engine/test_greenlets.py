@@ -113,7 +113,7 @@ def test_stuck_task_is_reported_with_all_stacks_and_the_cluster_can_be_closed(wo
     lock.acquire()
     with SimCluster(3, 1) as cluster:
         cluster.leader()
-        cluster.scheduler.patience = 0.3
+        cluster.scheduler.watchdog_timeout = 0.3
         task = cluster.scheduler.spawn("hanging", lambda: work(lock))
         (carrier,) = [thread for thread in threading.enumerate() if thread.ident == task.ident]
         with pytest.raises(SimulationError, match="hanging has not taken a step") as caught:

@@ -20,7 +20,7 @@ from pyraft.testing.sim.policies import RandomPolicy
 from pyraft.testing.sim.runtime import SimRuntime
 from pyraft.testing.sim.scheduler import Scheduler
 from pyraft.testing.sim.stores import SimStore
-from tests.support.compiled_core import replaces_a_part
+from tests.support.compiled_core import patches_core
 
 SOURCE = """
 from contextlib import contextmanager
@@ -109,7 +109,7 @@ def test_unsynchronized_counter_loses_updates_only_with_line_preemption():
 def test_preempted_lines_match_one_random_draw_per_line(probability, monkeypatch):
     scheduler = Scheduler(3, preempt_lines=probability)
     begun, chosen = [], []
-    monkeypatch.setattr(scheduler.lines, "_stand_aside", lambda: chosen.append(len(begun)))
+    monkeypatch.setattr(scheduler.lines, "_preempt", lambda: chosen.append(len(begun)))
     draws = scheduler.random("lines")
     one_line = production_code("one_line")
 
@@ -227,9 +227,9 @@ def cached_functions():
     ]
 
 
-@replaces_a_part
+@patches_core
 def test_cached_functions_are_exempt_from_preemption():
-    quiet = {code.co_qualname for code in line_preemption._QUIET.values()}
+    quiet = {code.co_qualname for code in line_preemption._NON_PREEMPTIBLE.values()}
 
     assert quiet >= {made.__wrapped__.__code__.co_qualname for made in cached_functions()}
 

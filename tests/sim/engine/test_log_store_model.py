@@ -27,12 +27,12 @@ from hypothesis.stateful import (
 from pyraft.errors import RaftError
 from pyraft.log import Log, LogType
 from pyraft.logstore import LMDBStore
-from pyraft.logstore._lmdb.records import LARGEST_INDEX
+from pyraft.logstore._lmdb.records import MAX_INDEX
 from pyraft.testing.sim.disk import SimDisk
 from pyraft.testing.sim.runtime import SimRuntime
 from pyraft.testing.sim.scheduler import Scheduler
 from pyraft.testing.sim.stores import SimStore
-from pyraft.testing.sim.tasks import Group
+from pyraft.testing.sim.tasks import TaskGroup
 
 INDEXES = st.integers(1, 30)
 SIZES = st.sampled_from([0, 1, 10, 300, 3000])
@@ -66,7 +66,7 @@ class Simulated:
         self.open()
 
     def open(self):
-        self.store = SimStore(self.disk, SimRuntime(self.scheduler, Group("n1")))
+        self.store = SimStore(self.disk, SimRuntime(self.scheduler, TaskGroup("n1")))
 
     def reopen(self):
         self.store.close()
@@ -191,7 +191,7 @@ class BothStores(RuleBasedStateMachine):
         logs = self.make(range(first, first + count), size, type)
         self.expect(None, lambda store: store.replace_suffix(logs))
         if logs:
-            self.delete_from_model(first, LARGEST_INDEX)
+            self.delete_from_model(first, MAX_INDEX)
             self.store_in_model(logs)
 
     @rule(
@@ -218,7 +218,7 @@ class BothStores(RuleBasedStateMachine):
 
     # -- Invalid arguments -------------------------------------------------------------------------
 
-    @rule(indexes=st.sampled_from([[0], [0, 1], [2, 2], [3, 1], [1, 2, 9, 8], [LARGEST_INDEX + 1]]))
+    @rule(indexes=st.sampled_from([[0], [0, 1], [2, 2], [3, 1], [1, 2, 9, 8], [MAX_INDEX + 1]]))
     def store_invalid_indexes(self, indexes):
         logs = self.make(indexes)
         self.expect("ConfigError", lambda store: store.store_logs(logs))
@@ -332,7 +332,7 @@ class IgnoresMaxBytes(SimStore):
 
 class WritesAfterAFailure(SimStore):
     def _commit(self, transaction):
-        self._latched = None
+        self._write_error = None
         super()._commit(transaction)
 
 
@@ -367,7 +367,7 @@ MUTANTS = [
 def test_comparison_detects_a_faulty_store(broken):
     class Broken(Simulated):
         def open(self):
-            self.store = broken(self.disk, SimRuntime(self.scheduler, Group("n1")))
+            self.store = broken(self.disk, SimRuntime(self.scheduler, TaskGroup("n1")))
 
     class Machine(BothStores):
         simulated = Broken

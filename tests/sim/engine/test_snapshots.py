@@ -19,8 +19,8 @@ from pyraft.testing.sim.network import SimNetwork, SimTransport
 from pyraft.testing.sim.runtime import SimRuntime
 from pyraft.testing.sim.scheduler import Scheduler
 from pyraft.testing.sim.stores import SimSnapshotStore
-from pyraft.testing.sim.tasks import Group
-from pyraft.transport._snapshot_stream import PATIENCE_SECONDS
+from pyraft.testing.sim.tasks import TaskGroup
+from pyraft.transport._snapshot_stream import RECEIVE_TIMEOUT_SECONDS
 
 MEMBERS = Configuration.of_voters({"a": "a:1", "b": "b:1"})
 RESPONSE = InstallSnapshotResponse(RpcHeader("b", "b:1"), 7, True)
@@ -33,7 +33,7 @@ def test_sim_snapshot_store_meets_the_snapshot_store_contract(tmp_path):
 
     def reopen(path):
         disk = disks.setdefault(path, SimDisk(scheduler, "n1"))
-        return SimSnapshotStore(disk, SimRuntime(scheduler, Group("n1")))
+        return SimSnapshotStore(disk, SimRuntime(scheduler, TaskGroup("n1")))
 
     check_snapshot_store(reopen, tmp_path)
 
@@ -72,7 +72,7 @@ class Transfer:
     def __init__(self, seed=1, **receiving):
         self.scheduler = Scheduler(seed)
         self.network = SimNetwork(self.scheduler)
-        self.a, self.b = Group("a"), Group("b")
+        self.a, self.b = TaskGroup("a"), TaskGroup("b")
         runtime_b = SimRuntime(self.scheduler, self.b)
         self.sender = SimTransport(self.network, SimRuntime(self.scheduler, self.a), "a:1")
         self.receiver = SimTransport(self.network, runtime_b, "b:1")
@@ -100,7 +100,7 @@ class Transfer:
                 self.outcome = error
             self.took = self.scheduler.time - began
 
-        self.scheduler.spawn("sender", run, self.a, is_ours=True)
+        self.scheduler.spawn("sender", run, self.a, is_internal=True)
         return self
 
     def after(self, seconds):
@@ -174,14 +174,14 @@ def test_canceled_transfer_stops_promptly(receiving):
 
 def test_receiver_times_out_if_the_sender_stops_sending():
     transfer = Transfer().send(timeout=1000.0)
-    transfer.network.conditions.knows_of_breaks = 0.0
+    transfer.network.conditions.reset_probability = 0.0
     transfer.after(0.005)
     transfer.network.partition(["a:1"])
-    transfer.after(PATIENCE_SECONDS - 1)
+    transfer.after(RECEIVE_TIMEOUT_SECONDS - 1)
     assert transfer.handler.outcomes == []
     transfer.after(2)
     (outcome,) = transfer.handler.outcomes
-    assert f"no data received for {PATIENCE_SECONDS:g} s" in str(outcome)
+    assert f"no data received for {RECEIVE_TIMEOUT_SECONDS:g} s" in str(outcome)
 
 
 # ── Failures ──
@@ -196,7 +196,7 @@ def test_source_shorter_than_its_declared_size_fails_the_transfer():
 
 def test_partition_fails_the_transfer_on_both_sides():
     transfer = Transfer()
-    transfer.network.conditions.knows_of_breaks = 1.0
+    transfer.network.conditions.reset_probability = 1.0
     transfer.send(timeout=1000.0).after(0.005)
     transfer.network.partition(["a:1"])
     transfer.after(5)
@@ -207,7 +207,7 @@ def test_partition_fails_the_transfer_on_both_sides():
 
 def test_receiver_crash_fails_the_transfer_for_the_sender():
     transfer = Transfer(pause=0.01)
-    transfer.network.conditions.knows_of_breaks = 1.0
+    transfer.network.conditions.reset_probability = 1.0
     transfer.send(timeout=1000.0).after(0.1)
     transfer.scheduler.kill(transfer.b)
     transfer.network.reset_connections("b:1")
@@ -218,10 +218,10 @@ def test_receiver_crash_fails_the_transfer_for_the_sender():
 
 def test_restarted_receiver_resets_an_unknown_transfer():
     transfer = Transfer(pause_at_end=1000.0)
-    transfer.network.conditions.knows_of_breaks = 0.0
+    transfer.network.conditions.reset_probability = 0.0
     transfer.send(timeout=1000.0).after(5)
     transfer.scheduler.kill(transfer.b)
-    SimTransport(transfer.network, SimRuntime(transfer.scheduler, Group("b again")), "b:1").serve(
+    SimTransport(transfer.network, SimRuntime(transfer.scheduler, TaskGroup("b again")), "b:1").serve(
         transfer.handler
     )
     transfer.after(9)
@@ -246,7 +246,7 @@ class BlockingSource(BytesIO):
 
 def test_sender_crash_fails_the_transfer_for_the_receiver():
     transfer = Transfer()
-    transfer.network.conditions.knows_of_breaks = 1.0
+    transfer.network.conditions.reset_probability = 1.0
     source = BlockingSource(DATA, transfer.sender.runtime)
     transfer.send(timeout=1000.0, size=len(DATA) + 1, source=source).after(5)
     assert transfer.handler.outcomes == []
@@ -261,10 +261,10 @@ def test_sender_crash_fails_the_transfer_for_the_receiver():
 @pytest.mark.parametrize("end", ["sender", "receiver"])
 def test_closing_either_transport_aborts_the_transfer(end):
     transfer = Transfer()
-    transfer.network.conditions.knows_of_breaks = 0.0
+    transfer.network.conditions.reset_probability = 0.0
     source = BlockingSource(DATA, transfer.sender.runtime) if end == "receiver" else None
     transfer.send(timeout=10.0, size=len(DATA) + 1, source=source).after(0.01)
-    transfer.scheduler.spawn("close", getattr(transfer, end).close, is_ours=True)
+    transfer.scheduler.spawn("close", getattr(transfer, end).close, is_internal=True)
     transfer.after(1)
     (outcome,) = transfer.handler.outcomes
     assert isinstance(outcome, TransportError)

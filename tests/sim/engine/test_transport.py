@@ -13,7 +13,7 @@ from pyraft.testing import check_transport
 from pyraft.testing.sim.network import SimNetwork, SimTransport
 from pyraft.testing.sim.runtime import SimRuntime
 from pyraft.testing.sim.scheduler import Scheduler
-from pyraft.testing.sim.tasks import Group
+from pyraft.testing.sim.tasks import TaskGroup
 from tests.sim.conformance.check_modules import set_in_all
 
 # Import the module by its full name, because the package exports a function with the same name.
@@ -101,8 +101,8 @@ def test_sim_transport_meets_the_transport_contract(promise, scheduler, monkeypa
 
     def pair():
         network = SimNetwork(scheduler, [])
-        network.conditions.knows_of_breaks = 1.0
+        network.conditions.reset_probability = 1.0
         network.snapshot_chunk_bytes = 65536
-        return [SimTransport(network, SimRuntime(scheduler, Group(id)), f"{id}:1") for id in ("a", "b")]
+        return [SimTransport(network, SimRuntime(scheduler, TaskGroup(id)), f"{id}:1") for id in ("a", "b")]
 
     check_transport(pair)

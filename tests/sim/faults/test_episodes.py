@@ -15,19 +15,19 @@ from pyraft.core.leader import leader
 from pyraft.core.leader.membership import MembershipChanges
 from pyraft.core.replication.replicator import Replicator
 from pyraft.core.roles import candidate
-from pyraft.core.rules.election import Ballot, LogPosition, Newborn
+from pyraft.core.rules.election import CatchUpTarget, HardState, LogPosition
 from pyraft.errors import ConfigError
 from pyraft.log import Log, LogType
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.checkers.availability import can_elect
-from pyraft.testing.checkers.state import Seen
+from pyraft.testing.checkers.state import ObservedServer
 from pyraft.testing.faults import Crash
 from pyraft.testing.faults.episodes import Episodes, actions, scripts
-from pyraft.testing.faults.episodes.stage import Loss, Stage
+from pyraft.testing.faults.episodes.stage import Outage, Stage
 from pyraft.testing.faults.restore import restore
-from pyraft.testing.runner.options import Options
+from pyraft.testing.runner.options import ScenarioOptions
 from pyraft.testing.scenario import FaultSpec, draw_scenario, run_scenario
-from tests.support.compiled_core import replaces_a_part
+from tests.support.compiled_core import patches_core
 
 QUICK = Config(heartbeat_timeout=0.1, election_timeout=0.1, leader_lease_timeout=0.05, trailing_logs=3)
 
@@ -40,15 +40,17 @@ def play(story, servers=3, config=QUICK):
     """Run the script with the stage and the leader as arguments, on a simulated thread."""
     with SimCluster(servers, 1, config=config) as cluster:
         stage = Stage(cluster)
-        cluster.scheduler.spawn("story", lambda: story(stage, stage.aftermath.check_rest(stage.well))).join()
+        cluster.scheduler.spawn(
+            "story", lambda: story(stage, stage.checks.check_quiescence(stage.healthy))
+        ).join()
 
 
 # -- unmodified library --
 
 
-@pytest.mark.parametrize("story", scripts.STORIES, ids=lambda story: story.__name__)
+@pytest.mark.parametrize("story", scripts.SCRIPTS, ids=lambda story: story.__name__)
 def test_episode_script_passes(story, monkeypatch):
-    monkeypatch.setattr(scripts, "STORIES", {story: 1})
+    monkeypatch.setattr(scripts, "SCRIPTS", {story: 1})
     with SimCluster(3, 4, config=QUICK, faults=[Episodes(0.03, 0.001)]) as cluster:
         cluster.client(rate=30)
         cluster.run_until(lambda: told(cluster).count(story.__name__.replace("_", " ")) >= 3)
@@ -70,7 +72,7 @@ def lose_a_restore(stage, first, rng):
 
 def remove_a_founder(stage, first, rng):
     first.raft.remove_server(first.id).result(1)
-    assert stage.wait(lambda: stage.cluster.checker.roster.has_left(first), 5)
+    assert stage.wait(lambda: stage.cluster.checker.voter_sets.has_left(first), 5)
 
 
 def learn_of_the_loss(stage, first, rng):
@@ -87,16 +89,16 @@ def test_servers_lost_with_a_restore_are_replaced_before_the_next_episode(server
         fault.begin(cluster, Random(0))
         cluster.leader()
         for story in [*before, loss]:
-            monkeypatch.setattr(scripts, "STORIES", {story: 1})
+            monkeypatch.setattr(scripts, "SCRIPTS", {story: 1})
             cluster.scheduler.spawn("story", partial(fault.strike, cluster, Random(0))).join()
 
         assert cluster.checker.coverage["disk wiped"] == (servers - len(before) - 1) // 2
-        for server in cluster.checker.roster.member_servers():
-            assert server.is_serving and cluster.checker.holds_its_past(server)
+        for server in cluster.checker.voter_sets.member_servers():
+            assert server.is_serving and cluster.checker.has_intact_state(server)
 
 
 @pytest.mark.parametrize("servers", [1, 3])
-@pytest.mark.parametrize("beginning", scripts.BEGINNINGS, ids=lambda story: story.__name__)
+@pytest.mark.parametrize("beginning", scripts.BOOTSTRAP_SCRIPTS, ids=lambda story: story.__name__)
 def test_cluster_bootstraps_although_servers_crash_during_bootstrap(beginning, servers):
     with SimCluster(servers, 1, config=QUICK) as cluster:
         cluster.scheduler.spawn("story", lambda: beginning(Stage(cluster), Random(0))).join()
@@ -112,7 +114,7 @@ def test_some_seeds_have_episodes_and_no_other_fault():
 
 
 def test_selecting_episodes_uses_the_settings_of_episode_seeds():
-    asked = Options(faults=("episodes",))
+    asked = ScenarioOptions(faults=("episodes",))
 
     assert asked.scenario(2) == draw_scenario(2)
     assert asked.scenario(1).faults == draw_scenario(2).faults != draw_scenario(1).faults
@@ -122,7 +124,7 @@ def test_episodes_combined_with_another_fault_are_rejected():
     with pytest.raises(ConfigError, match="'episodes' cannot be combined with other faults"):
         SimCluster(3, 1, faults=[Crash(), Episodes()])
     with pytest.raises(ConfigError, match="Run it separately"):
-        Options(faults=("episodes", "crash")).scenario(1)
+        ScenarioOptions(faults=("episodes", "crash")).scenario(1)
 
 
 def test_application_may_add_a_fault_to_an_episode_scenario():
@@ -135,7 +137,7 @@ def test_application_may_add_a_fault_to_an_episode_scenario():
 
 
 def test_selecting_other_faults_does_not_use_episode_settings():
-    assert Options(faults=("crash",)).scenario(2).clients == draw_scenario(2, episodes=0).clients
+    assert ScenarioOptions(faults=("crash",)).scenario(2).clients == draw_scenario(2, episodes=0).clients
 
 
 def test_fault_is_reusable_after_a_run_that_stopped_mid_episode():
@@ -154,10 +156,10 @@ def test_servers_with_long_timeouts_are_given_more_time():
 
     def story(stage, first):
         server = actions.empty_server(stage)
-        stage.lose(server, Loss.CUT_OFF)
+        stage.take_down(server, Outage.CUT_OFF)
         actions.add_voter(stage, first, server)
-        stage.pause(0.01)
-        stage.aftermath.check_rest(stage.well)
+        stage.sleep(0.01)
+        stage.checks.check_quiescence(stage.healthy)
         waited.append(stage.cluster.now)
 
     waited = []
@@ -191,7 +193,7 @@ def test_episode_run_is_deterministic():
 
 def holding(*configurations, commit=0, newborn=None):
     """Return a server whose log consists of the given configurations. Uppercase letters are voters."""
-    seen = Seen()
+    seen = ObservedServer()
     for index, ids in enumerate(configurations, 1):
         servers = [
             Server(id.upper(), f"{id.upper()}:1", Suffrage.VOTER if id.isupper() else Suffrage.NONVOTER)
@@ -200,7 +202,7 @@ def holding(*configurations, commit=0, newborn=None):
         seen.disk.append(
             Log(index, 1, LogType.CONFIGURATION, encode_configuration(Configuration(tuple(servers))))
         )
-    seen.commit, seen.ballot = commit, Ballot(1, None, newborn)
+    seen.commit, seen.hard_state = commit, HardState(1, None, newborn)
     return seen
 
 
@@ -221,10 +223,10 @@ def holding(*configurations, commit=0, newborn=None):
             {"A": holding("AB", "B", commit=2), "B": holding("AB")}, False, id="removal is committed"
         ),
         pytest.param(
-            {"A": holding("ABC"), "B": holding("ABC", newborn=Newborn(1, 5))}, False, id="wiped server"
+            {"A": holding("ABC"), "B": holding("ABC", newborn=CatchUpTarget(1, 5))}, False, id="wiped server"
         ),
         pytest.param(
-            {"A": holding("ABC"), "B": holding(newborn=Newborn(1, 1, LogPosition(1, 1)))},
+            {"A": holding("ABC"), "B": holding(newborn=CatchUpTarget(1, 1, LogPosition(1, 1)))},
             True,
             id="new server",
         ),
@@ -237,12 +239,12 @@ def test_can_elect_requires_an_electable_candidate(servers, can):
 # -- injected bugs --
 
 
-@replaces_a_part
+@patches_core
 def test_quorum_without_a_leader_is_detected(monkeypatch):
     def story(stage, first):
         monkeypatch.setattr(candidate, "is_elected", lambda members, votes: len(votes) == len(members.voters))
-        stage.lose(first, Loss.KILLED)
-        stage.aftermath.check_leader(stage.well)
+        stage.take_down(first, Outage.KILLED)
+        stage.checks.check_leader(stage.healthy)
 
     with pytest.raises(Violation, match=r"I14: .* n\d, n\d should be able to elect a leader, but no leader"):
         play(story)
@@ -253,58 +255,58 @@ def test_minority_is_not_required_to_have_a_leader():
 
     def story(stage, first):
         for follower in stage.followers(first):
-            stage.lose(follower, Loss.MUTE)
-        found.append(stage.aftermath.check_leader(stage.well))
+            stage.take_down(follower, Outage.MUTE)
+        found.append(stage.checks.check_leader(stage.healthy))
 
     play(story)
 
     assert found == [None]
 
 
-@replaces_a_part
+@patches_core
 def test_leader_deposed_by_a_stale_message_is_detected(monkeypatch):
     def story(stage, first):
         for _ in range(4):
-            stage.aftermath.check_leader(stage.well).raft.leadership_transfer().result(1)
-        monkeypatch.setattr(leader, "leaders_term", lambda rpc: 2**40)
-        stage.aftermath.check_office(stage.well, lambda: stage.echo(Random(1)))
+            stage.checks.check_leader(stage.healthy).raft.leadership_transfer().result(1)
+        monkeypatch.setattr(leader, "leader_term", lambda rpc: 2**40)
+        stage.checks.check_stable_leader(stage.healthy, lambda: stage.redeliver_stale_requests(Random(1)))
 
     with pytest.raises(Violation, match="office: .* consecutive leaders lost leadership"):
         play(story)
 
 
-@replaces_a_part
+@patches_core
 def test_request_forgotten_by_a_deposed_leader_is_detected(monkeypatch):
-    monkeypatch.setattr(MembershipChanges, "end", lambda changes, make_error: None)
+    monkeypatch.setattr(MembershipChanges, "fail_all", lambda changes, make_error: None)
 
     def story(stage, first):
-        stage.lose(first, Loss.DEAF)
+        stage.take_down(first, Outage.DEAF)
         actions.add_voter(stage, first, actions.empty_server(stage))
-        stage.pause(0.01)
-        stage.aftermath.check_answers()
+        stage.sleep(0.01)
+        stage.checks.check_calls_complete()
 
     with pytest.raises(Violation, match=r"I11: .* a change call on n\d is still pending"):
         play(story)
 
 
-@replaces_a_part
+@patches_core
 def test_member_that_never_catches_up_is_detected(monkeypatch):
     def story(stage, first):
         away = stage.followers(first)[0]
-        stage.lose(away, Loss.KILLED)
+        stage.take_down(away, Outage.KILLED)
         first.raft.barrier(1).result(1)
-        monkeypatch.setattr(Replicator, "_wait_out", lambda self, seconds: stage.pause(100))
-        stage.pause(1)
+        monkeypatch.setattr(Replicator, "_wait_before_retry", lambda self, seconds: stage.sleep(100))
+        stage.sleep(1)
         stage.bring_back(away)
-        stage.aftermath.check_rest(stage.well)
+        stage.checks.check_quiescence(stage.healthy)
 
     with pytest.raises(Violation, match=r"rest: .* n\d has not applied entry"):
         play(story)
 
 
-@replaces_a_part
+@patches_core
 def test_restart_that_needs_a_leader_to_finish_catch_up_is_detected(monkeypatch):
-    monkeypatch.setattr(node, "grow_up", lambda context: None)
+    monkeypatch.setattr(node, "finish_catch_up", lambda context: None)
 
     def story(stage, first):
         first.raft.barrier(1).result(1)
@@ -317,7 +319,7 @@ def test_restart_that_needs_a_leader_to_finish_catch_up_is_detected(monkeypatch)
         play(story)
 
 
-@replaces_a_part
+@patches_core
 def test_restart_from_an_older_snapshot_is_detected(monkeypatch):
     with SimCluster(1, 1, config=replace(QUICK, trailing_logs=100)) as cluster:
         raft = cluster.leader().raft
@@ -329,7 +331,7 @@ def test_restart_from_an_older_snapshot_is_detected(monkeypatch):
             cluster.restart("n1")
 
 
-@replaces_a_part
+@patches_core
 def test_term_started_without_pre_votes_is_detected(monkeypatch):
     with SimCluster(3, 1, config=QUICK) as cluster:
         alone = cluster.leader()
@@ -342,7 +344,7 @@ def test_term_started_without_pre_votes_is_detected(monkeypatch):
             cluster.run(1)
 
 
-@replaces_a_part
+@patches_core
 def test_candidate_that_falsely_claims_a_transfer_is_detected(monkeypatch):
     make = candidate.Candidate.__init__
     monkeypatch.setattr(candidate.Candidate, "__init__", lambda self, context: make(self, context, True))

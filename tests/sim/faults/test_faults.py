@@ -32,7 +32,7 @@ from pyraft.testing.sim.disk import SimDisk
 from pyraft.testing.sim.runtime import SimRuntime
 from pyraft.testing.sim.scheduler import Scheduler
 from pyraft.testing.sim.stores import SimStore
-from pyraft.testing.sim.tasks import Group
+from pyraft.testing.sim.tasks import TaskGroup
 from pyraft.testing.sim_kv import CommandRefused, encode_command
 
 
@@ -134,7 +134,7 @@ def test_healing_one_partition_leaves_the_others_in_place(start):
     cluster.network.cut("mine", [("n1:7000", "n2:7000")])
     cluster.network.cut("yours", [("n2:7000", "n3:7000")])
 
-    cluster.network.mend("mine")
+    cluster.network.remove_cut("mine")
 
     assert unreachable(cluster) == {("n2", "n3")}
 
@@ -188,7 +188,7 @@ def test_thread_is_paused_after_reading_the_clock(start):
     strike(fault, cluster)
     server = next(server for server in cluster.servers.values() if server.clock.held_after_read)
     server.clock.held_after_read = lambda: 0.25
-    runtime = SimRuntime(cluster.scheduler, Group("looker"), server.clock)
+    runtime = SimRuntime(cluster.scheduler, TaskGroup("looker"), server.clock)
     read = []
 
     def look():
@@ -212,7 +212,7 @@ def test_thread_is_paused_after_reading_the_clock(start):
 
 def filled_disk():
     disk = SimDisk(Scheduler(seed=1), "n1")
-    store = SimStore(disk, SimRuntime(disk._scheduler, Group("n1")))
+    store = SimStore(disk, SimRuntime(disk._scheduler, TaskGroup("n1")))
     store.store_logs([Log(index, 1, data=b"x") for index in range(1, 6)])
     return disk, store
 
@@ -234,10 +234,10 @@ def test_truncated_store_is_rejected_and_a_wiped_store_opens():
     disk.is_truncated = True
 
     with pytest.raises(CorruptStoreError, match="is truncated"):
-        SimStore(disk, SimRuntime(disk._scheduler, Group("n1")))
+        SimStore(disk, SimRuntime(disk._scheduler, TaskGroup("n1")))
 
     disk.wipe()
-    assert SimStore(disk, SimRuntime(disk._scheduler, Group("n1"))).last_index() == 0
+    assert SimStore(disk, SimRuntime(disk._scheduler, TaskGroup("n1"))).last_index() == 0
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -270,7 +270,7 @@ def test_power_loss_discards_unsynced_writes(kind, most):
     for seed in range(20):
         disk = SimDisk(Scheduler(seed), "n1")
         disk.sync = kind.sync
-        store = SimStore(disk, SimRuntime(disk._scheduler, Group("n1")))
+        store = SimStore(disk, SimRuntime(disk._scheduler, TaskGroup("n1")))
         for number in range(10):
             store.set(b"key", b"%d" % number)
         disk.lose_power()

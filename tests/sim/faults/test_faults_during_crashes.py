@@ -13,11 +13,11 @@ import pytest
 
 from pyraft import Raft
 from pyraft.testing import SimCluster
-from pyraft.testing.faults.targeted import Adversary
+from pyraft.testing.faults.targeted import TargetedFault
 from pyraft.testing.scenario import KIND_OF
 
 INSPECTED_PROPERTIES = ("state", "term", "last_index", "commit_index", "applied_index")
-ADVERSARIES = [kind for kind in KIND_OF.values() if issubclass(kind, Adversary)]
+ADVERSARIES = [kind for kind in KIND_OF.values() if issubclass(kind, TargetedFault)]
 NEVER_INSPECT = ("starve at queue", "crash between steps")
 
 
@@ -31,7 +31,7 @@ class CrashOnInspection:
     def during(self, look):
         def deadly(raft):
             seen, scheduler = look.fget(raft), self.cluster.scheduler
-            if scheduler.current.name.endswith("-armed") and not scheduler.undisturbed:
+            if scheduler.current.name.endswith("-armed") and not scheduler.preemption_suspended:
                 self._once_at(tuple((at.f_code, line) for at, line in traceback.walk_stack(sys._getframe())))
             return seen
 

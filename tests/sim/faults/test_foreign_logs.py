@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from pyraft.config import Config
-from pyraft.core.rules.election import Ballot
-from pyraft.core.rules.log_checksum import Lineage, Mark, encode_lineage
-from pyraft.core.state.node_state import BALLOT_KEY, encode_ballot
+from pyraft.core.rules.election import HardState
+from pyraft.core.rules.log_checksum import Checkpoint, LogChecksums, encode_checksums
+from pyraft.core.state.node_state import HARD_STATE_KEY, encode_hard_state
 from pyraft.log import Log
 from pyraft.messages import AppendEntriesRequest, AppendEntriesResponse, RpcHeader
 from pyraft.testing import SimCluster
-from pyraft.testing.checkers.membership import StrangerWatch
+from pyraft.testing.checkers.membership import ForeignLogChecker
 from pyraft.testing.faults.foreign_logs import DifferingEntry, OtherClustersDisk
 from tests.support.logs import entries
 
@@ -40,7 +40,7 @@ def test_leader_with_a_diverged_entry_steps_down_and_blocks_no_other_server():
         old = logs[4]
         logs[4] = Log(old.index, old.term, old.type, old.data[:-1] + b"!", old.extensions, old.appended_at)
 
-        cluster.start_with(odd, logs, [(BALLOT_KEY, encode_ballot(Ballot(logs[-1].term, odd.id)))])
+        cluster.start_with(odd, logs, [(HARD_STATE_KEY, encode_hard_state(HardState(logs[-1].term, odd.id)))])
         answered = len(cluster.history)
         cluster.run(5)
 
@@ -54,8 +54,8 @@ def test_leader_with_a_diverged_entry_steps_down_and_blocks_no_other_server():
 )
 def test_foreign_server_may_accept_only_the_common_prefix(prev, count, is_right):
     broken = []
-    watch = StrangerWatch(lambda number, text: broken.append(number), lambda situation: None)
-    watch.comes("n7", same=3)
+    watch = ForeignLogChecker(lambda number, text: broken.append(number), lambda situation: None)
+    watch.add("n7", same=3)
     header = RpcHeader("n4", "n4:7000")
     request = AppendEntriesRequest(header, 9, prev, 1, entries("1" * 9)[prev : prev + count], 1)
     heartbeat = AppendEntriesRequest(header, 9)
@@ -70,10 +70,10 @@ def test_foreign_server_may_accept_only_the_common_prefix(prev, count, is_right)
 def test_heartbeat_checksums_describe_the_log_when_heartbeats_started(marks, is_right):
     """The disk may since have been replaced by one whose log diverges after that point."""
     broken = []
-    watch = StrangerWatch(lambda number, text: broken.append(number), lambda situation: None)
-    watch.comes("n7", same=3)
+    watch = ForeignLogChecker(lambda number, text: broken.append(number), lambda situation: None)
+    watch.add("n7", same=3)
     header = RpcHeader("n4", "n4:7000")
-    lineage = encode_lineage(Lineage(0, tuple(Mark(entry, 1, 77) for entry in marks)))
+    lineage = encode_checksums(LogChecksums(0, tuple(Checkpoint(entry, 1, 77) for entry in marks)))
 
     heartbeat = AppendEntriesRequest(header, 9, lineage=lineage)
     watch.response_sent("n7:7000", "n4:7000", heartbeat, AppendEntriesResponse(header, 9, 5, True))

@@ -8,10 +8,10 @@ import pytest
 
 from pyraft import Config, raft
 from pyraft.core import read_lease
-from pyraft.core.leader.transfer import Transfers
+from pyraft.core.leader.transfer import LeadershipTransfer
 from pyraft.core.read_lease import has_lease
 from pyraft.core.roles import candidate
-from pyraft.core.state.lease_grant import Promise
+from pyraft.core.state.lease_grant import LeaseGrant
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.faults.lease import (
     HeldReaders,
@@ -27,17 +27,17 @@ QUICK = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout
 
 def forget_at_a_restart(monkeypatch):
     """Make servers forget their lease grant at a restart, as if it were kept only in memory."""
-    begin = Promise.__init__
+    begin = LeaseGrant.__init__
 
     def forgetful(promise, runtime, state):
         begin(promise, runtime, state)
         promise.until = -inf
 
-    monkeypatch.setattr(Promise, "__init__", forgetful)
+    monkeypatch.setattr(LeaseGrant, "__init__", forgetful)
 
 
 def vote_for_itself(monkeypatch):
-    monkeypatch.setattr(candidate, "begin_electing", lambda node, id: True)
+    monkeypatch.setattr(candidate, "begin_vote", lambda node, id: True)
 
 
 def use_clock_that_stops_in_suspend(monkeypatch):
@@ -46,9 +46,9 @@ def use_clock_that_stops_in_suspend(monkeypatch):
 
 def accept_any_transfer_candidate(monkeypatch):
     """Ignore lease grants in elections, and keep the lease valid during a leadership transfer."""
-    monkeypatch.setattr(Transfers, "_are_voters_free", lambda transfers, target: True)
+    monkeypatch.setattr(LeadershipTransfer, "_release_lease", lambda transfers, target: True)
     monkeypatch.setattr(read_lease, "is_free_to_elect", lambda node, id: True)
-    monkeypatch.setattr(Promise, "begin_electing", lambda promise, id: True)
+    monkeypatch.setattr(LeaseGrant, "begin_vote", lambda promise, id: True)
 
 
 def validate_read_index_too_late(monkeypatch):
@@ -60,7 +60,7 @@ def validate_read_index_too_late(monkeypatch):
         is_there = node.fsm.applied_index >= commit and has_lease(node, leadership)
         return commit if is_there and leadership.is_readable else None
 
-    monkeypatch.setattr(raft, "index_by_lease", index_by_lease)
+    monkeypatch.setattr(raft, "lease_read_index", index_by_lease)
 
 
 @pytest.mark.parametrize(

@@ -6,12 +6,12 @@ import re
 
 import pytest
 
-from pyraft.core.rules.election import Ballot
+from pyraft.core.rules.election import HardState
 from pyraft.core.state import node_state
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.__main__ import main
-from pyraft.testing.runner.replay import story
-from pyraft.testing.runner.shrink import shrink, size_of
+from pyraft.testing.runner.replay import replay_as_diagram
+from pyraft.testing.runner.shrink import measure_size, shrink
 from pyraft.testing.scenario import ClientSpec, FaultSpec, Scenario, load_scenario, run_scenario
 
 FORGETFUL = ["--fsm", "tests.sim.runner.state_machines:ForgetfulFsm"]
@@ -30,8 +30,8 @@ CRASHES = Scenario(
 @pytest.fixture
 def forgotten_votes(monkeypatch):
     """Make servers forget their vote when they restart."""
-    load = node_state.load_ballot
-    monkeypatch.setattr(node_state, "load_ballot", lambda store: Ballot(load(store).term))
+    load = node_state.load_hard_state
+    monkeypatch.setattr(node_state, "load_hard_state", lambda store: HardState(load(store).term))
 
 
 def test_replaying_twice_prints_the_same_output(capsys):
@@ -92,7 +92,7 @@ def test_shrink_reduces_a_failure_to_a_few_operations(tmp_path, capsys):
     result = run_scenario(small)
     assert result.invariant == result.promise == "linearizability"
     assert result.failure.invariant == result.failure.promise == "linearizability"
-    assert size_of(small, result)["operations"] < 10
+    assert measure_size(small, result)["operations"] < 10
     assert main(["replay", str(path)]) == 1
 
 
@@ -106,7 +106,7 @@ def test_shrink_keeps_only_the_fault_injection_needed_for_the_failure(forgotten_
     # The final checks of every run also restart servers, so even that one crash may be unnecessary.
     assert [spec.kind for spec in shrunk.scenario.faults] in ([], ["crash"])
     assert len(shrunk.result.strikes) <= 1
-    before, after = size_of(CRASHES, original), size_of(shrunk.scenario, shrunk.result)
+    before, after = measure_size(CRASHES, original), measure_size(shrunk.scenario, shrunk.result)
     assert after["operations"] == 0 < before["operations"]
     assert shrunk.scenario.seconds < CRASHES.seconds  # even if the failure occurs only in the final checks
 
@@ -127,14 +127,14 @@ def test_shrink_keeps_settings_that_are_only_valid_together(monkeypatch):
 def test_shrink_returns_its_best_result_at_the_time_limit(forgotten_votes):
     output = []
 
-    shrunk = shrink(CRASHES, seconds=0.0, tell=output.append)
+    shrunk = shrink(CRASHES, seconds=0.0, emit=output.append)
 
     assert (shrunk.scenario, shrunk.is_done, shrunk.tries) == (CRASHES, False, 1)
     assert output[-1] == "time limit reached"
 
 
 def test_diagram_shows_the_sender_and_receiver_of_each_message(forgotten_votes):
-    lines = story(CRASHES, most_rows=1000)
+    lines = replay_as_diagram(CRASHES, max_rows=1000)
 
     assert lines[1].split() == ["time", "n1", "n2", "n3"]
     text = "\n".join(lines)
@@ -149,7 +149,7 @@ def test_diagram_shows_the_sender_and_receiver_of_each_message(forgotten_votes):
 
 
 def test_truncated_diagram_keeps_key_events_and_the_failure(forgotten_votes):
-    lines = story(CRASHES, most_rows=30)
+    lines = replay_as_diagram(CRASHES, max_rows=30)
 
     drawn = lines[: [line.startswith("FAILED") for line in lines].index(True)]
     assert len(drawn) <= 34

@@ -15,9 +15,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyraft.testing.runner.batch import Progress, Totals, summary
-from pyraft.testing.runner.options import Options
-from pyraft.testing.runner.worker import Report
+from pyraft.testing.runner.batch import ProgressDisplay, Totals, summary
+from pyraft.testing.runner.options import ScenarioOptions
+from pyraft.testing.runner.worker import SeedReport
 
 ROOT = Path(__file__).parents[3]
 FSMS = "tests.sim.runner.state_machines"
@@ -141,10 +141,10 @@ class Terminal(io.StringIO):
 def progress_output(out, seeds, planned):
     """Return the progress output of a batch that has completed ``seeds`` of ``planned`` seeds."""
     campaign = SimpleNamespace(planned=planned, totals=Totals(seeds=seeds, seconds=2.0, failures={3: "I1"}))
-    progress = Progress(Options(servers=3), out)
+    progress = ProgressDisplay(ScenarioOptions(servers=3), out)
     progress._shown = float("-inf")
     progress.tick(campaign)
-    progress.report(Report(3, failure="I1: two leaders", story="I1: two leaders\nthe story"))
+    progress.report(SeedReport(3, failure="I1: two leaders", details="I1: two leaders\nthe story"))
     return out.getvalue()
 
 
@@ -164,7 +164,7 @@ def test_progress_is_redrawn_on_a_terminal_and_printed_as_lines_otherwise():
 
 def test_summary_lists_situations_that_were_never_reached():
     totals = Totals(seeds=2, seconds=1.0)
-    totals.add(Report(7, coverage={"leader elected": 3}))
+    totals.add(SeedReport(7, coverage={"leader elected": 3}))
 
     text = summary(totals, ["leader elected", "split vote"])
 

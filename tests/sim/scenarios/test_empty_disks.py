@@ -57,7 +57,7 @@ def test_late_voter_does_not_wait_for_uncommitted_entries_of_a_crashed_leader():
         n1, n2, n3 = leave_n1_without_quorum(cluster, unreplicated=3)
         cluster.restart(n3)
         assert cluster.scheduler.wait_until(
-            lambda: cluster.checker.seen(n3.id).ballot.newborn is not None, cluster.now + 30.0
+            lambda: cluster.checker.seen(n3.id).hard_state.catch_up is not None, cluster.now + 30.0
         )
         cluster.crash(n1)
         cluster.restart(n2)
@@ -106,7 +106,7 @@ def test_server_wiped_twice_does_not_campaign_under_an_obsolete_configuration():
         cluster.network.watchers.append(first)
         cluster.scheduler.spawn("operator", lambda: n2.raft.add_voter(n1.id, n1.address), n2.group)
         assert cluster.scheduler.wait_until(lambda: first.sent, cluster.now + 20.0)
-        cluster.network.conditions.knows_of_breaks = 1.0
+        cluster.network.conditions.reset_probability = 1.0
         cluster.crash(n1)
         cluster.scheduler.sleep(0.002)
         cluster.renew(n1)
@@ -134,7 +134,7 @@ def test_wiped_server_that_crashes_just_after_catching_up_votes(from_snapshot):
         assert cluster.scheduler.wait_until(
             lambda: wiped.disk.snapshots or wiped.disk.last_index == end, cluster.now + 20.0
         )
-        assert cluster.checker.seen(wiped.id).ballot.newborn is not None
+        assert cluster.checker.seen(wiped.id).hard_state.catch_up is not None
         assert bool(wiped.disk.snapshots) is from_snapshot
         cluster.restart(wiped)
         cluster.slow_disk(wiped, 0)

@@ -236,7 +236,7 @@ def test_silently_dropped_snapshot_is_resent_while_heartbeats_succeed(start):
     cluster.network.snapshot_chunk_bytes = (
         1 << 20
     )  # a single chunk, because the arrival of a later chunk would reveal the loss
-    cluster.network.conditions.knows_of_breaks = 0.0
+    cluster.network.conditions.reset_probability = 0.0
     cluster.heal()
 
     cluster.run_until(lambda: len(late.fsm.data) == 30, timeout=DEAD_SECONDS + 10)

@@ -14,9 +14,9 @@ from pyraft.core.state import log_checksum
 from pyraft.core.state.log_checksum import RunningChecksum
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.sim_kv import encode_command
-from tests.support.compiled_core import replaces_a_part
+from tests.support.compiled_core import patches_core
 
-pytestmark = replaces_a_part
+pytestmark = patches_core
 
 
 def put(cluster, count):
@@ -43,7 +43,7 @@ def follower_of_an_older_version(cluster):
 
 def read_checksum_during_adoption(cluster, checksum, monkeypatch):
     """Make the snapshot thread read the checksum while it has the leader's start index but its old values."""
-    upto, is_power, described = RunningChecksum.upto, log_checksum._is_power, []
+    upto, is_power, described = RunningChecksum.encode_prefix, log_checksum._is_power_of_two, []
     scheduler = cluster.scheduler
 
     def late(self, position):
@@ -58,8 +58,8 @@ def read_checksum_during_adoption(cluster, checksum, monkeypatch):
             scheduler.wait_until(lambda: described)
         return is_power(index)
 
-    monkeypatch.setattr(RunningChecksum, "upto", late)
-    monkeypatch.setattr(log_checksum, "_is_power", held)
+    monkeypatch.setattr(RunningChecksum, "encode_prefix", late)
+    monkeypatch.setattr(log_checksum, "_is_power_of_two", held)
 
 
 def run_adoption_race(monkeypatch):

@@ -21,7 +21,7 @@ from pyraft.errors import (
     ReadTimeoutError,
 )
 from pyraft.testing import KvFsm, SimCluster
-from pyraft.testing.faults.membership import Churn, Reads, Transfers, _add_twin
+from pyraft.testing.faults.membership import Churn, Reads, Transfers, _add_duplicate_address
 from pyraft.testing.sim_kv import encode_command
 
 ONE_BY_ONE = {"max_append_entries": 4, "max_inflight_appends": 1}
@@ -83,7 +83,7 @@ def test_churn_does_not_add_a_second_server_at_an_address_that_was_in_use(start,
         get_configuration=lambda: stale_configuration, add_nonvoter=raft.add_nonvoter
     )
 
-    error = _add_twin(stale_raft, moved.id, 1.0).exception(5)
+    error = _add_duplicate_address(stale_raft, moved.id, 1.0).exception(5)
 
     assert isinstance(error, ConfigError)
     assert ("changed since" in str(error)) == moves
@@ -126,7 +126,7 @@ def test_removed_leader_commits_its_removal_and_shuts_down(start):
     assert old.raft.state is RaftState.SHUTDOWN
     assert old.raft.failure is None
     assert cluster.leader() is not old
-    assert cluster.checker.roster.has_left(old)
+    assert cluster.checker.voter_sets.has_left(old)
     cluster.check()
     assert old.raft.state is RaftState.SHUTDOWN
     assert cluster.checker.coverage["leader removed itself"] == 1
@@ -457,7 +457,7 @@ def add_lagging_voter(cluster, leader, others=()):
 
 
 def is_leader_of(leader, other, term):
-    ballot = other.raft._state.ballot
+    ballot = other.raft._state.hard_state
     return leader.raft.state is RaftState.LEADER and (other.raft.leader_id, ballot.term) == (leader.id, term)
 
 
@@ -572,7 +572,7 @@ def test_follower_that_compacted_its_log_while_its_responses_were_lost_catches_u
 def test_checker_does_not_forget_a_server_that_the_leader_is_adding(start):
     cluster = start(servers=3, seed=16)
     leader, new = cluster.leader(), cluster.add_server()
-    assert cluster.checker.roster.is_forgotten(new.id)
+    assert cluster.checker.voter_sets.is_forgotten(new.id)
 
     cluster.crash(new)
     cluster.scheduler.spawn(
@@ -580,9 +580,9 @@ def test_checker_does_not_forget_a_server_that_the_leader_is_adding(start):
     )
     cluster.run(0.1)
 
-    assert not cluster.checker.roster.is_forgotten(new.id)
+    assert not cluster.checker.voter_sets.is_forgotten(new.id)
     cluster.run_until(lambda: not leader.sessions.get(new.id), 10.0)
-    assert cluster.checker.roster.is_forgotten(new.id)
+    assert cluster.checker.voter_sets.is_forgotten(new.id)
 
 
 def test_membership_changes_work_with_a_custom_state_machine(start):

@@ -11,7 +11,7 @@ from pyraft.testing.sim_kv import encode_command
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_member_that_restarts_between_heartbeats_learns_the_commit_index(seed):
     with SimCluster(servers=3, seed=seed) as cluster:
-        cluster.network.conditions.knows_of_breaks = 0.0  # the leader's connection dies without a reset
+        cluster.network.conditions.reset_probability = 0.0  # the leader's connection dies without a reset
         leader = cluster.leader()
         cluster.apply(encode_command("k", ("put", "the last for long")))
         member = next(one for one in cluster.servers.values() if one is not leader)

@@ -15,16 +15,16 @@ from pyraft import Config, EnqueueTimeoutError
 from pyraft.configuration import Configuration
 from pyraft.core import rpc_handlers
 from pyraft.core.apply.fsm_runner import FsmRunner
-from pyraft.core.apply.staged_restore import Trial
-from pyraft.core.state.lease_grant import Promise
+from pyraft.core.apply.staged_restore import StagedRestore
+from pyraft.core.state.lease_grant import LeaseGrant
 from pyraft.snapshots import SnapshotMeta
 from pyraft.testing import SimCluster, Violation
-from pyraft.testing.faults.election import _ask_all, _has_begun
-from pyraft.testing.faults.lease import _let_stand
+from pyraft.testing.faults.election import _has_committed_as_leader, _spawn_reads
+from pyraft.testing.faults.lease import _spawn_campaign
 from pyraft.testing.faults.targeted import _others, leads
-from tests.support.compiled_core import replaces_a_part
+from tests.support.compiled_core import patches_core
 
-pytestmark = replaces_a_part
+pytestmark = patches_core
 
 QUICK = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3, lease_reads=True)
 
@@ -62,10 +62,10 @@ def hold(cluster, server, thread):
 def campaign_and_read(cluster, voter, leader):
     """Make ``voter`` campaign, and read from the partitioned leader once ``voter`` commits an entry."""
     term, deadline = leader.raft.term, cluster.now + 0.1
-    _let_stand(cluster, voter, "story")
-    cluster.run_until(lambda: _has_begun(voter, term) or cluster.now >= deadline)
+    _spawn_campaign(cluster, voter, "story")
+    cluster.run_until(lambda: _has_committed_as_leader(voter, term) or cluster.now >= deadline)
     assert leads(leader)
-    _ask_all(cluster, leader, "story", 1)
+    _spawn_reads(cluster, leader, "story", 1)
     cluster.run(0.05)
     cluster.check()
 
@@ -75,7 +75,7 @@ def former_leader_releases_its_lease_late(cluster, monkeypatch):
     term, (leader, voter) = former.raft.term, _others(cluster, former)
     until = hold_after_clock_read(cluster, voter, "answer_heartbeat", 0.6)
     former.raft.leadership_transfer(leader.id)
-    cluster.run_until(lambda: _has_begun(leader, term))
+    cluster.run_until(lambda: _has_committed_as_leader(leader, term))
     cluster.block(leader, former)  # the leader's lease now depends only on the voter's grant
     cluster.run(until[0] - cluster.now - 0.005)
     cluster.partition([leader])
@@ -85,8 +85,10 @@ def former_leader_releases_its_lease_late(cluster, monkeypatch):
 
 
 def release_grant_regardless_of_term(cluster, monkeypatch):
-    give_back = Promise.give_back
-    monkeypatch.setattr(Promise, "give_back", lambda self, term: give_back(self, self._state.ballot.term))
+    give_back = LeaseGrant.release
+    monkeypatch.setattr(
+        LeaseGrant, "release", lambda self, term: give_back(self, self._state.hard_state.term)
+    )
 
 
 def stale_contact_is_recorded_during_a_heartbeat(cluster, monkeypatch):
@@ -117,12 +119,12 @@ def stale_contact_is_recorded_during_a_heartbeat(cluster, monkeypatch):
 
 
 def start_grant_at_last_contact(cluster, monkeypatch):
-    give = Promise.give
+    give = LeaseGrant.grant
 
     def from_the_contact(self, leader, term, now, patience):
         return give(self, leader, term, self._state.last_contact, patience)
 
-    monkeypatch.setattr(Promise, "give", from_the_contact)
+    monkeypatch.setattr(LeaseGrant, "grant", from_the_contact)
 
 
 def restore(server, state, timeout):
@@ -132,14 +134,14 @@ def restore(server, state, timeout):
 
 def hold_after_rollback(cluster, monkeypatch, seconds):
     """Pause the state machine thread right after it reports that it has rolled back a staged restore."""
-    go_back = Trial.go_back
+    go_back = StagedRestore.roll_back
 
     def held(trial, fsm):
         go_back(trial, fsm)
-        answer = trial.answer
-        trial.answer = lambda error: (answer(error), cluster.scheduler.hold_up(seconds))
+        answer = trial.callback
+        trial.callback = lambda error: (answer(error), cluster.scheduler.delay(seconds))
 
-    monkeypatch.setattr(Trial, "go_back", held)
+    monkeypatch.setattr(StagedRestore, "roll_back", held)
 
 
 def restore_is_staged_before_the_previous_one_finishes(cluster, monkeypatch):
@@ -161,13 +163,13 @@ def restore_is_staged_before_the_previous_one_finishes(cluster, monkeypatch):
 
 
 def share_one_flag_between_staged_restores(cluster, monkeypatch):
-    leave = FsmRunner._try_out
+    leave = FsmRunner._run_staged_restore
 
     def clear(self, trial):
         leave(self, trial)
-        self._trials_ended = self._trials_begun
+        self._stages_finished = self._stages_started
 
-    monkeypatch.setattr(FsmRunner, "_try_out", clear)
+    monkeypatch.setattr(FsmRunner, "_run_staged_restore", clear)
 
 
 SCENARIOS = {

@@ -15,7 +15,7 @@ from pyraft.testing.faults.membership import Reads
 from pyraft.testing.faults.restore import restore as checked_restore
 from pyraft.testing.faults.targeted import _others
 from pyraft.testing.sim_kv import encode_command
-from tests.support.compiled_core import replaces_a_part
+from tests.support.compiled_core import patches_core
 
 QUICK = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3)
 BACKUP = b'{"k0": "backup"}'
@@ -117,7 +117,7 @@ def complete_reads_unconditionally(runner):
                 future.try_set_result(read.target)
 
 
-@replaces_a_part
+@patches_core
 @pytest.mark.parametrize("leads", [True, False], ids=["a backup", "a snapshot"])
 def test_checker_detects_a_read_that_completes_just_before_the_state_is_replaced(cluster, monkeypatch, leads):
     monkeypatch.setattr(FsmRunner, "_finish_reads", complete_reads_unconditionally)
@@ -148,7 +148,7 @@ class FixedChoices:
 
 
 def read_once(cluster, server):
-    Reads().ask_once(cluster, "reader", FixedChoices(server))
+    Reads().send_request(cluster, "reader", FixedChoices(server))
 
 
 @pytest.mark.parametrize("restores", [False, True])

@@ -12,7 +12,7 @@ import pytest
 from pyraft.config import Config
 from pyraft.configuration import Configuration
 from pyraft.core import rpc_handlers
-from pyraft.core.leader.append import Appending
+from pyraft.core.leader.append import Appender
 from pyraft.errors import CorruptStoreError, LeadershipLostError, LogNotFoundError, ReadTimeoutError
 from pyraft.snapshots import SnapshotMeta
 from pyraft.testing import SimCluster, Violation
@@ -21,7 +21,7 @@ from pyraft.testing.faults.replication import TwoLogs
 from pyraft.testing.faults.restore import Restores, restore
 from pyraft.testing.sim.disk import StoredSnapshot
 from pyraft.testing.sim_kv import encode_command
-from tests.support.compiled_core import replaces_a_part
+from tests.support.compiled_core import patches_core
 
 QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 OUTSIDE = json.dumps({"x": "outside"}).encode()
@@ -264,10 +264,10 @@ def test_faults_do_not_destroy_a_second_server_while_one_has_diverged(start, fau
     cluster.check()
 
 
-@replaces_a_part
+@patches_core
 def test_checker_detects_a_server_that_stops_for_uncommitted_conflicting_entries(start, monkeypatch):
-    real = rpc_handlers.refuse_stranded
-    monkeypatch.setattr(rpc_handlers, "refuse_stranded", lambda node, request, _: real(node, request, True))
+    real = rpc_handlers.reject_diverged
+    monkeypatch.setattr(rpc_handlers, "reject_diverged", lambda node, request, _: real(node, request, True))
     cluster = start(servers=3, seed=2)
     old, _, third = elect_another_during_a_restore(cluster)
     cluster.partition([third])  # before the new leader's no-op reaches the third server
@@ -287,7 +287,7 @@ def test_diverged_server_stops_even_if_the_leaders_no_op_is_delayed(start, monke
     cluster.run(0.5)
     cluster.partition([old])
     restore(cluster, old, OUTSIDE, index=50)
-    append, late = Appending.append, []
+    append, late = Appender.append, []
 
     def append_late(self, logs, futures):
         if self._node.id != old.id and not late:  # the next leader's no-op
@@ -296,7 +296,7 @@ def test_diverged_server_stops_even_if_the_leaders_no_op_is_delayed(start, monke
             cluster.scheduler.sleep(0.015)
         return append(self, logs, futures)
 
-    monkeypatch.setattr(Appending, "append", append_late)
+    monkeypatch.setattr(Appender, "append", append_late)
     cluster.run_until(lambda: cluster.current_leader() not in (None, old))
     put(cluster, "y", "2")
 
@@ -383,7 +383,7 @@ def test_read_retried_after_a_restore_times_out_at_its_deadline_without_a_leader
     for other in others(cluster, server):
         cluster.crash(other)
 
-    server.raft._node.reader.ask_again([read])
+    server.raft._node.reader.resubmit([read])
     cluster.run(1.5)
 
     assert isinstance(read.exception(0), ReadTimeoutError)

@@ -9,15 +9,15 @@ import pytest
 
 from pyraft.config import Config
 from pyraft.core.node import Node
-from pyraft.core.roles.follower import AskingAgain
-from pyraft.core.rules.bootstrap import Standing
-from pyraft.core.state.events import StandingHeard
+from pyraft.core.roles.follower import TargetRefresh
+from pyraft.core.rules.bootstrap import PeerInfo
+from pyraft.core.state.events import PeerInfoReceived
 from pyraft.errors import TransportError
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.faults.targeted import leads
-from pyraft.testing.liveness.final import EndChecks
+from pyraft.testing.liveness.final import FinalChecks
 from pyraft.testing.sim_kv import encode_command
-from tests.support.compiled_core import replaces_a_part
+from tests.support.compiled_core import patches_core
 
 ONE_BY_ONE = Config(max_append_entries=1, max_inflight_appends=1, leader_lease_timeout=1.0)
 
@@ -27,7 +27,7 @@ class Links:
 
     def __init__(self, cluster):
         self.cluster = cluster
-        cluster.network.conditions.knows_of_breaks = 1.0
+        cluster.network.conditions.reset_probability = 1.0
 
     def connect(self, *pairs):
         """Cut every link except those between the given pairs of servers."""
@@ -80,8 +80,8 @@ def test_wiped_server_does_not_vote_until_it_has_what_it_acked_to_an_unknown_lea
         links.connect((unknown, third), (unknown, fourth), *asked)
         cluster.wipe(wiped)
         cluster.restart(wiped)
-        links.until(lambda: cluster.checker.seen(wiped.id).ballot.newborn is not None)
-        assert cluster.checker.seen(wiped.id).ballot.newborn.target == change
+        links.until(lambda: cluster.checker.seen(wiped.id).hard_state.catch_up is not None)
+        assert cluster.checker.seen(wiped.id).hard_state.catch_up.index == change
 
         # The old acknowledgment commits that entry. The wiped server receives only the preceding entry.
         links.connect((unknown, third), (unknown, fourth))
@@ -97,11 +97,11 @@ def test_wiped_server_does_not_vote_until_it_has_what_it_acked_to_an_unknown_lea
         cluster.run(10)
 
         assert not leads(second, after_term=unknown.disk.entry(change + 1).term)
-        cluster.network.mend(links)
+        cluster.network.remove_cut(links)
         cluster.restart(unknown)
         cluster.apply(encode_command("x", ("put", "2")))
         cluster.run_until(lambda: all(s.fsm.data == {"x": "2"} for s in all_servers))
-        assert cluster.checker.seen(wiped.id).ballot.newborn is None
+        assert cluster.checker.seen(wiped.id).hard_state.catch_up is None
 
 
 def wipe_with_unreachable_target(links):
@@ -120,8 +120,8 @@ def wipe_with_unreachable_target(links):
     links.connect((wiped, leader), (wiped, former))
     cluster.wipe(wiped)
     cluster.restart(wiped)
-    links.until(lambda: cluster.checker.seen(wiped.id).ballot.newborn is not None)
-    assert cluster.checker.seen(wiped.id).ballot.newborn.target > leader.raft.last_index
+    links.until(lambda: cluster.checker.seen(wiped.id).hard_state.catch_up is not None)
+    assert cluster.checker.seen(wiped.id).hard_state.catch_up.index > leader.raft.last_index
     return former, leader, wiped
 
 
@@ -131,27 +131,27 @@ def test_wiped_server_does_not_wait_for_entries_that_no_longer_exist():
         _, leader, wiped = wipe_with_unreachable_target(links)
         last = leader.raft.last_index
 
-        cluster.network.mend(links)
-        links.until(lambda: cluster.checker.holds_its_past(wiped))
+        cluster.network.remove_cut(links)
+        links.until(lambda: cluster.checker.has_intact_state(wiped))
 
         assert leader.raft.last_index == last
         cluster.crash(leader)
         cluster.apply(encode_command("x", ("put", "1")))
 
 
-@replaces_a_part
+@patches_core
 def test_quiescence_check_detects_a_wiped_server_that_never_refreshes_its_target(monkeypatch):
-    monkeypatch.setattr(AskingAgain, "look", lambda self: None)
+    monkeypatch.setattr(TargetRefresh, "poll", lambda self: None)
     with SimCluster(3, 1, config=ONE_BY_ONE) as cluster:
         links = Links(cluster)
         wipe_with_unreachable_target(links)
-        cluster.network.mend(links)
+        cluster.network.remove_cut(links)
 
         with pytest.raises(Violation, match=r"rest: .* n\d lost its disk and cannot vote yet"):
-            EndChecks(cluster).check_rest()
+            FinalChecks(cluster).check_quiescence()
 
 
-@replaces_a_part
+@patches_core
 def test_wiped_server_reaches_a_leader_that_advertises_a_wrong_address(monkeypatch):
     receive = Node.receive
 
@@ -167,7 +167,7 @@ def test_wiped_server_reaches_a_leader_that_advertises_a_wrong_address(monkeypat
         monkeypatch.setattr(Node, "receive", receive_through_a_gateway)
         cluster.restart(wiped)
 
-        links.until(lambda: cluster.checker.holds_its_past(wiped))
+        links.until(lambda: cluster.checker.has_intact_state(wiped))
 
         assert wiped.raft._state.leader == (leader.id, "inside:7000")
 
@@ -183,10 +183,10 @@ def test_wiped_server_refreshes_its_target_under_slow_writes_with_the_old_leader
             cluster.run(0.9)
 
         assert leader.disk.last_index < former.disk.last_index
-        assert cluster.checker.holds_its_past(wiped)
+        assert cluster.checker.has_intact_state(wiped)
 
 
-@replaces_a_part
+@patches_core
 @pytest.mark.parametrize("seed", range(1, 4))
 def test_wiped_server_waits_for_acknowledged_entries_when_the_leader_is_also_wiped(seed, monkeypatch):
     """Only one of five servers still has a committed entry, and the first wiped server cannot reach it."""
@@ -220,34 +220,34 @@ def test_wiped_server_waits_for_acknowledged_entries_when_the_leader_is_also_wip
         cluster.restart(leader)
         cluster.run(8)
 
-        assert not cluster.checker.holds_its_past(wiped)
+        assert not cluster.checker.has_intact_state(wiped)
         lacking.clear()
-        cluster.network.mend(links)
+        cluster.network.remove_cut(links)
         cluster.run_until(lambda: all(s.fsm.data == {"x": "2"} for s in cluster.servers.values()))
 
 
-@replaces_a_part
+@patches_core
 def test_only_a_response_from_the_leader_lowers_the_catch_up_target(monkeypatch):
     """A delayed discovery response may come from a follower, which does not know what the leader relies on."""
-    monkeypatch.setattr(AskingAgain, "look", lambda self: None)
+    monkeypatch.setattr(TargetRefresh, "poll", lambda self: None)
     with SimCluster(3, 1, config=ONE_BY_ONE) as cluster:
         links = Links(cluster)
         former, leader, wiped = wipe_with_unreachable_target(links)
         links.until(lambda: wiped.raft.commit_index == leader.raft.last_index)
-        standing = Standing(leader.raft.term, leader.raft.last_index)
+        standing = PeerInfo(leader.raft.term, leader.raft.last_index)
 
         for sender in (former, leader):
-            wiped.raft._node.context.inbox.put(StandingHeard(sender.id, standing))
+            wiped.raft._node.context.inbox.put(PeerInfoReceived(sender.id, standing))
             cluster.run(0.1)
-            assert cluster.checker.holds_its_past(wiped) is (sender is leader)
+            assert cluster.checker.has_intact_state(wiped) is (sender is leader)
 
 
 def test_wiped_server_stops_querying_peers_once_it_can_vote():
     with SimCluster(3, 1, config=ONE_BY_ONE) as cluster:
         links = Links(cluster)
         _, _, wiped = wipe_with_unreachable_target(links)
-        cluster.network.mend(links)
-        links.until(lambda: cluster.checker.holds_its_past(wiped))
+        cluster.network.remove_cut(links)
+        links.until(lambda: cluster.checker.has_intact_state(wiped))
         cluster.run(1)
 
         def is_asking():

@@ -30,9 +30,9 @@ def test_transfer_times_out_when_target_does_not_become_leader():
     node, deadlines = server("1", term=3), []
     node.inbox = SimpleNamespace(take=deadlines.append)  # no events arrive
     transfer = RaftFuture(node.runtime)
-    node.watch_transfer(transfer, "s2", 3, deadline=1010.0)
+    node.track_transfer(transfer, "s2", 3, deadline=1010.0)
 
-    assert node.take(1020.0) is None  # the role's own deadline is later
+    assert node.next_event(1020.0) is None  # the role's own deadline is later
 
     node.notifier.stop()
     node.notifier.run()
@@ -49,6 +49,6 @@ def test_lowering_trailing_logs_compacts_without_new_snapshot():
     assert node.state.log.first_index == 1
 
     node.inbox.put(ConfigReloaded(replace(node.config, trailing_logs=4)))
-    node.take(node.runtime.now())
+    node.next_event(node.runtime.now())
 
     assert node.state.log.first_index == 7

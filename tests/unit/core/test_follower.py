@@ -14,12 +14,12 @@ from pyraft import (
 )
 from pyraft.configuration import Server, Suffrage, encode_configuration
 from pyraft.core.install_snapshot import SnapshotStep
-from pyraft.core.roles.base import accept_timeout_now, answer
-from pyraft.core.roles.follower import Follower, begin_cluster
+from pyraft.core.roles.base import handle_rpc, handle_timeout_now
+from pyraft.core.roles.follower import Follower, write_bootstrap_entry
 from pyraft.core.rpc_handlers import on_append_entries
-from pyraft.core.rules.election import Ballot, Newborn
+from pyraft.core.rules.election import CatchUpTarget, HardState
 from pyraft.core.state.events import StopRequested
-from pyraft.core.state.node_state import NodeState, load_ballot
+from pyraft.core.state.node_state import NodeState, load_hard_state
 from pyraft.log import Log, LogType
 from pyraft.messages import InstallSnapshotRequest, RpcHeader, TimeoutNowRequest
 from pyraft.raft import bootstrap_cluster, has_existing_state
@@ -28,16 +28,16 @@ from pyraft.runtime.threads import Runtime
 from pyraft.snapshots import DiscardSnapshotStore
 from pyraft.snapshots.base import SnapshotMeta
 from pyraft.transport.base import IncomingRpc
-from tests.support.compiled_core import replaces_a_part
+from tests.support.compiled_core import patches_core
 from tests.support.logs import entries, indexes
 from tests.support.nodes import (
-    PATIENCE,
     S1_TO_S3,
+    WAIT_TIMEOUT,
     FailingStore,
     append_request,
     eventually,
+    scripted_cluster,
     server,
-    stage,
     vote_request,
     voters,
 )
@@ -45,7 +45,7 @@ from tests.support.nodes import (
 
 def newborn(target, term=3):
     node = server(term=term)
-    node.state.save_ballot(Ballot(term, "s1", Newborn(term, target)))
+    node.state.save_hard_state(HardState(term, "s1", CatchUpTarget(term, target)))
     return node
 
 
@@ -53,11 +53,11 @@ def test_wiped_server_may_vote_after_committing_catch_up_target():
     node = newborn(target=3)
 
     on_append_entries(node, append_request(3, logs=entries("113"), commit=2))
-    assert node.state.ballot.newborn is not None
+    assert node.state.hard_state.catch_up is not None
 
     on_append_entries(node, append_request(3, prev=(3, 3), commit=3))
-    assert node.state.ballot == Ballot(3, "s1")
-    assert load_ballot(node.state._stable).newborn is None
+    assert node.state.hard_state == HardState(3, "s1")
+    assert load_hard_state(node.state._stable).catch_up is None
 
 
 def test_wiped_server_is_caught_up_after_commit_in_later_term():
@@ -65,12 +65,12 @@ def test_wiped_server_is_caught_up_after_commit_in_later_term():
 
     on_append_entries(node, append_request(4, logs=entries("14"), commit=2))
 
-    assert node.state.ballot.newborn is None
+    assert node.state.hard_state.catch_up is None
 
 
 def timeout_now(node, leader="s2"):
     answers = []
-    transition = accept_timeout_now(
+    transition = handle_timeout_now(
         node, IncomingRpc(TimeoutNowRequest(RpcHeader(leader, leader)), answers.append)
     )
     assert len(answers) == 1
@@ -87,7 +87,7 @@ def test_granting_vote_resets_election_timer_with_new_random_timeout():
         waits.append((deadline - node.runtime.now()) / node.config.heartbeat_timeout)
         return events.pop(0)
 
-    node.take = take
+    node.next_event = take
     Follower(node).run()
 
     assert waits == pytest.approx([1.75, 1.25])
@@ -164,9 +164,9 @@ def test_snapshot_install_waiter_is_released_when_disk_fails():
     node.state.log._store.delete_range = full
 
     with pytest.raises(StorageError):
-        answer(node, step)
+        handle_rpc(node, step)
 
-    assert step._over.wait(0)
+    assert step._decided.wait(0)
     assert isinstance(step.wait(), TransportError)
 
 
@@ -174,7 +174,7 @@ def test_snapshot_install_waiter_is_released_when_disk_fails():
 
 
 def test_committed_entries_reach_fsm_in_order():
-    with stage() as s:
+    with scripted_cluster() as s:
         s.s2.sends(append_request(2, prev=(1, 1), logs=entries("222", first=2), commit=3))
         eventually(lambda: s.raft.applied_index == 3)
         assert indexes(s.fsm.applied) == [2, 3]
@@ -185,7 +185,7 @@ def test_committed_entries_reach_fsm_in_order():
 
 def test_evicted_entries_reach_fsm(monkeypatch):
     monkeypatch.setattr(Runtime, "limits", Limits(recent_entries=1))
-    with stage() as s:
+    with scripted_cluster() as s:
         for index in range(2, 8):
             s.s2.sends(
                 append_request(2, prev=(index - 1, 2 if index > 2 else 1), logs=entries("2", first=index))
@@ -206,8 +206,8 @@ def test_evicted_entries_reach_fsm(monkeypatch):
     ids=["existing state", "not a voter", "no voters"],
 )
 def test_invalid_live_bootstrap_is_rejected(configuration, error):
-    with stage() as s:
-        assert isinstance(s.raft.bootstrap_cluster(configuration).exception(PATIENCE), error)
+    with scripted_cluster() as s:
+        assert isinstance(s.raft.bootstrap_cluster(configuration).exception(WAIT_TIMEOUT), error)
 
 
 class DyingStore(FailingStore):
@@ -225,15 +225,15 @@ def test_server_can_start_and_bootstrap_after_crash_during_bootstrap(is_live):
 
     with pytest.raises((StorageError, OSError)):
         if is_live:
-            begin_cluster(node, S1_TO_S3)
+            write_bootstrap_entry(node, S1_TO_S3)
         else:
             bootstrap_cluster(node.config, store, store, DiscardSnapshotStore(), node.transport, S1_TO_S3)
 
-    NodeState("s1", store, store).check_ballot()
+    NodeState("s1", store, store).check_hard_state()
     assert not has_existing_state(store, store, DiscardSnapshotStore())
 
 
-@replaces_a_part
+@patches_core
 def test_follower_responds_before_passing_entries_to_fsm():
     node, steps = server(term=1), []
     committed = node.fsm.committed
@@ -243,6 +243,6 @@ def test_follower_responds_before_passing_entries_to_fsm():
         committed(logs, futures)
 
     node.fsm.committed = give
-    answer(node, IncomingRpc(append_request(1, logs=entries("111"), commit=2), steps.append))
+    handle_rpc(node, IncomingRpc(append_request(1, logs=entries("111"), commit=2), steps.append))
 
     assert [type(steps[0]).__name__, *steps[1:]] == ["AppendEntriesResponse", [1, 2]]

@@ -27,9 +27,9 @@ from pyraft.log import Log, LogType
 from pyraft.runtime.threads import ThreadRuntime
 from pyraft.runtime.waiters import Waiters
 from pyraft.snapshots.base import SnapshotMeta
-from tests.support.compiled_core import replaces_a_part
+from tests.support.compiled_core import patches_core
 from tests.support.logs import entries, indexes, node_log
-from tests.support.nodes import PATIENCE, RecordingFSM, eventually, fail_here, voters
+from tests.support.nodes import WAIT_TIMEOUT, RecordingFSM, eventually, fail_futures_inline, voters
 from tests.support.threads import in_thread
 
 RUNTIME = ThreadRuntime()
@@ -75,7 +75,7 @@ class Stuck(RecordingFSM):
 
     def apply(self, log):
         self.entered.set()
-        assert self.leave.wait(PATIENCE)
+        assert self.leave.wait(WAIT_TIMEOUT)
         return super().apply(log)
 
 
@@ -93,7 +93,7 @@ class Running:
     def __init__(self, fsm, log=None):
         self.fsm = fsm
         self.progress = 0
-        self.runner = FsmRunner(RUNTIME, "n1", fsm, log or node_log(""), self._count, fail_here)
+        self.runner = FsmRunner(RUNTIME, "n1", fsm, log or node_log(""), self._count, fail_futures_inline)
         self.joined = in_thread(self.runner.run)
 
     def _count(self):
@@ -117,7 +117,7 @@ def test_commands_are_applied_in_log_order_with_their_own_results():
 
     given = running.apply(b"a", b"b") + running.apply(b"c", first=3)
 
-    assert [f.result(PATIENCE) for f in given] == [b"A", b"B", b"C"]
+    assert [f.result(WAIT_TIMEOUT) for f in given] == [b"A", b"B", b"C"]
     assert indexes(running.fsm.applied) == [1, 2, 3]
     assert running.end() is None
 
@@ -125,7 +125,7 @@ def test_commands_are_applied_in_log_order_with_their_own_results():
 def test_applied_index_advances_only_after_apply_returns():
     running = Running(Stuck())
     running.apply(b"a", b"b")
-    assert running.fsm.entered.wait(PATIENCE)
+    assert running.fsm.entered.wait(WAIT_TIMEOUT)
 
     assert running.runner.applied_index == 0
 
@@ -141,7 +141,7 @@ def test_non_command_entries_skip_fsm_but_count_as_applied():
 
     running.runner.committed(logs, given)
 
-    assert [f.result(PATIENCE) for f in given] == [None, None, b"A"]
+    assert [f.result(WAIT_TIMEOUT) for f in given] == [None, None, b"A"]
     assert indexes(running.fsm.applied) == [3]
     running.end()
 
@@ -161,7 +161,7 @@ def test_earlier_entries_are_applied_before_a_batch():
 
     given = running.apply(b"d", first=4)
 
-    assert given[0].result(PATIENCE) == b"D"
+    assert given[0].result(WAIT_TIMEOUT) == b"D"
     assert indexes(running.fsm.applied) == [1, 2, 3, 4]
     running.end()
 
@@ -178,7 +178,7 @@ def test_entries_are_not_applied_twice():
     assert indexes(running.fsm.applied) == [1, 2, 3]
 
 
-@replaces_a_part
+@patches_core
 def test_gap_in_log_stops_server_before_later_entries_are_applied():
     log = node_log("1111")
     log.read = lambda first, last, max_bytes: entries("11", first=first + 1)
@@ -192,7 +192,7 @@ def test_gap_in_log_stops_server_before_later_entries_are_applied():
 
 def test_progress_is_reported_and_waiters_are_woken():
     running = Running(RecordingFSM())
-    woken = in_thread(lambda: running.runner.wait_applied(2, PATIENCE))
+    woken = in_thread(lambda: running.runner.wait_applied(2, WAIT_TIMEOUT))
 
     running.apply(b"a", b"b")
 
@@ -211,7 +211,7 @@ def test_waiter_is_woken_only_when_its_index_is_applied(monkeypatch):
         notify(waiters)
 
     monkeypatch.setattr(Waiters, "notify", counted)
-    waiting = [in_thread(partial(running.runner.wait_applied, index, PATIENCE)) for index in (30, 60, 99)]
+    waiting = [in_thread(partial(running.runner.wait_applied, index, WAIT_TIMEOUT)) for index in (30, 60, 99)]
     eventually(
         lambda: sum(len(w.signals) for w in running.runner._awaited.values()) == 3,
         "all waiters are registered",
@@ -247,9 +247,9 @@ def test_fsm_exception_fails_only_its_own_command(error):
 
     given = running.apply(b"a", b"bad", b"c")
 
-    assert given[0].result(PATIENCE) == b"A"
-    assert given[1].exception(PATIENCE) is error
-    assert given[2].result(PATIENCE) == b"C"
+    assert given[0].result(WAIT_TIMEOUT) == b"A"
+    assert given[1].exception(WAIT_TIMEOUT) is error
+    assert given[2].result(WAIT_TIMEOUT) == b"C"
     assert running.end() is None
 
 
@@ -275,10 +275,10 @@ def test_local_failure_stops_server_and_later_commands_have_unknown_outcome(erro
     stopped = running.joined()
     assert isinstance(stopped, FSMFailedError)
     assert stopped.__cause__ is error
-    assert given[0].result(PATIENCE) == b"A"
-    assert isinstance(given[1].exception(PATIENCE), FSMFailedError)
+    assert given[0].result(WAIT_TIMEOUT) == b"A"
+    assert isinstance(given[1].exception(WAIT_TIMEOUT), FSMFailedError)
     for future in (given[2], behind[0]):
-        failed = future.exception(PATIENCE)
+        failed = future.exception(WAIT_TIMEOUT)
         assert isinstance(failed, RaftShutdownError)
         assert failed.outcome_unknown
     assert running.runner.applied_index == 1
@@ -302,7 +302,7 @@ def test_is_fatal_can_make_a_memory_error_a_result():
 
     running = Running(Lenient(MemoryError()))
 
-    assert isinstance(running.apply(b"bad")[0].exception(PATIENCE), MemoryError)
+    assert isinstance(running.apply(b"bad")[0].exception(WAIT_TIMEOUT), MemoryError)
     assert running.end() is None
 
 
@@ -315,7 +315,7 @@ def test_an_is_fatal_that_raises_stops_the_server():
     given = running.apply(b"bad")
 
     assert isinstance(running.joined(), FSMFailedError)
-    assert isinstance(given[0].exception(PATIENCE), FSMFailedError)
+    assert isinstance(given[0].exception(WAIT_TIMEOUT), FSMFailedError)
 
 
 # -- batching --
@@ -328,7 +328,7 @@ def test_batching_fsm_receives_adjacent_commands_together():
 
     running.runner.committed(logs, given)
 
-    assert [f.result(PATIENCE) for f in given] == [b"A", b"B", None, b"C"]
+    assert [f.result(WAIT_TIMEOUT) for f in given] == [b"A", b"B", None, b"C"]
     assert running.fsm.batches == [[1, 2], [4]]
     running.end()
 
@@ -339,7 +339,7 @@ def test_batching_fsm_never_receives_empty_batch():
 
     running.runner.committed([Log(1, 1, LogType.NOOP)], given)
 
-    given[0].result(PATIENCE)
+    given[0].result(WAIT_TIMEOUT)
     assert running.fsm.batches == []
     running.end()
 
@@ -350,9 +350,9 @@ def test_exception_in_batch_results_fails_its_command():
 
     given = running.apply(b"a", b"b", b"c")
 
-    assert given[0].result(PATIENCE) == 1
-    assert given[1].exception(PATIENCE) is error
-    assert given[2].result(PATIENCE) == 3
+    assert given[0].result(WAIT_TIMEOUT) == 1
+    assert given[1].exception(WAIT_TIMEOUT) is error
+    assert given[2].result(WAIT_TIMEOUT) == 3
     assert running.end() is None
 
 
@@ -387,7 +387,7 @@ def test_a_batching_fsm_whose_is_fatal_raises_stops_the_server():
     given = running.apply(b"a")
 
     assert isinstance(running.joined(), FSMFailedError)
-    assert isinstance(given[0].exception(PATIENCE), FSMFailedError)
+    assert isinstance(given[0].exception(WAIT_TIMEOUT), FSMFailedError)
 
 
 # -- configurations --
@@ -412,7 +412,7 @@ def test_configuration_store_receives_configurations_in_log_order():
 
     running.runner.committed([*commands(b"a"), configuration_entry(2), *commands(b"b", first=3)], given)
 
-    given[2].result(PATIENCE)
+    given[2].result(WAIT_TIMEOUT)
     assert running.fsm.configurations == [(2, voters("n1"), 1)]
     running.end()
 
@@ -423,7 +423,7 @@ def test_plain_fsm_does_not_receive_configurations():
 
     running.runner.committed([configuration_entry(1)], given)
 
-    assert given[0].result(PATIENCE) is None
+    assert given[0].result(WAIT_TIMEOUT) is None
     running.end()
 
 
@@ -455,13 +455,13 @@ def test_command_superseded_by_snapshot_has_unknown_outcome():
     log = node_log("11111")
     running = Running(Stuck(), log)
     running.apply(b"busy")
-    assert running.fsm.entered.wait(PATIENCE)
+    assert running.fsm.entered.wait(WAIT_TIMEOUT)
     [replaced] = running.apply(b"replaced", first=4)
     log.reset(LogPosition(2, 100))
     running.runner.restore(*snapshot_of(100))
     running.fsm.leave.set()
 
-    error = replaced.exception(PATIENCE)
+    error = replaced.exception(WAIT_TIMEOUT)
 
     assert type(error) is OutcomeUnknownError
     eventually(lambda: running.runner.applied_index == 100, "the snapshot is restored")
@@ -473,7 +473,7 @@ def test_membership_change_superseded_by_snapshot_succeeds():
     log = node_log("11111")
     running = Running(Stuck(), log)
     running.apply(b"busy")
-    assert running.fsm.entered.wait(PATIENCE)
+    assert running.fsm.entered.wait(WAIT_TIMEOUT)
     change = Log(4, 1, LogType.CONFIGURATION, encode_configuration(voters("n1", "n2")))
     [future] = futures(1)
     running.runner.committed([change], [future])
@@ -481,7 +481,7 @@ def test_membership_change_superseded_by_snapshot_succeeds():
     running.runner.restore(*snapshot_of(100))
     running.fsm.leave.set()
 
-    assert future.result(PATIENCE) is None
+    assert future.result(WAIT_TIMEOUT) is None
     assert running.end() is None
 
 
@@ -490,7 +490,7 @@ def test_read_superseded_by_restore_requests_new_read_index(asked_first):
     """The snapshot may come from an uncommitted user restore. Only the leader knows when it commits."""
     log, again = node_log("1"), []
     running = Running(RecordingFSM(), log)
-    running.runner.ask_again = again.extend
+    running.runner.retry_reads = again.extend
     old, new = futures(2)
     log.reset(LogPosition(1, 100))
     if asked_first:
@@ -500,7 +500,7 @@ def test_read_superseded_by_restore_requests_new_read_index(asked_first):
         running.runner.read_at(99, [old])
     running.runner.read_at(100, [new])
 
-    assert new.result(PATIENCE) == 100
+    assert new.result(WAIT_TIMEOUT) == 100
     assert again == [old]
     assert running.end() is None
 
@@ -509,7 +509,7 @@ def test_only_newer_of_two_pending_snapshots_is_opened():
     log = node_log("1")
     running = Running(Stuck(), log)
     running.apply(b"busy")
-    assert running.fsm.entered.wait(PATIENCE)
+    assert running.fsm.entered.wait(WAIT_TIMEOUT)
     for index, kept in ((50, False), (100, True)):
         meta, opener = snapshot_of(index)
         log.reset(LogPosition(1, index))
@@ -544,15 +544,15 @@ def test_stop_during_batch_finishes_current_entry_and_fails_the_rest():
     running = Running(Stuck())
     given = running.apply(b"a", b"b", b"c")
     behind = running.apply(b"d", first=4)
-    assert running.fsm.entered.wait(PATIENCE)
+    assert running.fsm.entered.wait(WAIT_TIMEOUT)
 
     running.runner.stop()
     running.fsm.leave.set()
 
     assert running.joined() is None
-    assert given[0].result(PATIENCE) == b"A"
+    assert given[0].result(WAIT_TIMEOUT) == b"A"
     for future in [*given[1:], *behind]:
-        error = future.exception(PATIENCE)
+        error = future.exception(WAIT_TIMEOUT)
         assert isinstance(error, RaftShutdownError)
         assert error.outcome_unknown
     assert indexes(running.fsm.applied) == [1]
@@ -572,7 +572,7 @@ def test_abandoning_stuck_thread_fails_pending_futures_and_ignores_late_result(d
     running = Running(Stuck())
     given = running.apply(b"a", b"b")
     behind = running.apply(b"c", first=3)
-    assert running.fsm.entered.wait(PATIENCE)
+    assert running.fsm.entered.wait(WAIT_TIMEOUT)
     assert running.runner.calling == "apply"
 
     running.runner.stop(drain)
@@ -588,15 +588,15 @@ def test_abandoning_stuck_thread_fails_pending_futures_and_ignores_late_result(d
 def test_abandoning_thread_stuck_in_read_callback_fails_other_reads():
     reads = [IndexFuture(RUNTIME) for _ in range(3)]
     entered, leave = threading.Event(), threading.Event()
-    reads[0].add_done_callback(lambda _: (entered.set(), leave.wait(PATIENCE)))
+    reads[0].add_done_callback(lambda _: (entered.set(), leave.wait(WAIT_TIMEOUT)))
     running = Running(RecordingFSM())
     running.runner.read_at(0, reads)
-    assert entered.wait(PATIENCE)
+    assert entered.wait(WAIT_TIMEOUT)
 
     running.runner.abandon()
 
     for read in reads[1:]:
-        assert isinstance(read.exception(PATIENCE), RaftShutdownError)
+        assert isinstance(read.exception(WAIT_TIMEOUT), RaftShutdownError)
     leave.set()
     running.end()
 
@@ -616,8 +616,8 @@ def test_retained_error_does_not_keep_other_futures_alive(fsm):
     """Otherwise a list of failed jobs would retain the entire batch of each job."""
     running = Running(fsm)
     bad, other, last = running.apply(b"bad", b"x", b"y")
-    error = bad.exception(PATIENCE)
-    last.result(PATIENCE)
+    error = bad.exception(WAIT_TIMEOUT)
+    last.result(WAIT_TIMEOUT)
     running.end()
 
     other = weakref.ref(other)

@@ -9,11 +9,16 @@ import pytest
 
 from pyraft import Config, StorageError
 from pyraft.core.context import NodeContext
-from pyraft.core.read_lease import begin_electing, end_electing, promise_for
-from pyraft.core.roles.base import accept_timeout_now
+from pyraft.core.read_lease import begin_vote, end_vote, grant_lease
+from pyraft.core.roles.base import handle_timeout_now
 from pyraft.core.roles.candidate import Candidate
-from pyraft.core.rpc_handlers import answer_heartbeat, on_append_entries, on_request_pre_vote, on_request_vote
-from pyraft.core.state.node_state import encode_ballot, load_ballot
+from pyraft.core.rpc_handlers import (
+    handle_heartbeat_fast,
+    on_append_entries,
+    on_request_pre_vote,
+    on_request_vote,
+)
+from pyraft.core.state.node_state import encode_hard_state, load_hard_state
 from pyraft.messages import (
     ASKS_FOR_LEASE,
     GIVES_LEASE_BACK,
@@ -30,7 +35,7 @@ LAST = (9, 9)  # the last entry of an up-to-date candidate
 def asked(node: NodeContext, term: int = 2, leader: str = "s3", lease: int = ASKS_FOR_LEASE) -> float:
     """Send a heartbeat and return the lease duration that the response grants, in seconds."""
     request = replace(append_request(term, leader=leader), lease=lease)
-    answer = answer_heartbeat(node, request) or on_append_entries(node, request)
+    answer = handle_heartbeat_fast(node, request) or on_append_entries(node, request)
     return answer.promised_ms / 1000
 
 
@@ -61,7 +66,7 @@ def test_grant_blocks_votes_until_expiry_even_for_transfer_candidate(node):
     node.runtime.at += 0.99
     assert not votes(node)
     assert not votes(node, transfer=True)
-    assert node.state.ballot.term == 2
+    assert node.state.hard_state.term == 2
 
     node.runtime.at += 0.02
     assert votes(node, transfer=True)
@@ -91,9 +96,9 @@ def test_leader_can_release_grant(node):
 
 def test_timeout_now_from_leader_releases_grant(node):
     rpc = IncomingRpc(TimeoutNowRequest(RpcHeader("s3", "s3"), 2), lambda answer: None)
-    assert accept_timeout_now(node, rpc) is not None
+    assert handle_timeout_now(node, rpc) is not None
 
-    assert begin_electing(node, "s1")
+    assert begin_vote(node, "s1")
 
 
 # -- after a restart --
@@ -124,18 +129,18 @@ def test_expired_grant_duration_is_cleared_from_disk():
     off.runtime.at += 1.1
     assert votes(off)
 
-    assert load_ballot(off.state._stable).bound_for == 0
+    assert load_hard_state(off.state._stable).max_lease_s == 0
     assert votes(restarted(off), candidate="s3", term=4)
 
 
 def test_disabling_lease_reads_restores_old_hard_state_format(node):
     off = restarted(node)
     on_append_entries(off, append_request(2, leader="s3"))
-    assert load_ballot(off.state._stable).bound_for == 1.0
+    assert load_hard_state(off.state._stable).max_lease_s == 1.0
     off.runtime.at += 1.01
     on_append_entries(off, append_request(2, leader="s3"))
 
-    assert encode_ballot(load_ballot(off.state._stable))[0] == 1
+    assert encode_hard_state(load_hard_state(off.state._stable))[0] == 1
 
 
 def test_server_without_grants_votes_immediately_after_restart():
@@ -153,15 +158,15 @@ def test_no_grant_is_made_unless_its_duration_is_persisted():
     with pytest.raises(StorageError):
         asked(node, term=0)
 
-    assert node.promise is not None and not node.promise.binds("s2")
+    assert node.lease_grant is not None and not node.lease_grant.forbids("s2")
 
 
 def test_hard_state_keeps_grant_duration_across_terms(node):
-    later = node.state.ballot.at_term(5).voting_for("s2")
+    later = node.state.hard_state.at_term(5).with_vote("s2")
 
-    assert later.bound_for == 1.0
-    node.state._stable.set(b"Ballot", encode_ballot(later))
-    assert load_ballot(node.state._stable) == later
+    assert later.max_lease_s == 1.0
+    node.state._stable.set(b"Ballot", encode_hard_state(later))
+    assert load_hard_state(node.state._stable) == later
 
 
 # -- campaigning --
@@ -170,18 +175,18 @@ def test_hard_state_keeps_grant_duration_across_terms(node):
 def test_candidate_does_not_vote_for_itself_during_grant(node):
     """campaign() can start an election just after a heartbeat, while the other voters have lost the leader."""
     candidate = Candidate(node)
-    candidate._ask()
+    candidate._start_round()
     election = candidate._election
     candidate._votes = {"s1", "s2"}
 
-    assert candidate._elected() is None
+    assert candidate._check_result() is None
 
-    assert node.state.ballot.term == 2
+    assert node.state.hard_state.term == 2
     assert candidate._deadline == node.runtime.now() + 1.0
     assert candidate._election is not election  # otherwise more pre-vote responses would elect it
     node.runtime.at += 1.01
-    candidate._ask()
-    assert node.state.ballot.voted_for == "s1"
+    candidate._start_round()
+    assert node.state.hard_state.voted_for == "s1"
 
 
 def test_single_voter_ignores_grant_after_restart(node):
@@ -189,7 +194,7 @@ def test_single_voter_ignores_grant_after_restart(node):
 
     candidate = Candidate(again)
 
-    assert candidate._ask() is not None
+    assert candidate._start_round() is not None
 
 
 # -- heartbeats handled on transport threads --
@@ -198,7 +203,7 @@ def test_single_voter_ignores_grant_after_restart(node):
 def test_no_grant_is_made_while_vote_is_being_persisted(node):
     node.runtime.at += 1.01
     answers = []
-    save = node.state.save_ballot
+    save = node.state.save_hard_state
 
     def save_slowly(ballot):
         heartbeat = threading.Thread(target=lambda: answers.append(asked(node)))
@@ -206,7 +211,7 @@ def test_no_grant_is_made_while_vote_is_being_persisted(node):
         heartbeat.join()
         save(ballot)
 
-    node.state.save_ballot = save_slowly
+    node.state.save_hard_state = save_slowly
     assert votes(node)
 
     assert answers == [0]
@@ -217,14 +222,14 @@ def test_heartbeat_checked_before_vote_gets_no_grant_afterward(node):
     heard_at = node.runtime.now()
     assert votes(node)
 
-    assert node.promise.give("s3", 2, heard_at, 1.0) == 0
+    assert node.lease_grant.grant("s3", 2, heard_at, 1.0) == 0
 
 
 def test_late_release_from_former_leader_does_not_cancel_new_grant(node):
     late = replace(append_request(2, leader="s3"), lease=GIVES_LEASE_BACK)
     assert asked(node, term=3, leader="s2") == 1.0
 
-    promise_for(node, late)  # this thread saw s3 as leader and was then paused
+    grant_lease(node, late)  # this thread saw s3 as leader and was then paused
 
     assert not votes(node, candidate="s3", transfer=True, term=4)
 
@@ -234,7 +239,7 @@ def test_stale_last_contact_update_does_not_shorten_grant(node):
     node.runtime.at += 0.8
     node.state.last_contact = read_by_main  # the main thread was paused after reading the clock
 
-    assert promise_for(node, replace(append_request(2, leader="s3"), lease=ASKS_FOR_LEASE)) == 1000
+    assert grant_lease(node, replace(append_request(2, leader="s3"), lease=ASKS_FOR_LEASE)) == 1000
     node.runtime.at += 0.99
     assert not votes(node, transfer=True)
 
@@ -242,20 +247,20 @@ def test_stale_last_contact_update_does_not_shorten_grant(node):
 def test_grant_never_exceeds_currently_persisted_duration(node):
     class Contended:
         def __enter__(self):
-            node.state.save_ballot(replace(node.state.ballot, bound_for=0.25))
+            node.state.save_hard_state(replace(node.state.hard_state, max_lease_s=0.25))
 
         def __exit__(self, *_):
             pass
 
-    node.promise._lock = Contended()
+    node.lease_grant._lock = Contended()
 
     assert asked(node) == 0.25
 
 
 def test_grants_resume_after_vote_is_denied(node):
     node.runtime.at += 1.01
-    assert begin_electing(node, "s2")
+    assert begin_vote(node, "s2")
     assert asked(node) == 0
-    end_electing(node)
+    end_vote(node)
 
     assert asked(node) == 1.0

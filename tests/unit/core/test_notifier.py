@@ -6,7 +6,7 @@ from pyraft.core.notifier import Notifier
 from pyraft.errors import NotLeaderError
 from pyraft.futures import RaftFuture
 from pyraft.runtime.threads import ThreadRuntime
-from tests.support.nodes import PATIENCE
+from tests.support.nodes import WAIT_TIMEOUT
 
 RUNTIME = ThreadRuntime()
 
@@ -27,7 +27,7 @@ def test_callbacks_run_on_notify_thread_in_submission_order():
         notifier.resolve(future, number * 10)
 
     notifier.stop()
-    assert task.join(PATIENCE)
+    assert task.join(WAIT_TIMEOUT)
 
     assert called == [(n, n * 10, "pyraft-n1-notify") for n in range(3)]
 
@@ -38,7 +38,7 @@ def test_each_failed_future_gets_its_own_error():
 
     notifier.fail(futures, lambda: NotLeaderError("n1"))
     notifier.stop()
-    assert task.join(PATIENCE)
+    assert task.join(WAIT_TIMEOUT)
 
     errors = [f.exception() for f in futures]
     assert all(isinstance(error, NotLeaderError) for error in errors)
@@ -52,7 +52,7 @@ def test_completed_future_keeps_its_outcome():
 
     notifier.fail([future], lambda: NotLeaderError("n1"))
     notifier.stop()
-    assert task.join(PATIENCE)
+    assert task.join(WAIT_TIMEOUT)
 
     assert future.result() == "first"
 
@@ -60,7 +60,7 @@ def test_completed_future_keeps_its_outcome():
 def test_future_submitted_after_stop_completes_on_calling_thread():
     notifier, task = started()
     notifier.stop()
-    assert task.join(PATIENCE)
+    assert task.join(WAIT_TIMEOUT)
     future = RaftFuture(RUNTIME)
 
     notifier.resolve(future, 1)
@@ -72,14 +72,14 @@ def test_abandoning_stuck_thread_completes_pending_futures():
     notifier, task = started()
     entered, leave = threading.Event(), threading.Event()
     stuck, behind = RaftFuture(RUNTIME), RaftFuture(RUNTIME)
-    stuck.add_done_callback(lambda _: (entered.set(), leave.wait(PATIENCE)))
+    stuck.add_done_callback(lambda _: (entered.set(), leave.wait(WAIT_TIMEOUT)))
     notifier.resolve(stuck, 1)
     notifier.resolve(behind, 2)
     notifier.stop()
-    assert entered.wait(PATIENCE)
+    assert entered.wait(WAIT_TIMEOUT)
 
     notifier.abandon()
 
     assert behind.result() == 2
     leave.set()
-    assert task.join(PATIENCE)
+    assert task.join(WAIT_TIMEOUT)

@@ -11,20 +11,28 @@ import pytest
 
 from pyraft import Config, Configuration, Suffrage
 from pyraft.configuration import Server
-from pyraft.core.apply.staged_restore import Trial
-from pyraft.core.read_lease import has_lease, index_by_lease, leads_by_lease
+from pyraft.core.apply.staged_restore import StagedRestore
+from pyraft.core.read_lease import has_lease, leads_by_lease, lease_read_index
 from pyraft.core.replication.heartbeat import Heartbeat
 from pyraft.core.rpc_handlers import on_request_vote
 from pyraft.core.rules.membership import Change, Configurations
-from pyraft.core.rules.read_lease import lease_ends, lease_seconds
-from pyraft.core.state.events import RestoreAsked
-from pyraft.core.state.lease_grant import Promise
+from pyraft.core.rules.read_lease import lease_seconds, read_lease_expiry
+from pyraft.core.state.events import RestoreRequested
+from pyraft.core.state.lease_grant import LeaseGrant
 from pyraft.errors import TransportError
 from pyraft.futures import RaftFuture
 from pyraft.messages import ASKS_FOR_LEASE, GIVES_LEASE_BACK, AppendEntriesResponse, RpcHeader
 from pyraft.snapshots.base import SnapshotMeta
-from tests.support.leader_steps import Steps
-from tests.support.nodes import PATIENCE, S1_TO_S3, S1_TO_S5, eventually, stage, vote_request, voters
+from tests.support.leader_steps import SteppedLeader
+from tests.support.nodes import (
+    S1_TO_S3,
+    S1_TO_S5,
+    WAIT_TIMEOUT,
+    eventually,
+    scripted_cluster,
+    vote_request,
+    voters,
+)
 
 CONFIG = Config(local_id="s1", lease_reads=True)
 BACKUP = SnapshotMeta("a backup", 1, 1, S1_TO_S3, 1, 0)
@@ -51,50 +59,50 @@ def in_force(members: Configuration, index: int = 1, committed: int = 1) -> Conf
     ids=["one of two", "both", "none", "a majority of five", "too few", "alone", "leader is not a voter"],
 )
 def test_lease_lasts_as_long_as_grants_from_quorum(members, promises, ends):
-    assert lease_ends(in_force(members), "s1", promises) == ends
+    assert read_lease_expiry(in_force(members), "s1", promises) == ends
 
 
 def test_grants_from_nonvoters_do_not_count():
     nonvoters = [Server(id, id, Suffrage.NONVOTER) for id in ("s4", "s5")]
     members = Configuration((*S1_TO_S3.servers, *nonvoters))
 
-    assert lease_ends(in_force(members), "s1", {"s4": 5.0, "s5": 5.0}) == -inf
+    assert read_lease_expiry(in_force(members), "s1", {"s4": 5.0, "s5": 5.0}) == -inf
 
 
 def test_no_lease_during_uncommitted_membership_change():
-    assert lease_ends(in_force(S1_TO_S3, index=9, committed=1), "s1", {"s2": 5.0, "s3": 5.0}) == -inf
+    assert read_lease_expiry(in_force(S1_TO_S3, index=9, committed=1), "s1", {"s2": 5.0, "s3": 5.0}) == -inf
 
 
 def test_lease_is_shortened_for_clock_drift():
     steered = 0.9 / 1.1  # slowest possible leader clock, fastest possible voter clock
-    assert lease_seconds(1.0, longest=inf) <= steered
-    assert lease_seconds(1.0, longest=0.5) == 0.5
+    assert lease_seconds(1.0, limit=inf) <= steered
+    assert lease_seconds(1.0, limit=0.5) == 0.5
 
 
 # -- the leader --
 
 
-class Leading(Steps):
+class Leading(SteppedLeader):
     """A leader with lease reads enabled and a fresh grant from every peer."""
 
     def __init__(self, *args, **kwargs):
         super().__init__(*args, **kwargs)
         self.node.config = self.leader._leadership.config = CONFIG
-        self.node.promise = Promise(self.node.runtime, self.node.state)
+        self.node.lease_grant = LeaseGrant(self.node.runtime, self.node.state)
         self.node.fsm.applied_index = self.last
         self.promise()
 
     @property
     def sessions(self):
-        return self.leader._leadership.sessions
+        return self.leader._leadership.peers
 
     def promise(self, *ids, seconds=0.5):
         for id in ids or self.sessions:
-            self.sessions[id].promised_until = self.node.runtime.now() + seconds
+            self.sessions[id].lease_granted_until = self.node.runtime.now() + seconds
 
     @property
     def index(self):
-        return index_by_lease(self.node)
+        return lease_read_index(self.node)
 
 
 @pytest.fixture
@@ -156,7 +164,7 @@ def test_first_commit_racing_with_read_never_yields_stale_index(is_applied):
                 new.node.fsm.applied_index = new.last if is_applied else new.commit_index
                 new.commit()
 
-        answers.append(index_by_lease(Interleaved(new.node, turn)))
+        answers.append(lease_read_index(Interleaved(new.node, turn)))
         assert next(reads) < 29, "the loop must cover every attribute read"
 
     assert set(answers) == ({None, new.last} if is_applied else {None})
@@ -173,8 +181,10 @@ def test_no_lease_read_while_fsm_lags_commit_index(leading):
 
 
 def stage_restore(leading):
-    trial = Trial(leading.node.runtime, BACKUP, SimpleNamespace(read_back=io.BytesIO), lambda error: None)
-    leading.node.fsm.try_out(trial)
+    trial = StagedRestore(
+        leading.node.runtime, BACKUP, SimpleNamespace(read_back=io.BytesIO), lambda error: None
+    )
+    leading.node.fsm.stage(trial)
     return trial
 
 
@@ -185,8 +195,8 @@ def finish_restore(leading, trial):
 
 
 def test_no_lease_read_during_staged_restore_or_rollback(leading):
-    leading.leader._restore.ask(
-        RestoreAsked(lambda answer: None, BACKUP, RaftFuture(leading.node.runtime), None)
+    leading.leader._restore.start(
+        RestoreRequested(lambda answer: None, BACKUP, RaftFuture(leading.node.runtime), None)
     )
     assert leading.index is None
 
@@ -244,7 +254,7 @@ def test_paused_reader_rechecks_configuration(leading):
         now = clock()
         leading.node.runtime.through_sleep = clock
         configurations = leading.node.state.configurations
-        sessions = leading.leader._leadership.sessions
+        sessions = leading.leader._leadership.peers
 
         class Late(dict):
             def items(self):
@@ -252,7 +262,7 @@ def test_paused_reader_rechecks_configuration(leading):
                 return sessions.items()
 
         leading.leader._leadership.lease = (None, -inf)
-        leading.leader._leadership.sessions = Late(sessions)
+        leading.leader._leadership.peers = Late(sessions)
         assert configurations is not None
         return now
 
@@ -263,7 +273,7 @@ def test_paused_reader_rechecks_configuration(leading):
 
 def test_leader_has_no_lease_after_stepping_down(leading):
     leadership = leading.leader._leadership
-    leading.leader._end()
+    leading.leader._stop()
 
     assert leading.index is None
     assert not has_lease(leading.node, leadership)
@@ -289,7 +299,7 @@ def test_leader_denies_transfer_vote_until_it_starts_a_transfer(leading):
     """Go servers accept TimeoutNow from any sender, so the transfer flag alone must not win a vote."""
     request = vote_request(9, last=(99, 9), candidate="s2", transfer=True)
     assert not on_request_vote(leading.node, request).granted
-    assert leading.node.state.ballot.term == 1
+    assert leading.node.state.hard_state.term == 1
 
     leading.transfer("s2")
 
@@ -340,7 +350,7 @@ def test_grant_is_measured_from_when_request_was_sent(beating):
     beat()
 
     assert voter.asked == [ASKS_FOR_LEASE]
-    assert leading.sessions["s2"].promised_until == asked_at + CONFIG.leader_lease_timeout
+    assert leading.sessions["s2"].lease_granted_until == asked_at + CONFIG.leader_lease_timeout
 
 
 def test_voter_with_shorter_timeout_gives_shorter_grant(beating):
@@ -349,7 +359,7 @@ def test_voter_with_shorter_timeout_gives_shorter_grant(beating):
 
     beat()
 
-    assert leading.sessions["s2"].promised_until == pytest.approx(asked_at + 0.08)
+    assert leading.sessions["s2"].lease_granted_until == pytest.approx(asked_at + 0.08)
 
 
 @pytest.mark.parametrize(
@@ -391,7 +401,7 @@ def test_transfer_among_five_voters_waits_for_third_release():
     assert "transfer-s2" not in leading.spawned
 
     leading.sessions["s4"].is_released = True
-    leading.leader._transfers.go_on()
+    leading.leader._transfers.advance()
 
     assert "transfer-s2" in leading.spawned
 
@@ -400,21 +410,21 @@ def test_transfer_among_five_voters_waits_for_third_release():
 
 
 def test_lease_reads_complete_immediately_on_callers_thread():
-    with stage(lease_reads=True) as s:
-        s.make_it_lead()
+    with scripted_cluster(lease_reads=True) as s:
+        s.become_leader()
         for peer in s.peers.values():
             peer.promises = 5000
-        s.raft.apply(b"a").result(PATIENCE)
+        s.raft.apply(b"a").result(WAIT_TIMEOUT)
         eventually(lambda: s.raft.read_index().done(), "a quorum has granted a lease")
 
         assert s.raft.read_index().result(0) == s.raft.commit_index
         assert s.raft.verify_leader().done()
-        assert s.raft.read(lambda fsm: len(fsm.applied)).result(PATIENCE) == 1
+        assert s.raft.read(lambda fsm: len(fsm.applied)).result(WAIT_TIMEOUT) == 1
 
 
 def test_status_reports_peer_that_grants_no_lease():
-    with stage(lease_reads=True, heartbeat_timeout=0.05, leader_lease_timeout=0.05) as s:
-        s.make_it_lead()
+    with scripted_cluster(lease_reads=True, heartbeat_timeout=0.05, leader_lease_timeout=0.05) as s:
+        s.become_leader()
 
         eventually(lambda: "s2 does not grant read leases" in str(s.raft.status().problems))
         s.s2.promises = 50

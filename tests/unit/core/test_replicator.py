@@ -12,7 +12,7 @@ from pyraft.configuration import Configuration, Server
 from pyraft.core.replication.replicator import Replicator
 from pyraft.core.rules.election import LogPosition
 from pyraft.core.state.events import PeerMatched
-from pyraft.core.state.leadership import Leadership, Session
+from pyraft.core.state.leadership import Leadership, PeerReplication
 from pyraft.core.state.node_log import NodeLog
 from pyraft.errors import TransportError
 from pyraft.log import Log, LogType
@@ -21,7 +21,7 @@ from pyraft.messages import AppendEntriesResponse, InstallSnapshotResponse, RpcH
 from pyraft.runtime.threads import ThreadRuntime
 from pyraft.snapshots import SnapshotMeta
 from tests.support.logs import entries, node_log
-from tests.support.nodes import PATIENCE, ClockRuntime, eventually
+from tests.support.nodes import WAIT_TIMEOUT, ManualClockRuntime, eventually
 
 LEADER, FOLLOWER = RpcHeader("n1", "n1.test:1"), RpcHeader("n2", "n2.test:1")
 
@@ -75,7 +75,7 @@ def start():
 
     def start(peer, first=4, log="111", snapshots=None):
         runtime = ThreadRuntime()
-        session = Session(
+        session = PeerReplication(
             Server("n2", "n2.test:1"), Leadership(1, 0, Config(local_id="n1")), runtime.now(), first
         )
         facts = []
@@ -95,9 +95,9 @@ def start():
 
     yield start
     for session, replicator, thread in running:
-        session.end()
+        session.invalidate()
         replicator.stop()
-        thread.join(PATIENCE)
+        thread.join(WAIT_TIMEOUT)
 
 
 def test_recovered_heartbeat_does_not_close_pipeline_with_inflight_request(start):
@@ -155,7 +155,7 @@ def test_response_from_wrong_server_is_treated_as_failure(start, caplog):
 
     replicator, facts = start(Misled())
 
-    eventually(lambda: replicator._failures.in_a_row >= 2, "the responses count as failures")
+    eventually(lambda: replicator._failures.consecutive_failures >= 2, "the responses count as failures")
     assert "expected n2 at n2.test:1, but n3 responded" in caplog.text
     assert not facts
     assert "n2" in replicator._transport.forgotten, "a new connection may reach the right server"
@@ -178,7 +178,7 @@ def test_successful_probe_does_not_reset_backoff_for_failing_batch(start):
     peer = Peer(rejects=True)
     replicator, _ = start(peer)
 
-    eventually(lambda: replicator._failures.in_a_row >= 4, "the backoff grows")
+    eventually(lambda: replicator._failures.consecutive_failures >= 4, "the backoff grows")
 
 
 class SlowToRead(InmemStore):
@@ -196,9 +196,9 @@ class SlowToRead(InmemStore):
 
 def far_behind(seconds, entries):
     """Create a replicator with an open pipeline to an empty peer. The test acts as its thread."""
-    runtime, peer = ClockRuntime(), Peer()
+    runtime, peer = ManualClockRuntime(), Peer()
     leadership = Leadership(1, 0, Config(local_id="n1"))
-    session = Session(Server("n2", "n2.test:1"), leadership, runtime.now(), 1)
+    session = PeerReplication(Server("n2", "n2.test:1"), leadership, runtime.now(), 1)
     replicator = Replicator(
         runtime=runtime,
         header=LEADER,
@@ -216,18 +216,18 @@ def test_catch_up_sends_small_requests_with_pauses_between_them():
     runtime, replicator, sent = far_behind(0.001, entries("1" * 2000))
 
     for count in (1, 2, 3, 4):
-        wake_at = replicator._send_what_is_due()
+        wake_at = replicator._send_pending()
         assert [len(request.entries) for request in sent] == [512, 512, 512, 464][:count]
         if count < 4:
             assert wake_at == pytest.approx(runtime.at + 0.002)
-            assert replicator._send_what_is_due() == wake_at  # an early wakeup changes nothing
+            assert replicator._send_pending() == wake_at  # an early wakeup changes nothing
         runtime.at = wake_at
 
 
 def test_slow_disk_does_not_lengthen_catch_up_pause_beyond_limit():
     runtime, replicator, sent = far_behind(3.0, entries("1" * 600))
 
-    assert replicator._send_what_is_due() == pytest.approx(runtime.at + 0.02)
+    assert replicator._send_pending() == pytest.approx(runtime.at + 0.02)
     assert len(sent) == 1
 
 
@@ -235,7 +235,7 @@ def test_request_read_from_store_is_limited_in_bytes():
     large = [Log(index, 1, LogType.COMMAND, bytes(100_000)) for index in range(1, 20)]
     _, replicator, sent = far_behind(0.001, large)
 
-    replicator._send_what_is_due()
+    replicator._send_pending()
 
     assert len(sent[0].entries) in (2, 3)
 
@@ -244,12 +244,12 @@ def test_catch_up_is_throttled_further_under_write_load():
     runtime, replicator, sent = far_behind(0.001, entries("1" * 2000))
     append(replicator, 10)
 
-    wake_at = replicator._send_what_is_due()
+    wake_at = replicator._send_pending()
 
     assert [len(request.entries) for request in sent] == [160]
     assert wake_at == pytest.approx(runtime.at + 0.008)
     runtime.at += 1.0  # no further command
-    wake_at = replicator._send_what_is_due()
+    wake_at = replicator._send_pending()
     assert [len(request.entries) for request in sent] == [160, 512]
     assert wake_at == pytest.approx(runtime.at + 0.002)
 
@@ -260,7 +260,7 @@ def test_catch_up_outpaces_log_growth():
 
     for _ in range(20):
         append(replicator, 100)  # during one request and the following pause
-        runtime.at = replicator._send_what_is_due()
+        runtime.at = replicator._send_pending()
         missing.append(replicator._entries.last.index - replicator._progress.next + 1)
 
     assert missing[-1] < missing[0] - 20 * 100
@@ -276,7 +276,7 @@ def test_catch_up_outpaces_log_growth_with_large_commands():
         log.stage([Log(log.last.index + 1 + n, 1, LogType.COMMAND, bytes(10_000)) for n in range(16)])
         log.write_staged()
         log._recent = ()  # evicted, as they would be by later entries
-        runtime.at = replicator._send_what_is_due()
+        runtime.at = replicator._send_pending()
 
     assert {len(request.entries) for request in sent} == {26}
     assert runtime.at - began < 8 * 0.004  # no long pauses
@@ -301,7 +301,7 @@ class SlowLink:
 
     @property
     def is_done(self):
-        return self.session.holds == self.replicator._entries.last.index
+        return self.session.acked_index == self.replicator._entries.last.index
 
     def carry(self, seconds):
         """Advance by ``seconds``, stopping early once the peer has caught up."""
@@ -314,7 +314,7 @@ class SlowLink:
         if replicator._stream is None:
             self.loses = False
             replicator._open_stream()
-        wake_at = replicator._send_what_is_due()
+        wake_at = replicator._send_pending()
         if not replicator._window.in_flight:
             runtime.at = wake_at
             return
@@ -324,13 +324,13 @@ class SlowLink:
         runtime.at = (
             max(runtime.at, min(wake_at, arrives_at, breaks_at)) + 1e-6
         )  # otherwise rounding could stop the clock
-        self.session.heard(runtime.at)
+        self.session.record_response(runtime.at)
         if runtime.at >= arrives_at:
             last = sent.request.prev_log_entry + len(sent.request.entries)
             self.pipelines[-1].on_reply(AppendEntriesResponse(FOLLOWER, 1, last, True))
-            replicator._take_answers()
+            replicator._process_responses()
         elif runtime.at >= breaks_at:
-            replicator._give_up_stream(TransportError("no answer"))
+            replicator._abandon_stream(TransportError("no answer"))
         else:
             replicator._check_progress()
         if replicator._stream is None:
@@ -380,17 +380,17 @@ def test_dead_connection_to_live_peer_does_not_increase_timeout():
 def test_timeout_shrinks_when_link_is_fast_again():
     link = SlowLink(commands(900_000), bytes_per_second=300_000)
     link.carry(seconds=60)
-    assert link.replicator._window.patience == 4
+    assert link.replicator._window.timeout == 4
 
     link.runtime.at += 20
     append(link.replicator, 1)
     link.carry(seconds=60)
 
-    assert link.replicator._window.patience == 4
+    assert link.replicator._window.timeout == 4
     link.runtime.at += 20
     append(link.replicator, 1)
     link.carry(seconds=60)
-    assert link.replicator._window.patience == 2
+    assert link.replicator._window.timeout == 2
 
 
 def append(replicator, count):
@@ -405,7 +405,7 @@ def test_cached_entries_are_sent_without_throttling():
     for first in (2, 2002):
         replicator._entries.stage(entries("1" * 2000, first=first))
         replicator._entries.write_staged()
-        replicator._send_what_is_due()
+        replicator._send_pending()
 
     assert [len(request.entries) for request in sent] == [2000, 2000]
 
@@ -426,7 +426,7 @@ class Watched(Pipeline):
         super().send(request)
         self.senders.append(threading.get_ident())
         self.inside.set()
-        assert self.gate.wait(PATIENCE)
+        assert self.gate.wait(WAIT_TIMEOUT)
 
 
 class WatchedPeer(Peer):
@@ -441,7 +441,7 @@ def stage(replicator, *data):
     before = log.last
     logs = [Log(before.index + 1 + number, 1, data=each) for number, each in enumerate(data)]
     size = log.stage(logs)
-    later = replicator.offer(logs, size, before, replicator._runtime.now())
+    later = replicator.try_send_inline(logs, size, before, replicator._runtime.now())
     log.write_staged()
     return later
 
@@ -454,7 +454,7 @@ def parked(start):
     eventually(lambda: peer.pipelines and peer.pipelines[0].sent, "the entries are in flight")
     stream = peer.pipelines[0]
     stream.answer()
-    eventually(lambda: not replicator._window.in_flight and replicator._turn._free, "the thread waits again")
+    eventually(lambda: not replicator._window.in_flight and replicator._token._free, "the thread waits again")
     return replicator, stream, facts
 
 
@@ -500,7 +500,7 @@ def test_command_offered_to_busy_replicator_is_sent_afterward(parked):
     stream.gate.clear()
     stream.inside.clear()
     stage(replicator, *[b"x"] * 64)
-    assert stream.inside.wait(PATIENCE)
+    assert stream.inside.wait(WAIT_TIMEOUT)
     sent = len(stream.sent)
 
     stage(replicator, b"y")  # an inline send would block at the gate forever
@@ -517,18 +517,18 @@ def test_replicator_waits_for_send_token_during_inline_send(parked):
     stream.inside.clear()
     main = threading.Thread(target=stage, args=(replicator, b"x"))
     main.start()
-    assert stream.inside.wait(PATIENCE)
+    assert stream.inside.wait(WAIT_TIMEOUT)
     sent = len(stream.sent)
 
     replicator._entries.stage([Log(5, 1, data=b"y")])
-    replicator.poke()
+    replicator.notify()
     stream.answer()
-    eventually(lambda: replicator._turn._is_wanted, "the replicator wants the send token")
+    eventually(lambda: replicator._token._is_wanted, "the replicator wants the send token")
     assert len(stream.sent) == sent
     stream.gate.set()
 
     eventually(lambda: indexes(stream)[-1] == [5], "the replicator sends the next entry")
-    main.join(PATIENCE)
+    main.join(WAIT_TIMEOUT)
     assert indexes(stream)[-2] == [4]
 
 
@@ -561,7 +561,7 @@ def test_inline_send_to_long_idle_replicator_requests_wakeup(parked):
     eventually(lambda: stream.sent[-1].leader_commit_index == 3, "the commit index is sent")
     stream.answer()
     eventually(
-        lambda: replicator._turn._free and replicator._wakes_at > replicator._runtime.now() + 0.5,
+        lambda: replicator._token._free and replicator._wakes_at > replicator._runtime.now() + 0.5,
         "the replicator is idle",
     )
 
@@ -585,7 +585,8 @@ def test_replicator_closes_pipeline_that_fails_during_inline_send(parked):
 
     eventually(lambda: stream.closed, "the pipeline is closed")
     eventually(
-        lambda: replicator._failures.in_a_row or replicator._transport.probes > 1, "the replicator probes"
+        lambda: replicator._failures.consecutive_failures or replicator._transport.probes > 1,
+        "the replicator probes",
     )
 
 
@@ -667,7 +668,7 @@ def test_every_pipeline_failure_backs_off_and_probes_at_commit_index(start, how)
     peer = BreaksStreams(how)
     replicator, _ = start(peer, first=3)
 
-    eventually(lambda: replicator._failures.in_a_row >= 5, "the backoff grows")
+    eventually(lambda: replicator._failures.consecutive_failures >= 5, "the backoff grows")
 
     assert peer.asked[:6] == [2, 1] * 3
     assert len(peer.pipelines) <= 6  # one more failure may have occurred since
@@ -742,7 +743,7 @@ def test_replicator_backs_off_when_go_server_cannot_store_entries(start):
     peer = FullDisk(1, "111")
     replicator, _ = start(peer, log="1" * 12)
 
-    eventually(lambda: replicator._failures.in_a_row >= 5, "the backoff grows")
+    eventually(lambda: replicator._failures.consecutive_failures >= 5, "the backoff grows")
 
     assert len(peer.pipelines) <= 6  # one more failure may have occurred since
     assert set(peer.asked) == {3}  # the probe index does not move back
@@ -786,7 +787,7 @@ def test_ineffective_snapshot_is_resent_with_backoff(start, caplog, has_space):
     log = behind_a_snapshot(20, 60)
     replicator, _ = start(peer, first=71, log=log, snapshots=NewestSnapshot(20))
 
-    eventually(lambda: replicator._failures.in_a_row >= 5, "the backoff grows")
+    eventually(lambda: replicator._failures.consecutive_failures >= 5, "the backoff grows")
 
     assert peer.sent <= 6  # one more failure may have occurred since
     assert sum("failed to reach" in message for message in caplog.messages) == (not has_space)
@@ -828,14 +829,14 @@ def test_no_inline_send_while_reachable_notification_is_pending(parked):
 @pytest.mark.parametrize(("batches", "sent_by_main"), [("111", 2), ("12", 1), ("21", 1)])
 def test_main_thread_sends_consecutive_batches_inline_only_if_single_commands(batches, sent_by_main):
     runtime, replicator, sent = far_behind(0.0, entries("1"))
-    replicator._send_what_is_due()
+    replicator._send_pending()
     replicator._transport.pipelines[0].answer()
-    replicator._turn.give_back()  # as the thread does when it goes idle
+    replicator._token.release()  # as the thread does when it goes idle
     log = replicator._entries
 
     for count in map(int, batches):
         before = log.last
         logs = entries("1" * count, first=before.index + 1)
-        replicator.offer(logs, log.stage(logs), before, runtime.now())
+        replicator.try_send_inline(logs, log.stage(logs), before, runtime.now())
 
     assert len(sent) - 1 == sent_by_main

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 from pyraft.config import Config
 from pyraft.configuration import Configuration, Server
-from pyraft.core.replication.snapshot_sender import SnapshotSender
-from pyraft.core.state.leadership import Leadership, Session
+from pyraft.core.replication.snapshot_sender import PeerSnapshotSender
+from pyraft.core.state.leadership import Leadership, PeerReplication
 from pyraft.messages import InstallSnapshotResponse, RpcHeader
 from pyraft.snapshots import SnapshotMeta
 from tests.support.logs import node_log
-from tests.support.nodes import ClockRuntime
+from tests.support.nodes import ManualClockRuntime
 
 HEADER = RpcHeader("n1", "n1.test:1")
 
@@ -28,13 +28,15 @@ class Sending:
 
 
 def is_aborted(meanwhile):
-    runtime, config = ClockRuntime(), Config(local_id="n1", election_timeout=1.0)
+    runtime, config = ManualClockRuntime(), Config(local_id="n1", election_timeout=1.0)
     leadership = Leadership(1, 0, config)
-    session = Session(Server("n2", "n2.test:1"), leadership, runtime.now(), 1)
+    session = PeerReplication(Server("n2", "n2.test:1"), leadership, runtime.now(), 1)
     transport = Sending(lambda: meanwhile(runtime, session))
     meta = SnapshotMeta("3", 3, 1, Configuration(), 1, size=5)
     snapshots = SimpleNamespace(open_newest=lambda: (meta, io.BytesIO(b"state")))
-    SnapshotSender(runtime, HEADER, transport, session, snapshots, node_log("111")).send_newest(lambda: 0.0)
+    PeerSnapshotSender(runtime, HEADER, transport, session, snapshots, node_log("111")).send_newest(
+        lambda: 0.0
+    )
     return transport.was_over
 
 
@@ -44,11 +46,11 @@ def test_brief_disk_stall_does_not_abort_transfer():
     """
 
     def stall(runtime, session):
-        session.leadership.write_began_at = runtime.now()
+        session.leadership.write_started_at = runtime.now()
         runtime.at += 3
 
     assert not is_aborted(stall)
 
 
 def test_stopping_replication_aborts_transfer():
-    assert is_aborted(lambda runtime, session: session.end())
+    assert is_aborted(lambda runtime, session: session.invalidate())

@@ -10,7 +10,7 @@ import random
 import pytest
 
 from pyraft.logstore._lmdb import journal
-from pyraft.logstore._lmdb.journal import BLOCK, SECTOR, Journal, JournalDamage
+from pyraft.logstore._lmdb.journal import BLOCK, SECTOR, Journal, JournalCorruptError
 
 IDENTITY = 0x1234_5678_9ABC_DEF0
 CONTENT = SECTOR - 12
@@ -80,33 +80,33 @@ def test_records_are_recovered_in_order(path):
 def test_space_is_reclaimed_in_next_epoch(path):
     file = opened(path)
     count = 0
-    while file.has_room(100):
+    while file.can_fit(100):
         append(file, b"a" * 100)
         count += 1
     assert count == SIZE // BLOCK - 1
     assert file.used == SIZE - BLOCK
 
     file.begin(2)
-    assert file.has_room(100)
+    assert file.can_fit(100)
     append(file, b"later")
     file.close()
     assert reopened(path, epoch=2) == [b"later"]
 
 
 def test_record_may_fill_journal_exactly(path, monkeypatch):
-    monkeypatch.setattr(journal, "LARGEST_RECORD", SIZE)
+    monkeypatch.setattr(journal, "MAX_RECORD_BYTES", SIZE)
     room = (SIZE - BLOCK) // SECTOR * CONTENT - 4
     file = opened(path)
-    assert file.has_room(room) and not file.has_room(room + 1)
+    assert file.can_fit(room) and not file.can_fit(room + 1)
     append(file, b"r" * room)
-    assert not file.has_room(0)
+    assert not file.can_fit(0)
     file.close()
     assert reopened(path) == [b"r" * room]
 
 
 def test_oversized_record_does_not_fit(path):
     file = opened(path)
-    assert not file.has_room(journal.LARGEST_RECORD + 1)
+    assert not file.can_fit(journal.MAX_RECORD_BYTES + 1)
     file.close()
 
 
@@ -125,7 +125,7 @@ def test_sync_journal_is_opened_with_o_dsync(path):
 def test_acknowledged_records_survive_any_torn_write(path, before, stale):
     if stale:
         old = opened(path)
-        while old.has_room(100):
+        while old.can_fit(100):
             append(old, b"older" * 20)
         old.close()
     epoch = 2
@@ -208,7 +208,7 @@ def test_flipped_bit_is_detected_or_harmless(path):
         path.write_bytes(corrupted)
         try:
             assert reopened(path) == records, at
-        except JournalDamage:
+        except JournalCorruptError:
             continue
 
 
@@ -228,7 +228,7 @@ def test_garbage_sector_in_last_record_is_corruption(path, sector, garbage):
         content[begin + 100 : begin + 200] = bytes(100)
     path.write_bytes(content)
     with pytest.raises(
-        JournalDamage, match=f"sector {8 + sector} belongs neither to record 0 nor to an older record"
+        JournalCorruptError, match=f"sector {8 + sector} belongs neither to record 0 nor to an older record"
     ):
         opened(path)
 
@@ -241,7 +241,7 @@ def test_missing_middle_record_is_detected(path):
     with path.open("r+b") as changed:
         changed.seek(2 * BLOCK)
         changed.write(path.read_bytes()[-BLOCK:])
-    with pytest.raises(JournalDamage, match="record 1 is corrupt, but later records exist"):
+    with pytest.raises(JournalCorruptError, match="record 1 is corrupt, but later records exist"):
         opened(path)
 
 
@@ -255,7 +255,7 @@ def test_zeroed_records_are_detected(path, lost):
         for block in lost:
             changed.seek(BLOCK + block * BLOCK)
             changed.write(bytes(BLOCK))
-    with pytest.raises(JournalDamage, match="belongs neither to record"):
+    with pytest.raises(JournalCorruptError, match="belongs neither to record"):
         opened(path)
 
 
@@ -264,7 +264,7 @@ def test_version_1_journal_with_zeroed_free_space_is_usable(path):
     append(file, b"one")
     file.close()
     new = path.read_bytes()
-    title = journal._TITLE.pack(b"pyraft journal 1", IDENTITY, SIZE, 0)[:-4]
+    title = journal._HEADER.pack(b"pyraft journal 1", IDENTITY, SIZE, 0)[:-4]
     title += journal.crc32(title).to_bytes(4, "little")
     path.write_bytes((title.ljust(BLOCK, b"\0") + new[BLOCK : BLOCK + SECTOR]).ljust(SIZE, b"\0"))
 
@@ -281,7 +281,7 @@ def test_database_older_than_journal_is_detected(path):
     file.begin(2)
     append(file, b"of the second")
     file.close()
-    with pytest.raises(JournalDamage, match="ahead of the database"):
+    with pytest.raises(JournalCorruptError, match="ahead of the database"):
         opened(path, epoch=1)
 
 
@@ -313,7 +313,7 @@ def test_records_from_previous_epoch_are_ignored(path):
 )
 def test_invalid_journal_file_is_rejected(path, change, finding):
     change(path)
-    with pytest.raises(JournalDamage, match=finding):
+    with pytest.raises(JournalCorruptError, match=finding):
         opened(path)
 
 
@@ -328,9 +328,9 @@ def test_short_write_raises_error(path, monkeypatch):
 
 
 def test_record_length_beyond_file_is_corruption(path):
-    blocks = journal._in_sectors((10**6).to_bytes(4, "little") + b"x", IDENTITY, journal._tag(1, 0))
+    blocks = journal._encode_sectors((10**6).to_bytes(4, "little") + b"x", IDENTITY, journal._tag(1, 0))
     with path.open("r+b") as file:
         file.seek(BLOCK)
         file.write(blocks)
-    with pytest.raises(JournalDamage, match="record 0 is longer than the file"):
+    with pytest.raises(JournalCorruptError, match="record 0 is longer than the file"):
         opened(path)

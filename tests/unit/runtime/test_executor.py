@@ -6,7 +6,7 @@ from queue import SimpleQueue
 
 import pytest
 
-from pyraft.runtime.executor import PatientWorkers, Workers
+from pyraft.runtime.executor import DaemonExecutor, RetryingExecutor
 from pyraft.runtime.threads import ThreadRuntime
 
 
@@ -37,7 +37,7 @@ def runtime():
 def make(runtime):
     made = []
 
-    def make(kind=Workers, **options):
+    def make(kind=DaemonExecutor, **options):
         made.append(kind(runtime, "test-workers", **{"limit": 4, **options}))
         return made[-1]
 
@@ -141,7 +141,7 @@ def test_failed_thread_start_does_not_count_toward_limit(make, runtime):
 
 
 def test_retrying_executor_runs_jobs_once_threads_can_start(make, runtime):
-    workers = make(PatientWorkers)
+    workers = make(RetryingExecutor)
     workers.open()
     runtime.full = True
     jobs = [workers.submit(lambda number=number: number) for number in range(3)]
@@ -153,7 +153,7 @@ def test_retrying_executor_runs_jobs_once_threads_can_start(make, runtime):
 
 
 def test_retrying_executor_shuts_down_while_threads_cannot_start(make, runtime):
-    workers = make(PatientWorkers)
+    workers = make(RetryingExecutor)
     workers.open()
     runtime.full = True
     workers.submit(int)

@@ -87,11 +87,11 @@ MOUNTS = r"""22 28 0:21 / /proc rw,relatime - proc proc rw
     }.items(),
 )
 def test_file_system_type_is_read_from_mount_table(path, kind):
-    assert mounts.file_system_of(path, MOUNTS) == kind
+    assert mounts.file_system_type(path, MOUNTS) == kind
 
 
 def test_unreadable_mount_table_gives_no_warning(monkeypatch, tmp_path):
-    assert mounts.file_system_of("/x", "garbage\n\n1 2 3") is None
+    assert mounts.file_system_type("/x", "garbage\n\n1 2 3") is None
     monkeypatch.setattr(mounts, "_MOUNTS", tmp_path / "missing")
     assert mounts.network_file_system(tmp_path) is None
 

@@ -82,8 +82,8 @@ of_gevent.__module__ = "gevent.thread"
 
 
 def test_patching_library_is_identified_by_module_name():
-    assert process.replaced_by(threading.Lock, of_gevent) == "gevent"
-    assert process.replaced_by(threading.Lock, threading.Thread, object()) is None
+    assert process.patching_library(threading.Lock, of_gevent) == "gevent"
+    assert process.patching_library(threading.Lock, threading.Thread, object()) is None
 
 
 def test_patched_threads_are_rejected_without_gevent_installed(monkeypatch, tmp_path):

@@ -10,14 +10,14 @@ import pytest
 from pyraft.errors import ForkedProcessError
 from pyraft.runtime.process import ForkGuard
 from pyraft.runtime.threads import NotifyChannel, ThreadInbox, ThreadRuntime, ThreadSignal
-from tests.support.nodes import PATIENCE
+from tests.support.nodes import WAIT_TIMEOUT
 from tests.support.threads import in_thread, on_pyraft_thread
 
 RUNTIME = ThreadRuntime()
 LONG_AGO = 0.0
 
 
-def later(seconds=PATIENCE):
+def later(seconds=WAIT_TIMEOUT):
     return time.monotonic() + seconds
 
 
@@ -185,12 +185,12 @@ def test_events_racing_with_close_are_taken_or_disposed_of_exactly_once():
         start = threading.Barrier(4)
 
         def put(base, inbox=inbox, start=start):
-            start.wait(PATIENCE)
+            start.wait(WAIT_TIMEOUT)
             for number in range(50):
                 inbox.put(base + number)
 
         threads = [in_thread(lambda base=base, put=put: put(base)) for base in (0, 100, 200)]
-        start.wait(PATIENCE)
+        start.wait(WAIT_TIMEOUT)
         taken = [inbox.take(), inbox.take()]
         inbox.close(disposed.append)
         for joined in threads:
@@ -382,9 +382,9 @@ def test_signal_wakes_waiter():
 def test_two_threads_may_set_a_signal_at_once():
     # Both threads have seen the signal as unset.
     signal = ThreadSignal()
-    signal._happened = False
+    signal._is_set = False
     signal.set()
-    signal._happened = False
+    signal._is_set = False
 
     signal.set()
 
@@ -398,14 +398,14 @@ def test_task_can_be_joined_and_reports_its_stack():
     leave = threading.Event()
 
     def wait_in_here():
-        leave.wait(PATIENCE)
+        leave.wait(WAIT_TIMEOUT)
 
     task = RUNTIME.spawn("pyraft-n1-fsm", wait_in_here)
 
     assert not task.join(0)
     assert "wait_in_here" in task.stack() or not task.join(0)
     leave.set()
-    assert task.join(PATIENCE)
+    assert task.join(WAIT_TIMEOUT)
     assert task.stack() == ""
 
 

@@ -7,7 +7,7 @@ import pytest
 from pyraft.errors import WouldDeadlockError
 from pyraft.runtime.threads import ThreadRuntime
 from pyraft.runtime.waiters import Waiters
-from tests.support.nodes import PATIENCE, eventually
+from tests.support.nodes import WAIT_TIMEOUT, eventually
 from tests.support.threads import in_thread, on_pyraft_thread
 
 RUNTIME = ThreadRuntime()
@@ -20,7 +20,7 @@ def test_true_condition_returns_without_waiting():
 
 def test_notify_wakes_all_waiters():
     waiters, updates = Waiters(RUNTIME), []
-    joined = [in_thread(lambda: waiters.wait_until(lambda: bool(updates), PATIENCE)) for _ in range(4)]
+    joined = [in_thread(lambda: waiters.wait_until(lambda: bool(updates), WAIT_TIMEOUT)) for _ in range(4)]
     eventually(lambda: len(waiters.signals) == 4, "all waiters are registered")
 
     updates.append(True)
@@ -31,7 +31,7 @@ def test_notify_wakes_all_waiters():
 
 def test_wait_continues_while_condition_is_false():
     waiters, applied = Waiters(RUNTIME), [0]
-    joined = in_thread(lambda: waiters.wait_until(lambda: applied[0] >= 3, PATIENCE))
+    joined = in_thread(lambda: waiters.wait_until(lambda: applied[0] >= 3, WAIT_TIMEOUT))
 
     for index in (1, 2, 3):
         eventually(lambda: waiters.signals, "the waiter is registered")

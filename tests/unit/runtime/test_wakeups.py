@@ -10,16 +10,16 @@ import pytest
 
 from pyraft.futures import ApplyFuture, RaftFuture
 from pyraft.runtime.threads import CallerSignal, ThreadRuntime
-from pyraft.runtime.wakeups import _STAYS_WIDE_FOR, _STUCK_AFTER, WIDTH, Lanes
+from pyraft.runtime.wakeups import _STALL_TIMEOUT, _WIDE_WAKEUPS, WIDTH, WakeupChain
 from tests.support.interrupting import interrupted_at_each_line
-from tests.support.nodes import PATIENCE, eventually
+from tests.support.nodes import WAIT_TIMEOUT, eventually
 from tests.support.threads import in_thread
 
 
 @pytest.fixture(autouse=True)
 def no_fallback_polling(monkeypatch):
     """Disable fallback polling, which would hide a lost wakeup by merely delaying it."""
-    monkeypatch.setattr(CallerSignal, "LOOKS_EVERY", 10 * PATIENCE)
+    monkeypatch.setattr(CallerSignal, "LOOKS_EVERY", 10 * WAIT_TIMEOUT)
 
 
 def are_all_free(lanes):
@@ -37,7 +37,7 @@ class Sleeper:
 
 
 def crowd(count):
-    lanes, sleepers = Lanes(), [Sleeper() for _ in range(count)]
+    lanes, sleepers = WakeupChain(), [Sleeper() for _ in range(count)]
     for sleeper in sleepers:
         lanes.wake(sleeper)
     return lanes, sleepers
@@ -59,7 +59,7 @@ def test_each_woken_waiter_wakes_the_next_exactly_once():
 
     for done in range(100):
         assert sum(woken(sleepers)) == min(done + WIDTH, 100)
-        lanes.go_on()
+        lanes.wake_next()
 
     assert woken(sleepers) == [1] * 100
     _, again = lanes, [Sleeper() for _ in range(WIDTH + 1)]
@@ -74,13 +74,13 @@ def test_waiter_that_already_left_is_skipped():
     lanes.wake(gone)
     lanes.wake(next)
 
-    lanes.go_on()
+    lanes.wake_next()
 
     assert woken([gone, next]) == [1, 1]
 
 
 def test_lane_is_freed_when_no_waiter_is_asleep():
-    lanes = Lanes()
+    lanes = WakeupChain()
     for _ in range(3 * WIDTH):
         lanes.wake(Sleeper(is_asleep=False))
     sleeper = Sleeper()
@@ -93,17 +93,18 @@ def test_lane_is_freed_when_no_waiter_is_asleep():
 def test_lost_lanes_are_restored():
     lanes, sleepers = crowd(3 * WIDTH)  # none of the woken waiters passes its lane on
 
-    lanes.mend()
+    lanes.reset_lanes()
     assert woken(sleepers) == [1] * 2 * WIDTH + [0] * WIDTH
     for _ in range(3 * WIDTH):  # now all of them do
-        lanes.go_on()
+        lanes.wake_next()
 
     assert woken(sleepers) == [1] * 3 * WIDTH
     assert len(lanes._free) == WIDTH
 
 
 @pytest.mark.parametrize(
-    ("function", "is_freed_first"), [(Lanes.go_on, True), (Lanes.wake, False), (Lanes._take_lane, False)]
+    ("function", "is_freed_first"),
+    [(WakeupChain.wake_next, True), (WakeupChain.wake, False), (WakeupChain._take_lane, False)],
 )
 def test_waiter_arriving_while_only_lane_is_released_gets_it(function, is_freed_first):
     def make():
@@ -112,10 +113,10 @@ def test_waiter_arriving_while_only_lane_is_released_gets_it(function, is_freed_
 
         def check():
             assert late.times_woken == 1
-            lanes.go_on()
+            lanes.wake_next()
             assert len(lanes._free) == 1
 
-        both = lanes.go_on, lambda: lanes.wake(late)
+        both = lanes.wake_next, lambda: lanes.wake(late)
         return *(both if is_freed_first else both[::-1]), check
 
     interrupted_at_each_line(function, make)
@@ -131,7 +132,7 @@ def called(calls, name="done"):
 def test_callback_is_not_registered_when_no_waiter_is_pending():
     calls = []
 
-    assert not Lanes().then(called(calls))
+    assert not WakeupChain().call_when_empty(called(calls))
 
     assert calls == []
 
@@ -139,49 +140,50 @@ def test_callback_is_not_registered_when_no_waiter_is_pending():
 @pytest.mark.parametrize("width", [1, WIDTH])
 @pytest.mark.parametrize("count", [1, 2, WIDTH + 1])
 def test_callback_runs_once_when_queue_drains(width, count):
-    lanes, calls = Lanes(width), []
+    lanes, calls = WakeupChain(width), []
     for _ in range(count):
         lanes.wake(Sleeper())
-    assert lanes.then(called(calls))
+    assert lanes.call_when_empty(called(calls))
     left = max(count - width, 0)  # still queued; the others are already waking
 
     for _ in range(left):
-        lanes.go_on()
+        lanes.wake_next()
     assert calls == []
     for _ in range(count - left):
-        lanes.go_on()
+        lanes.wake_next()
 
     assert calls == ["done"]
-    assert not lanes.then(called(calls))
+    assert not lanes.call_when_empty(called(calls))
 
 
 def test_second_callback_replaces_the_first():
-    lanes, calls = Lanes(1), []
+    lanes, calls = WakeupChain(1), []
     lanes.wake(Sleeper())
-    assert lanes.then(called(calls, "first"))
-    assert lanes.then(called(calls, "second"))
+    assert lanes.call_when_empty(called(calls, "first"))
+    assert lanes.call_when_empty(called(calls, "second"))
 
-    lanes.go_on()
+    lanes.wake_next()
 
     assert calls == ["second"]
 
 
 @pytest.mark.parametrize(
-    ("function", "is_asked_first"), [(Lanes.then, True), (Lanes.go_on, False), (Lanes._tell, False)]
+    ("function", "is_asked_first"),
+    [(WakeupChain.call_when_empty, True), (WakeupChain.wake_next, False), (WakeupChain._handle_empty, False)],
 )
 def test_callback_racing_with_last_waiter_runs_if_and_only_if_registered(function, is_asked_first):
     def make():
-        lanes, calls, answers = Lanes(1), [], []
+        lanes, calls, answers = WakeupChain(1), [], []
         lanes.wake(Sleeper())
 
         def ask():
-            answers.append(lanes.then(called(calls)))
+            answers.append(lanes.call_when_empty(called(calls)))
 
         def check():
             assert calls == ["done"] * answers[0]
-            assert not lanes._then
+            assert not lanes._on_empty
 
-        both = ask, lanes.go_on
+        both = ask, lanes.wake_next
         return *(both if is_asked_first else both[::-1]), check
 
     interrupted_at_each_line(function, make)
@@ -191,7 +193,7 @@ def test_callback_racing_with_last_waiter_runs_if_and_only_if_registered(functio
 
 
 def narrow(count):
-    lanes, sleepers = Lanes(1), [Sleeper() for _ in range(count)]
+    lanes, sleepers = WakeupChain(1), [Sleeper() for _ in range(count)]
     for sleeper in sleepers:
         lanes.wake(sleeper)
     return lanes, sleepers
@@ -202,74 +204,74 @@ def test_hurried_chain_widens_and_later_narrows_again():
 
     lanes.hurry()
     assert sum(woken(sleepers)) == 1 + WIDTH
-    assert not lanes.then(lambda: pytest.fail("the callback must not run"))
+    assert not lanes.call_when_empty(lambda: pytest.fail("the callback must not run"))
     for _ in range(200 + 1):  # including the waiter woken before hurry()
-        lanes.go_on()
+        lanes.wake_next()
     assert woken(sleepers) == [1] * 200
 
-    later = [Sleeper() for _ in range(_STAYS_WIDE_FOR)]
+    later = [Sleeper() for _ in range(_WIDE_WAKEUPS)]
     for sleeper in later:
         lanes.wake(sleeper)
-        lanes.go_on()
+        lanes.wake_next()
     for _ in range(WIDTH):  # use up the free lanes
         lanes.wake(Sleeper())
-        lanes.go_on()
+        lanes.wake_next()
     last = [Sleeper() for _ in range(3)]
     for sleeper in last:
         lanes.wake(sleeper)
     assert woken(last) == [1, 0, 0]
-    assert lanes.then(lambda: None)
+    assert lanes.call_when_empty(lambda: None)
 
 
 def test_only_lane_is_restored_after_chain_stalls():
     lanes, sleepers = narrow(4)
-    lanes.look(100.0)
-    lanes.look(100.1)  # too soon to count as a stall
+    lanes.poll(100.0)
+    lanes.poll(100.1)  # too soon to count as a stall
     assert sum(woken(sleepers)) == 1
 
-    lanes.look(100.0 + _STUCK_AFTER)
+    lanes.poll(100.0 + _STALL_TIMEOUT)
     assert sum(woken(sleepers)) == 2
-    lanes.look(100.1 + _STUCK_AFTER)
+    lanes.poll(100.1 + _STALL_TIMEOUT)
     assert sum(woken(sleepers)) == 2
-    lanes.look(100.3 + 2 * _STUCK_AFTER)
+    lanes.poll(100.3 + 2 * _STALL_TIMEOUT)
     assert sum(woken(sleepers)) == 3
     for _ in range(3):  # the delayed waiters finally continue
-        lanes.go_on()
+        lanes.wake_next()
 
     assert woken(sleepers) == [1] * 4
-    lanes.go_on()
+    lanes.wake_next()
     assert len(lanes._free) == 1
 
 
 def test_chain_that_makes_progress_is_not_repaired():
     lanes, sleepers = narrow(9)
     for number in range(5):
-        lanes.look(100.0 + number)
-        lanes.go_on()
+        lanes.poll(100.0 + number)
+        lanes.wake_next()
 
     assert sum(woken(sleepers)) == 6
 
 
 def test_lost_lane_is_restored_when_queue_is_empty():
     lanes, _ = narrow(1)
-    lanes.look(100.0)
-    lanes.look(101.0)
-    lanes.look(102.0)
+    lanes.poll(100.0)
+    lanes.poll(101.0)
+    lanes.poll(102.0)
 
     assert len(lanes._free) == 1
 
 
 def test_opened_chain_stays_wide():
     lanes, sleepers = narrow(WIDTH)
-    lanes.open()
+    lanes.widen_permanently()
     assert woken(sleepers) == [1] * WIDTH
     for _ in range(WIDTH):
-        lanes.go_on()
+        lanes.wake_next()
     for _ in range(3):
         for sleeper in sleepers:
             lanes.wake(sleeper)
         for _ in sleepers:
-            lanes.go_on()
+            lanes.wake_next()
 
     assert woken(sleepers) == [4] * WIDTH
     assert len(lanes._free) == WIDTH
@@ -279,7 +281,7 @@ def test_opened_chain_stays_wide():
 
 
 def signals(count):
-    lanes = Lanes()
+    lanes = WakeupChain()
     return lanes, [CallerSignal(lanes) for _ in range(count)]
 
 
@@ -307,7 +309,7 @@ def test_signal_can_be_waited_for_again_after_timeout(timeout):
 
 def all_are_woken(lanes, crowd):
     waiting = [in_thread(signal.wait) for signal in crowd]
-    eventually(lambda: all(hasattr(signal, "_asleep") for signal in crowd), "all waiters are asleep")
+    eventually(lambda: all(hasattr(signal, "_waiting") for signal in crowd), "all waiters are asleep")
 
     for signal in crowd:
         signal.set()
@@ -356,7 +358,7 @@ def test_interrupted_wait_wakes_next_waiter():
 
     interrupted._lock = Interrupting()
     waiting = in_thread(lambda: next.wait())
-    eventually(lambda: hasattr(next, "_asleep"), "the waiter is asleep")
+    eventually(lambda: hasattr(next, "_waiting"), "the waiter is asleep")
     next.set()
 
     with pytest.raises(KeyboardInterrupt):
@@ -406,7 +408,7 @@ def test_set_and_wait_can_interleave_at_any_line(function, intruder):
 
 
 def test_timeout_or_poll_during_progress_does_not_repair_lanes(monkeypatch):
-    monkeypatch.setattr(Lanes, "mend", lambda lanes: pytest.fail("nothing was lost"))
+    monkeypatch.setattr(WakeupChain, "reset_lanes", lambda lanes: pytest.fail("nothing was lost"))
     monkeypatch.setattr(CallerSignal, "LOOKS_EVERY", 0.01)
     lanes, [hasty, looks] = signals(2)
     lanes._free.clear()  # other waiters hold all lanes
@@ -425,7 +427,7 @@ def test_timeout_or_poll_during_progress_does_not_repair_lanes(monkeypatch):
 
     lanes.wake(Sleeper())  # woken in the meantime
     hasty._lock = is_set_too_late(hasty, lambda: None)
-    looks._lock = is_set_too_late(looks, lanes.go_on)
+    looks._lock = is_set_too_late(looks, lanes.wake_next)
 
     assert hasty.wait(0.001)
     assert looks.wait()
@@ -434,7 +436,7 @@ def test_timeout_or_poll_during_progress_does_not_repair_lanes(monkeypatch):
 @pytest.fixture
 def repair_forbidden(monkeypatch):
     monkeypatch.setattr(CallerSignal, "LOOKS_EVERY", 0.5)
-    monkeypatch.setattr(Lanes, "mend", lambda lanes: pytest.fail("the wakeup was lost"))
+    monkeypatch.setattr(WakeupChain, "reset_lanes", lambda lanes: pytest.fail("the wakeup was lost"))
 
 
 @pytest.mark.usefixtures("repair_forbidden")
@@ -453,7 +455,9 @@ def test_set_at_any_point_during_wait_wakes_waiter(function):
 
 
 @pytest.mark.usefixtures("repair_forbidden")
-@pytest.mark.parametrize("function", [CallerSignal.set, CallerSignal.wake, Lanes.wake, Lanes.go_on])
+@pytest.mark.parametrize(
+    "function", [CallerSignal.set, CallerSignal.wake, WakeupChain.wake, WakeupChain.wake_next]
+)
 def test_wait_starting_at_any_point_during_set_returns(function):
     def make():
         _, [signal] = signals(1)
@@ -481,7 +485,7 @@ def test_many_callers_all_receive_their_results(kind):
 @pytest.mark.parametrize(("held", "free"), [(ApplyFuture, RaftFuture), (RaftFuture, ApplyFuture)])
 def test_command_waiters_and_other_waiters_do_not_block_each_other(held, free):
     runtime = ThreadRuntime()
-    lanes = runtime._command_lanes if held is ApplyFuture else runtime._lanes
+    lanes = runtime._command_chain if held is ApplyFuture else runtime._chain
     lanes._free.clear()  # other waiters hold all lanes
     late, soon = held(runtime), free(runtime)
     waiting, done = in_thread(late.result), in_thread(soon.result)
@@ -490,7 +494,7 @@ def test_command_waiters_and_other_waiters_do_not_block_each_other(held, free):
     soon.set_result(2)
 
     assert done() == 2
-    lanes.mend()
+    lanes.reset_lanes()
     assert waiting() == 1
 
 
@@ -502,10 +506,10 @@ def test_runtime_tracks_and_hurries_pending_callers():
     assert not runtime.after_callers(called(calls))
     other = runtime.caller_signal()
     in_thread(other.wait)
-    runtime._lanes._free.clear()
+    runtime._chain._free.clear()
     other.set()
     assert not runtime.after_callers(called(calls))  # other waiters will not submit commands
-    runtime._command_lanes._free.clear()  # other waiters hold all lanes
+    runtime._command_chain._free.clear()  # other waiters hold all lanes
     for number, future in enumerate(futures):
         future.set_result(number)
 
@@ -519,28 +523,28 @@ def test_runtime_tracks_and_hurries_pending_callers():
 def test_application_main_thread_bypasses_wakeup_chain():
     """Signal handlers on that thread may also wait, and an interrupt would lose the next waiter's wakeup."""
     runtime = ThreadRuntime()
-    runtime._command_lanes._free.clear()
+    runtime._command_chain._free.clear()
     assert threading.current_thread() is threading.main_thread()
     signal = runtime.caller_signal(is_command=True)
 
     waker = in_thread(signal.set)
 
-    assert signal.wait(PATIENCE)
+    assert signal.wait(WAIT_TIMEOUT)
     waker()
-    assert not runtime._command_lanes._sleepers
+    assert not runtime._command_chain._waiters
 
 
 @pytest.mark.parametrize("is_command", [True, False])
 def test_runtime_restores_lost_lanes(monkeypatch, is_command):
-    monkeypatch.setattr("pyraft.runtime.wakeups._STUCK_AFTER", 0.0)
-    monkeypatch.setattr("pyraft.runtime.threads._LOOKS_APART", 0.0)
+    monkeypatch.setattr("pyraft.runtime.wakeups._STALL_TIMEOUT", 0.0)
+    monkeypatch.setattr("pyraft.runtime.threads._POLL_INTERVAL", 0.0)
     runtime = ThreadRuntime()
     made = []
     in_thread(lambda: made.append(runtime.caller_signal(is_command)))()
     lanes = made[0]._lanes
     lanes._free.clear()
     waiting = in_thread(lambda: made[0].wait())
-    eventually(lambda: hasattr(made[0], "_asleep"), "the waiter is asleep")
+    eventually(lambda: hasattr(made[0], "_waiting"), "the waiter is asleep")
     made[0].set()
 
     runtime.look_after_callers()
@@ -552,5 +556,5 @@ def test_runtime_restores_lost_lanes(monkeypatch, is_command):
 def test_command_chain_has_one_lane_and_other_chain_has_many():
     runtime = ThreadRuntime()
 
-    assert len(runtime._command_lanes._free) == 1
-    assert len(runtime._lanes._free) == WIDTH
+    assert len(runtime._command_chain._free) == 1
+    assert len(runtime._chain._free) == WIDTH

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 import pyraft
-from pyraft._advice import ADVICE, in_commands, shell_word
+from pyraft._advice import ADVICE, shell_word, to_cli_advice
 from pyraft.configuration import Configuration, Server, Suffrage
-from pyraft.core.rules.bootstrap import Standing, text_for_outsider
+from pyraft.core.rules.bootstrap import PeerInfo, describe_non_member
 from pyraft.core.rules.membership import Change, MembershipChange
-from pyraft.core.state.problems import contradictions, in_plain_words
+from pyraft.core.state.problems import describe_peer_error, startup_warnings
 from tests.support.nodes import server
 
 KNOWN = Configuration.of_voters({"n1": "a:1", "n2": "b:1", "n3": "c:1"})
@@ -26,7 +26,7 @@ OLD = Configuration((Server("n 1", "a:1"), Server("w", "w:1", Suffrage.NONVOTER)
     ("texts", "commands"),
     [
         (
-            contradictions("n1", "d:1", KNOWN, Configuration.of_voters({"n4": "e:1"})),
+            startup_warnings("n1", "d:1", KNOWN, Configuration.of_voters({"n4": "e:1"})),
             [
                 "`pyraft members add n1 d:1`",
                 "`pyraft recover` gives",
@@ -35,21 +35,21 @@ OLD = Configuration((Server("n 1", "a:1"), Server("w", "w:1", Suffrage.NONVOTER)
                 "call `pyraft members remove`",
             ],
         ),
-        (contradictions("w", "x:1", OLD, None), ["`pyraft members move w x:1`"]),
+        (startup_warnings("w", "x:1", OLD, None), ["`pyraft members move w x:1`"]),
         (
-            [text_for_outsider("n 1", "a:1", KNOWN, {"n2": Standing(2, 5, KNOWN)})],
+            [describe_non_member("n 1", "a:1", KNOWN, {"n2": PeerInfo(2, 5, KNOWN)})],
             ["`pyraft members add 'n 1' a:1`", "with n1=a:1,n2=b:1,n3=c:1 by mistake"],
         ),
         (
-            server(configuration=Configuration()).problems.tell(),
+            server(configuration=Configuration()).problems.describe(),
             ["--members to create a cluster", "--join to join an existing one"],
         ),
         (
-            server(configuration=Configuration.of_voters({"s1": "old:1"})).problems.tell(),
+            server(configuration=Configuration.of_voters({"s1": "old:1"})).problems.describe(),
             ["its peers are using the wrong address", "`pyraft members add s1 s1`"],
         ),
         (
-            server(configuration=Configuration.of_voters({"s2": "s2:1"})).problems.tell(),
+            server(configuration=Configuration.of_voters({"s2": "s2:1"})).problems.describe(),
             [
                 "(s2): if it was removed intentionally, shut it down permanently; "
                 "otherwise call `pyraft members add s1 s1`"
@@ -72,7 +72,7 @@ OLD = Configuration((Server("n 1", "a:1"), Server("w", "w:1", Suffrage.NONVOTER)
     ],
 )
 def test_library_calls_are_translated_to_cli_commands(texts, commands):
-    said = " ".join(map(in_commands, texts))
+    said = " ".join(map(to_cli_advice, texts))
     assert all(command in said for command in commands), said
     assert not any(call in said for call in ("add_", "remove_", "bootstrap", "open()")), said
 
@@ -116,10 +116,10 @@ def real_messages():
     literals = [text for file in files for text in string_literals(ast.parse(file.read_text("utf-8")))]
     return [
         *(text for text in literals if " " in text),
-        *contradictions("w", "x:1", OLD, None),
-        *server(configuration=Configuration()).problems.tell(),
-        text_for_outsider("n4", "d:1", KNOWN, {"n2": Standing(2, 5, KNOWN)}),
-        in_plain_words("WRONG_VERSION_NUMBER", "n1", "a:1"),
+        *startup_warnings("w", "x:1", OLD, None),
+        *server(configuration=Configuration()).problems.describe(),
+        describe_non_member("n4", "d:1", KNOWN, {"n2": PeerInfo(2, 5, KNOWN)}),
+        describe_peer_error("WRONG_VERSION_NUMBER", "n1", "a:1"),
         str(MembershipChange(Change.DEMOTE_VOTER, "n1")),
         str(MembershipChange(Change.ADD_NONVOTER, "n1", "a:1")),
     ]
@@ -133,4 +133,4 @@ def test_every_entry_matches_a_real_message(index):
 
 
 def test_an_id_that_looks_like_a_call_is_not_translated():
-    assert in_commands("remove_server('recover_cluster')") == "`pyraft members remove recover_cluster`"
+    assert to_cli_advice("remove_server('recover_cluster')") == "`pyraft members remove recover_cluster`"

@@ -27,15 +27,15 @@ def read(store, id):
         return reader.read()
 
 
-def without_own_crc(meta_json):
+def without_meta_crc(meta_json):
     """Return ``meta_json`` as Go would write it, without pyraft's MetaCRC key."""
     text, _, own = meta_json.partition(b',"MetaCRC":')
     assert len(own) == len(b'"UwN+ze8jUto="}\n')
     return text + b"}\n"
 
 
-def change_by_hand(path, old, new):
+def edit_meta(path, old, new):
     """Replace ``old`` with ``new`` in the meta.json at ``path`` and remove MetaCRC, as in a deliberate edit."""
-    text = without_own_crc(path.read_bytes())
+    text = without_meta_crc(path.read_bytes())
     assert old in text
     path.write_bytes(text.replace(old, new))

@@ -3,11 +3,11 @@
 import pytest
 
 from pyraft.snapshots import _crc64 as module
-from pyraft.snapshots._crc64 import crc64, crc64_by_folding, crc64_by_table, crc64_of_liblzma
+from pyraft.snapshots._crc64 import crc64, crc64_by_folding, crc64_by_table, load_liblzma_crc64
 
 IMPLEMENTATIONS = [crc64, crc64_by_table, crc64_by_folding]
-if crc64_of_liblzma() is not None:
-    IMPLEMENTATIONS.append(crc64_of_liblzma())
+if load_liblzma_crc64() is not None:
+    IMPLEMENTATIONS.append(load_liblzma_crc64())
 
 
 def mixed(size):
@@ -69,7 +69,7 @@ def test_library_with_wrong_results_is_not_used(monkeypatch):
 
     monkeypatch.setattr(ctypes, "CDLL", Library)
 
-    assert crc64_of_liblzma() is None
+    assert load_liblzma_crc64() is None
 
 
 def test_missing_library_is_not_used(monkeypatch):
@@ -80,4 +80,4 @@ def test_missing_library_is_not_used(monkeypatch):
 
     monkeypatch.setattr(ctypes, "CDLL", missing)
 
-    assert crc64_of_liblzma() is None
+    assert load_liblzma_crc64() is None

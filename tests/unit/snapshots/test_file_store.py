@@ -26,11 +26,11 @@ from tests.unit.snapshots.helpers import (
     CONFIGURATION,
     TRANSPORT,
     begin,
-    change_by_hand,
+    edit_meta,
     ids,
     read,
     take,
-    without_own_crc,
+    without_meta_crc,
 )
 
 GOLDEN = Path(__file__).parent / "golden"
@@ -188,7 +188,7 @@ def test_retention_uses_index_not_creation_order(store):
     again = take(store, index=5)
 
     assert ids(store) == [newest, old]
-    assert again not in names(store._home)
+    assert again not in names(store._root)
 
 
 def test_disk_full_after_final_rename_has_unknown_outcome(store, home, monkeypatch):
@@ -239,7 +239,7 @@ def test_ids_at_same_position_are_compared_as_strings_as_in_go(store, home):
         take(store)
         newest = ids(store)[0]
         (home / newest).rename(home / f"3-10-{number}")
-        change_by_hand(home / f"3-10-{number}" / "meta.json", newest.encode(), b"3-10-%d" % number)
+        edit_meta(home / f"3-10-{number}" / "meta.json", newest.encode(), b"3-10-%d" % number)
 
     assert ids(store) == ["3-10-999", "3-10-1000"]
 
@@ -310,7 +310,7 @@ def test_threads_can_create_snapshots_concurrently(tmp_path):
 
     assert failures == []
     assert [read(store, id) for id in ids(store)] == [b"19", b"18", b"17"]
-    assert len(names(store._home)) == 3
+    assert len(names(store._root)) == 3
 
 
 @pytest.mark.parametrize("retain", [1, 3])
@@ -337,7 +337,7 @@ def test_list_is_not_empty_when_snapshots_complete_concurrently(tmp_path, monkey
 def test_other_versions_cannot_be_written(store, version):
     with pytest.raises(ConfigError, match="must be 1"):
         store.create(version, 10, 3, CONFIGURATION, 2, TRANSPORT)
-    assert names(store._home) == []
+    assert names(store._root) == []
 
 
 @pytest.mark.parametrize("retain", [0, -1, 1.5, "2", True, None])
@@ -665,7 +665,7 @@ def test_empty_snapshot_is_readable_and_verified(store, home):
 def test_changed_meta_is_detected_after_earlier_successful_open(store, home, change):
     id = take(store)
     read(store, id)
-    change_by_hand(home / id / "meta.json", *change)
+    edit_meta(home / id / "meta.json", *change)
 
     with pytest.raises(CorruptStoreError, match="state.bin is corrupt"):
         store.open(id)
@@ -745,7 +745,7 @@ def test_written_snapshot_matches_go_output(tmp_path, monkeypatch):
         ours = tmp_path / "snapshots" / golden.name
         assert names(ours) == names(golden) == ["meta.json", "state.bin"]
         assert (ours / "state.bin").read_bytes() == (golden / "state.bin").read_bytes()
-        assert without_own_crc((ours / "meta.json").read_bytes()) == (golden / "meta.json").read_bytes()
+        assert without_meta_crc((ours / "meta.json").read_bytes()) == (golden / "meta.json").read_bytes()
 
 
 # Memory

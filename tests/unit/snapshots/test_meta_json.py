@@ -10,7 +10,7 @@ from pyraft.configuration import Configuration, Server, Suffrage
 from pyraft.snapshots import SnapshotMeta
 from pyraft.snapshots._crc64 import crc64_by_table
 from pyraft.snapshots._file.meta import decode_meta, encode_meta
-from tests.unit.snapshots.helpers import without_own_crc
+from tests.unit.snapshots.helpers import without_meta_crc
 
 GOLDEN = sorted((Path(__file__).parent / "golden" / "snapshots").iterdir())
 
@@ -44,7 +44,7 @@ def test_meta_written_by_go_round_trips_byte_for_byte(folder):
     meta, crc = decode_meta(written_by_go)
 
     assert meta.id == folder.name
-    assert without_own_crc(encode_meta(meta, crc)) == written_by_go
+    assert without_meta_crc(encode_meta(meta, crc)) == written_by_go
 
 
 def test_golden_snapshots_cover_edge_cases():
@@ -93,7 +93,7 @@ def test_manual_edit_is_rejected_with_advice():
     with pytest.raises(ValueError, match="MetaCRC.*edited on purpose.*remove that key"):
         decode_meta(changed)
 
-    moved, _ = decode_meta(without_own_crc(changed))
+    moved, _ = decode_meta(without_meta_crc(changed))
     assert moved.configuration == Configuration((Server("n1", "a2"),))
 
 

@@ -66,7 +66,7 @@ def test_busiest_lists_most_contended_semaphores_first(clients):
     busy, *others = clients.store.busiest(most_people=1)
 
     assert busy == Lending(
-        "busy", 2, 0, 2, 2, [semaphores.Asker(ann, b"ann")], [semaphores.Asker(bob, b"bob")]
+        "busy", 2, 0, 2, 2, [semaphores.Requester(ann, b"ann")], [semaphores.Requester(bob, b"bob")]
     )
     assert [(one.shelf, one.slots, one.free, one.lent) for one in others] == [
         ("free", 2, 1, 1),
@@ -167,7 +167,7 @@ def test_acquire_requires_session(clients):
 
 
 def test_ticket_count_is_limited(clients, monkeypatch):
-    monkeypatch.setattr("pyraft.store.store.MOST_TICKETS", 3)
+    monkeypatch.setattr("pyraft.store.store.MAX_TICKETS", 3)
     ann = clients.open()
     for _ in range(3):
         clients.send(ann, commands.take("door", 1))
@@ -291,7 +291,7 @@ def test_state_is_empty_after_all_grants_end():
 
     assert clients.store.sizes() == Store().sizes()
     assert read_answer(clients.answer(do(), commands.write({}, ["none"]))) == 0
-    assert semaphores.Shelves().captured() == []
+    assert semaphores.SemaphoreTable().capture() == []
 
 
 def test_conflict_on_many_long_keys_is_truncated_and_still_a_conflict(clients):

@@ -143,7 +143,7 @@ def _stays_the_same(encoded: bytes) -> None:
 
 def _started(data: bytes) -> tcp_reader.MessageReader:
     reader = _reader(data, len(data))
-    reader.begin()
+    reader.start_message()
     return reader
 
 
@@ -151,7 +151,7 @@ def _requests(step: int, data: bytes) -> object:
     """Read a stream of requests as the transport does."""
     reader = _reader(data, step)
     count = 0
-    while reader.begin():
+    while reader.start_message():
         count += 1
         assert count <= len(data), "more messages than bytes"
         call, fields = tcp_codec.read_request(reader)
@@ -164,22 +164,22 @@ def _requests(step: int, data: bytes) -> object:
         if request is not None:
             _stays_the_same(tcp_codec.encode_request(request))
         if call is tcp_codec.INSTALL_SNAPSHOT:
-            left = msgpack_requests.size_of_snapshot(fields)
+            left = msgpack_requests.snapshot_size(fields)
             while left and (piece := reader.raw(min(left, 4096))):
                 left -= len(piece)
             return count
     return count
 
 
-def _answers(call: tcp_codec.Call, data: bytes) -> object:
+def _answers(call: tcp_codec.RpcType, data: bytes) -> object:
     reader = _reader(data, 1000)
     count = 0
-    while reader.begin():
+    while reader.start_message():
         count += 1
         assert count <= len(data), "more responses than bytes"
-        answer = tcp_codec.read_answer(reader, call)
+        answer = tcp_codec.read_result(reader, call)
         if not isinstance(answer, str):
-            tcp_codec.encode_answer(call, answer)
+            tcp_codec.encode_result(call, answer)
     return count
 
 
@@ -375,7 +375,7 @@ def targets() -> dict[str, Target]:
     ):
         name = type(request).__name__.removesuffix("Request") + "_ours_response"
         grpc[name.lower()] = grpc_codec.METHODS[type(request)].encode_response(answer)
-        tcp[name.lower()] = tcp_codec.encode_answer(tcp_codec.call_of(request), answer)
+        tcp[name.lower()] = tcp_codec.encode_result(tcp_codec.rpc_type(request), answer)
     tcp["peers"] = b"\x92\xa2a1\xa5addr3"
     return {
         "protobuf": Target(protobuf_decoders(), grpc, protobuf_value),

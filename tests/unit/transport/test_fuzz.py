@@ -93,7 +93,7 @@ def test_long_sender_ids_are_rejected_and_not_cached():
         )
 
     def on_tcp(id_):
-        return tcp_values.header_in({b"ID": id_})
+        return tcp_values.get_header({b"ID": id_})
 
     for decode in (on_grpc, on_tcp):
         assert decode(b"x" * 4096)

@@ -76,7 +76,7 @@ def written():
     """Return pyraft's encoding of each message, without the request type or the response error prefix."""
     requests = {name: wire.encode_request(message)[1:] for name, message in REQUESTS.items()}
     answers = {
-        name: wire.encode_answer(wire._CALLS[kind], answer)[1:] for name, (kind, answer) in RESPONSES.items()
+        name: wire.encode_result(wire._CALLS[kind], answer)[1:] for name, (kind, answer) in RESPONSES.items()
     }
     return requests | answers
 
@@ -85,7 +85,7 @@ def test_golden_file_covers_every_message_and_field():
     assert GOLDEN.keys() == REQUESTS.keys() | RESPONSES.keys()
     first = {type(message): message for message in reversed(REQUESTS.values())}
     first |= {type(message): message for _, message in reversed(RESPONSES.values())}
-    kinds = {kind for kind, call in wire._CALLS.items() if not call.is_ours}
+    kinds = {kind for kind, call in wire._CALLS.items() if not call.is_extension}
     assert kinds <= first.keys()
     for message in first.values():
         for field in fields(message):
@@ -101,7 +101,7 @@ def test_encoding_matches_go(name):
 @pytest.mark.parametrize("name", REQUESTS)
 def test_go_requests_are_decoded(name):
     expected = REQUESTS[name]
-    number = wire.call_of(expected).number
+    number = wire.rpc_type(expected).number
     call, values = wire.read_request(reader(bytes((number,)) + GOLDEN[name], 7))
 
     assert call.decode_request(values) == expected
@@ -111,4 +111,4 @@ def test_go_requests_are_decoded(name):
 def test_go_responses_are_decoded(name):
     kind, expected = RESPONSES[name]
 
-    assert wire.read_answer(reader(b"\xa0" + GOLDEN[name], 7), wire._CALLS[kind]) == expected
+    assert wire.read_result(reader(b"\xa0" + GOLDEN[name], 7), wire._CALLS[kind]) == expected

@@ -85,7 +85,7 @@ def reader(data, step=1 << 20, **options):
     """Return a reader that receives ``data`` in chunks of ``step`` bytes."""
     pieces = (data[at : at + step] for at in range(0, len(data), step))
     made = tcp_reader.MessageReader(lambda _: next(pieces, b""), **options)
-    made.begin()
+    made.start_message()
     return made
 
 
@@ -95,7 +95,7 @@ def read(data, step=1 << 20):
 
 
 def read_answer(data, request, step=1 << 20):
-    return wire.read_answer(reader(data, step), wire.call_of(request))
+    return wire.read_result(reader(data, step), wire.rpc_type(request))
 
 
 def same(a, b):
@@ -124,13 +124,13 @@ def test_requests_match_go_in_both_directions(name, step):
 @pytest.mark.parametrize("step", [1, 7, 1000])
 def test_responses_match_go_in_both_directions(name, step):
     request, response = RESPONSES[name]
-    assert wire.encode_answer(wire.call_of(request), response) == GOLDEN[f"{name}_response"]
+    assert wire.encode_result(wire.rpc_type(request), response) == GOLDEN[f"{name}_response"]
     assert read_answer(GOLDEN[f"{name}_response"], request, step) == response
 
 
 def test_errors_match_go_in_both_directions():
     text = "operation not supported with current protocol version"
-    assert wire.encode_answer(wire.APPEND_ENTRIES, RaftError(text)) == GOLDEN["error_nil_resp_response"]
+    assert wire.encode_result(wire.APPEND_ENTRIES, RaftError(text)) == GOLDEN["error_nil_resp_response"]
     request = REQUESTS["heartbeat"]
     assert read_answer(GOLDEN["error_nil_resp_response"], request) == text
     assert read_answer(GOLDEN["error_with_resp_response"], request) == "boom"
@@ -149,19 +149,19 @@ def test_snapshot_request_matches_go_and_leaves_data_in_stream():
         stream = reader(golden, step)
         call, fields = wire.read_request(stream)
         assert call.decode_request(fields) == SNAPSHOT
-        assert msgpack_requests.size_of_snapshot(fields) == 11
-        assert not msgpack_requests.takes_early_answer(fields)
+        assert msgpack_requests.snapshot_size(fields) == 11
+        assert not msgpack_requests.accepts_early_response(fields)
         assert stream.raw(100) == (b"hello world" if step == 1000 else b"")
     response = InstallSnapshotResponse(EMPTY_HEADER, 2, True)
-    assert wire.encode_answer(wire.INSTALL_SNAPSHOT, response) == GOLDEN["installsnapshot_response"]
+    assert wire.encode_result(wire.INSTALL_SNAPSHOT, response) == GOLDEN["installsnapshot_response"]
     assert read_answer(GOLDEN["installsnapshot_response"], SNAPSHOT) == response
 
 
 def test_early_response_flag_uses_key_that_go_ignores():
     _, fields = wire.read_request(
-        reader(msgpack_requests.encode_install_snapshot(SNAPSHOT, takes_early_answer=True))
+        reader(msgpack_requests.encode_install_snapshot(SNAPSHOT, early_response=True))
     )
-    assert msgpack_requests.takes_early_answer(fields)
+    assert msgpack_requests.accepts_early_response(fields)
     assert msgpack_requests.decode_install_snapshot(fields) == SNAPSHOT
     assert list(fields) == sorted(fields)
 
@@ -224,7 +224,7 @@ def test_times_of_either_format_are_read(name, instant):
 def test_configuration_encoding_matches_go():
     assert encode_configuration(SUFFRAGES) == GOLDEN["configuration_voter_nonvoter_staging"]
     standing = StandingResponse(LEADER, 3, 7, SUFFRAGES)
-    data = wire.encode_answer(wire.call_of(StandingRequest()), standing)
+    data = wire.encode_result(wire.rpc_type(StandingRequest()), standing)
     assert GOLDEN["configuration_voter_nonvoter_staging"] in data
     assert read_answer(data, StandingRequest()) == standing
 
@@ -286,7 +286,7 @@ def test_every_request_field_round_trips(request_, step):
 
 @pytest.mark.parametrize(("request_", "answer"), EVERY_RESPONSE, ids=lambda one: type(one).__name__)
 def test_every_response_field_round_trips(request_, answer):
-    data = wire.encode_answer(wire.call_of(request_), answer)
+    data = wire.encode_result(wire.rpc_type(request_), answer)
     assert read_answer(data, request_, 13) == answer
 
 
@@ -296,10 +296,10 @@ def test_consecutive_messages_are_read_from_one_stream():
     pieces = (data[at : at + 4096] for at in range(0, len(data), 4096))
     stream = tcp_reader.MessageReader(lambda _: next(pieces, b""))
     for request in requests:
-        assert stream.begin()
+        assert stream.start_message()
         call, fields = wire.read_request(stream)
         assert same(call.decode_request(fields), request)
-    assert not stream.begin()
+    assert not stream.start_message()
 
 
 # ── input that Go accepts ──
@@ -436,7 +436,7 @@ def test_declared_2_gib_value_is_stopped_at_message_limit(announces):
     sent = []
     tracemalloc.start()
     stream = tcp_reader.MessageReader(fill, max_message_bytes=1 << 20)
-    stream.begin()
+    stream.start_message()
     with pytest.raises(tcp_reader.MalformedError, match="exceeds the limit of 1048576 bytes"):
         wire.read_request(stream)
     _, peak = tracemalloc.get_traced_memory()
@@ -472,7 +472,7 @@ def test_declared_entry_count_allocates_no_memory():
 def test_endless_stream_of_small_entries_is_rejected():
     data = chain([b"\x00\x81\xa7Entries\xdd\xff\xff\xff\xff"], iter(lambda: b"\x80" * 1000, None))
     stream = tcp_reader.MessageReader(lambda _: next(data), max_message_bytes=1 << 16)
-    stream.begin()
+    stream.start_message()
     with pytest.raises(tcp_reader.MalformedError, match="entries|lists and maps"):
         wire.read_request(stream)
 
@@ -480,7 +480,7 @@ def test_endless_stream_of_small_entries_is_rejected():
 def test_invalid_snapshot_request_is_rejected():
     for size in (2**60 + 1, LARGEST):
         with pytest.raises(tcp_reader.MalformedError, match="invalid snapshot size"):
-            msgpack_requests.size_of_snapshot({b"Size": size})
+            msgpack_requests.snapshot_size({b"Size": size})
     with pytest.raises(TransportError, match="unknown snapshot version 2"):
         msgpack_requests.decode_install_snapshot({b"SnapshotVersion": 2})
     with pytest.raises(TransportError, match="failed to decode configuration"):

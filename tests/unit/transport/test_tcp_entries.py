@@ -13,7 +13,7 @@ from pyraft.transport._tcp import reader as tcp_reader
 from pyraft.transport._tcp import requests as tcp_requests
 from pyraft.transport._tcp import values as tcp_values
 from pyraft.transport._tcp.entries import array_header, raw_header, unpack_commands
-from tests.support.compiled_core import replaces_a_part
+from tests.support.compiled_core import patches_core
 
 INDEXES = st.one_of(
     st.sampled_from(
@@ -113,7 +113,7 @@ def decode_all(data, step):
     reader = reader_of(data, step)
     decoded = []
     try:
-        while reader.begin():
+        while reader.start_message():
             call, fields = tcp_codec.read_request(reader)
             decoded.append((call.name, reader.message_bytes))
             try:
@@ -155,7 +155,7 @@ def test_batch_encoded_by_msgpack_is_decoded(entries, step):
     assert decoded == [("AppendEntries", len(data)), (append(entries), encoded)] * 2
 
 
-@replaces_a_part
+@patches_core
 @pytest.mark.parametrize("first", [256, 65_000, 1 << 20])
 def test_most_commands_in_batch_use_fast_path(first, monkeypatch):
     """Otherwise the other tests in this file would not exercise the fast path."""

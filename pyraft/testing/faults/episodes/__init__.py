@@ -14,7 +14,7 @@ import random
 from typing import TYPE_CHECKING
 
 from ..base import Fault
-from .scripts import tell_one
+from .scripts import run_random_script
 from .stage import Stage
 
 if TYPE_CHECKING:
@@ -26,25 +26,25 @@ class Episodes(Fault):
 
     name = "episodes"
     goes_alone = True
-    _plays_in: SimCluster | None = None
+    _running_in: SimCluster | None = None
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
         self._stage = Stage(cluster)
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
-        self._plays_in = cluster
-        cluster.checker.timekeeper.is_strict = cluster.scheduler.lines is None
-        tell_one(self._stage, rng)
+        self._running_in = cluster
+        cluster.checker.timing.is_strict = cluster.scheduler.lines is None
+        run_random_script(self._stage, rng)
         self._stage.bring_all_back()
-        self._stage.aftermath.check_leader(self._stage.well, are_all=True)
-        self._stage.aftermath.check_rest(self._stage.well)
-        self._stage.aftermath.check_answers()
-        self._stage.replace_the_stranded()
-        self._stage.aftermath.check_nobody_lost()
-        cluster.clients_wait = cluster.checker.timekeeper.is_strict = False
-        self._plays_in = None
+        self._stage.checks.check_leader(self._stage.healthy, require_leader=True)
+        self._stage.checks.check_quiescence(self._stage.healthy)
+        self._stage.checks.check_calls_complete()
+        self._stage.wipe_diverged()
+        self._stage.checks.check_all_caught_up()
+        cluster.clients_wait = cluster.checker.timing.is_strict = False
+        self._running_in = None
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
         """Wait for the current episode to finish. Aborting it could hide a server that hangs."""
-        if self._plays_in is cluster:
-            cluster.scheduler.wait_until(lambda: self._plays_in is None)
+        if self._running_in is cluster:
+            cluster.scheduler.wait_until(lambda: self._running_in is None)

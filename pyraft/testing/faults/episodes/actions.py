@@ -9,26 +9,26 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING
 
-from ...checkers.futures import Kind
+from ...checkers.futures import ApiCallKind
 from ..membership import forces_change
 from .stage import Stage
 
 if TYPE_CHECKING:
     from ...cluster import SimServer
 
-Deed = Callable[[Stage, "SimServer", Random], "SimServer"]
+Action = Callable[[Stage, "SimServer", Random], "SimServer"]
 
-_ONE_MORE = {1: 1.0, 2: 0.8, 3: 0.55, 4: 0.25}  # number of voters -> probability of adding one
-_MOST_SERVERS = 7
+_ADD_PROBABILITY = {1: 1.0, 2: 0.8, 3: 0.55, 4: 0.25}  # number of voters -> probability of adding one
+_MAX_SERVERS = 7
 _TIMEOUTS = 3  # request timeout, in election timeouts
 
 
 def change_members(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
     """Add or remove a voter, usually keeping two to five. With an even number, every vote matters."""
     voters = len(stage.voters())
-    if rng.random() < _ONE_MORE.get(voters, 0.0):
+    if rng.random() < _ADD_PROBABILITY.get(voters, 0.0):
         return _add(stage, leader, rng)
-    return _take_vote(stage, leader, rng)
+    return _remove_voter(stage, leader, rng)
 
 
 def _add(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
@@ -38,9 +38,9 @@ def _add(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
     server = server or rng.choice(others or stage.voters())
     if not server.is_serving:
         cluster.revive(server)
-    id, address, seconds = server.id, server.address, rng.choice([None, _patience(stage)])
+    id, address, seconds = server.id, server.address, rng.choice([None, _request_timeout(stage)])
     if members.find(id) is None and rng.random() < 0.15:
-        stage.ask(leader, Kind.CHANGE, lambda raft: raft.add_nonvoter(id, address, timeout=seconds))
+        stage.call(leader, ApiCallKind.CHANGE, lambda raft: raft.add_nonvoter(id, address, timeout=seconds))
     else:
         add_voter(stage, leader, server, seconds)
     return server
@@ -48,7 +48,9 @@ def _add(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
 
 def add_voter(stage: Stage, leader: SimServer, server: SimServer, seconds: float | None = None) -> None:
     """Add ``server`` as a voter, allowing it ``seconds`` to catch up. None means as long as it responds."""
-    stage.ask(leader, Kind.CHANGE, lambda raft: raft.add_voter(server.id, server.address, timeout=seconds))
+    stage.call(
+        leader, ApiCallKind.CHANGE, lambda raft: raft.add_voter(server.id, server.address, timeout=seconds)
+    )
 
 
 def empty_server(stage: Stage) -> SimServer | None:
@@ -59,27 +61,31 @@ def empty_server(stage: Stage) -> SimServer | None:
     """
     cluster = stage.cluster
     for server in cluster.servers.values():
-        if cluster.checker.roster.is_forgotten(server.id):
+        if cluster.checker.voter_sets.is_forgotten(server.id):
             cluster.renew(server)
             return server
-    return stage.add_server() if len(cluster.servers) < _MOST_SERVERS else None
+    return stage.add_server() if len(cluster.servers) < _MAX_SERVERS else None
 
 
-def _take_vote(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
+def _remove_voter(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
     server = leader if rng.random() < 0.3 else rng.choice(stage.voters())
-    id, seconds = server.id, rng.choice([None, _patience(stage)])
+    id, seconds = server.id, rng.choice([None, _request_timeout(stage)])
     force = forces_change(stage.cluster)
     if rng.random() < 0.6:
-        stage.ask(leader, Kind.CHANGE, lambda raft: raft.remove_server(id, timeout=seconds, force=force))
+        stage.call(
+            leader, ApiCallKind.CHANGE, lambda raft: raft.remove_server(id, timeout=seconds, force=force)
+        )
     else:
-        stage.ask(leader, Kind.CHANGE, lambda raft: raft.demote_voter(id, timeout=seconds, force=force))
+        stage.call(
+            leader, ApiCallKind.CHANGE, lambda raft: raft.demote_voter(id, timeout=seconds, force=force)
+        )
     return server
 
 
-def hand_over(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
+def transfer_leadership(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
     """Transfer leadership to a random member, which may be a non-voter."""
     target = rng.choice(stage.followers(leader) or [leader])
-    stage.ask(leader, Kind.TRANSFER, lambda raft: raft.leadership_transfer(target.id), target.id)
+    stage.call(leader, ApiCallKind.TRANSFER, lambda raft: raft.leadership_transfer(target.id), target.id)
     return target
 
 
@@ -92,36 +98,38 @@ def submit(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
 def take_snapshot(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
     """Request a snapshot on a random member."""
     server = _any_member(stage, leader, rng)
-    ask_for_snapshot(stage, server)
+    request_snapshot(stage, server)
     return server
 
 
-def ask_for_snapshot(stage: Stage, server: SimServer) -> None:
+def request_snapshot(stage: Stage, server: SimServer) -> None:
     """Request a snapshot of everything that ``server`` has applied."""
-    stage.ask(server, Kind.SNAPSHOT, lambda raft: raft.snapshot())
+    stage.call(server, ApiCallKind.SNAPSHOT, lambda raft: raft.snapshot())
 
 
 def read(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
     """Send read index and leader verification requests to a random member and to the leader."""
     server = _any_member(stage, leader, rng)
-    ask_for_present(stage, server)
-    ask_for_present(stage, leader)
+    request_reads(stage, server)
+    request_reads(stage, leader)
     return server
 
 
-def ask_for_present(stage: Stage, server: SimServer) -> None:
+def request_reads(stage: Stage, server: SimServer) -> None:
     """Request a read index and a leader verification, neither of which a stale server may answer locally."""
-    stage.ask(server, Kind.READ, lambda raft: raft.read_index(_patience(stage)))
-    stage.ask(server, Kind.VERIFY, lambda raft: raft.verify_leader())
+    stage.call(server, ApiCallKind.READ, lambda raft: raft.read_index(_request_timeout(stage)))
+    stage.call(server, ApiCallKind.VERIFY, lambda raft: raft.verify_leader())
 
 
-def ask_for_no_change(stage: Stage, server: SimServer, rng: Random) -> None:
+def request_noop_change(stage: Stage, server: SimServer, rng: Random) -> None:
     """Request a no-op change: add a voter that is already a voter in the server's own configuration."""
     voters = stage.cluster.checker.seen(server.id).disk.members.voters
     if voters:
         one = rng.choice(voters)
-        stage.ask(
-            server, Kind.CHANGE, lambda raft: raft.add_voter(one.id, one.address, timeout=_patience(stage))
+        stage.call(
+            server,
+            ApiCallKind.CHANGE,
+            lambda raft: raft.add_voter(one.id, one.address, timeout=_request_timeout(stage)),
         )
 
 
@@ -129,13 +137,19 @@ def _any_member(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
     return rng.choice([leader, *stage.followers(leader)])
 
 
-def _patience(stage: Stage) -> float:
+def _request_timeout(stage: Stage) -> float:
     return _TIMEOUTS * stage.cluster.config.election_timeout
 
 
-_WEIGHTS: dict[Deed, int] = {change_members: 12, hand_over: 3, submit: 2, take_snapshot: 1, read: 1}
+_WEIGHTS: dict[Action, int] = {
+    change_members: 12,
+    transfer_leadership: 3,
+    submit: 2,
+    take_snapshot: 1,
+    read: 1,
+}
 
 
-def draw_deed(rng: Random) -> Deed:
+def draw_action(rng: Random) -> Action:
     """Return a random action. Membership changes are the most likely because they have the most outcomes."""
     return rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0]

@@ -16,40 +16,40 @@ from typing import TYPE_CHECKING
 
 from ....errors import CantBootstrapError
 from ...checkers.availability import can_elect
-from ...checkers.futures import Kind
+from ...checkers.futures import ApiCallKind
 from ..restore import draw_state, restore
 from .actions import (
     add_voter,
-    ask_for_no_change,
-    ask_for_present,
-    ask_for_snapshot,
     change_members,
-    draw_deed,
+    draw_action,
     empty_server,
-    hand_over,
+    request_noop_change,
+    request_reads,
+    request_snapshot,
     submit,
+    transfer_leadership,
 )
-from .stage import SOON, Loss, Stage
+from .stage import REQUEST_SECONDS, Outage, Stage
 
 if TYPE_CHECKING:
     from ....futures import RaftFuture
     from ....raft import Raft
     from ...cluster import SimServer
 
-Story = Callable[[Stage, "SimServer", Random], None]
+Script = Callable[[Stage, "SimServer", Random], None]
 """A function that runs one episode, given the stage, the current leader and a random stream."""
 
 
 _ELECTIONS = 6  # election timeouts to wait for a leader; the checker decides whether one is required
-_LOSSES = (*Loss, Loss.WITHOUT_POWER, Loss.DEAF)
-_SILENT = (Loss.KILLED, Loss.WITHOUT_POWER, Loss.FROZEN, Loss.CUT_OFF)
+_OUTAGES = (*Outage, Outage.WITHOUT_POWER, Outage.DEAF)
+_TOTAL_OUTAGES = (Outage.KILLED, Outage.WITHOUT_POWER, Outage.FROZEN, Outage.CUT_OFF)
 
 
 def interruption(stage: Stage, leader: SimServer, rng: Random) -> None:
     """Crash and immediately restart a server while it takes part in a request to the leader."""
     stage.cluster.clients_wait = True
-    subject = draw_deed(rng)(stage, leader, rng)
-    stage.interrupt_again_and_again(rng.choice([leader, subject, subject, subject]), rng)
+    subject = draw_action(rng)(stage, leader, rng)
+    stage.interrupt_repeatedly(rng.choice([leader, subject, subject, subject]), rng)
 
 
 def newcomer(stage: Stage, leader: SimServer, rng: Random) -> None:
@@ -58,7 +58,7 @@ def newcomer(stage: Stage, leader: SimServer, rng: Random) -> None:
     server = empty_server(stage)
     if server is not None:
         add_voter(stage, leader, server)
-        stage.interrupt_again_and_again(server, rng)
+        stage.interrupt_repeatedly(server, rng)
 
 
 def bootstrap(stage: Stage, rng: Random) -> None:
@@ -85,13 +85,14 @@ def arrival(stage: Stage, rng: Random) -> None:
         cluster.wipe(server)
     step = rng.randint(0, 1)
     tasks = [
-        cluster.scheduler.spawn("fault-arrival", partial(_arrive, stage, one, step)) for one in stage.voters()
+        cluster.scheduler.spawn("fault-arrival", partial(_start_and_interrupt, stage, one, step))
+        for one in stage.voters()
     ]
     for task in tasks:
         task.join()
 
 
-def _arrive(stage: Stage, server: SimServer, step: int) -> None:
+def _start_and_interrupt(stage: Stage, server: SimServer, step: int) -> None:
     stage.cluster.revive(server)
     stage.interrupt(server, step)
 
@@ -103,15 +104,15 @@ def crowd(stage: Stage, leader: SimServer, rng: Random) -> None:
     late = rng.choice([0.0, 0.1, 0.2, 0.3]) * cluster.config.leader_lease_timeout
     for follower in stage.followers(leader) if server is leader else [server]:
         cluster.network.slow(leader.address, follower.address, late)
-    stage.stumble(server, ["main", "read", "call", "fsm"], rng)
+    stage.delay_thread(server, ["main", "read", "call", "fsm"], rng)
     if server is not leader and rng.random() < 0.5:
         # The follower then learns read indexes before it has the entries.
         cluster.slow_disk(server, 0.03, lasting=0.1)
     stage.command(leader, 25, interval=0.004)
     for _ in range(rng.randint(4, 16)):
         seconds = rng.choice([None, None, 0.003, 0.003, 0.01, 0.05])
-        stage.ask(server, Kind.READ, partial(lambda seconds, raft: raft.read_index(seconds), seconds))
-        stage.pause(rng.expovariate(100.0))
+        stage.call(server, ApiCallKind.READ, partial(lambda seconds, raft: raft.read_index(seconds), seconds))
+        stage.sleep(rng.expovariate(100.0))
 
 
 def flood(stage: Stage, leader: SimServer, rng: Random) -> None:
@@ -119,7 +120,7 @@ def flood(stage: Stage, leader: SimServer, rng: Random) -> None:
     stage.cluster.clients_wait = True
     rng.choice([leader, *stage.voters()]).fsm_delay = rng.choice([0.0005, 0.002])
     stage.command(leader, rng.randint(20, 70))
-    stage.pause(SOON)
+    stage.sleep(REQUEST_SECONDS)
 
 
 def backlog(stage: Stage, leader: SimServer, rng: Random) -> None:
@@ -133,12 +134,12 @@ def backlog(stage: Stage, leader: SimServer, rng: Random) -> None:
         now = cluster.current_leader()
         if now is not None:
             stage.command(now, rng.choice([2, 8]))
-            stage.pause(0.005)
+            stage.sleep(0.005)
             target = rng.choice(stage.voters()) if now is slow else slow
-            stage.ask(now, Kind.TRANSFER, partial(_transfer, target.id), target.id)
+            stage.call(now, ApiCallKind.TRANSFER, partial(_transfer, target.id), target.id)
         if rng.random() < 0.4:
-            ask_for_snapshot(stage, slow)
-        stage.pause(rng.uniform(0.01, 0.03))
+            request_snapshot(stage, slow)
+        stage.sleep(rng.uniform(0.01, 0.03))
 
 
 def _transfer(target: str, raft: Raft) -> RaftFuture[None]:
@@ -157,8 +158,8 @@ def slow_followers(stage: Stage, leader: SimServer, rng: Random) -> None:
             stage.command(now, 10, interval=0.02)
 
     cluster.clients_wait = True
-    stage.aftermath.check_office(
-        stage.well, disturb, leaders=1 if cluster.checker.timekeeper.is_strict else 4
+    stage.checks.check_stable_leader(
+        stage.healthy, disturb, leaders=1 if cluster.checker.timing.is_strict else 4
     )
 
 
@@ -166,8 +167,8 @@ def stalled_disk(stage: Stage, leader: SimServer, rng: Random) -> None:
     """Stall one of the leader's disk writes for long enough that another server should take over."""
     seconds = 3 * stage.cluster.config.election_timeout
     stage.cluster.slow_disk(leader, seconds, lasting=0.01)
-    draw_deed(rng)(stage, leader, rng)
-    stage.pause(seconds)
+    draw_action(rng)(stage, leader, rng)
+    stage.sleep(seconds)
 
 
 def restoration(stage: Stage, leader: SimServer, rng: Random) -> None:
@@ -183,13 +184,13 @@ def restoration(stage: Stage, leader: SimServer, rng: Random) -> None:
         late = rng.choice([0.05, 0.1, 0.1]) * cluster.config.leader_lease_timeout
         cluster.network.slow(follower.address, leader.address, late)
     stage.command(leader, 10, interval=0.002)
-    stage.pause(rng.random() * 0.01)
-    _read_behind(stage, leader, cluster.scheduler.fresh_random("readers at a restore"))
-    stage.stumble(leader, ["snap", "snap", "fsm", "main"], rng)
+    stage.sleep(rng.random() * 0.01)
+    _read_with_lagging_fsm(stage, leader, cluster.scheduler.fresh_random("readers at a restore"))
+    stage.delay_thread(leader, ["snap", "snap", "fsm", "main"], rng)
     restore(cluster, leader, state, read_takes=rng.choice([0.0, 0.001]), as_backup=rng.random() < 0.5)
 
 
-def _read_behind(stage: Stage, leader: SimServer, rng: Random) -> None:
+def _read_with_lagging_fsm(stage: Stage, leader: SimServer, rng: Random) -> None:
     """Half of the time, start reads on the leader and a follower while their state machines lag far behind."""
     if rng.random() < 0.5:
         return
@@ -198,79 +199,79 @@ def _read_behind(stage: Stage, leader: SimServer, rng: Random) -> None:
         # The follower receives the snapshot much later.
         server.fsm_delay = 0.003 if server is leader else 0.03
     stage.command(leader, 10)
-    stage.pause(0.01)
+    stage.sleep(0.01)
     for server in slow:
-        stage.ask(server, Kind.READ, lambda raft: raft.read_index())
-    stage.pause(0.005)
+        stage.call(server, ApiCallKind.READ, lambda raft: raft.read_index())
+    stage.sleep(0.005)
 
 
 def cut_short(stage: Stage, leader: SimServer, rng: Random) -> None:
     """Let a request to the leader reach only some followers, then take servers down."""
-    action, raft = draw_deed(rng), leader.raft
+    action, raft = draw_action(rng), leader.raft
     members = raft._state.configurations.latest_index
     if rng.random() < 0.2:
-        stage.stumble(leader, ["main", "fsm", "notify"], rng)
+        stage.delay_thread(leader, ["main", "fsm", "notify"], rng)
     subject = action(stage, leader, rng)
     # otherwise, interrupt while a new voter is still catching up
     if action is change_members and rng.random() < 0.8:
-        stage.wait(lambda: raft._state.configurations.latest_index != members, 4 * SOON)
-    if action is hand_over and rng.random() < 0.7:
+        stage.wait(lambda: raft._state.configurations.latest_index != members, 4 * REQUEST_SECONDS)
+    if action is transfer_leadership and rng.random() < 0.7:
         watched = rng.choice([leader, subject])
         seen = stage.cluster.checker.seen(watched.id)
-        stage.wait(partial(lambda role: seen.role is not role, seen.role), SOON)
+        stage.wait(partial(lambda role: seen.role is not role, seen.role), REQUEST_SECONDS)
     elif rng.random() < 0.8:
         unreached = [one for one in stage.cluster.servers.values() if rng.random() < 0.5]
         if rng.random() < 0.35:
             unreached = [one for one in stage.cluster.servers.values() if one is not subject]
-        stage.keep_from(leader, unreached, allow_responses=rng.random() < 0.5)
+        stage.isolate_from(leader, unreached, allow_responses=rng.random() < 0.5)
     if rng.random() < 0.3:
         stage.command(leader, 3)
-    stage.pause(rng.choice([0.0, 0.002, 0.008, 0.008]))
-    stage.lose(rng.choice([leader, leader, leader, subject]), rng.choice(_LOSSES))
+    stage.sleep(rng.choice([0.0, 0.002, 0.008, 0.008]))
+    stage.take_down(rng.choice([leader, leader, leader, subject]), rng.choice(_OUTAGES))
     if rng.random() < 0.4:
-        _lose_all_that_may_go(stage, rng)
+        _reduce_to_quorum(stage, rng)
     stage.release()
     if rng.random() < 0.25:
-        _lose_next_leader(stage, rng)
-    _go_on_without(stage, leader, rng)
+        _take_down_next_leader(stage, rng)
+    _continue_without(stage, leader, rng)
 
 
-def _lose_all_that_may_go(stage: Stage, rng: Random) -> None:
+def _reduce_to_quorum(stage: Stage, rng: Random) -> None:
     """Take servers down until the rest can only just elect a leader, so that every remaining vote is needed."""
-    healthy, checker = stage.well(), stage.cluster.checker
+    healthy, checker = stage.healthy(), stage.cluster.checker
     for server in rng.sample(healthy, len(healthy)):
-        if can_elect({one.id: checker.seen(one.id) for one in stage.well() if one is not server}):
-            stage.lose(server, rng.choice(_SILENT))
+        if can_elect({one.id: checker.seen(one.id) for one in stage.healthy() if one is not server}):
+            stage.take_down(server, rng.choice(_TOTAL_OUTAGES))
 
 
-def _lose_next_leader(stage: Stage, rng: Random) -> None:
+def _take_down_next_leader(stage: Stage, rng: Random) -> None:
     """Take the next leader down as soon as it is elected, or shortly afterward."""
     cluster, term = stage.cluster, stage.cluster.checker.last_term
     if stage.wait(lambda: cluster.checker.last_term > term, _ELECTIONS * cluster.config.election_timeout):
-        stage.pause(rng.choice([0.0, 0.002, 0.008]))
-        stage.lose(
-            cluster.servers[cluster.checker.known.leaders[cluster.checker.last_term]], rng.choice(_LOSSES)
+        stage.sleep(rng.choice([0.0, 0.002, 0.008]))
+        stage.take_down(
+            cluster.servers[cluster.checker.observed.leaders[cluster.checker.last_term]], rng.choice(_OUTAGES)
         )
 
 
-def _go_on_without(stage: Stage, former: SimServer, rng: Random) -> None:
+def _continue_without(stage: Stage, former: SimServer, rng: Random) -> None:
     """Check the remaining servers, then send requests to ``former``, which may still consider itself leader."""
     stage.cluster.clients_wait = True
-    if former not in stage.well() and rng.random() < 0.25:  # its application keeps submitting commands
+    if former not in stage.healthy() and rng.random() < 0.25:  # its application keeps submitting commands
         stage.command(former, 30, interval=stage.cluster.config.leader_lease_timeout / 3)
-    leader = stage.aftermath.check_leader(stage.well)
-    stage.aftermath.check_answers()
+    leader = stage.checks.check_leader(stage.healthy)
+    stage.checks.check_calls_complete()
     then = rng.random()
     if then < 0.25:
-        stage.aftermath.check_office(stage.well, partial(stage.echo, rng))
+        stage.checks.check_stable_leader(stage.healthy, partial(stage.redeliver_stale_requests, rng))
     elif then < 0.4:
-        stage.aftermath.check_rest(stage.well)
+        stage.checks.check_quiescence(stage.healthy)
     elif then < 0.55 and leader is not None:
         change_members(stage, leader, rng)
-        stage.pause(SOON)
+        stage.sleep(REQUEST_SECONDS)
     if former.is_frozen:
-        ask_for_no_change(stage, former, rng)
-    ask_for_present(stage, former)
+        request_noop_change(stage, former, rng)
+    request_reads(stage, former)
 
 
 def grown_apart(stage: Stage, leader: SimServer, rng: Random) -> None:
@@ -283,10 +284,10 @@ def grown_apart(stage: Stage, leader: SimServer, rng: Random) -> None:
         return
     away = rng.choice(others)
     stage.hold_entries(except_to=away)
-    stage.keep_from(leader, [one for one in others if one is not away], allow_responses=True)
+    stage.isolate_from(leader, [one for one in others if one is not away], allow_responses=True)
     stage.command(leader, 3)
-    stage.pause(0.01)
-    stage.lose(away, rng.choice(_SILENT))
+    stage.sleep(0.01)
+    stage.take_down(away, rng.choice(_TOTAL_OUTAGES))
     stage.release()
     stage.hold_entries()
     for _ in range(rng.randint(1, 3)):
@@ -296,10 +297,10 @@ def grown_apart(stage: Stage, leader: SimServer, rng: Random) -> None:
         stage.wait(lambda: cluster.checker.last_term > term, _ELECTIONS * cluster.config.election_timeout)  # noqa: B023
     others.remove(away)
     for server in [leader, *rng.sample(others, len(others) // 2 - 1 if len(others) > 2 else 0)]:
-        stage.lose(server, rng.choice(_LOSSES))
+        stage.take_down(server, rng.choice(_OUTAGES))
     stage.release()
     stage.bring_back(away)
-    _go_on_without(stage, leader, rng)
+    _continue_without(stage, leader, rng)
 
 
 def absence(stage: Stage, leader: SimServer, rng: Random) -> None:
@@ -307,22 +308,22 @@ def absence(stage: Stage, leader: SimServer, rng: Random) -> None:
     away = rng.choice(stage.followers(leader) or [leader])
     if rng.random() < 0.3:
         stage.command(leader, 3)
-        stage.pause(0.001)
+        stage.sleep(0.001)
     away.fsm_delay = rng.choice([0.0, 0.01])
-    stage.lose(away, rng.choice(_LOSSES))
-    rng.choice([submit, submit, hand_over])(stage, leader, rng)
-    stage.pause(SOON)
-    _go_on_without(stage, away, rng)
+    stage.take_down(away, rng.choice(_OUTAGES))
+    rng.choice([submit, submit, transfer_leadership])(stage, leader, rng)
+    stage.sleep(REQUEST_SECONDS)
+    _continue_without(stage, away, rng)
     if rng.random() < 0.6:
-        for server in stage.well():
-            ask_for_snapshot(stage, server)
-        stage.pause(2 * SOON)
+        for server in stage.healthy():
+            request_snapshot(stage, server)
+        stage.sleep(2 * REQUEST_SECONDS)
     then = rng.random()
     if then < 0.25:
         _return_to_unreadable_snapshots(stage, away)
     elif then < 0.65:
         stage.bring_back(away)
-        stage.interrupt_again_and_again(away, rng)
+        stage.interrupt_repeatedly(away, rng)
 
 
 def _return_to_unreadable_snapshots(stage: Stage, away: SimServer) -> None:
@@ -330,17 +331,17 @@ def _return_to_unreadable_snapshots(stage: Stage, away: SimServer) -> None:
 
     The snapshots are repaired before any server restarts from them.
     """
-    stage.aftermath.check_answers()
-    disks = [server.disk for server in stage.well()]
+    stage.checks.check_calls_complete()
+    disks = [server.disk for server in stage.healthy()]
     stage.bring_back(away)
     for disk in disks:
         disk.snapshots = [replace(stored, is_damaged=True) for stored in disk.snapshots]
-    stage.aftermath.check_rest(stage.well)
+    stage.checks.check_quiescence(stage.healthy)
     for disk in disks:
         disk.snapshots = [replace(stored, is_damaged=False) for stored in disk.snapshots]
 
 
-STORIES: dict[Story, int] = {
+SCRIPTS: dict[Script, int] = {
     cut_short: 15,
     absence: 3,
     interruption: 3,
@@ -355,23 +356,23 @@ STORIES: dict[Story, int] = {
 }
 """The relative frequency of each script."""
 
-BEGINNINGS = [bootstrap, arrival]
+BOOTSTRAP_SCRIPTS = [bootstrap, arrival]
 """Scripts that require a brand-new cluster."""
 
 
-def tell_one(stage: Stage, rng: Random) -> None:
+def run_random_script(stage: Stage, rng: Random) -> None:
     """Run a random script once there is a leader, or possibly a bootstrap script if the cluster is still new."""
     cluster = stage.cluster
-    is_new = all(cluster.checker.seen(id).ballot.term <= 1 for id in cluster.servers)
+    is_new = all(cluster.checker.seen(id).hard_state.term <= 1 for id in cluster.servers)
     if is_new and len(cluster.strikes) <= 1 and rng.random() < 0.5:
-        initial = rng.choice(BEGINNINGS)
-        cluster.scheduler.note("episode", initial.__name__)
+        initial = rng.choice(BOOTSTRAP_SCRIPTS)
+        cluster.scheduler.record("episode", initial.__name__)
         initial(stage, rng)
         return
-    script = rng.choices(list(STORIES), list(STORIES.values()))[0]
-    leader = stage.aftermath.check_leader(stage.well)
+    script = rng.choices(list(SCRIPTS), list(SCRIPTS.values()))[0]
+    leader = stage.checks.check_leader(stage.healthy)
     if leader is not None:
-        cluster.scheduler.note("episode", script.__name__.replace("_", " "), leader.id)
-        stage.pause(rng.random() * SOON)  # let the clients run
+        cluster.scheduler.record("episode", script.__name__.replace("_", " "), leader.id)
+        stage.sleep(rng.random() * REQUEST_SECONDS)  # let the clients run
         if leader.is_serving:
             script(stage, leader, rng)

@@ -17,9 +17,9 @@ from ....messages import (
     RequestVoteRequest,
     TimeoutNowRequest,
 )
-from ...checkers.futures import Kind, leads_in
-from ...harness.calls import Question
-from ...liveness.episode import Aftermath
+from ...checkers.futures import ApiCallKind, leader_term
+from ...harness.calls import ApiCall
+from ...liveness.episode import EpisodeChecks
 from ...sim_kv import KvFsm, encode_command
 from ..network import links_between
 
@@ -27,18 +27,18 @@ if TYPE_CHECKING:
     from ...cluster import SimCluster, SimServer
     from ...sim.tasks import SimTask
 
-SOON = 0.05
+REQUEST_SECONDS = 0.05
 """Virtual seconds within which a healthy leader completes a request."""
 
-_ECHOED = AppendEntriesRequest | RequestVoteRequest | RequestPreVoteRequest | TimeoutNowRequest
-_ECHOES = 12
-_WRITES_WITHIN = 0.05  # virtual seconds
-_DEATHS = 6
-_STUMBLES = 5
-_STUMBLES_FOR = 0.015  # virtual seconds
+_REDELIVERED_TYPES = AppendEntriesRequest | RequestVoteRequest | RequestPreVoteRequest | TimeoutNowRequest
+_MAX_REDELIVERIES = 12
+_WRITE_TIMEOUT = 0.05  # virtual seconds
+_MAX_CRASHES = 6
+_THREAD_DELAYS = 5
+_MAX_THREAD_DELAY = 0.015  # virtual seconds
 
 
-class Loss(Enum):
+class Outage(Enum):
     """A way in which a server becomes unavailable. The values are recorded in the scheduler's trace."""
 
     KILLED = "is killed"
@@ -58,17 +58,17 @@ class Stage:
 
     def __init__(self, cluster: SimCluster) -> None:
         self.cluster = cluster
-        self.aftermath = Aftermath(cluster)
-        self._lost: dict[SimServer, Loss] = {}
+        self.checks = EpisodeChecks(cluster)
+        self._outages: dict[SimServer, Outage] = {}
         # The latest request of each kind on each link.
-        self._said: dict[tuple[str, str, type, bool], Any] = {}
+        self._last_requests: dict[tuple[str, str, type, bool], Any] = {}
         cluster.network.watchers.append(self)
 
     # Inspection
 
-    def well(self) -> list[SimServer]:
+    def healthy(self) -> list[SimServer]:
         """Return the servers that are running and can reach each other."""
-        return [one for one in self.cluster.servers.values() if one.is_serving and one not in self._lost]
+        return [one for one in self.cluster.servers.values() if one.is_serving and one not in self._outages]
 
     def voters(self) -> list[SimServer]:
         """Return the voters of the committed configuration."""
@@ -76,25 +76,25 @@ class Stage:
 
     def followers(self, leader: SimServer) -> list[SimServer]:
         """Return all members other than ``leader``, including non-voters."""
-        return [one for one in self.cluster.checker.roster.member_servers() if one is not leader]
+        return [one for one in self.cluster.checker.voter_sets.member_servers() if one is not leader]
 
     def wait(self, condition: Callable[[], object], seconds: float) -> bool:
         """Wait up to ``seconds`` for ``condition`` to become true, and return whether it did."""
         return bool(condition()) or self.cluster.scheduler.wait_until(condition, self.cluster.now + seconds)
 
-    def pause(self, seconds: float) -> None:
+    def sleep(self, seconds: float) -> None:
         """Sleep for ``seconds`` of virtual time."""
         self.cluster.scheduler.sleep(seconds)
 
     # Requests that do not wait for the response
 
-    def ask(self, server: SimServer, kind: Kind, call: Question, target: str | None = None) -> None:
+    def call(self, server: SimServer, kind: ApiCallKind, call: ApiCall, target: str | None = None) -> None:
         """Make an API call from an application thread on ``server``. The checker validates the result."""
-        raft, call_checker = server.raft, self.cluster.checker.questions
+        raft, call_checker = server.raft, self.cluster.checker.api_calls
 
         def ask() -> None:
-            asked = call_checker.asking(server, kind, target)
-            call_checker.asked(asked, call(raft))
+            asked = call_checker.prepare(server, kind, target)
+            call_checker.track(asked, call(raft))
 
         if server.is_serving:
             self.cluster.scheduler.spawn(f"user-{server.id}-{kind.value}", ask, server.group)
@@ -111,27 +111,29 @@ class Stage:
             try:
                 if isinstance(server.fsm, KvFsm):
                     command = encode_command(f"{server.id}.{number}", ("get",))
-                    led_in = leads_in(server)
-                    self.cluster.checker.asked(server, group, command, raft.apply(command, 0.0), led_in)
+                    led_in = leader_term(server)
+                    self.cluster.checker.command_submitted(
+                        server, group, command, raft.apply(command, 0.0), led_in
+                    )
                 else:
                     raft.barrier(0.0)
             except RaftError:
                 return
             if interval:
-                self.pause(interval)
+                self.sleep(interval)
 
     # Disruptions
 
-    def lose(self, server: SimServer, outage: Loss) -> None:
+    def take_down(self, server: SimServer, outage: Outage) -> None:
         """Make the server unavailable until ``bring_back`` is called. Do nothing if it already is."""
         cluster = self.cluster
-        if server in self._lost:
+        if server in self._outages:
             return
-        self._lost[server] = outage
-        cluster.scheduler.note(server.id, outage.value)
-        if outage in (Loss.KILLED, Loss.WITHOUT_POWER):
-            cluster.crash(server, power_loss=outage is Loss.WITHOUT_POWER)
-        elif outage is Loss.FROZEN:
+        self._outages[server] = outage
+        cluster.scheduler.record(server.id, outage.value)
+        if outage in (Outage.KILLED, Outage.WITHOUT_POWER):
+            cluster.crash(server, power_loss=outage is Outage.WITHOUT_POWER)
+        elif outage is Outage.FROZEN:
             cluster.freeze(server)
         self._cut_links()
 
@@ -143,17 +145,19 @@ class Stage:
 
     def _cut_links(self) -> None:
         cluster, servers = self.cluster, self.cluster.servers.values()
-        for server, outage in self._lost.items():
-            inwards = links_between(cluster, servers, [server]) if outage in (Loss.CUT_OFF, Loss.DEAF) else []
+        for server, outage in self._outages.items():
+            inwards = (
+                links_between(cluster, servers, [server]) if outage in (Outage.CUT_OFF, Outage.DEAF) else []
+            )
             outwards = (
-                links_between(cluster, [server], servers) if outage in (Loss.CUT_OFF, Loss.MUTE) else []
+                links_between(cluster, [server], servers) if outage in (Outage.CUT_OFF, Outage.MUTE) else []
             )
             cluster.network.cut(server, inwards + outwards)
 
     def bring_back(self, server: SimServer) -> None:
         """Make the server available again, regardless of how it was taken down."""
-        self._lost.pop(server, None)
-        self.cluster.network.mend(server)
+        self._outages.pop(server, None)
+        self.cluster.network.remove_cut(server)
         self.cluster.thaw(server)
         if not server.is_up:
             self.cluster.revive(server)
@@ -164,14 +168,14 @@ class Stage:
         cluster.clients_wait = True
         cluster.scheduler.unhold(self)
         cluster.heal()
-        for server in list(self._lost):
+        for server in list(self._outages):
             self.bring_back(server)
         for server in cluster.servers.values():
             server.fsm_delay = 0.0
-        self._keep_lists_in_step()
+        self._sync_initial_configurations()
         cluster.revive_all()
 
-    def replace_the_stranded(self) -> None:
+    def wipe_diverged(self) -> None:
         """Wipe every server that holds a user restore which the rest of the cluster never committed.
 
         This cannot be left to the next episode, because disks must not be replaced during a membership
@@ -181,37 +185,39 @@ class Stage:
         diverged = [
             server
             for server in cluster.servers.values()
-            if checker.restores.is_overtaken(checker.seen(server.id).disk, checker.committed)
+            if checker.restores.has_diverged(checker.seen(server.id).disk, checker.committed)
         ]
-        self._keep_lists_in_step()
+        self._sync_initial_configurations()
         # Wipe them together, because each waits for a response from every other voter.
         for server in diverged:
             cluster.wipe(server)
             cluster.revive(server)
 
-    def _keep_lists_in_step(self) -> None:
+    def _sync_initial_configurations(self) -> None:
         """Set each member's initial configuration to the committed one.
 
         Otherwise a server with a new disk would wait forever for a peer that has left the cluster.
         """
-        for server in self.cluster.checker.roster.member_servers():
+        for server in self.cluster.checker.voter_sets.member_servers():
             server.asks = self.cluster.checker.members
 
-    def stumble(self, server: SimServer, threads: Sequence[str], rng: Random) -> None:
+    def delay_thread(self, server: SimServer, threads: Sequence[str], rng: Random) -> None:
         """Delay one of the server's ``threads`` a few times at random, to widen short race windows."""
         name = f"pyraft-{server.id}-{rng.choice(threads)}"
         for task in self.cluster.scheduler.tasks(server.group):
             if task.name == name:
-                self.cluster.scheduler.spawn("fault-stumble", partial(self._trip, task, Random(rng.random())))
+                self.cluster.scheduler.spawn(
+                    "fault-stumble", partial(self._delay_task, task, Random(rng.random()))
+                )
 
-    def _trip(self, task: SimTask, rng: Random) -> None:
+    def _delay_task(self, task: SimTask, rng: Random) -> None:
         scheduler = self.cluster.scheduler
-        for _ in range(_STUMBLES):
-            turns = task.turns + rng.randint(1, 3)
-            if not self.wait(lambda: task.turns >= turns, _WRITES_WITHIN):  # noqa: B023
+        for _ in range(_THREAD_DELAYS):
+            turns = task.times_scheduled + rng.randint(1, 3)
+            if not self.wait(lambda: task.times_scheduled >= turns, _WRITE_TIMEOUT):  # noqa: B023
                 return
             scheduler.hold(rng, lambda one: one is task)
-            self.pause(rng.random() * _STUMBLES_FOR)
+            self.sleep(rng.random() * _MAX_THREAD_DELAY)
             scheduler.unhold(rng)
 
     def interrupt(self, server: SimServer, step: int) -> bool:
@@ -224,29 +230,29 @@ class Stage:
         target_step = seen.steps + step
         # If the server lags, the leader may still be waiting for an earlier response.
         lags = len(seen.logs) < len(cluster.checker.committed)
-        seconds = _WRITES_WITHIN + (2 * cluster.config.election_timeout if lags else 0.0)
+        seconds = _WRITE_TIMEOUT + (2 * cluster.config.election_timeout if lags else 0.0)
         in_time = self.wait(lambda: seen.steps >= target_step and (disk.in_flight or disk.closing), seconds)
-        if server in self._lost or not server.is_serving:
+        if server in self._outages or not server.is_serving:
             return False
-        self.lose(server, Loss.CUT_OFF)
+        self.take_down(server, Outage.CUT_OFF)
         # If the write survived, this would equal a crash in the next write.
-        lands, disk.lands = disk.lands, 0.0
+        lands, disk.survival_probability = disk.survival_probability, 0.0
         cluster.crash(server)
-        disk.lands = lands
+        disk.survival_probability = lands
         cluster.revive(server)
-        self.aftermath.check_start(server)
+        self.checks.check_start(server)
         self.bring_back(server)
         return in_time
 
-    def interrupt_again_and_again(self, server: SimServer, rng: Random) -> None:
+    def interrupt_repeatedly(self, server: SimServer, rng: Random) -> None:
         """Crash the server every few writes until it has nothing left to write."""
         step = rng.randint(0, 2)
-        for _ in range(_DEATHS):
+        for _ in range(_MAX_CRASHES):
             if not self.interrupt(server, step):
                 return
             step = rng.choice([0, 1, 1, 1, 2])
 
-    def keep_from(self, leader: SimServer, unreached: Iterable[SimServer], allow_responses: bool) -> None:
+    def isolate_from(self, leader: SimServer, unreached: Iterable[SimServer], allow_responses: bool) -> None:
         """Drop the leader's messages to ``unreached``, and its incoming ones unless ``allow_responses``."""
         cluster = self.cluster
         back = [] if allow_responses else links_between(cluster, cluster.servers.values(), [leader])
@@ -261,26 +267,26 @@ class Stage:
 
     def release(self) -> None:
         """Undo ``isolate_from`` and ``hold_entries``."""
-        self.cluster.network.mend(self)
+        self.cluster.network.remove_cut(self)
         self.cluster.scheduler.unhold(self)
 
     # Delayed messages
 
-    def echo(self, rng: Random) -> None:
+    def redeliver_stale_requests(self, rng: Random) -> None:
         """Redeliver requests whose term is lower than the receiver's current term."""
         checker = self.cluster.checker
         old = [
             (src, dst, request)
-            for (src, dst, _, _), request in self._said.items()
-            if request.term < checker.seen(dst.split(":")[0]).ballot.term
+            for (src, dst, _, _), request in self._last_requests.items()
+            if request.term < checker.seen(dst.split(":")[0]).hard_state.term
         ]
-        for src, dst, request in rng.sample(old, min(len(old), _ECHOES)):
+        for src, dst, request in rng.sample(old, min(len(old), _MAX_REDELIVERIES)):
             self.cluster.network.deliver_again(src, dst, request, rng.random() * 0.01)
 
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
         """Record requests for redelivery. Part of the ``NetworkWatcher`` protocol."""
-        if isinstance(request, _ECHOED):
-            self._said[src, dst, type(request), getattr(request, "is_heartbeat", False)] = request
+        if isinstance(request, _REDELIVERED_TYPES):
+            self._last_requests[src, dst, type(request), getattr(request, "is_heartbeat", False)] = request
 
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
         """Do nothing. Part of the ``NetworkWatcher`` protocol."""

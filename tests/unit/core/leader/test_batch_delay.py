@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from pyraft.core.leader.append import LONGEST_WAIT_FOR_CALLERS
+from pyraft.core.leader.append import MAX_BATCH_DELAY
 from pyraft.core.leader.leader import Leader
 from pyraft.core.roles.base import RoleName
 from pyraft.core.roles.follower import Follower
@@ -13,8 +13,8 @@ from pyraft.errors import RaftError
 from pyraft.futures import ApplyFuture, RaftFuture
 from pyraft.log import LogType
 from pyraft.runtime.threads import CallerSignal
-from tests.support.compiled_core import replaces_a_part
-from tests.support.nodes import PATIENCE, eventually, server, stage
+from tests.support.compiled_core import patches_core
+from tests.support.nodes import WAIT_TIMEOUT, eventually, scripted_cluster, server
 from tests.support.threads import in_thread
 
 
@@ -58,7 +58,7 @@ class Steps:
         self.node.spawn = lambda name, run: None
         self.node.snapshots = None
         self.leader = Leader(self.node)
-        self.leader._begin()
+        self.leader._start()
         self.record_contact()
 
     def after_callers(self, call):
@@ -68,7 +68,7 @@ class Steps:
 
     def record_contact(self):
         """Record contact with every voter so that the quorum check passes."""
-        for session in self.leader._leadership.sessions.values():
+        for session in self.leader._leadership.peers.values():
             session.contact = self.runtime.at
 
     def put(self, *commands):
@@ -85,7 +85,7 @@ class Steps:
     def batches(self):
         return [
             [log.data for log in batch.logs]
-            for batch in self.leader._commits.in_flight
+            for batch in self.leader._inflight.in_flight
             if batch.logs[0].type is LogType.COMMAND
         ]
 
@@ -118,7 +118,7 @@ def test_leader_appends_immediately_when_no_callers_are_pending():
     assert s.asked == 2
 
 
-@replaces_a_part
+@patches_core
 def test_delay_times_out_and_leader_hurries_slow_callers():
     s = Steps()
     began = s.runtime.at
@@ -128,40 +128,40 @@ def test_delay_times_out_and_leader_hurries_slow_callers():
 
     s.serve(lambda: s.put(b"1"), nothing)
 
-    assert taken_at == [began + LONGEST_WAIT_FOR_CALLERS] == s.hurried_at
+    assert taken_at == [began + MAX_BATCH_DELAY] == s.hurried_at
 
 
 def test_earlier_timer_does_not_end_the_delay():
     s = Steps()
     began = s.runtime.at
     checked_at = []
-    lease = s.leader._lease
-    lease.plan_check = lambda: setattr(lease, "check_at", s.runtime.at + 0.8 * LONGEST_WAIT_FOR_CALLERS)
-    lease.has_ended = lambda: checked_at.append(s.runtime.at)
+    lease = s.leader._check_quorum
+    lease.schedule = lambda: setattr(lease, "check_at", s.runtime.at + 0.8 * MAX_BATCH_DELAY)
+    lease.has_lost_quorum = lambda: checked_at.append(s.runtime.at)
 
     s.serve(lambda: s.put(b"1"), nothing, nothing)
 
     assert s.batches == [[b"1"]]
-    assert s.hurried_at == [began + LONGEST_WAIT_FOR_CALLERS]
-    assert checked_at[0] == began + 0.8 * LONGEST_WAIT_FOR_CALLERS
+    assert s.hurried_at == [began + MAX_BATCH_DELAY]
+    assert checked_at[0] == began + 0.8 * MAX_BATCH_DELAY
 
 
 def test_consecutive_delays_do_not_postpone_other_timers():
     s = Steps()
     checked_at = []
-    s.leader._lease.has_ended = lambda: checked_at.append(s.runtime.at)
-    s.leader._lease.plan_check()
-    lease_ends = s.leader._lease.check_at
+    s.leader._check_quorum.has_lost_quorum = lambda: checked_at.append(s.runtime.at)
+    s.leader._check_quorum.schedule()
+    lease_ends = s.leader._check_quorum.check_at
 
     def later():
-        s.runtime.at += 0.8 * LONGEST_WAIT_FOR_CALLERS
+        s.runtime.at += 0.8 * MAX_BATCH_DELAY
 
     waits = [lambda: s.put(b"1"), lambda: (later(), s.on_callers_ready())] * 30
     s.serve(*waits)
 
     assert len(s.batches) == 30
     assert checked_at
-    assert checked_at[0] <= lease_ends + LONGEST_WAIT_FOR_CALLERS
+    assert checked_at[0] <= lease_ends + MAX_BATCH_DELAY
 
 
 @pytest.mark.parametrize(
@@ -273,7 +273,7 @@ def test_next_role_rejects_queued_proposals_and_is_notified_of_new_ones():
     s = Steps()
     s.serve(lambda: s.put(b"1"))
     [(_, _, _, waiting)] = s.node.proposals._items
-    s.leader._end()
+    s.leader._stop()
     refused = []
     s.node.notifier.fail = lambda futures, make_error: refused.extend(futures)
 
@@ -287,9 +287,9 @@ def test_next_role_rejects_queued_proposals_and_is_notified_of_new_ones():
 
 def test_leader_that_loses_quorum_during_delay_appends_nothing():
     s = Steps()
-    lease, both_at = s.leader._lease, s.runtime.at + LONGEST_WAIT_FOR_CALLERS
-    lease.plan_check = lambda: setattr(lease, "check_at", both_at)
-    lease._ends_at = lambda now: both_at - 1  # no peer has responded
+    lease, both_at = s.leader._check_quorum, s.runtime.at + MAX_BATCH_DELAY
+    lease.schedule = lambda: setattr(lease, "check_at", both_at)
+    lease._expires_at = lambda now: both_at - 1  # no peer has responded
 
     transition = s.serve(lambda: s.put(b"1"), nothing)
 
@@ -300,16 +300,16 @@ def test_leader_that_loses_quorum_during_delay_appends_nothing():
 def test_removed_leader_appends_nothing():
     s = Steps()
     s.put(b"1")
-    s.leader._appending.append_waiting()
+    s.leader._appender.append_queued()
     s.runtime.at += 1
-    s.leader._lease.check_at = s.runtime.at + 1
-    s.leader._departure = "somewhere"
+    s.leader._check_quorum.check_at = s.runtime.at + 1
+    s.leader._step_down = "somewhere"
 
     assert s.leader._on_timer() is None
     assert s.batches == []
 
 
-@replaces_a_part
+@patches_core
 def test_leader_steps_down_when_write_after_delay_stalls():
     s = Steps()
     write = s.node.state.log.write_staged
@@ -332,18 +332,18 @@ def test_leader_steps_down_when_write_after_delay_stalls():
 
 @pytest.fixture
 def no_fallback_polling(monkeypatch):
-    monkeypatch.setattr(CallerSignal, "LOOKS_EVERY", 10 * PATIENCE)
+    monkeypatch.setattr(CallerSignal, "LOOKS_EVERY", 10 * WAIT_TIMEOUT)
 
 
 def lose_lanes(raft):
-    raft._runtime._command_lanes._free.clear()
-    raft._runtime._lanes._free.clear()
+    raft._runtime._command_chain._free.clear()
+    raft._runtime._chain._free.clear()
 
 
 @pytest.mark.usefixtures("no_fallback_polling")
 def test_all_applies_complete_despite_lost_wakeup_lane():
-    with stage(heartbeat_timeout=1.0, election_timeout=1.0, leader_lease_timeout=0.2) as s:
-        s.make_it_lead()
+    with scripted_cluster(heartbeat_timeout=1.0, election_timeout=1.0, leader_lease_timeout=0.2) as s:
+        s.become_leader()
         lose_lanes(s.raft)
 
         answers = [in_thread(lambda n=n: s.raft.apply(b"c%d" % n).result()) for n in range(40)]
@@ -356,8 +356,8 @@ def test_barrier_completes_despite_lost_wakeup_lane(monkeypatch):
     asleep = []
     sleep = CallerSignal._sleep
     monkeypatch.setattr(CallerSignal, "_sleep", lambda self, left: asleep.append(self) or sleep(self, left))
-    with stage(heartbeat_timeout=1.0, election_timeout=1.0, leader_lease_timeout=0.2) as s:
-        s.make_it_lead()
+    with scripted_cluster(heartbeat_timeout=1.0, election_timeout=1.0, leader_lease_timeout=0.2) as s:
+        s.become_leader()
         eventually(lambda: s.raft.commit_index == s.raft.last_index, "the no-op is committed")
         s.s2.holds_appends = s.s3.holds_appends = True
         answer = in_thread(lambda: s.raft.barrier().result())
@@ -371,8 +371,8 @@ def test_barrier_completes_despite_lost_wakeup_lane(monkeypatch):
 
 @pytest.mark.usefixtures("no_fallback_polling")
 def test_shutdown_fails_all_callers_despite_lost_wakeup_lane():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
         s.s2.holds_appends = s.s3.holds_appends = True
         answers = [in_thread(lambda: s.raft.apply(b"x").exception()) for _ in range(40)]
         signals = lambda: len(s.raft._proposals) + s.raft.last_index  # noqa: E731
@@ -385,14 +385,14 @@ def test_shutdown_fails_all_callers_despite_lost_wakeup_lane():
 
 
 def test_blocking_and_nonblocking_callers_all_get_results():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
 
         def work(number):
-            return [s.raft.apply(b"%d-%d" % (number, n)).result(PATIENCE) for n in range(50)]
+            return [s.raft.apply(b"%d-%d" % (number, n)).result(WAIT_TIMEOUT) for n in range(50)]
 
         crowd = [in_thread(lambda n=n: work(n)) for n in range(20)]
         lone = [s.raft.apply(b"lone%d" % n) for n in range(50)]
 
         assert [joined() for joined in crowd] == [[b"%d-%d" % (m, n) for n in range(50)] for m in range(20)]
-        assert [future.result(PATIENCE) for future in lone] == [b"LONE%d" % n for n in range(50)]
+        assert [future.result(WAIT_TIMEOUT) for future in lone] == [b"LONE%d" % n for n in range(50)]

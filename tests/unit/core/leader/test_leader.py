@@ -14,23 +14,23 @@ from pyraft.messages import (
     RpcHeader,
     TimeoutNowRequest,
 )
-from tests.support.compiled_core import replaces_a_part
-from tests.support.leader_steps import Steps
+from tests.support.compiled_core import patches_core
+from tests.support.leader_steps import SteppedLeader
 from tests.support.logs import entries, indexes, stored
 from tests.support.nodes import (
-    PATIENCE,
+    WAIT_TIMEOUT,
     StallingStore,
     append_request,
     eventually,
+    scripted_cluster,
     server,
-    stage,
     vote_request,
 )
 
 
 def test_new_leader_appends_no_op_that_fsm_does_not_see():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
 
         eventually(lambda: s.raft.commit_index == 2)
 
@@ -40,20 +40,20 @@ def test_new_leader_appends_no_op_that_fsm_does_not_see():
 
 
 def test_command_commits_with_one_of_two_followers():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
         s.s3.holds_appends = True
 
         future = s.raft.apply(b"a")
 
-        assert future.result(PATIENCE) == b"A"
+        assert future.result(WAIT_TIMEOUT) == b"A"
         assert future.index == s.s2.matched == s.raft.commit_index
 
 
 def test_command_does_not_commit_until_quorum_has_it():
-    with stage() as s:
-        s.make_it_lead()
-        s.raft.apply(b"a").result(PATIENCE)
+    with scripted_cluster() as s:
+        s.become_leader()
+        s.raft.apply(b"a").result(WAIT_TIMEOUT)
         s.s2.holds_appends = s.s3.holds_appends = True
         before = s.raft.commit_index
 
@@ -63,16 +63,16 @@ def test_command_does_not_commit_until_quorum_has_it():
         assert not future.done()
 
         s.s3.let_go()
-        assert future.result(PATIENCE) == b"B"
+        assert future.result(WAIT_TIMEOUT) == b"B"
 
 
 def test_entry_from_older_term_commits_only_with_the_no_op():
     # Both followers have the old entry but do not acknowledge the no-op.
-    with stage() as s:
+    with scripted_cluster() as s:
         s.s2.sends(append_request(2, prev=(1, 1), logs=entries("2", first=2)))
         s.s2.matched = s.s3.matched = 2
         s.s2.holds_appends = s.s3.holds_appends = True
-        s.make_it_lead()
+        s.become_leader()
         eventually(lambda: s.s2.held and s.s3.held)
         assert s.raft.commit_index == 0
 
@@ -82,9 +82,9 @@ def test_entry_from_older_term_commits_only_with_the_no_op():
         eventually(lambda: indexes(s.fsm.applied) == [2])
 
 
-@replaces_a_part
+@patches_core
 def test_only_committed_prefix_of_a_batch_is_applied(monkeypatch):
-    steps = Steps()
+    steps = SteppedLeader()
     applied = []
     monkeypatch.setattr(
         steps.node.fsm, "committed", lambda logs, futures: applied.extend(zip(logs, futures, strict=True))
@@ -100,53 +100,53 @@ def test_only_committed_prefix_of_a_batch_is_applied(monkeypatch):
 
 def test_queued_commands_are_written_in_one_batch():
     store = StallingStore()
-    with stage(store=store) as s:
-        s.make_it_lead()
-        s.raft.apply(b"x").result(PATIENCE)
+    with scripted_cluster(store=store) as s:
+        s.become_leader()
+        s.raft.apply(b"x").result(WAIT_TIMEOUT)
         store.open.clear()
         first = s.raft.apply(b"first")
-        assert store.stalled.wait(PATIENCE)
+        assert store.stalled.wait(WAIT_TIMEOUT)
         written = s.raft.metrics()["appended_batches_total"]
 
         futures = [s.raft.apply(b"%d" % n) for n in range(50)]
         store.open.set()
 
-        assert first.result(PATIENCE) == b"FIRST"
-        assert [f.result(PATIENCE) for f in futures] == [b"%d" % n for n in range(50)]
+        assert first.result(WAIT_TIMEOUT) == b"FIRST"
+        assert [f.result(WAIT_TIMEOUT) for f in futures] == [b"%d" % n for n in range(50)]
         assert s.raft.metrics()["appended_batches_total"] - written == 2
 
 
 def test_results_match_their_commands_in_log_order():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
 
         futures = [s.raft.apply(b"c%d" % n) for n in range(200)]
 
-        assert [f.result(PATIENCE) for f in futures] == [b"C%d" % n for n in range(200)]
+        assert [f.result(WAIT_TIMEOUT) for f in futures] == [b"C%d" % n for n in range(200)]
         assert [f.index for f in futures] == indexes(s.fsm.applied)
 
 
 def test_leader_follows_hint_and_sends_missing_entries():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
         for n in range(20):
-            s.raft.apply(b"%d" % n).result(PATIENCE)
+            s.raft.apply(b"%d" % n).result(WAIT_TIMEOUT)
 
         # s3 now reports an empty log, so the leader resends everything from the first entry.
         eventually(lambda: s.s3.matched == s.raft.last_index)
         s.s3.is_strict, s.s3.matched = True, 0
         s.s3.requests.clear()
-        s.raft.apply(b"more").result(PATIENCE)
+        s.raft.apply(b"more").result(WAIT_TIMEOUT)
 
         eventually(lambda: s.s3.matched == s.raft.last_index)
         assert indexes(s.s3.received_entries())[-s.raft.last_index :] == list(range(1, s.raft.last_index + 1))
 
 
 def test_leader_commit_index_never_exceeds_last_entry_of_request():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
         for n in range(30):
-            s.raft.apply(b"%d" % n).result(PATIENCE)
+            s.raft.apply(b"%d" % n).result(WAIT_TIMEOUT)
         eventually(lambda: s.s2.matched == s.s3.matched == s.raft.last_index)
 
         for peer in (s.s2, s.s3):
@@ -155,9 +155,9 @@ def test_leader_commit_index_never_exceeds_last_entry_of_request():
 
 
 def test_idle_leader_sends_final_commit_index_to_followers():
-    with stage(commit_timeout=0.01) as s:
-        s.make_it_lead()
-        s.raft.apply(b"a").result(PATIENCE)
+    with scripted_cluster(commit_timeout=0.01) as s:
+        s.become_leader()
+        s.raft.apply(b"a").result(WAIT_TIMEOUT)
 
         for peer in (s.s2, s.s3):
             eventually(
@@ -169,26 +169,26 @@ def test_idle_leader_sends_final_commit_index_to_followers():
 
 
 def test_inflight_commands_have_unknown_outcome_after_step_down():
-    with stage() as s:
-        s.make_it_lead()
-        s.raft.apply(b"a").result(PATIENCE)
+    with scripted_cluster() as s:
+        s.become_leader()
+        s.raft.apply(b"a").result(WAIT_TIMEOUT)
         s.s2.holds_appends = s.s3.holds_appends = True
         futures = [s.raft.apply(b"%d" % n) for n in range(3)]
         eventually(lambda: s.s2.held)
 
         s.s3.sends(append_request(s.raft.term + 1, leader="s3"))
 
-        assert all(isinstance(f.exception(PATIENCE), LeadershipLostError) for f in futures)
-        assert s.raft.apply(b"b").exception(PATIENCE).leader_id == "s3"
+        assert all(isinstance(f.exception(WAIT_TIMEOUT), LeadershipLostError) for f in futures)
+        assert s.raft.apply(b"b").exception(WAIT_TIMEOUT).leader_id == "s3"
 
 
 def test_queued_commands_are_rejected_as_not_applied_after_step_down():
     # The log is as far ahead of the FSM as allowed, so these commands stay queued until the leader steps
     # down. The long timeouts rule out an election, so only the step-down can reject them.
     long_timeouts = dict(heartbeat_timeout=60.0, election_timeout=60.0, leader_lease_timeout=60.0)
-    with stage(max_uncommitted_entries=1, max_append_entries=1, **long_timeouts) as s:
-        s.make_it_lead()
-        s.raft.apply(b"a").result(PATIENCE)
+    with scripted_cluster(max_uncommitted_entries=1, max_append_entries=1, **long_timeouts) as s:
+        s.become_leader()
+        s.raft.apply(b"a").result(WAIT_TIMEOUT)
         s.s2.holds_appends = s.s3.holds_appends = True
         in_log = s.raft.apply(b"in the log")
         eventually(lambda: s.s2.held)
@@ -196,18 +196,18 @@ def test_queued_commands_are_rejected_as_not_applied_after_step_down():
 
         s.s3.sends(append_request(s.raft.term + 1, leader="s3"))
 
-        assert isinstance(in_log.exception(PATIENCE), LeadershipLostError)
-        assert all(isinstance(f.exception(PATIENCE), NotLeaderError) for f in waiting)
+        assert isinstance(in_log.exception(WAIT_TIMEOUT), LeadershipLostError)
+        assert all(isinstance(f.exception(WAIT_TIMEOUT), NotLeaderError) for f in waiting)
 
 
 def applied(steps, count):
     """Advance the applied index by ``count`` and notify the leader."""
     steps.node.fsm.applied_index += count
-    steps.leader._appending.append_waiting()
+    steps.leader._appender.append_queued()
 
 
 def test_unapplied_entries_are_limited_by_max_uncommitted_entries():
-    steps = Steps()
+    steps = SteppedLeader()
     applied(steps, steps.last)
     steps.node.config = replace(steps.node.config, max_uncommitted_entries=10)
 
@@ -220,7 +220,7 @@ def test_unapplied_entries_are_limited_by_max_uncommitted_entries():
 
 
 def test_leader_waits_for_enough_capacity_before_writing_next_batch():
-    steps = Steps()
+    steps = SteppedLeader()
     applied(steps, steps.last)
     steps.node.config = replace(steps.node.config, max_uncommitted_entries=10)
     steps.apply(*[b"a"] * 30)
@@ -233,7 +233,7 @@ def test_leader_waits_for_enough_capacity_before_writing_next_batch():
 
 
 def test_unapplied_bytes_are_limited_but_largest_command_is_still_accepted():
-    steps = Steps()
+    steps = SteppedLeader()
     applied(steps, steps.last)
     steps.node.config = replace(steps.node.config, max_command_bytes=1000, max_uncommitted_bytes=1000)
 
@@ -248,26 +248,26 @@ def test_unapplied_bytes_are_limited_but_largest_command_is_still_accepted():
 
 
 def test_stepping_down_records_leader_contact_and_clears_leader():
-    steps = Steps()
+    steps = SteppedLeader()
     steps.pass_time(5)
 
-    steps.leader._end()
+    steps.leader._stop()
 
     assert steps.node.state.last_contact == steps.node.runtime.at
     assert steps.node.current_leader() is None
 
 
 def test_acknowledgments_from_previous_term_are_ignored():
-    with stage() as s:
-        s.make_it_lead()
-        s.raft.apply(b"a").result(PATIENCE)
+    with scripted_cluster() as s:
+        s.become_leader()
+        s.raft.apply(b"a").result(WAIT_TIMEOUT)
         s.s2.holds_appends = s.s3.holds_appends = True
         s.raft.apply(b"lost")
         eventually(lambda: s.s2.held)
         late, s.s2.held = s.s2.held, []
         s.s3.sends(append_request(s.raft.term + 1, leader="s3"))
         before = s.raft.commit_index
-        s.make_it_lead()
+        s.become_leader()
         eventually(lambda: s.s2.held and s.s3.held, "the new term's entries are held as well")
 
         for rpc in late:
@@ -279,8 +279,8 @@ def test_acknowledgments_from_previous_term_are_ignored():
 
 
 def test_leader_steps_down_without_quorum():
-    with stage(heartbeat_timeout=0.1, election_timeout=0.1, leader_lease_timeout=0.1) as s:
-        s.make_it_lead()
+    with scripted_cluster(heartbeat_timeout=0.1, election_timeout=0.1, leader_lease_timeout=0.1) as s:
+        s.become_leader()
 
         s.s2.mute = s.s3.mute = True
 
@@ -289,8 +289,8 @@ def test_leader_steps_down_without_quorum():
 
 
 def test_leader_stays_in_place_while_one_of_two_followers_responds():
-    with stage(heartbeat_timeout=1.0, election_timeout=1.0, leader_lease_timeout=1.0) as s:
-        s.make_it_lead()
+    with scripted_cluster(heartbeat_timeout=1.0, election_timeout=1.0, leader_lease_timeout=1.0) as s:
+        s.become_leader()
         term = s.raft.term
         s.s3.mute = True
         s.s2.requests.clear()
@@ -302,8 +302,8 @@ def test_leader_stays_in_place_while_one_of_two_followers_responds():
 
 
 def test_leader_rejects_append_with_stale_term():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
 
         answer = s.s2.sends(append_request(1, leader="s2"))
 
@@ -312,9 +312,9 @@ def test_leader_rejects_append_with_stale_term():
 
 
 def test_leader_votes_for_transfer_candidate_and_steps_down():
-    with stage() as s:
-        s.make_it_lead()
-        s.raft.apply(b"a").result(PATIENCE)
+    with scripted_cluster() as s:
+        s.become_leader()
+        s.raft.apply(b"a").result(WAIT_TIMEOUT)
         term = s.raft.term
 
         answer = s.s2.sends(
@@ -344,10 +344,10 @@ def test_leader_steps_down_after_its_first_write_stalls():
 
 
 def test_leader_stops_heartbeats_while_checksum_write_stalls():
-    steps = Steps()
-    node, sessions = steps.node, steps.leader._leadership.sessions.values()
+    steps = SteppedLeader()
+    node, sessions = steps.node, steps.leader._leadership.peers.values()
     state, timeout = node.state, node.config.election_timeout
-    state.remembers_at = state.commit_index + 1  # normally once every 65,536 entries
+    state.next_checksum_save = state.commit_index + 1  # normally once every 65,536 entries
     may_send = []
     store = state._stable.set
 
@@ -368,15 +368,15 @@ def test_leader_stops_heartbeats_while_checksum_write_stalls():
 
 
 def test_timeout_now_starts_election_without_pre_vote():
-    with stage() as s:
-        s.make_it_lead()
+    with scripted_cluster() as s:
+        s.become_leader()
 
         assert [r.leadership_transfer for r in s.s3.received(RequestVoteRequest)] == [True]
 
 
 @pytest.mark.parametrize("sender", ["s3", "s9"], ids=["another member", "a non-member"])
 def test_timeout_now_from_non_leader_is_rejected(sender):
-    with stage() as s:
+    with scripted_cluster() as s:
         s.s2.sends(append_request(2, leader="s2"))
 
         with pytest.raises(TransportError, match="s1 rejected TimeoutNow"):

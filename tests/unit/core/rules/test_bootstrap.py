@@ -3,14 +3,14 @@
 import pytest
 
 from pyraft.configuration import Configuration, Server, Suffrage
-from pyraft.core.roles.discovery import Arrival
+from pyraft.core.roles.discovery import Discovery
 from pyraft.core.rules.bootstrap import (
-    Standing,
+    PeerInfo,
     cluster_exists,
-    difference,
-    disagreement,
-    in_order,
-    is_outsider,
+    describe_mismatch,
+    describe_peer_mismatch,
+    is_non_member,
+    sorted_by_id,
 )
 from tests.support.nodes import server
 
@@ -45,7 +45,7 @@ def changed_configuration(**changed):
     ],
 )
 def test_mismatch_message_names_each_difference_and_both_configurations(theirs, expected):
-    text = difference(LOCAL, "n2", theirs)
+    text = describe_mismatch(LOCAL, "n2", theirs)
     assert expected in text
     for members in (LOCAL, theirs):
         assert all(f"{server.id!r}: {server.address!r}" in text for server in members.servers)
@@ -53,33 +53,35 @@ def test_mismatch_message_names_each_difference_and_both_configurations(theirs, 
 
 def test_server_order_is_not_a_mismatch():
     theirs = Configuration(reversed(LOCAL.servers))
-    assert difference(LOCAL, "n2", theirs) is None
-    assert in_order(theirs) == LOCAL
+    assert describe_mismatch(LOCAL, "n2", theirs) is None
+    assert sorted_by_id(theirs) == LOCAL
 
 
 def test_peer_with_unknown_or_equal_configuration_does_not_disagree():
     for silent in (
-        Standing(0, 0),
-        Standing(1, None),
-        Standing(0, 0, first_members=LOCAL),
-        Standing(1, 1, LOCAL),
+        PeerInfo(0, 0),
+        PeerInfo(1, None),
+        PeerInfo(0, 0, initial_configuration=LOCAL),
+        PeerInfo(1, 1, LOCAL),
     ):
-        assert disagreement(LOCAL, "n2", silent) is None
+        assert describe_peer_mismatch(LOCAL, "n2", silent) is None
 
 
 def test_logged_configuration_is_compared_unless_cluster_is_already_running():
-    assert disagreement(LOCAL, "n2", Standing(1, 1, changed_configuration(n3=None)))
-    assert disagreement(LOCAL, "n2", Standing(0, 0, first_members=changed_configuration(n3=None)))
-    assert disagreement(LOCAL, "n2", Standing(2, 2, changed_configuration(n3=None))) is None
-    assert cluster_exists([Standing(0, 0), Standing(2, 2)])
+    assert describe_peer_mismatch(LOCAL, "n2", PeerInfo(1, 1, changed_configuration(n3=None)))
+    assert describe_peer_mismatch(
+        LOCAL, "n2", PeerInfo(0, 0, initial_configuration=changed_configuration(n3=None))
+    )
+    assert describe_peer_mismatch(LOCAL, "n2", PeerInfo(2, 2, changed_configuration(n3=None))) is None
+    assert cluster_exists([PeerInfo(0, 0), PeerInfo(2, 2)])
 
 
 def test_server_is_non_member_only_if_no_member_lists_it():
-    without, with_it = Standing(2, 5, changed_configuration(n1=None)), Standing(2, 6, LOCAL)
-    assert is_outsider("n1", [without, Standing(0, 0, first_members=LOCAL)])
-    assert not is_outsider("n1", [without, with_it])
-    assert not is_outsider("n1", [Standing(5, None)])  # a Go server does not report its configuration
-    assert not is_outsider("n1", [])
+    without, with_it = PeerInfo(2, 5, changed_configuration(n1=None)), PeerInfo(2, 6, LOCAL)
+    assert is_non_member("n1", [without, PeerInfo(0, 0, initial_configuration=LOCAL)])
+    assert not is_non_member("n1", [without, with_it])
+    assert not is_non_member("n1", [PeerInfo(5, None)])  # a Go server does not report its configuration
+    assert not is_non_member("n1", [])
 
 
 def test_no_waiting_message_once_all_peers_have_responded(caplog):
@@ -87,12 +89,12 @@ def test_no_waiting_message_once_all_peers_have_responded(caplog):
     caplog.set_level("INFO")
     node = server()
     node.spawn = lambda name, run: None
-    waiting = Arrival(node, Configuration.of_voters({"s1": "s1", "s2": "s2"}))
-    waiting._say_who_is_missing()
+    waiting = Discovery(node, Configuration.of_voters({"s1": "s1", "s2": "s2"}))
+    waiting._log_pending_voters()
     assert "waiting for responses from 1 more server(s), s2" in caplog.text
     caplog.clear()
 
-    waiting._heard["s2"] = Standing(0, 0)
-    waiting._say_who_is_missing()
+    waiting._peer_info["s2"] = PeerInfo(0, 0)
+    waiting._log_pending_voters()
 
     assert not caplog.text

@@ -8,7 +8,7 @@ import pytest
 
 from pyraft.configuration import Configuration, Server, encode_configuration
 from pyraft.core.rules.election import START_OF_LOG, LogPosition
-from pyraft.core.rules.log_checksum import Mark, add_to_checksum, contradiction, decode_lineage
+from pyraft.core.rules.log_checksum import Checkpoint, add_to_checksum, decode_checksums, find_mismatch
 from pyraft.core.state.log_checksum import RunningChecksum
 from pyraft.core.state.node_log import NodeLog
 from pyraft.core.state.node_state import NodeState
@@ -33,8 +33,8 @@ def written(logs, sizes=(1,)):
 
 def divergence(ours, theirs):
     """Return the contradiction, if any, between ``ours`` and the checkpoints at the end of ``theirs``."""
-    lineage = decode_lineage(theirs.checksum.lineage(theirs.last))
-    return contradiction(ours.checksum.since, lambda mark: ours.mark_at(mark.entry), lineage)
+    lineage = decode_checksums(theirs.checksum.encode(theirs.last))
+    return find_mismatch(ours.checksum.since, lambda mark: ours.checkpoint_at(mark.entry), lineage)
 
 
 @pytest.mark.parametrize("sizes", [(1,), (2, 3), (64,), (100, 1, 7)])
@@ -45,8 +45,21 @@ def test_checksum_is_independent_of_batch_sizes(sizes):
     for index, entry in enumerate(logs, 1):
         expected = add_to_checksum(expected, [entry])
         assert log.checksum.at(index) == expected
-    assert [mark.entry for mark in log.checksum.marks] == [1, 2, 4, 8, 16, 32, 51, 64, 128, 141, 201, 256]
-    assert all(log.checksum.at(mark.entry) == mark.value for mark in log.checksum.marks)
+    assert [mark.entry for mark in log.checksum.checkpoints] == [
+        1,
+        2,
+        4,
+        8,
+        16,
+        32,
+        51,
+        64,
+        128,
+        141,
+        201,
+        256,
+    ]
+    assert all(log.checksum.at(mark.entry) == mark.value for mark in log.checksum.checkpoints)
 
 
 def changed(log, **changes):
@@ -103,14 +116,14 @@ def test_checksum_survives_restart_with_and_without_snapshot():
     store.store_logs(logs)
     before = NodeLog(store)
     position = LogPosition(logs[199].term, 200)
-    described = before.checksum.upto(position)
+    described = before.checksum.encode_prefix(position)
 
     assert NodeLog(store).checksum.at(320) == before.checksum.at(320)
     store.delete_range(1, 190)
     after = NodeLog(store, position, described)
 
     assert after.checksum.at(320) == before.checksum.at(320)
-    assert after.checksum.marks == before.checksum.marks
+    assert after.checksum.checkpoints == before.checksum.checkpoints
     assert after.checksum.since == 0
 
 
@@ -143,7 +156,7 @@ def test_log_from_older_version_starts_checksum_at_snapshot_without_divergence()
 
     assert old.checksum.since == 200
     assert divergence(old, whole) is None and divergence(whole, old) is None
-    old.checksum.take_over(old.last, whole.checksum.lineage(old.last))
+    old.checksum.adopt(old.last, whole.checksum.encode(old.last))
     assert old.checksum.since == 0 and old.checksum.at(320) == whole.checksum.at(320)
 
 
@@ -175,19 +188,19 @@ def test_checksums_remain_available_after_compaction(first, monkeypatch):
 
 @pytest.mark.parametrize("data", [b"", b"1234567", b"12345678" + b"x" * 19])
 def test_malformed_checksum_data_is_ignored(data):
-    assert decode_lineage(data) is None
-    assert contradiction(0, lambda mark: Mark(1, 1, 1), decode_lineage(data)) is None
+    assert decode_checksums(data) is None
+    assert find_mismatch(0, lambda mark: Checkpoint(1, 1, 1), decode_checksums(data)) is None
 
 
 def test_empty_log_has_no_checksum_and_never_diverges():
     log = NodeLog(InmemStore())
 
-    assert log.checksum.name(START_OF_LOG) == b"" and divergence(log, written(entries("12"))) is None
+    assert log.checksum.encode_at(START_OF_LOG) == b"" and divergence(log, written(entries("12"))) is None
 
 
 def test_restart_reads_log_only_from_last_saved_checksum(monkeypatch):
-    monkeypatch.setattr("pyraft.core.state.node_log.REMEMBER_EVERY", 100)
-    monkeypatch.setattr("pyraft.core.state.node_state.REMEMBER_EVERY", 100)
+    monkeypatch.setattr("pyraft.core.state.node_log.CHECKSUM_SAVE_INTERVAL", 100)
+    monkeypatch.setattr("pyraft.core.state.node_state.CHECKSUM_SAVE_INTERVAL", 100)
     logs, store = entries(TERMS), InmemStore()
     state = NodeState("n1", store, store)
     for first in range(0, 320, 10):
@@ -201,7 +214,7 @@ def test_restart_reads_log_only_from_last_saved_checksum(monkeypatch):
     again = NodeState("n1", store, store).log
 
     assert again.checksum.at(320) == state.log.checksum.at(320)
-    assert again.checksum.marks == state.log.checksum.marks
+    assert again.checksum.checkpoints == state.log.checksum.checkpoints
     assert min(first for first, *_ in read) == 301
 
 
@@ -273,14 +286,17 @@ def test_snapshot_never_mixes_own_and_adopted_checksums(held):
 
     def described_with_a_switch_at(line):
         ours, results = RunningChecksum(lambda first, last, size: logs[first - 1 : last]), []
-        ours.begin(LogPosition(1, 20), b"")
+        ours.reset(LogPosition(1, 20), b"")
         ours.append(logs[20:], 1)
-        own = ours.upto(end)
-        threads = [lambda: results.append(ours.upto(end)), lambda: ours.take_over(end, theirs.lineage(end))]
+        own = ours.encode_prefix(end)
+        threads = [
+            lambda: results.append(ours.encode_prefix(end)),
+            lambda: ours.adopt(end, theirs.lineage(end)),
+        ]
         if not at_line(line, *(threads if held == "snapshot" else reversed(threads))):
             return False
-        assert results[0] in (own, theirs.upto(end), b""), decode_lineage(results[0])
-        assert ours.upto(end) == theirs.upto(end) != own
+        assert results[0] in (own, theirs.upto(end), b""), decode_checksums(results[0])
+        assert ours.encode_prefix(end) == theirs.upto(end) != own
         return True
 
     assert len(list(itertools.takewhile(described_with_a_switch_at, itertools.count()))) > 10

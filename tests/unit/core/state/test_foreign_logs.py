@@ -6,7 +6,7 @@ import pytest
 
 from pyraft.core.rpc_handlers import on_request_pre_vote, on_request_vote
 from pyraft.core.rules.election import LogPosition
-from pyraft.core.rules.log_checksum import Lineage, Mark, encode_lineage
+from pyraft.core.rules.log_checksum import Checkpoint, LogChecksums, encode_checksums
 from pyraft.log import Log, LogType
 from pyraft.transport.base import IncomingRpc
 from tests.support.logs import entries, node_log, terms
@@ -26,7 +26,7 @@ def test_leader_conflicting_with_committed_entry_is_rejected_as_foreign(snapshot
     node = follower("112233", 6, snapshot, term=3)
 
     for request in (append_request(4, (4, 4)), append_request(4, (2, 1), entries("44", first=3))):
-        answer, why = node.foreign_logs.answer(request)
+        answer, why = node.foreign_logs.check(request)
         assert answer.foreign and not answer.success
         assert why == "" or "diverged copy of this one" in why
 
@@ -35,42 +35,42 @@ def test_leader_conflicting_with_committed_entry_is_rejected_as_foreign(snapshot
 
 def test_rejected_request_releases_inbox_capacity():
     node, answers = follower("112233", 6, term=3), []
-    assert node.has_room_for_rpc(10, limit=10)
+    assert node.reserve_rpc_bytes(10, limit=10)
     node.inbox.put(IncomingRpc(append_request(4, (4, 4)), answers.append, size_bytes=10))
 
-    assert node.take(node.runtime.now()) is None
+    assert node.next_event(node.runtime.now()) is None
     assert answers[0].foreign
-    assert node.has_room_for_rpc(10, limit=10)
+    assert node.reserve_rpc_bytes(10, limit=10)
 
 
 def test_stale_leader_and_uncommitted_conflicts_are_not_foreign():
     node = follower("112233", 2, term=5)
 
-    assert node.foreign_logs.answer(append_request(5, (2, 1), entries("44", first=3))) is None
+    assert node.foreign_logs.check(append_request(5, (2, 1), entries("44", first=3))) is None
     node.state.commit_index = 6
-    assert node.foreign_logs.answer(append_request(4, (2, 1), entries("44", first=3))) is None
+    assert node.foreign_logs.check(append_request(4, (2, 1), entries("44", first=3))) is None
 
 
 @pytest.mark.parametrize(("term", "is_right"), [(2, True), (3, False)])
 def test_candidate_conflicting_with_committed_entry_gets_no_vote(term, is_right):
     node = follower("1122", 4, term=2)
     # Different checksum base, so only terms are compared.
-    lineage = encode_lineage(Lineage(7, (Mark(3, term, 0),)))
+    lineage = encode_checksums(LogChecksums(7, (Checkpoint(3, term, 0),)))
 
     for ask, request in (
         (on_request_pre_vote, pre_vote_request(8, last=(9, 4))),
         (on_request_vote, vote_request(8, last=(9, 4))),
     ):
         assert ask(node, replace(request, lineage=lineage)).granted is is_right
-    assert node.state.ballot.term == 8  # otherwise a former leader could never rejoin
+    assert node.state.hard_state.term == 8  # otherwise a former leader could never rejoin
 
 
 def test_checkpoints_keep_only_the_most_recent_term_starts():
     drawn = "1" * 50 + "2" * 21 + "3"
-    assert [mark.entry for mark in node_log(drawn).checksum.marks] == [1, 2, 4, 8, 16, 32, 51, 64, 72]
+    assert [mark.entry for mark in node_log(drawn).checksum.checkpoints] == [1, 2, 4, 8, 16, 32, 51, 64, 72]
 
     log = node_log("1")
     for term in range(2, 60):
         log.replace_suffix([Log(term, term, LogType.COMMAND, b"")])
-    marks = [mark.entry for mark in log.checksum.marks]
+    marks = [mark.entry for mark in log.checksum.checkpoints]
     assert marks == [1, 2, 4, 8, 16, 32, *range(44, 60)]

@@ -25,29 +25,29 @@ def grow(log, index, size):
 def test_bytes_after_an_index_are_counted():
     log = grown(0, *[100 * KB] * 10)
 
-    assert [log.behind(index) for index in (0, 3, 10)] == [1000 * KB, 700 * KB, 0]
+    assert [log.bytes_after(index) for index in (0, 3, 10)] == [1000 * KB, 700 * KB, 0]
 
 
 def test_start_of_suffix_with_given_size_is_found():
     log = grown(0, *[100 * KB] * 10)
 
-    assert [log.begins(size * KB) for size in (0, 1, 100, 350, 1000)] == [11, 10, 10, 7, 1]
-    assert log.begins(1001 * KB) == log.begins(10**12) == 0  # the log is smaller than that
+    assert [log.suffix_start(size * KB) for size in (0, 1, 100, 350, 1000)] == [11, 10, 10, 7, 1]
+    assert log.suffix_start(1001 * KB) == log.suffix_start(10**12) == 0  # the log is smaller than that
 
 
 def test_start_of_suffix_is_found_within_batch_of_large_entries():
     log = LogSizes(0)
     log.grow([Log(index, 1, encoded=bytes(100 * KB)) for index in range(1, 11)], 1000 * KB)
 
-    assert log.begins(200 * KB) == 9
+    assert log.suffix_start(200 * KB) == 9
 
 
 def test_small_entries_are_tracked_to_within_64_kib():
     log = grown(0, *[100] * 10_000)
 
-    assert 500_000 - 66_000 <= log.behind(5000) <= 500_000
-    assert log.behind(9990) == 0
-    assert 5000 - 660 < log.begins(500_000) <= 5001
+    assert 500_000 - 66_000 <= log.bytes_after(5000) <= 500_000
+    assert log.bytes_after(9990) == 0
+    assert 5000 - 660 < log.suffix_start(500_000) <= 5001
 
 
 def test_truncated_entries_are_no_longer_counted():
@@ -56,10 +56,10 @@ def test_truncated_entries_are_no_longer_counted():
     log.cut(6)
     grow(log, 6, 100 * KB)
 
-    assert log.begins(0) == 7
-    assert log.begins(10**12) == 0
+    assert log.suffix_start(0) == 7
+    assert log.suffix_start(10**12) == 0
     log.cut(1)
-    assert log.behind(0) == 0
+    assert log.bytes_after(0) == 0
 
 
 def test_existing_log_is_read_backward_only_as_far_as_needed():
@@ -71,13 +71,13 @@ def test_existing_log_is_read_backward_only_as_far_as_needed():
         return stored[first - 1 : min(last, first + 20)]
 
     log = LogSizes(100)
-    log.look_back(300 * KB, 1, read_log)
+    log.scan_existing(300 * KB, 1, read_log)
     grow(log, 101, 100 * KB)
 
     assert 50 < min(read) < 71
-    assert 200 * KB <= log.behind(80) <= 300 * KB + 20 * KB
-    assert 70 < log.begins(300 * KB) <= 81
-    assert log.begins(10**12) == 0
+    assert 200 * KB <= log.bytes_after(80) <= 300 * KB + 20 * KB
+    assert 70 < log.suffix_start(300 * KB) <= 81
+    assert log.suffix_start(10**12) == 0
 
 
 def test_read_failure_does_not_trigger_compaction():
@@ -86,6 +86,6 @@ def test_read_failure_does_not_trigger_compaction():
 
     log = LogSizes(100)
     with pytest.raises(StorageError):
-        log.look_back(1, 1, fails)
+        log.scan_existing(1, 1, fails)
 
-    assert log.begins(1) == log.behind(100) == 0
+    assert log.suffix_start(1) == log.bytes_after(100) == 0

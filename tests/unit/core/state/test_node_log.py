@@ -8,7 +8,7 @@ from pyraft.core.state.node_log import NodeLog
 from pyraft.errors import CorruptStoreError, LogNotFoundError, StorageError
 from pyraft.logstore import InmemStore
 from pyraft.runtime.limits import Limits
-from tests.support.compiled_core import replaces_a_part
+from tests.support.compiled_core import patches_core
 from tests.support.logs import entries, indexes, node_log, stored, terms
 from tests.support.threads import in_thread
 
@@ -199,7 +199,7 @@ def test_readers_never_see_a_mix_of_two_terms_in_one_read():
 # -- memory and its bounds --
 
 
-@replaces_a_part
+@patches_core
 def test_oldest_entries_are_evicted_and_read_from_store(monkeypatch):
     few_in_memory(monkeypatch, recent_entries=4)
     store = CountingStore()
@@ -214,7 +214,7 @@ def test_oldest_entries_are_evicted_and_read_from_store(monkeypatch):
     assert terms(log) == "111111"
 
 
-@replaces_a_part
+@patches_core
 def test_cache_is_also_limited_in_bytes(monkeypatch):
     few_in_memory(monkeypatch, recent_bytes=1)
     log = appended("11", "11")
@@ -311,6 +311,6 @@ def test_first_index_advances_before_compacted_entries_are_checksummed(monkeypat
     monkeypatch.setattr(store, "get_logs", lambda *args: seen.append(log.first_index) or get_logs(*args))
     log.snapshot = LogPosition(1, 6)
 
-    log.drop_prefix(3, at_most=10)
+    log.drop_prefix(3, max_entries=10)
 
     assert seen and set(seen) == {4}

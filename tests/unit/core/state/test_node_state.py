@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pyraft.configuration import encode_configuration
-from pyraft.core.rules.election import Ballot, LogPosition, Newborn
-from pyraft.core.state.node_state import BALLOT_KEY, NodeState, encode_ballot, load_ballot
+from pyraft.core.rules.election import CatchUpTarget, HardState, LogPosition
+from pyraft.core.state.node_state import HARD_STATE_KEY, NodeState, encode_hard_state, load_hard_state
 from pyraft.errors import CorruptStoreError, StorageError
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore
@@ -14,40 +14,41 @@ from tests.support.nodes import FailingStore, voters
 
 numbers = st.integers(0, 2**64 - 1)
 hard_states = st.builds(
-    Ballot,
+    HardState,
     numbers,
     st.none() | st.text(st.characters(exclude_categories=["Cs"])),
-    st.none() | st.builds(Newborn, numbers, numbers, st.none() | st.builds(LogPosition, numbers, numbers)),
+    st.none()
+    | st.builds(CatchUpTarget, numbers, numbers, st.none() | st.builds(LogPosition, numbers, numbers)),
 )
 
 
 def with_record(record):
     store = InmemStore()
-    store.set(BALLOT_KEY, record)
+    store.set(HARD_STATE_KEY, record)
     return store
 
 
 @given(hard_states)
 def test_hard_state_round_trips(ballot):
-    assert load_ballot(with_record(encode_ballot(ballot))) == ballot
+    assert load_hard_state(with_record(encode_hard_state(ballot))) == ballot
 
 
 def test_store_without_hard_state_starts_at_term_0():
-    assert load_ballot(InmemStore()) == Ballot()
+    assert load_hard_state(InmemStore()) == HardState()
 
 
 @given(st.binary(max_size=40) | st.binary(max_size=60).map(lambda rest: b"\x02" + rest))
 def test_corrupt_record_is_decoded_or_raises_corrupt_store_error(record):
     try:
-        load_ballot(with_record(record))
+        load_hard_state(with_record(record))
     except CorruptStoreError:
         pass
 
 
-@pytest.mark.parametrize("rest", [encode_ballot(Ballot(7, "s2"))[1:], b"", b"\xff" * 40], ids=len)
+@pytest.mark.parametrize("rest", [encode_hard_state(HardState(7, "s2"))[1:], b"", b"\xff" * 40], ids=len)
 def test_record_with_future_version_is_rejected_regardless_of_content(rest):
     with pytest.raises(CorruptStoreError, match="version 5.* supports versions 1 to 4"):
-        load_ballot(with_record(b"\x05" + rest))
+        load_hard_state(with_record(b"\x05" + rest))
 
 
 def test_unreadable_record_raises_storage_error():
@@ -55,7 +56,7 @@ def test_unreadable_record_raises_storage_error():
     store.get = lambda key: 1 / 0
 
     with pytest.raises(StorageError, match="failed to read the term and vote"):
-        load_ballot(store)
+        load_hard_state(store)
 
 
 # -- saving --
@@ -66,12 +67,12 @@ def test_hard_state_is_durable_before_it_takes_effect():
     state = NodeState("s1", store, store)
     seen = []
     really = store.set
-    store.set = lambda key, value: (seen.append(state.ballot), really(key, value))
+    store.set = lambda key, value: (seen.append(state.hard_state), really(key, value))
 
-    state.save_ballot(Ballot(2, "s2"))
+    state.save_hard_state(HardState(2, "s2"))
 
-    assert seen == [Ballot()]
-    assert state.ballot == load_ballot(store) == Ballot(2, "s2")
+    assert seen == [HardState()]
+    assert state.hard_state == load_hard_state(store) == HardState(2, "s2")
 
 
 def test_hard_state_is_unchanged_when_save_fails():
@@ -80,18 +81,18 @@ def test_hard_state_is_unchanged_when_save_fails():
     store.error = OSError("disk")
 
     with pytest.raises(StorageError, match="failed to save term 2"):
-        state.save_ballot(Ballot(2))
+        state.save_hard_state(HardState(2))
 
-    assert state.ballot == Ballot()
+    assert state.hard_state == HardState()
 
 
 def test_saving_unchanged_hard_state_writes_nothing():
     store = FailingStore()
     state = NodeState("s1", store, store)
-    state.save_ballot(Ballot(2))
+    state.save_hard_state(HardState(2))
     store.writes.clear()
 
-    state.save_ballot(Ballot(2))
+    state.save_hard_state(HardState(2))
     state.adopt_term(1)
 
     assert store.writes == []
@@ -103,7 +104,7 @@ def test_vote_keeps_known_leader_and_new_term_clears_it():
     state.adopt_term(2)
     state.leader = ("s2", "s2")
 
-    state.save_ballot(state.ballot.voting_for("s2"))
+    state.save_hard_state(state.hard_state.with_vote("s2"))
     assert state.leader == ("s2", "s2")
 
     state.adopt_term(3)
@@ -154,6 +155,6 @@ def test_voter_status_follows_latest_configuration():
     state = NodeState("s1", store, store)
     assert not state.is_voter
 
-    state.take_configurations([Log(1, 1), configuration_entry(2, "s1")])
+    state.activate_configurations([Log(1, 1), configuration_entry(2, "s1")])
 
     assert state.is_voter

@@ -1,6 +1,6 @@
 """The reason and advice reported for a failed request to a peer."""
 
-from pyraft.core.state.problems import in_plain_words
+from pyraft.core.state.problems import describe_peer_error
 from pyraft.errors import TransportError
 from pyraft.transport.base import PossibleProtocolMismatchError
 
@@ -8,7 +8,7 @@ from pyraft.transport.base import PossibleProtocolMismatchError
 def describe(text, cause=None):
     error = TransportError(f"AppendEntries to n3 at c:7000: {text}")
     error.__cause__ = cause
-    return in_plain_words(error, "n3", "c:7000")
+    return describe_peer_error(error, "n3", "c:7000")
 
 
 def test_a_refused_connection_is_recognized_by_its_cause():

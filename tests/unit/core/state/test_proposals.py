@@ -12,7 +12,7 @@ from pyraft.errors import EnqueueTimeoutError, NotLeaderError
 from pyraft.futures import ApplyFuture
 from pyraft.log import LogType
 from pyraft.runtime.threads import NotifyChannel, ThreadRuntime
-from tests.support.nodes import PATIENCE, eventually
+from tests.support.nodes import WAIT_TIMEOUT, eventually
 from tests.support.threads import in_thread, on_pyraft_thread
 
 RUNTIME = ThreadRuntime()
@@ -232,7 +232,7 @@ def test_no_command_is_both_returned_by_close_and_accepted_afterwards():
             for number in range(20):
                 data = b"%d of %d" % (number, producer)
                 try:
-                    proposals.put(command(data), PATIENCE)
+                    proposals.put(command(data), WAIT_TIMEOUT)
                 except NotLeaderError:
                     return
                 accepted.append(data)

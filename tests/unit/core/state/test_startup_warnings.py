@@ -1,13 +1,13 @@
 """Tests for startup warnings about settings that contradict the stored configuration."""
 
 from pyraft.configuration import Configuration, Server, Suffrage
-from pyraft.core.state.problems import contradictions
+from pyraft.core.state.problems import startup_warnings
 
 KNOWN = Configuration.of_voters({"n1": "a:1", "n2": "b:1", "n3": "c:1"})
 
 
 def warned(known=KNOWN, listed=None, at="a:1"):
-    return contradictions("n1", at, known, listed)
+    return startup_warnings("n1", at, known, listed)
 
 
 def test_matching_or_unknown_configuration_gives_no_warning():
