@@ -88,4 +88,15 @@ def test_a_new_cluster_restores_the_backup(released, tmp_path):
     with opened(tmp_path / "new", "n1") as (raft, sessions, store):
         raft.restore(tmp_path / "backup").result(TIMEOUT)
 
-        assert state_of(sessions, store) == released["backup"]
+        restored, backup = state_of(sessions, store), released["backup"]
+
+    def locks_and_items(state):
+        return sorted((name, token, item) for _, name, _, token, item, _ in state["grants"])
+
+    assert restored["keys"] == backup["keys"]
+    # A restore ends the backup's sessions: it drops their waiters and moves their grants to placeholder sessions.
+    assert locks_and_items(restored) == locks_and_items(backup) != []
+    assert [counts[:4] for counts, _ in restored["semaphores"]] == [
+        counts[:4] for counts, _ in backup["semaphores"]
+    ]
+    assert not {grant[0] for grant in restored["grants"]} & {session for session, _ in backup["sessions"]}

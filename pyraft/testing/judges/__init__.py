@@ -1,0 +1,1 @@
+"""Former name of ``pyraft.testing.checkers``."""
