@@ -1071,8 +1071,8 @@ DISSERTATION = Suite(
         (
             "a target is told before it has everything",
             "core/leader/transfer.py",
-            "or self._match_of(target.id) < self._node.state.log.last.index:",
-            "or False:",
+            "or self._match_index(target.id) < self._node.state.log.last.index",
+            "or False",
         ),
         (
             "any voter is the best target",
