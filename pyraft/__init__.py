@@ -221,9 +221,9 @@ if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute name
         from importlib import import_module
 
         if name in __all__:
-            found = getattr(import_module(f"{__name__}.{_MODULE_BY_NAME.get(name, 'errors')}"), name)
-            globals()[name] = found  # later lookups bypass __getattr__
-            return found
+            value = getattr(import_module(f"{__name__}.{_MODULE_BY_NAME.get(name, 'errors')}"), name)
+            globals()[name] = value  # later lookups bypass __getattr__
+            return value
         if name in _MODULES:
             return import_module(f"{__name__}.{name}")
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

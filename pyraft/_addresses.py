@@ -12,7 +12,7 @@ from .errors import ConfigError
 
 _JOINERS = "\u200c\u200d"
 """The zero-width non-joiner and joiner. They are invisible, but some scripts need them within words."""
-_MAX_HOST_LENGTH, _MAX_LABEL_LENGTH = 253, 63
+_MAX_HOST_LENGTH, _MAX_LABEL_LENGTH = 253, 63  # the limits of DNS names
 _FORMAT_HINT = (
     "Use a form such as '10.0.0.1:7000', 'db1.example:7000' or '[::1]:7000', with a port from 0 to 65535"
 )
@@ -24,22 +24,24 @@ def display_name(text: str) -> str:
 
 
 def check_new_id(id: str, prefix: str = "") -> None:
-    """Raise ConfigError, prefixed with ``prefix``, if ``id`` has surrounding whitespace or invisible
-    characters.
+    """Raise ConfigError if ``id`` has surrounding whitespace or invisible characters.
+
+    Args:
+        prefix: Text to put at the start of the error message.
     """
-    why = _name_problem(id)
-    if why is not None:
+    problem = _name_problem(id)
+    if problem is not None:
         raise ConfigError(
-            f"{prefix}the ID {id!r} {why}. IDs are permanent, and this one would be easy to confuse with "
+            f"{prefix}the ID {id!r} {problem}. IDs are permanent, and this one would be easy to confuse with "
             f"another. {_suggest_name(id)}"
         )
 
 
 def check_new_address(address: str, prefix: str = "") -> None:
     """Raise ConfigError if ``address`` has surrounding whitespace or invisible characters, for any transport."""
-    why = _name_problem(address)
-    if why is not None:
-        raise ConfigError(f"{prefix}the address {address!r} {why}. {_suggest_name(address)}")
+    problem = _name_problem(address)
+    if problem is not None:
+        raise ConfigError(f"{prefix}the address {address!r} {problem}. {_suggest_name(address)}")
 
 
 def split_address(address: object, name: str) -> tuple[str, int]:
@@ -56,9 +58,9 @@ def split_address(address: object, name: str) -> tuple[str, int]:
     """
     if not isinstance(address, str):
         raise _host_port_error(address, name, "it must be a str")
-    why = _host_port_problem(address)
-    if why is not None:
-        raise _host_port_error(address, name, why)
+    problem = _host_port_problem(address)
+    if problem is not None:
+        raise _host_port_error(address, name, problem)
     host, _, port = address.rpartition(":")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
@@ -87,9 +89,9 @@ def client_address(clients: str, address: str) -> str:
 def check_dialable(address: str) -> None:
     """Raise ConfigError unless other servers could connect to ``address`` over a network."""
     host, port = split_address(address, "address")
-    why = _host_problem(address.rpartition(":")[0])
-    if why is not None:
-        raise _host_port_error(address, "address", why)
+    problem = _host_problem(address.rpartition(":")[0])
+    if problem is not None:
+        raise _host_port_error(address, "address", problem)
     if is_wildcard_host(host):
         raise ConfigError(
             f"address={address!r} is a wildcard address. Use the host name or IP address at which the other "
@@ -118,12 +120,12 @@ def _suggest_name(text: str) -> str:
     return f"Did you mean {plain!r}?" if plain else "Use letters and digits"
 
 
-def _host_port_error(address: object, name: str, why: str) -> ConfigError:
-    return ConfigError(f"{name}={address!r} is not host:port ({why}). {_FORMAT_HINT}")
+def _host_port_error(address: object, name: str, problem: str) -> ConfigError:
+    return ConfigError(f"{name}={address!r} is not host:port ({problem}). {_FORMAT_HINT}")
 
 
 def is_ip_for_hostname(address: str, named: str) -> bool:
-    """Return whether ``address`` has an IP address and ``named`` has a host name, with the same port."""
+    """Return whether ``address`` is ip:port and ``named`` is hostname:port, with the same port in both."""
     host, _, port = address.rpartition(":")
     name, _, named_port = named.rpartition(":")
     return port == named_port and _is_ip(host) and not _is_ip(name)
@@ -156,11 +158,8 @@ def _host_port_problem(address: str) -> str | None:
 
 
 def _host_problem(host: str) -> str | None:
-    from ipaddress import (
-        AddressValueError,
-        IPv4Address,
-        IPv6Address,
-    )  # imported lazily to keep `import pyraft` fast
+    # Imported lazily to keep `import pyraft` fast.
+    from ipaddress import AddressValueError, IPv4Address, IPv6Address
 
     try:
         if host.startswith("["):

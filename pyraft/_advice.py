@@ -34,8 +34,9 @@ ADVICE: tuple[tuple[str, str | Callable[..., str]], ...] = (
     (rf"demote_voter\({_STRING}\)", "`pyraft members demote {}`"),
     (rf"add_voter\({_STRING}, {_STRING}\)", "`pyraft members add {} {}`"),
     (r"add_voter\(\)", "`pyraft members promote`"),
-    # A suggested add_nonvoter() changes the address of a member. `add --no-vote` would also demote the member
-    # if it has been promoted in the meantime. Only the verb distinguishes a suggestion from a rejected request.
+    # When a message says "call add_nonvoter(...)", it suggests changing the address of a member. That maps to
+    # `members move`, because `add --no-vote` would also demote a member that has since been promoted. Without
+    # the word "call", the message is quoting a rejected request.
     (rf"(?<=[Cc]all )add_nonvoter\({_STRING}, {_STRING}\)", "`pyraft members move {} {}`"),
     (rf"add_nonvoter\({_STRING}, {_STRING}\)", "`pyraft members add {} {} --no-vote`"),
     (r"recover_cluster\b(?:\(\))?", "`pyraft recover`"),

@@ -33,7 +33,10 @@ class ServerComponents:
     transport: Transport
     initial_configuration: Configuration | None
     discovery_configuration: Configuration | None
-    """The initial configuration if the directory is empty, in which case the server starts with discovery."""
+    """The initial configuration if the directory is empty, and otherwise None.
+
+    If it is set, the server first asks the other members whether the cluster already exists (discovery).
+    """
     close: Callable[[], None]
 
 
@@ -61,9 +64,9 @@ def open_components(
     _check_transport(transport, tls)
     _check_addresses(address, advertise, transport)
     _check_snapshot_options(snapshot_store, retain)
-    first_members = _initial_configuration(bootstrap, id)
+    initial_members = _initial_configuration(bootstrap, id)
     check_address = check_dialable if transport is None else transport.check_address
-    newcomers = first_members or Configuration()
+    newcomers = initial_members or Configuration()
     if not store_exists(path):
         check_new_id(id)
         check_newcomers(check_address, newcomers)
@@ -75,7 +78,7 @@ def open_components(
 
             assert address is not None
             transport = own_transport = GrpcTransport(address, advertise=advertise, tls=tls)
-        _check_own_address(first_members, id, transport)
+        _check_own_address(initial_members, id, transport)
         if snapshot_store is None:
             snapshot_store = FileSnapshotStore(path, RETAIN if retain is None else retain)
         is_new = is_empty(store, store, snapshot_store)
@@ -86,8 +89,10 @@ def open_components(
             own_transport.close()  # the caller still owns a transport that it passed in
         store.close()
         raise
-    arrival = first_members if is_new else None
-    return ServerComponents(config, store, snapshot_store, transport, first_members, arrival, store.close)
+    discovery_members = initial_members if is_new else None
+    return ServerComponents(
+        config, store, snapshot_store, transport, initial_members, discovery_members, store.close
+    )
 
 
 def _config_for(id: str, config: Config | None) -> Config:

@@ -32,9 +32,10 @@ class Config:
     heartbeat_timeout: float = 1.0
     """How long a follower waits without contact from a leader before it starts an election.
 
-    The actual timeout is randomized between this value and twice this value. The leader sends a heartbeat
-    every tenth to fifth of it. Keep it well above one network round trip plus one fsync (section 5.6 of the
-    Raft paper). Below 0.3 seconds, a busy Python process can miss it.
+    The actual timeout is randomized between this value and twice this value. The leader's heartbeat interval
+    is between a tenth and a fifth of this value. Keep the timeout well above one network round trip plus one
+    fsync (section 5.6 of the Raft paper). Below 0.3 seconds, a busy Python process can send heartbeats too
+    late and cause needless elections.
     """
 
     election_timeout: float = 1.0
@@ -94,8 +95,9 @@ class Config:
     """The maximum total size in bytes of the entries that the leader has appended but not yet applied."""
 
     restore_committed_logs: bool = True
-    """Whether a restarted server applies the entries that it knew to be committed without waiting for a
-    leader.
+    """Whether a restarted server replays the entries that it knew to be committed right away.
+
+    If false, the server waits until a leader reports the commit index.
     """
 
     lease_reads: bool = False
@@ -138,8 +140,9 @@ class Config:
     """
 
     shutdown_on_remove: bool = True
-    """Whether a leader shuts down after it is removed from the cluster. If false, it becomes an idle
-    follower.
+    """Whether a leader shuts down after it is removed from the cluster.
+
+    If false, it becomes an idle follower.
     """
 
     shutdown_grace: float = 10.0
@@ -235,8 +238,8 @@ def _check_count(name: str, value: object, minimum: int) -> None:
     if isinstance(value, bool) or not isinstance(value, int):
         raise ConfigError(f"{name} must be an integer, got {value!r}. Use at least {minimum}.")
     if value < minimum:
-        why = "must be positive" if minimum else "must not be negative"
-        raise ConfigError(f"{name} {why}, got {value}. Use at least {minimum}.")
+        requirement = "must be positive" if minimum else "must not be negative"
+        raise ConfigError(f"{name} {requirement}, got {value}. Use at least {minimum}.")
 
 
 def _check_relations(config: Config) -> None:

@@ -113,8 +113,7 @@ def check_configuration(configuration: Configuration) -> None:
         if server.address in addresses:
             raise ConfigError(
                 f"servers {display_name(addresses[server.address])} and {display_name(server.id)} have the "
-                f"same address "
-                f"{server.address}, so one would receive the other's messages"
+                f"same address {server.address}, so one would receive the other's messages"
             )
         ids.add(server.id)
         addresses[server.address] = server.id
@@ -203,18 +202,18 @@ def decode_peers(data: bytes) -> Configuration:
 
     _check_length(data)
     try:
-        raws: Any = msgpack.unpackb(data, raw=True)
-        if not isinstance(raws, list):
-            raise TypeError(f"expected a list, got {raws!r}")
-        addresses = [_decode_text(raw) for raw in raws]
+        raw_addresses: Any = msgpack.unpackb(data, raw=True)
+        if not isinstance(raw_addresses, list):
+            raise TypeError(f"expected a list, got {raw_addresses!r}")
+        addresses = [_decode_text(raw) for raw in raw_addresses]
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise CorruptStoreError(f"failed to decode a list of peers: {error!r}") from error
     return Configuration(tuple(Server(address, address) for address in addresses))
 
 
 def _check_length(data: bytes) -> None:
-    # This data comes from other servers, and decoding empty lists takes a hundred times their encoded size in
-    # memory.
+    # This data comes from other servers, so limit it before decoding: a payload made of empty lists would
+    # take a hundred times its encoded size in memory.
     if len(data) > _MAX_ENCODED_BYTES:
         raise CorruptStoreError(
             f"an encoded configuration of {len(data)} bytes exceeds the limit of {_MAX_ENCODED_BYTES}"

@@ -168,10 +168,10 @@ class ConflictError(RaftError):
 
     def __init__(self, found: dict[str, int]) -> None:
         self.found = found
-        few = ", ".join(f"{key!r}: {revision}" for key, revision in list(found.items())[:5])
+        listed = ", ".join(f"{key!r}: {revision}" for key, revision in list(found.items())[:5])
         more = f" and {len(found) - 5} more" if len(found) > 5 else ""
         super().__init__(
-            f"compare-and-set failed and nothing was changed: the current revisions are {few}{more} (0 "
+            f"compare-and-set failed and nothing was changed: the current revisions are {listed}{more} (0 "
             "means that the key does not exist). Read the current values and try again"
         )
 
@@ -254,15 +254,13 @@ class RaftShutdownError(RaftError):
 
 _SHUTDOWN_MESSAGES = {
     (False, False): "the server is shut down: open it again, or send the command to another server",
-    (
-        True,
-        False,
-    ): "the server stopped after the command had reached its log, so the command may still be applied",
+    (True, False): (
+        "the server stopped after the command had reached its log, so the command may still be applied"
+    ),
     (False, True): "the server has stopped because of a failure",
-    (
-        True,
-        True,
-    ): "the server failed after the command had reached its log, so the command may still be applied",
+    (True, True): (
+        "the server failed after the command had reached its log, so the command may still be applied"
+    ),
 }
 """The default messages, keyed by whether the outcome is unknown and whether the server failed."""
 

@@ -116,8 +116,7 @@ class BackupRewriter(FSM):
 
     @abstractmethod
     def restore_backup(self, source: BinaryIO, index: int) -> bool:
-        """Replace the state as ``restore`` does, adjust it, and return whether it now differs from the
-        backup.
+        """Replace the state as ``restore`` does, adjust it, and return whether the adjustment changed it.
 
         This method is called on the FSM thread, and only on the leader that runs ``Raft.restore``. If it
         returns True, every server receives a new snapshot of the adjusted state in place of the backup.

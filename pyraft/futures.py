@@ -126,20 +126,26 @@ class RaftFuture(Future[T]):
                     self._remove_waker(wake)
         return self.result()
 
-    # Methods for the owner of the operation
+    # Internal methods for the code that carries out the operation
 
     def try_set_result(self, value: T) -> bool:
-        """Resolve the future with ``value`` unless it is already done, and return whether this call did so."""
+        """Resolve the future with ``value`` unless it is already done, and return whether this call did so.
+
+        This method is internal: only the code that created the future may complete it.
+        """
         return self._finish(value, None)
 
     def try_set_exception(self, error: BaseException) -> bool:
-        """Fail the future with ``error`` unless it is already done, and return whether this call did so."""
+        """Fail the future with ``error`` unless it is already done, and return whether this call did so.
+
+        This method is internal: only the code that created the future may complete it.
+        """
         return self._finish(None, error)
 
     def try_set_raised(self, error: BaseException, on_read: Callable[[], None]) -> bool:
         """Fail the future like ``try_set_exception``, with an exception that the state machine raised.
 
-        ``on_read`` is called whenever a caller retrieves the exception.
+        This method is internal. ``on_read`` is called whenever a caller retrieves the exception.
         """
         self.__dict__["_on_read"] = on_read  # set before completion, so that every reader finds it
         return self._finish(None, error)
@@ -157,7 +163,8 @@ class RaftFuture(Future[T]):
     def try_finish_quietly(self, value: T | None, error: BaseException | None) -> bool:
         """Complete the future and wake its waiters, but leave the callbacks for ``run_callbacks``.
 
-        This lets a thread complete many futures without being held up by a callback that blocks.
+        This method is internal. It lets a thread complete many futures without being held up by a callback
+        that blocks.
 
         Returns:
             False if the future was already done.
@@ -165,7 +172,7 @@ class RaftFuture(Future[T]):
         return self._finish(value, error, run_callbacks=False)
 
     def run_callbacks(self) -> None:
-        """Run the callbacks that have not run yet. The future must be done."""
+        """Run the callbacks that have not run yet. This method is internal, and the future must be done."""
         _call_all(self._queue("_callbacks"), self)
 
     def set_result(self, result: T) -> None:
@@ -247,8 +254,8 @@ class RaftFuture(Future[T]):
         queue: deque[Callable[..., Any]] | None = self.__dict__.get(name)
         if queue is None:
             queue = self.__dict__.setdefault(name, deque())
-        # Every caller sets the flag, because the thread that created the queue may not have set it yet. It
-        # must be set before the caller checks whether the future is done.
+        # Every caller sets the flag, because the thread that created the queue may not have set it yet. The
+        # flag must be set before the caller checks whether the future is done.
         self._is_watched = True
         return queue
 
@@ -262,7 +269,7 @@ class RaftFuture(Future[T]):
             if condition is None:
                 condition = self.__dict__.setdefault("_lazy_condition", _Condition(self))
             self._is_watched = True
-            if self._is_done:  # the completing thread may have checked before the condition existed
+            if self._is_done:  # The completing thread may have looked for the condition before it existed.
                 self._notify_standard_waiters(condition)
             return condition
 

@@ -22,8 +22,9 @@ class LogType(IntEnum):
     COMMAND = 0
     """An application command, which is applied to the state machine."""
     NOOP = 1
-    """The first entry of a leader's term. Committing it also commits the entries of earlier terms (§5.4.2,
-    §8).
+    """The first entry of a leader's term.
+
+    Committing it also commits the entries of earlier terms (§5.4.2, §8).
     """
     ADD_PEER_DEPRECATED = 2
     REMOVE_PEER_DEPRECATED = 3
@@ -91,13 +92,13 @@ class Log:
     @property
     def appended_at(self) -> int:
         """The leader's wall clock time at append, in nanoseconds since the Unix epoch, or 0 if unknown."""
-        found = self._appended_at
-        if isinstance(found, int):
-            return found
-        self._appended_at = found = (
-            _decode_timestamp(self.encoded) if found is None else _decode_timestamp_cached(found)
+        timestamp = self._appended_at
+        if isinstance(timestamp, int):
+            return timestamp
+        self._appended_at = timestamp = (
+            _decode_timestamp(self.encoded) if timestamp is None else _decode_timestamp_cached(timestamp)
         )
-        return found
+        return timestamp
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Log):
@@ -159,6 +160,8 @@ def encode_log(log: Log) -> bytes:
     return _encode(log.index, term, log.type, log.data, log.extensions, timestamp_field(log.appended_at))
 
 
+# Each field starts with its protobuf tag, (field number << 3) | wire type: 0x08 for index, 0x10 for term,
+# 0x18 for type, 0x22 for data, 0x2A for extensions and 0x32 for appended_at.
 def _encode(index: int, term: bytes, type: LogType, data: bytes, extensions: bytes, stamp: bytes) -> bytes:
     return b"".join(
         (
@@ -182,7 +185,7 @@ class EntryEncoder:
     def __init__(self, term: int, appended_at: int) -> None:
         self._term = b"\x10" + _cached_uvarint(term) if term else b""
         self._stamp = timestamp_field(appended_at)
-        self._high = -1  # the index without its low seven bits
+        self._high_bits = -1  # the index without its low seven bits
         self._high_bytes = b""
         self._length = -1
         self._before_data = b""
@@ -191,9 +194,9 @@ class EntryEncoder:
         """Encode an entry. The result is identical to that of ``encode_log``."""
         if type or extensions or not data or index < 128:
             return _encode(index, self._term, type, data, extensions, self._stamp)
-        if index >> 7 != self._high:
-            self._high = index >> 7
-            self._high_bytes = _cached_uvarint(self._high)
+        if index >> 7 != self._high_bits:
+            self._high_bits = index >> 7
+            self._high_bytes = _cached_uvarint(self._high_bits)
         if len(data) != self._length:
             self._length = len(data)
             self._before_data = self._term + b"\x22" + _cached_uvarint(self._length)
@@ -238,8 +241,8 @@ class EntryDecoder:
     """
 
     def __init__(self) -> None:
-        self._high = -1  # the index without its low seven bits
-        self._between = b""  # the bytes between the low bits of the index and the length of the data
+        self._high_bits = -1  # the index without its low seven bits
+        self._middle_bytes = b""  # the bytes between the low bits of the index and the length of the data
         self._term = 0
 
     def __call__(self, index: int, encoded: bytes) -> Log:
@@ -248,26 +251,29 @@ class EntryDecoder:
         Raises:
             CorruptStoreError: If ``encoded`` is not a valid Log message or has an unknown entry type.
         """
-        if index >> 7 == self._high:
-            prefix = _INDEX_LOW[index & 0x7F] + self._between
-            at = len(prefix) + 1
-            if len(encoded) > at and encoded.startswith(prefix):
-                length = encoded[at - 1]
+        if index >> 7 == self._high_bits:
+            prefix = _INDEX_LOW[index & 0x7F] + self._middle_bytes
+            offset = len(prefix) + 1
+            if len(encoded) > offset and encoded.startswith(prefix):
+                length = encoded[offset - 1]
                 if length >= 0x80:
-                    more = encoded[at]
-                    # A length of more than two bytes is replaced by an impossible value, which forces the
-                    # slow path.
-                    length = length & 0x7F | more << 7 if more < 0x80 else len(encoded)
-                    at += 1
-                end = at + length
-                left = len(encoded) - end
-                # The data must be followed by nothing, or by the timestamp alone.
-                if left == 0 or (2 < left < 0x82 and encoded[end] == 0x32 and encoded[end + 1] == left - 2):
-                    return Log(index, self._term, COMMAND, encoded[at:end], b"", encoded[end:], encoded)
+                    second_byte = encoded[offset]
+                    # This path handles varint lengths of up to two bytes. A longer one is replaced by a
+                    # length that cannot fit, which forces the slow path.
+                    length = length & 0x7F | second_byte << 7 if second_byte < 0x80 else len(encoded)
+                    offset += 1
+                end = offset + length
+                trailing = len(encoded) - end
+                # The data must be followed by nothing, or by the timestamp alone (tag 0x32 and a one-byte
+                # length).
+                if trailing == 0 or (
+                    2 < trailing < 0x82 and encoded[end] == 0x32 and encoded[end + 1] == trailing - 2
+                ):
+                    return Log(index, self._term, COMMAND, encoded[offset:end], b"", encoded[end:], encoded)
         log = decode_log(encoded)
         if log.type is COMMAND and log.term and log.index >> 7:
-            self._high, self._term = log.index >> 7, log.term
-            self._between = uvarint(self._high) + b"\x10" + uvarint(log.term) + b"\x22"
+            self._high_bits, self._term = log.index >> 7, log.term
+            self._middle_bytes = uvarint(self._high_bits) + b"\x10" + uvarint(log.term) + b"\x22"
         return log
 
 
@@ -277,9 +283,7 @@ _GO_ZERO_SECONDS = -62_135_596_800
 
 @lru_cache(maxsize=256)
 def _decode_timestamp_cached(encoded: bytes) -> int:
-    """Decode a timestamp field. The cache almost always hits, because the entries of a batch share a
-    timestamp.
-    """
+    """Decode a timestamp field, with a cache because all entries of a batch have the same timestamp."""
     return _decode_timestamp(encoded)
 
 
@@ -321,10 +325,10 @@ def _fields(message: bytes) -> Iterator[tuple[int, int | bytes]]:
 
 def _read_uvarint(message: bytes, position: int) -> tuple[int, int]:
     value = shift = 0
-    for at in range(position, min(position + 10, len(message))):
-        byte = message[at]
+    for offset in range(position, min(position + 10, len(message))):
+        byte = message[offset]
         value |= (byte & 0x7F) << shift
         if byte < 0x80:
-            return value, at + 1
+            return value, offset + 1
         shift += 7
     raise CorruptStoreError("encoded log entry has a truncated or overlong varint")

@@ -28,8 +28,9 @@ class RpcHeader:
 
 
 ASKS_FOR_LEASE = 1
-"""The ``lease`` value with which a leader requests a read lease: the follower elects no other leader for a
-time.
+"""The ``lease`` value with which a leader requests a read lease.
+
+A follower that grants the lease does not help to elect another leader until the lease expires.
 """
 GIVES_LEASE_BACK = 2
 """The ``lease`` value with which a leader releases its read leases for the rest of its term."""
@@ -46,15 +47,17 @@ class AppendEntriesRequest:
     entries: Sequence[Log] = ()
     leader_commit_index: int = 0
     lineage: bytes = b""
-    """Checksums of the leader's log, including one at the previous entry. Only pyraft sends this field."""
+    """Running checksums of the leader's log, including one at ``prev_log_entry``.
+
+    The follower compares them with its own to detect a log that has diverged or belongs to another cluster.
+    Only pyraft sends this field.
+    """
     lease: int = 0
     """In a heartbeat, ASKS_FOR_LEASE, GIVES_LEASE_BACK or 0 for neither. Only pyraft sends this field."""
 
     @property
     def is_heartbeat(self) -> bool:
-        """Whether this is a heartbeat as hashicorp/raft defines it: it has a term but no entries or log
-        position.
-        """
+        """Whether this is a heartbeat as hashicorp/raft defines it: a term, but no entries or log position."""
         return (
             not self.entries
             and self.prev_log_entry == 0
@@ -121,8 +124,10 @@ class RequestVoteResponse:
 
 @dataclass(frozen=True, slots=True)
 class RequestPreVoteRequest:
-    """A request that checks whether the receiver would vote for the sender in ``term``, without changing any
-    term.
+    """A request that asks whether the receiver would vote for the sender in ``term``.
+
+    Neither server changes its term. ``lineage`` holds checksums of the sender's log, as in
+    ``AppendEntriesRequest``.
     """
 
     header: RpcHeader
@@ -161,7 +166,7 @@ class TimeoutNowResponse:
 
 @dataclass(frozen=True, slots=True)
 class StandingRequest:
-    """A request for a peer's term, log position and configuration.
+    """A request for a peer's "standing": its term, log position and configuration.
 
     A server with an empty data directory sends it during discovery, before it may vote. This RPC is a pyraft
     extension that hashicorp/raft does not implement.
@@ -181,9 +186,7 @@ class StandingResponse:
     last_log: int
     configuration: Configuration = Configuration()
     first_members: Configuration = Configuration()
-    """The initial configuration with which the responder would bootstrap a cluster, if it has no state
-    either.
-    """
+    """The initial configuration with which the responder would bootstrap a cluster, if it has no state."""
 
 
 @dataclass(frozen=True, slots=True)

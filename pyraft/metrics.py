@@ -193,8 +193,9 @@ STATUS_METRICS = (
 """The metrics that ``collector`` derives from ``Raft.status()``, in addition to ``METRICS``."""
 
 BOUNDS = tuple(digit * 10.0**power for power in range(-5, 2) for digit in (1, 2, 5))
-"""The upper bounds of the histogram buckets in seconds, from 10 µs to 50 s. Longer durations are in no
-bucket.
+"""The upper bounds of the histogram buckets in seconds, from 10 µs to 50 s.
+
+Longer durations count only toward a histogram's count and sum.
 """
 
 _BUCKET_SUFFIXES = tuple(f"_le_{bound:.5f}".rstrip("0").rstrip(".") for bound in BOUNDS)
@@ -216,13 +217,11 @@ class Histogram:
         self.sum += seconds * count
 
     def numbers(self, name: str) -> Iterator[tuple[str, int | float]]:
-        """Yield the count, the sum and the cumulative buckets as (key, value) pairs, as in
-        ``Raft.metrics()``.
-        """
-        *upto, total = accumulate(self.counts)
+        """Yield the count, the sum and the cumulative buckets under the keys that ``Raft.metrics()`` uses."""
+        *cumulative, total = accumulate(self.counts)
         yield f"{name}_count", total
         yield f"{name}_sum", self.sum
-        for suffix, count in zip(_BUCKET_SUFFIXES, upto, strict=True):
+        for suffix, count in zip(_BUCKET_SUFFIXES, cumulative, strict=True):
             yield name + suffix, count
 
 
@@ -241,15 +240,15 @@ def quantile(numbers: Mapping[str, int | float], name: str, share: float) -> flo
     Raises:
         KeyError: If ``numbers`` has no such histogram.
     """
-    wanted = share * numbers[f"{name}_count"]
-    if not wanted:
+    rank = share * numbers[f"{name}_count"]
+    if not rank:
         return None
-    lower, before = 0.0, 0.0
+    lower, count_below = 0.0, 0.0
     for bound, suffix in zip(BOUNDS, _BUCKET_SUFFIXES, strict=True):
-        upto = numbers[name + suffix]
-        if upto >= wanted:
-            return lower + (bound - lower) * (wanted - before) / (upto - before)
-        lower, before = bound, upto
+        cumulative = numbers[name + suffix]
+        if cumulative >= rank:
+            return lower + (bound - lower) * (rank - count_below) / (cumulative - count_below)
+        lower, count_below = bound, cumulative
     return BOUNDS[-1]
 
 
@@ -330,9 +329,7 @@ class Metrics:
             self.main_lateness_max_seconds = seconds
 
     def log_written(self, seconds: float, first: int = 0, last: int = 0) -> None:
-        """Record that the entries ``first`` to ``last`` were written durably. Only the main thread calls
-        this.
-        """
+        """Record a durable write of the entries ``first`` to ``last``. Only the main thread calls this."""
         if self.on_entries is not None:
             self.on_entries("write", first, last, seconds)
         self.log_write_seconds.add(seconds)
@@ -398,9 +395,9 @@ class _Collector:
         return list(_families({}, {}))
 
     def collect(self) -> list[Any]:
-        found = {raft.status().id: raft for raft in self._rafts}
-        numbers = {id: raft.metrics() for id, raft in found.items()}
-        return list(_families(numbers, {id: _status_values(raft) for id, raft in found.items()}))
+        servers = {raft.status().id: raft for raft in self._rafts}
+        numbers = {id: raft.metrics() for id, raft in servers.items()}
+        return list(_families(numbers, {id: _status_values(raft) for id, raft in servers.items()}))
 
 
 def _status_values(raft: Measured) -> dict[str, dict[str, int]]:
@@ -422,20 +419,20 @@ def _families(
 ) -> Iterator[Any]:
     """Yield a Prometheus metric family for each metric. Both arguments are keyed by server ID."""
     for metric in METRICS:
-        found = family(metric, ["server"])
-        for id, all in numbers.items():
+        metric_family = family(metric, ["server"])
+        for id, values in numbers.items():
             if metric.kind == HISTOGRAM:
-                found.add_metric([id], *_buckets(all, metric.name))
+                metric_family.add_metric([id], *_buckets(values, metric.name))
             else:
-                found.add_metric([id], all[metric.name])
-        yield found
+                metric_family.add_metric([id], values[metric.name])
+        yield metric_family
     for metric in STATUS_METRICS:
         has_peers = metric.name.startswith("peer_")
-        found = family(metric, ["server", "peer"] if has_peers else ["server"])
+        metric_family = family(metric, ["server", "peer"] if has_peers else ["server"])
         for id, state in states.items():
             for peer, value in state[metric.name].items():
-                found.add_metric([id, peer] if has_peers else [id], value)
-        yield found
+                metric_family.add_metric([id, peer] if has_peers else [id], value)
+        yield metric_family
 
 
 def family(metric: Metric, labels: list[str]) -> Any:
@@ -451,9 +448,7 @@ def family(metric: Metric, labels: list[str]) -> Any:
 
 
 def _buckets(numbers: Mapping[str, int | float], name: str) -> tuple[list[tuple[str, float]], float]:
-    """Return the cumulative buckets and the sum of the histogram ``name`` in the ``prometheus_client``
-    format.
-    """
+    """Return the cumulative buckets and the sum of the histogram ``name``, for ``prometheus_client``."""
     buckets = [
         (f"{bound:g}", float(numbers[name + suffix]))
         for bound, suffix in zip(BOUNDS, _BUCKET_SUFFIXES, strict=True)

@@ -42,7 +42,10 @@ class PeerObservation:
 
 @dataclass(frozen=True, slots=True)
 class FailedHeartbeatObservation:
-    """A peer did not respond to a heartbeat. ``last_contact`` is the seconds since the last successful one."""
+    """A peer did not respond to a heartbeat.
+
+    ``last_contact`` is the number of seconds since the last successful heartbeat.
+    """
 
     peer_id: str
     last_contact: float
@@ -95,23 +98,22 @@ class Observer:
         if waiters is None:
             raise RaftError("this observer is not registered: pass it to Raft.register_observer() first")
         timeout = checked_timeout(timeout)
-        taken: list[Observation] = []
+        dequeued: list[Observation] = []
 
         def dequeued_or_closed() -> bool:
-            is_closed = (
-                not self._servers
-            )  # read first, so that observations queued before the end are returned
+            # Read this first, so that observations queued just before deregistration are still returned.
+            is_closed = not self._servers
             try:
-                taken.append(self._queue.popleft())
+                dequeued.append(self._queue.popleft())
             except IndexError:  # the queue is empty, possibly because another thread took the item
                 return is_closed
             return True
 
         if not waiters.wait_until(dequeued_or_closed, timeout):
             raise TimeoutError(f"no observation arrived within {timeout:g} s")
-        if not taken:
+        if not dequeued:
             raise RaftError("this observer is no longer registered")
-        return taken[0]
+        return dequeued[0]
 
     def __iter__(self) -> Iterator[Observation]:
         """Yield observations as they arrive, until the observer is no longer registered with any server."""
@@ -123,7 +125,7 @@ class Observer:
             except RaftError:
                 return
 
-    # Methods that the server calls
+    # Internal methods that the server calls
 
     def begin(self, server: object, runtime: Runtime) -> None:
         """Record that the observer is registered with ``server``. Applications do not call this method."""
@@ -132,8 +134,9 @@ class Observer:
             self._waiters = Waiters(runtime)
 
     def offer(self, observation: Observation) -> None:
-        """Queue ``observation`` if it passes the filter and the queue is not full. Only the notify thread
-        calls this.
+        """Queue ``observation`` if it passes the filter and the queue is not full.
+
+        Only the server's notify thread calls this method; applications do not.
         """
         if self._filter is not None and not self._filter(observation):
             return
@@ -146,8 +149,9 @@ class Observer:
             self._waiters.notify()
 
     def end(self, server: object) -> None:
-        """Record that the observer is no longer registered with ``server``, and wake any blocked ``get``
-        calls.
+        """Record that the observer is no longer registered with ``server``, and wake blocked ``get`` calls.
+
+        Applications do not call this method; use ``Raft.deregister_observer``.
         """
         self._servers.discard(server)
         if self._waiters is not None:
@@ -186,8 +190,7 @@ class LeadershipChanges:
         self._seen = leaderships.count
 
     def get(self, timeout: float | None = None) -> bool:
-        """Block until leadership has changed since the previous call, and return whether this server is the
-        leader.
+        """Wait for a leadership change since the previous call, and return whether this server now leads.
 
         Raises:
             TimeoutError: If nothing changed within ``timeout`` seconds.

@@ -211,28 +211,28 @@ class Raft:
         check_threads_not_patched()
         from ._open import open_components
 
-        parts = open_components(
+        components = open_components(
             path, id, fsm, address, bootstrap, config, advertise, transport, tls, snapshot_store, retain
         )
         raft = cls.__new__(cls)
         try:
             raft._set_up(
-                parts.config,
+                components.config,
                 fsm,
-                parts.store,
-                parts.store,
-                parts.snapshot_store,
-                parts.transport,
+                components.store,
+                components.store,
+                components.snapshot_store,
+                components.transport,
                 None,
-                parts.discovery_configuration,
-                parts.close,
+                components.discovery_configuration,
+                components.close,
             )
         except BaseException:
-            parts.close()
+            components.close()
             if transport is None:
-                parts.transport.close()
+                components.transport.close()
             raise
-        raft._node.initial_configuration = parts.initial_configuration
+        raft._node.initial_configuration = components.initial_configuration
         raft._node.is_joining = joining
         return raft
 
@@ -296,11 +296,11 @@ class Raft:
 
         # Keep a timer running. A forked child that closes its copy of the event loop also unregisters the
         # parent's wakeup descriptor, after which only timers can wake the parent's loop.
-        ticking = asyncio.ensure_future(_keep_loop_awake(asyncio.sleep))
+        keep_awake = asyncio.ensure_future(_keep_loop_awake(asyncio.sleep))
         try:
             await self.shutdown()
         finally:
-            ticking.cancel()
+            keep_awake.cancel()
 
     def shutdown(self, timeout: float | None = None) -> RaftFuture[None]:
         """Stop the server and return a future that resolves once all of its threads have exited.
@@ -336,9 +336,7 @@ class Raft:
         return self._node.stopped_future
 
     def wait_stopped(self, timeout: float | None = None) -> bool:
-        """Block until the server has stopped or ``timeout`` seconds have passed, and return whether it
-        stopped.
-        """
+        """Wait up to ``timeout`` seconds for the server to stop, and return whether it has stopped."""
         self._fork_guard.check(f"server {self._config.local_id}")
         if self._node.stopped_future.done():
             return True
@@ -418,12 +416,12 @@ class Raft:
             )
         if self._fork_guard.is_child or not self._started:
             self._check_usable()
-        if timeout is not None:  # like the check above, this saves a function call per command
+        if timeout is not None:  # Like the condition above, this one saves a function call per command.
             timeout = checked_timeout(timeout)
         state = self._state
         if state.role is not _LEADER:
-            # Reject without involving the main thread. The role may change at any time, but a rejection is
-            # correct for the moment at which it was read.
+            # Reject without involving the main thread. The role may change at any time, but the rejection was
+            # correct at the moment when the role was read.
             future.try_set_exception(self._rejection_error())
             return
         try:
@@ -870,11 +868,11 @@ class Raft:
         """
         self._check_usable()
         future: IndexFuture[None] = IndexFuture(self._runtime)
-        restoring = _build_restore_request(meta, reader, future, self._runtime.deadline(timeout))
+        request = _build_restore_request(meta, reader, future, self._runtime.deadline(timeout))
         if self._state.role is not RaftState.LEADER:
             future.try_set_exception(self._rejection_error())
         else:
-            self._node.snapshotter.restore(restoring)
+            self._node.snapshotter.restore(request)
         return future
 
     # Waiting
@@ -891,12 +889,12 @@ class Raft:
         """
         self._check_usable()
         timeout = checked_timeout(timeout)
-        found: list[tuple[str, str]] = []
+        leaders: list[tuple[str, str]] = []
 
-        def known() -> bool:
+        def leader_known_or_stopped() -> bool:
             leader = self._state.leader
             if leader is not None:
-                found.append(leader)
+                leaders.append(leader)
             return leader is not None or self._state.role is RaftState.SHUTDOWN
 
         def outcome(is_known: bool) -> ServerInfo:
@@ -905,18 +903,18 @@ class Raft:
                     f"{self._config.local_id} has no known leader after {timeout:g} s (term {self.term}, "
                     f"{self._state.role}): {self._node.context.problems.why_no_leader()}"
                 )
-            if not found:
+            if not leaders:
                 raise self._shutdown_error()
-            return ServerInfo(*found[-1])
+            return ServerInfo(*leaders[-1])
 
         waiters = self._node.context.leadership_changed
 
         async def wait() -> ServerInfo:
-            return outcome(await waiters.until(known, timeout))
+            return outcome(await waiters.until(leader_known_or_stopped, timeout))
 
-        if self._runtime.runs_loop() and not known():
+        if self._runtime.runs_loop() and not leader_known_or_stopped():
             return PendingLeader(wait)
-        return outcome(waiters.wait_until(known, timeout))
+        return outcome(waiters.wait_until(leader_known_or_stopped, timeout))
 
     def wait_applied(self, index: int, timeout: float | None = None) -> None:
         """Block until the local state machine has applied the entry at ``index``.
@@ -994,7 +992,7 @@ class Raft:
         """
         context, state = self._node.context, self._state
         leader_id, leader_address = state.leader or (None, None)
-        leads = state.role is RaftState.LEADER
+        is_leader = state.role is RaftState.LEADER
         # Read the configurations once, and after the commit index, because an uncommitted configuration may
         # be replaced concurrently.
         commit_index, configurations = state.commit_index, state.configurations
@@ -1017,7 +1015,7 @@ class Raft:
             configuration_index=configurations.latest_index,
             proposals_waiting=len(context.proposals),
             proposals_waiting_bytes=context.proposals.waiting_bytes,
-            uncommitted_entries=max(state.log.last.index - state.commit_index, 0) if leads else 0,
+            uncommitted_entries=max(state.log.last.index - state.commit_index, 0) if is_leader else 0,
             unapplied_entries=max(state.commit_index - context.fsm.applied_index, 0),
             peers=self._peers(),
             failure=self._node.failure,
@@ -1030,7 +1028,7 @@ class Raft:
         if leadership is None:
             return {}
         now = self._runtime.now()
-        return {id: _peer_status(session, members, now) for id, session in leadership.peers.items()}
+        return {id: _peer_status(replication, members, now) for id, replication in leadership.peers.items()}
 
     def register_observer(self, observer: Observer) -> None:
         """Start delivering events to ``observer``.
@@ -1095,7 +1093,7 @@ class Raft:
         state, fsm = self._state, self._node.context.fsm
         contact = self.last_contact
         configurations = state.configurations
-        others = [s for s in configurations.latest.voters if s.id != self._config.local_id]
+        other_voters = [s for s in configurations.latest.voters if s.id != self._config.local_id]
         return {
             "state": str(state.role),
             "term": str(state.hard_state.term),
@@ -1113,7 +1111,7 @@ class Raft:
             "snapshot_version_max": "1",
             "latest_configuration": _format_configuration(configurations.latest),
             "latest_configuration_index": str(configurations.latest_index),
-            "num_peers": str(len(others) if state.is_voter else 0),
+            "num_peers": str(len(other_voters) if state.is_voter else 0),
             "last_contact": "never" if contact is None else ("0" if contact == 0 else f"{contact:.6f}s"),
         }
 
@@ -1126,10 +1124,12 @@ class Raft:
         context = self._node.context
         numbers = context.metrics.as_dict()
         leadership = context.leadership
-        began = context.metrics.log_write_began_at if leadership is None else leadership.write_started_at
-        if began is not None:
-            so_far = self._runtime.now() - began
-            numbers["log_write_latest_seconds"] = max(numbers["log_write_latest_seconds"], so_far)
+        write_started_at = (
+            context.metrics.log_write_began_at if leadership is None else leadership.write_started_at
+        )
+        if write_started_at is not None:
+            elapsed = self._runtime.now() - write_started_at
+            numbers["log_write_latest_seconds"] = max(numbers["log_write_latest_seconds"], elapsed)
         numbers["unread_apply_errors_total"] = context.fsm.unread_errors.unread
         numbers["proposals_waiting"] = len(context.proposals)
         numbers["proposals_waiting_bytes"] = context.proposals.waiting_bytes
@@ -1238,18 +1238,18 @@ def _as_bytes(value: object) -> bytes:
     )
 
 
-def _peer_status(session: PeerReplication, members: Configuration, now: float) -> PeerStatus:
-    peer = session.peer
+def _peer_status(replication: PeerReplication, members: Configuration, now: float) -> PeerStatus:
+    peer = replication.peer
     member = members.find(peer.id)
     return PeerStatus(
         id=peer.id,
         address=peer.address,
         suffrage=None if member is None else member.suffrage,
-        state=PeerState.FOREIGN if session.is_foreign else PeerState(session.state),
-        match=session.match_index,
-        next=session.next_index,
-        last_contact=max(now - session.contact, 0.0),
-        in_flight=session.in_flight,
+        state=PeerState.FOREIGN if replication.is_foreign else PeerState(replication.state),
+        match=replication.match_index,
+        next=replication.next_index,
+        last_contact=max(now - replication.contact, 0.0),
+        in_flight=replication.in_flight,
     )
 
 

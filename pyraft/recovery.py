@@ -42,7 +42,7 @@ from .transport.base import Transport, check_newcomers
 
 _CHUNK_BYTES = 1 << 20
 _TERM_GAP = 2**16
-"""A term gap that exceeds the number of terms that a cluster could pass through without a survivor noticing."""
+"""How many terms recovery skips: more than a cluster could use up without a survivor noticing."""
 
 
 def recover_cluster(
@@ -116,7 +116,8 @@ def recover_cluster(
     captured = CapturedState(state, log.last.index, log.last.term, configuration, log.last.index)
     meta = write_snapshot(snapshot_store, captured, transport, log.checksum.encode_prefix(log.last))
     _check_newest(snapshot_store, meta)
-    if hard_state.catch_up is not None:  # no leader remains that could help it reach its catch-up target
+    # No leader remains that could help this server reach its catch-up target.
+    if hard_state.catch_up is not None:
         _save_hard_state(stable_store, replace(hard_state, catch_up=None))
     log.reset(log.last)
 
@@ -158,7 +159,8 @@ def recover_members(
     if not _ends_with(log, configuration):  # an earlier attempt may already have appended it
         now = runtime.wall_time_ns()
         log.replace_suffix(_recovery_entries(log.last.index, hard_state.term, configuration, now))
-    if hard_state.catch_up is not None:  # no leader remains that could help it reach its catch-up target
+    # No leader remains that could help this server reach its catch-up target.
+    if hard_state.catch_up is not None:
         _save_hard_state(stable_store, replace(hard_state, catch_up=None))
 
 
@@ -312,15 +314,17 @@ def read_config_json(path: str | os.PathLike[str], *, transport: Transport | Non
 
 
 def _parse_member(path: str | os.PathLike[str], member: Any) -> Server:
-    known = {"id": str, "address": str, "non_voter": bool}
-    if not isinstance(member, dict) or not {"id", "address"} <= member.keys() <= known.keys():
+    field_types = {"id": str, "address": str, "non_voter": bool}
+    if not isinstance(member, dict) or not {"id", "address"} <= member.keys() <= field_types.keys():
         raise ConfigError(
             f'{path}: expected a server such as {{"id": "n1", "address": "host:port", "non_voter": false}}, '
             f"got {member!r}"
         )
     for name, value in member.items():
-        if not isinstance(value, known[name]):
-            raise ConfigError(f"{path}: {name} must be a {known[name].__name__}, got {value!r} in {member!r}")
+        if not isinstance(value, field_types[name]):
+            raise ConfigError(
+                f"{path}: {name} must be a {field_types[name].__name__}, got {value!r} in {member!r}"
+            )
     suffrage = Suffrage.NONVOTER if member.get("non_voter", False) else Suffrage.VOTER
     return Server(member["id"], member["address"], suffrage)
 

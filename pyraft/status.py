@@ -32,9 +32,7 @@ class ServerInfo:
     address: str
 
     def __await__(self) -> Generator[Any, None, ServerInfo]:
-        """Return this object, so that ``await raft.wait_for_leader()`` also works if the leader is already
-        known.
-        """
+        """Return this object, so that ``await raft.wait_for_leader()`` works when the leader is known."""
         return self
         yield
 
@@ -91,8 +89,9 @@ class PeerState(Enum):
     SNAPSHOT = "snapshot"
     """The leader is sending a snapshot to the peer."""
     FOREIGN = "foreign"
-    """The peer's log is corrupt or belongs to another cluster. The peer accepts no entries and is not
-    counted.
+    """The peer's log is corrupt or belongs to another cluster.
+
+    The peer accepts no entries and does not count toward the quorum.
     """
 
     def __str__(self) -> str:
@@ -168,8 +167,9 @@ class Status:
     proposals_waiting_bytes: int
     """The total size in bytes of the commands in the proposal queue."""
     uncommitted_entries: int
-    """The number of uncommitted entries on the leader, or 0 on other servers. See
-    ``Config.max_uncommitted_entries``.
+    """The number of uncommitted entries on the leader, or 0 on other servers.
+
+    See ``Config.max_uncommitted_entries``.
     """
     unapplied_entries: int
     """The number of committed entries that the state machine has not yet applied."""

@@ -36,44 +36,38 @@ _FULLFSYNC_UNSUPPORTED = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTT
 """The errors with which network and non-native file systems on macOS reject F_FULLFSYNC."""
 
 _NETWORK_FILE_SYSTEMS = frozenset(
-    (
-        *(
-            "9p",
-            "afs",
-            "beegfs",
-            "ceph",
-            "cifs",
-            "coda",
-            "gfs2",
-            "glusterfs",
-            "gpfs",
-            "lustre",
-            "ncpfs",
-            "nfs",
-            "nfs4",
-        ),
-        *(
-            "ocfs2",
-            "orangefs",
-            "pvfs2",
-            "smb3",
-            "smbfs",
-            "vboxsf",
-            "virtiofs",
-            "fuse.ceph-fuse",
-            "fuse.gcsfuse",
-        ),
-        *(
-            "fuse.glusterfs",
-            "fuse.goofys",
-            "fuse.juicefs",
-            "fuse.mount-s3",
-            "fuse.rclone",
-            "fuse.s3fs",
-            "fuse.sshfs",
-        ),
+    {
+        "9p",
+        "afs",
+        "beegfs",
+        "ceph",
+        "cifs",
+        "coda",
+        "gfs2",
+        "glusterfs",
+        "gpfs",
+        "lustre",
+        "ncpfs",
+        "nfs",
+        "nfs4",
+        "ocfs2",
+        "orangefs",
+        "pvfs2",
+        "smb3",
+        "smbfs",
+        "vboxsf",
+        "virtiofs",
+        "fuse.ceph-fuse",
+        "fuse.gcsfuse",
+        "fuse.glusterfs",
+        "fuse.goofys",
+        "fuse.juicefs",
+        "fuse.mount-s3",
+        "fuse.rclone",
+        "fuse.s3fs",
+        "fuse.sshfs",
         "fuse.vmhgfs-fuse",
-    )
+    }
 )
 """The network file system types, including folders that a host shares with a virtual machine."""
 
@@ -93,8 +87,8 @@ def disk_errors(failed: str) -> Iterator[None]:
 
 def errno_advice(code: int | None) -> str:
     """Return advice for the errno ``code`` as a sentence to append to a message, or "" if there is none."""
-    remedy = _ADVICE_BY_ERRNO.get(code or 0)
-    return "" if remedy is None else f". {remedy}"
+    advice = _ADVICE_BY_ERRNO.get(code or 0)
+    return "" if advice is None else f". {advice}"
 
 
 def occupy_standard_streams() -> None:
@@ -103,9 +97,9 @@ def occupy_standard_streams() -> None:
     Otherwise, the next file to be opened would get that descriptor, and error output from the system or a
     library would be written into the server's data.
     """
-    for number in range(3):
+    for fd in range(3):
         try:
-            os.fstat(number)
+            os.fstat(fd)
         except OSError:
             # open() returns the lowest free descriptor, which is this one.
             os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)
@@ -156,10 +150,10 @@ def sync_directory(path: Path) -> None:
 
 def sync_file(fd: int) -> None:
     """Flush the data written to ``fd`` to stable storage, so that it survives a power failure."""
-    full = getattr(fcntl, "F_FULLFSYNC", None)
-    if full is not None:  # on macOS, fsync does not flush the drive's write cache
+    full_fsync = getattr(fcntl, "F_FULLFSYNC", None)
+    if full_fsync is not None:  # on macOS, fsync does not flush the drive's write cache
         try:
-            fcntl.fcntl(fd, full)
+            fcntl.fcntl(fd, full_fsync)
             return
         except OSError as error:
             if error.errno not in _FULLFSYNC_UNSUPPORTED:
@@ -188,7 +182,7 @@ def file_system_type(path: str, table: str) -> str | None:
         table: The contents of /proc/self/mountinfo; see proc_pid_mountinfo(5). A later mount hides an earlier
             one at the same mount point.
     """
-    found, longest = None, -1
+    best_type, longest = None, -1
     for line in table.splitlines():
         before, _, after = line.partition(" - ")
         fields, kind = before.split(" "), after.partition(" ")[0]
@@ -196,5 +190,5 @@ def file_system_type(path: str, table: str) -> str | None:
             continue
         mount_point = _ESCAPED.sub(lambda match: chr(int(match[1], 8)), fields[4]).rstrip("/")
         if len(mount_point) >= longest and (path == mount_point or path.startswith(mount_point + "/")):
-            found, longest = kind, len(mount_point)
-    return found
+            best_type, longest = kind, len(mount_point)
+    return best_type

@@ -25,7 +25,10 @@ class Limits(NamedTuple):
     """The maximum total size in bytes of the cached entries."""
 
     chunk_entries: int = 128
-    """The number of entries up to which consecutive writes are merged into a chunk that is evicted as a unit."""
+    """The size, in entries, up to which the cache merges consecutive writes into one chunk.
+
+    The cache evicts a chunk at a time.
+    """
 
     window_bytes: int = 8 * 1024 * 1024
     """The number of bytes in flight to one peer at which the leader stops sending further requests."""

@@ -36,8 +36,9 @@ _MAX_TIMEOUT = 1e9
 
 
 def checked_timeout(timeout: object) -> float | None:
-    """Validate a caller's timeout and return it as a float that no clock overflows on. None is returned as
-    is.
+    """Validate a caller's timeout, and return it as a float that is small enough for every clock.
+
+    None, which means no limit, is returned unchanged.
 
     Raises:
         ConfigError: If ``timeout`` is neither None nor a number.
@@ -132,8 +133,9 @@ class Runtime(ABC):
         return None if seconds is None else self.now() + seconds
 
     def through_sleep(self) -> float:
-        """Return the time on a monotonic clock that keeps running during suspend. Do not compare it with
-        ``now``.
+        """Return the time on a monotonic clock that keeps running while the machine is suspended.
+
+        Do not compare the result with that of ``now``.
         """
         return self.now()
 
@@ -143,9 +145,7 @@ class Runtime(ABC):
 
     @abstractmethod
     def wall_time_ns(self) -> int:
-        """Return the nanoseconds since the Unix epoch. Use it for information only, because this clock can
-        jump.
-        """
+        """Return the nanoseconds since the Unix epoch, for information only: this clock can jump."""
 
     @abstractmethod
     def random(self, stream: str) -> random.Random:
@@ -195,7 +195,7 @@ class Runtime(ABC):
         return False
 
     def hurry_callers(self) -> None:  # noqa: B027  (optional)
-        """Wake more callers at a time, because waking them has been slow since ``after_callers`` was called."""
+        """Wake more callers at a time. Call this if the callback of ``after_callers`` is overdue."""
 
     def look_after_callers(self) -> None:  # noqa: B027  (optional)
         """Restart the waking of callers if it has stalled. One pyraft thread calls this frequently."""
@@ -247,8 +247,9 @@ class NotifyChannel:
         self.is_marked = False
 
     def poke(self) -> None:
-        """Notify the consumer unless a notification is pending. Any thread may call this after changing the
-        state.
+        """Notify the consumer, unless a notification is already pending.
+
+        Any thread may call this after it has changed the shared state.
         """
         if self.is_marked:
             return  # the consumer has yet to clear the flag, and reads the state after that
@@ -300,7 +301,8 @@ class CallerSignal(Signal):
 
     __slots__ = ("_chain", "_is_set", "_lock", "_waiting")
 
-    LOOKS_EVERY = 5.0  # approximate seconds between checks, in case the chain has stalled
+    # The approximate interval in seconds at which a waiter checks whether the chain has stalled.
+    LOOKS_EVERY = 5.0
 
     def __init__(self, lanes: WakeupChain) -> None:
         self._chain = lanes
@@ -343,16 +345,14 @@ class CallerSignal(Signal):
         return self._is_set
 
     def _sleep(self, timeout: float | None) -> bool:
-        """Wait for the wakeup. Return True if the signal is set but the chain has stalled, and False
-        otherwise.
-        """
+        """Wait for the wakeup, and return whether the wait ended because the chain has stalled."""
         deadline = inf if timeout is None else time.monotonic() + timeout
         while True:
-            left = deadline - time.monotonic()
+            remaining = deadline - time.monotonic()
             # Add jitter, so that threads that started waiting together do not all check at once.
             interval = self.LOOKS_EVERY * (0.8 + 0.4 * random.random())
             moved = self._chain.moved
-            if self._lock.acquire(timeout=min(max(left, 0.0), interval)) or left <= interval:
+            if self._lock.acquire(timeout=min(max(remaining, 0.0), interval)) or remaining <= interval:
                 return False
             if self._is_set:
                 return self._chain.moved == moved
@@ -380,10 +380,10 @@ class ThreadInbox(Inbox):
         if deadline is None:
             return self._queue.get()
         if self._overdue != deadline:
-            left = deadline - time.monotonic()
-            if left > 0:
+            remaining = deadline - time.monotonic()
+            if remaining > 0:
                 try:
-                    return self._queue.get(timeout=left)
+                    return self._queue.get(timeout=remaining)
                 except Empty:
                     pass
             self._overdue, self._overdue_left = deadline, self._queue.qsize()
@@ -442,13 +442,13 @@ class ThreadRuntime(Runtime):
     def __init__(self) -> None:
         self._fork_guard = ForkGuard()
         self._chain = WakeupChain()
-        # Wake the callers of commands one at a time, because a second thread would only contend for the GIL,
-        # which slows both. They have their own chain because the leader may delay a batch for their next
-        # commands, whereas other callers submit none.
+        # Threads that wait for a command are woken one at a time: two would only contend for the GIL, which
+        # slows both. They have their own chain because the leader may delay a batch until they have submitted
+        # their next commands, and there is no point in delaying it for other waiters.
         self._command_chain = WakeupChain(1)
         self._next_poll_at = 0.0
         self._main_ident = threading.main_thread().ident
-        self.measured = self.now  # type: ignore[method-assign]  # without a call in between
+        self.measured = self.now  # type: ignore[method-assign]  # saves a call per measurement
 
     def now(self) -> float:
         return time.monotonic()
@@ -475,9 +475,9 @@ class ThreadRuntime(Runtime):
         return ThreadSignal()
 
     def caller_signal(self, is_command: bool = False) -> Signal:
-        # The main thread stays out of the chains. It runs signal handlers, which could wait inside a wait and
-        # so hold up a lane. It also receives KeyboardInterrupt, possibly while it is responsible for waking
-        # the next thread.
+        # The interpreter's main thread stays out of the chains. It runs signal handlers, and a handler that
+        # blocks while the thread holds a lane would stall that lane. It also receives KeyboardInterrupt,
+        # possibly while it is responsible for waking the next thread.
         if threading.get_ident() == self._main_ident:
             return ThreadSignal()
         return CallerSignal(self._command_chain if is_command else self._chain)

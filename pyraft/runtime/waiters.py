@@ -62,8 +62,8 @@ class Waiters:
             self.signals.append(signal)
             if holds():  # it may have become true between the first check and the append
                 return True
-            left = None if deadline is None else deadline - self._runtime.now()
-            if (left is not None and left <= 0) or not signal.wait(left):
+            remaining = None if deadline is None else deadline - self._runtime.now()
+            if (remaining is not None and remaining <= 0) or not signal.wait(remaining):
                 self._remove(signal)
                 return holds()
         return True
@@ -210,13 +210,13 @@ class LoopWaker:
     def _wake_all(self) -> None:
         """Resume the queued waiters. This runs on the loop's thread."""
         self._is_scheduled = False  # clear first, so that a waiter that is queued later schedules a new call
-        left = len(self._ready)
+        remaining = len(self._ready)
         try:
-            while left:
-                left -= 1
+            while remaining:
+                remaining -= 1
                 self._ready.popleft().wake()
         finally:
-            if left:  # a KeyboardInterrupt in a task stopped the loop, which may be run again
+            if remaining:  # a KeyboardInterrupt in a task stopped the loop, which may be run again
                 self._wake_rest()
 
     def _wake_rest(self) -> None:
@@ -245,17 +245,17 @@ def new_loop_waiter() -> LoopWaiter:
 
         _running_loop = asyncio.get_running_loop
     loop = _running_loop()
-    alarm = _last_waker
-    if alarm is None or alarm.loop() is not loop:
-        alarm = get_loop_waker(loop)
-    return LoopWaiter(loop, alarm)
+    waker = _last_waker
+    if waker is None or waker.loop() is not loop:
+        waker = get_loop_waker(loop)
+    return LoopWaiter(loop, waker)
 
 
 def get_loop_waker(loop: asyncio.AbstractEventLoop) -> LoopWaker:
     """Return the waker that all waiters in ``loop`` share."""
     global _last_waker
-    alarm = _wakers.get(loop)
-    if alarm is None:
-        alarm = _wakers[loop] = LoopWaker(loop)
-    _last_waker = alarm
-    return alarm
+    waker = _wakers.get(loop)
+    if waker is None:
+        waker = _wakers[loop] = LoopWaker(loop)
+    _last_waker = waker
+    return waker

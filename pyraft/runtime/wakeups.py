@@ -27,15 +27,18 @@ Too few lanes leave the interpreter idle while a thread wakes up: with 256 calle
 throughput than no limit. More lanes make pyraft's own threads wait longer.
 """
 
-_WIDE_WAKEUPS = 2_000  # wakeups
-_STALL_TIMEOUT = 0.25  # seconds
+_WIDE_WAKEUPS = 2_000  # The number of wakeups for which ``hurry`` keeps a chain widened.
+_STALL_TIMEOUT = 0.25  # The seconds without progress after which ``poll`` resets the lanes.
 
 
 class ChainWaiter(Protocol):
     """A thread that waits to be woken."""
 
     def wake(self) -> bool:
-        """Wake the thread if it is still waiting, and return whether it was and so will call ``wake_next``."""
+        """Wake the thread if it is still waiting, and return whether it was.
+
+        If this returns True, the woken thread calls ``wake_next``.
+        """
 
 
 class WakeupChain:
@@ -79,7 +82,7 @@ class WakeupChain:
         """Pass the current lane to the next waiter, or free it. Every woken thread calls this once."""
         while True:
             try:
-                sleeper = self._waiters.popleft()
+                waiter = self._waiters.popleft()
             except IndexError:
                 if len(self._free) < self._width:  # ``reset_lanes`` may have created surplus lanes
                     self._free.append(None)
@@ -90,7 +93,7 @@ class WakeupChain:
                     return
                 continue
             self.moved += 1
-            if sleeper.wake():
+            if waiter.wake():
                 return
 
     def call_when_empty(self, call: Callable[[], None]) -> bool:
@@ -105,8 +108,7 @@ class WakeupChain:
         """
         if self._width > self._usual_width:
             return False
-        # Append before checking the lanes, because a thread that frees a lane checks for a callback
-        # afterward.
+        # Append before checking the lanes, because a thread that frees a lane then checks for a callback.
         self._on_empty.append(call)
         if self._is_busy():
             return True
@@ -121,9 +123,7 @@ class WakeupChain:
         self._widen(self.moved + _WIDE_WAKEUPS)
 
     def widen_permanently(self) -> None:
-        """Permanently wake ``WIDTH`` threads at a time, because the thread that calls ``poll`` is about to
-        exit.
-        """
+        """Wake ``WIDTH`` threads at a time from now on, because the thread that calls ``poll`` is exiting."""
         self._widen(float("inf"))
 
     def poll(self, now: float) -> None:

@@ -41,7 +41,7 @@ class MethodSpec:
         self.name = method.__name__
         self.signature = inspect.signature(method)
         self.parameters = list(self.signature.parameters.values())[1:]
-        self.positional = sum(one.kind is not Parameter.KEYWORD_ONLY for one in self.parameters)
+        self.positional = sum(parameter.kind is not Parameter.KEYWORD_ONLY for parameter in self.parameters)
         self._check(method)
 
     def _check(self, method: Callable[..., Any]) -> None:
@@ -50,7 +50,10 @@ class MethodSpec:
                 f"@{self.kind} {self.name} must be a regular function, not a coroutine or generator. Remove "
                 "async and yield"
             )
-        if any(one.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD) for one in self.parameters):
+        if any(
+            parameter.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+            for parameter in self.parameters
+        ):
             raise ConfigError(
                 f"@{self.kind} {self.name} cannot take *args or **kwargs. Name each parameter, or take a "
                 "list or dict"
@@ -68,24 +71,29 @@ class MethodSpec:
         return list(bound.arguments.values())[1:]
 
     def accepts(self, count: int) -> bool:
-        """Return whether the method accepts ``count`` arguments. Older callers may omit parameters that have
-        defaults.
+        """Return whether the method accepts ``count`` arguments.
+
+        An older caller may omit parameters that have defaults.
         """
         missing = self.parameters[count:]
-        return count <= len(self.parameters) and all(one.default is not Parameter.empty for one in missing)
+        return count <= len(self.parameters) and all(
+            parameter.default is not Parameter.empty for parameter in missing
+        )
 
     def run(self, owner: Any, arguments: list[Any]) -> Any:
         """Call the method on ``owner`` and return its result.
 
         Raises:
-            UnknownCall: The method does not accept this number of arguments.
+            UnknownCallError: The method does not accept this number of arguments.
         """
         if not self.accepts(len(arguments)):
             raise UnknownCallError(f"{self.name} with {len(arguments)} arguments")
-        arguments = arguments + [_copy_default(one.default) for one in self.parameters[len(arguments) :]]
+        arguments = arguments + [
+            _copy_default(parameter.default) for parameter in self.parameters[len(arguments) :]
+        ]
         named = {
-            one.name: value
-            for one, value in zip(
+            parameter.name: value
+            for parameter, value in zip(
                 self.parameters[self.positional :], arguments[self.positional :], strict=True
             )
         }
@@ -106,29 +114,30 @@ def command(method: F) -> F:
     Every server runs the same commands in the same order, so the method must be deterministic: it may depend
     only on the state and its arguments. If it raises an exception, the client receives a CommandFailedError.
     """
-    call = MethodSpec("command", method)
+    spec = MethodSpec("command", method)
 
     @wraps(method)
     def run(self: Any, *args: Any, **kwargs: Any) -> Any:
-        with self._replicated.guard_command(call.name):
+        with self._replicated.guard_command(spec.name):
             return method(self, *args, **kwargs)
 
-    setattr(run, MARK, call)
+    setattr(run, MARK, spec)
     return cast(F, run)
 
 
 def query(method: F) -> F:
-    """Mark a method of a ``Replicated`` subclass as a query, which runs on one server and must not change the
-    state.
+    """Mark a method of a ``Replicated`` subclass as a query.
+
+    A query runs on one server only and must not change the state.
     """
-    call = MethodSpec("query", method)
+    spec = MethodSpec("query", method)
 
     @wraps(method)
     def run(self: Any, *args: Any, **kwargs: Any) -> Any:
         with self._replicated.lock:
             return method(self, *args, **kwargs)
 
-    setattr(run, MARK, call)
+    setattr(run, MARK, spec)
     return cast(F, run)
 
 
@@ -143,18 +152,18 @@ def encode_call(method: Callable[Concatenate[Any, P], Any], *args: P.args, **kwa
             cannot be encoded.
         CommandTooLargeError: The arguments contain too many values.
     """
-    call = getattr(method, MARK, None)
-    if not isinstance(call, MethodSpec):
+    spec = getattr(method, MARK, None)
+    if not isinstance(spec, MethodSpec):
         raise ConfigError(
             f"expected a @command or @query method, got {str(method)[:200]}. Pass it as Class.method"
         )
     if inspect.ismethod(method):
         raise ConfigError(
-            f"{call.name} is a bound method. Pass it as {type(method.__self__).__name__}.{call.name}"
+            f"{spec.name} is a bound method. Pass it as {type(method.__self__).__name__}.{spec.name}"
         )
-    packed = pack([VERSION, call.name, call.bind_arguments(args, kwargs)])
-    check_limits(packed, f"the call of {call.name}")
-    return packed if call.kind == "command" else _QUERY_PREFIX + packed.removeprefix(_COMMAND_PREFIX)
+    packed = pack([VERSION, spec.name, spec.bind_arguments(args, kwargs)])
+    check_limits(packed, f"the call of {spec.name}")
+    return packed if spec.kind == "command" else _QUERY_PREFIX + packed.removeprefix(_COMMAND_PREFIX)
 
 
 def is_query(data: bytes) -> bool:

@@ -16,7 +16,10 @@ _MAX_CHANGES_PER_READ = 10_000
 
 
 Change = tuple[str, bytes | None]
-"""A key and its new value, or None if it was deleted. The garbage collector stops tracking plain tuples."""
+"""A key and its new value, which is None if the key was deleted.
+
+This is a plain tuple because the garbage collector stops tracking those, which keeps collections short.
+"""
 
 
 class ChangeHistory:
@@ -69,26 +72,29 @@ class ChangeHistory:
         start = position = bisect_right(self._indexes, cursor, self._first)
         end, size = len(self._indexes), 0
         while position < end:
-            if (size > max_bytes or position - start > _MAX_CHANGES_PER_READ) and self._indexes[
-                position
-            ] != self._indexes[position - 1]:
+            is_over_limit = size > max_bytes or position - start > _MAX_CHANGES_PER_READ
+            if is_over_limit and self._indexes[position] != self._indexes[position - 1]:
                 last = self._indexes[position - 1]
                 break
             change = self._changes[position]
             assert change is not None
             size += _size(change)
             position += 1
-        found = zip(self._indexes[start:position], self._changes[start:position], strict=True)
-        return last, [(index, change) for index, change in found if change is not None]
+        selected = zip(self._indexes[start:position], self._changes[start:position], strict=True)
+        return last, [(index, change) for index, change in selected if change is not None]
 
     def _drop_oldest(self) -> None:
-        """Evict the oldest change. The floor then excludes its entire command, so no reader sees part of one."""
+        """Evict the oldest change.
+
+        ``_floor`` then marks that change's entire command as evicted, so no reader sees part of a command.
+        """
         change = self._changes[self._first]
         assert change is not None
         self._floor = self._indexes[self._first]
         self._bytes -= _size(change)
         self._changes[self._first] = None
         self._first += 1
+        # Removing evicted slots shifts the lists, so do it only once they make up more than half.
         if self._first > 1000 and self._first * 2 > len(self._indexes):
             del self._indexes[: self._first], self._changes[: self._first]
             self._first = 0

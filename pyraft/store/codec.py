@@ -33,8 +33,10 @@ from .limits import check_limits
 from .nesting import Container, describe_container, pack_nested, unpack_nested
 
 _FORMAT_DEPTH = 1024
-"""The deepest nesting of an entry or a result. It must not change: existing logs were applied with this limit,
-which is that of msgpack's C extension."""
+"""The deepest allowed nesting of an entry or a result, which is the limit of msgpack's C extension.
+
+It must not change, because existing logs were applied with this limit.
+"""
 
 _IS_PURE_PYTHON = msgpack.Unpacker.__module__ == "msgpack.fallback"
 
@@ -115,8 +117,9 @@ def pack_answer(value: Any) -> bytes:
 
 
 def pack_refusal(error: BaseException) -> bytes:
-    """Encode the result of a command that raised ``error``. ``read_answer`` raises the corresponding
-    exception.
+    """Encode the result of a command that raised ``error``.
+
+    ``read_answer`` decodes the result and raises the corresponding exception.
     """
     try:
         packed = pack([1, *_error_fields(error)])
@@ -164,14 +167,14 @@ def read_answer(data: bytes) -> Any:
         ConfigError: ``data`` is not an encoded result.
     """
     try:
-        answer = unpack(data)
+        result = unpack(data)
     except ConfigError:
         if not data.startswith(_SUCCESS_PREFIX):
             raise
         # The value was encoded but cannot be decoded: a dict has tuple keys, which decode as unhashable
         # lists.
         raise command_error("ResultNotSendable", "dict") from None
-    match answer:
+    match result:
         case [0, value]:
             return value
         case [1, str(kind), str(text), value]:
@@ -179,11 +182,14 @@ def read_answer(data: bytes) -> Any:
     raise ConfigError(f"the data ({len(data)} bytes) is not a command result")
 
 
-def was_not_admitted(answer: bytes) -> bool:
-    """Return whether the session rejected the command, and therefore all later ones, before it was applied."""
-    if answer[1:2] != b"\x01":
+def was_not_admitted(result: bytes) -> bool:
+    """Return whether ``result`` says that the session rejected the command without applying it.
+
+    The session then also rejects all commands with higher sequence numbers.
+    """
+    if result[1:2] != b"\x01":
         return False
-    _, kind, text, value = unpack(answer)
+    _, kind, text, value = unpack(result)
     if kind == "SessionEndedError":
         return type(value) is int  # Otherwise it is an application exception with the same name.
     return kind in (OUT_OF_ORDER, TOO_MANY_UNACKNOWLEDGED) and not text
@@ -207,6 +213,8 @@ def _decode_error(kind: str, text: str, value: Any) -> RaftError:
     return CommandFailedError(kind, make_text(value), value)
 
 
+# The message for each kind of error that the library defines. The keys are stored in results. "WrongShelf"
+# means that a name is in use by a lock or queue of a different kind.
 _TEXTS: dict[str, Callable[[Any], str]] = {
     "BadCommand": lambda _: "the state machine does not recognize this command. Nothing was changed",
     "IsQuery": lambda _: (
@@ -313,8 +321,8 @@ def _for_display(text: str) -> str:
     for template in DIRECT_CALL, UNSUPPORTED_ASSIGNMENT, UNSTORABLE_ATTRIBUTE, UNSUPPORTED_TYPE:
         # Each value is a name, except that a value at the very end is another error message.
         *parts, last = map(re.escape, template.stored.split("{}"))
-        if found := re.fullmatch(r"(\S+)".join(parts) + (rf"(\S+){last}" if last else "(.{1,200})"), text):
-            return template.format(*map(_for_display, found.groups()))
+        if match := re.fullmatch(r"(\S+)".join(parts) + (rf"(\S+){last}" if last else "(.{1,200})"), text):
+            return template.format(*map(_for_display, match.groups()))
     return text
 
 
@@ -327,9 +335,9 @@ def _stable_str(error: BaseException) -> str:
     text = str(error)
     match error:
         case ConflictError(found=found) if text == str(ConflictError(found)):
-            few = ", ".join(f"{key!r}: {revision}" for key, revision in list(found.items())[:5])
+            listed = ", ".join(f"{key!r}: {revision}" for key, revision in list(found.items())[:5])
             more = f" and {len(found) - 5} more" if len(found) > 5 else ""
-            return f"nothing was changed: the revisions are {few}{more} (0 = no such key); decide anew"
+            return f"nothing was changed: the revisions are {listed}{more} (0 = no such key); decide anew"
         case StateFullError(what=what) if text == str(StateFullError(what)):
             return (
                 f"the state has as many {what} as it may have, and nothing was changed: end or delete "

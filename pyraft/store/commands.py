@@ -4,6 +4,9 @@ A command is the msgpack array ``[1, verb, ...]``. The encoders and ``Store.appl
 the store understands every command built here. ``check`` rejects anything else before it reaches the log. An
 invalid command that reaches the log anyway changes nothing and fails with ``BadCommand``.
 
+The encoded verbs of ``enqueue``, ``acquire``, ``release`` and ``ack`` are "stock", "take", "back" and "done".
+A ``shelf`` is the name of a lock or queue, and a ticket identifies one ``acquire`` request.
+
 A new verb or field must not be used until every server supports it. Otherwise the servers that reject it
 would diverge from those that apply it.
 """
@@ -19,12 +22,13 @@ from .codec import pack, unpack
 from .limits import check_limits
 
 VERSION = 1
+# The maximum sizes and counts in one command.
 MOST_KEY_BYTES = 1024
 MOST_NOTE_BYTES = 1024
 MOST_KEYS = 10_000
 MOST_SLOTS = 1_000_000
 LARGEST_NUMBER = (1 << 63) - 1
-_SMALL_BYTES = 4096
+_SMALL_BYTES = 4096  # Commands up to this size are decoded without a scan; see check_cost.
 
 
 def write(
@@ -56,10 +60,9 @@ def write(
 
 
 def add(key: str, amount: int = 1) -> bytes:
-    """Encode a command that adds ``amount`` to an integer stored as decimal text. Its result is the new
-    value.
+    """Encode a command that adds ``amount`` to an integer stored as decimal text.
 
-    A missing key counts as 0.
+    The result of the command is the new value. A missing key counts as 0.
     """
     return _encode("add", key, amount)
 

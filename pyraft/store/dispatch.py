@@ -18,7 +18,7 @@ def check_command(fsm: FSM, data: bytes) -> None:
     Raises:
         ConfigError, CommandTooLargeError: The command is invalid for ``fsm``.
     """
-    inner = _inside(fsm)
+    inner = _unwrap(fsm)
     if isinstance(inner, Store):
         commands.check(data)
     elif isinstance(inner, Replicated):
@@ -31,7 +31,7 @@ def check_command_limits(fsm: FSM, data: bytes) -> None:
     Raises:
         ConfigError, CommandTooLargeError: The command is beyond the limits.
     """
-    inner = _inside(fsm)
+    inner = _unwrap(fsm)
     if isinstance(inner, Store):
         commands.check_cost(data)
     elif isinstance(inner, Replicated):
@@ -40,11 +40,11 @@ def check_command_limits(fsm: FSM, data: bytes) -> None:
 
 def answer_query(fsm: FSM, question: bytes) -> bytes:
     """Run an encoded ``@query`` call and return its encoded result, for ``read_answer``. Thread-safe."""
-    inner = _inside(fsm)
+    inner = _unwrap(fsm)
     if isinstance(inner, Replicated):
         return run_query(inner, question)
     return pack_refusal(command_error("UnknownQuery"))
 
 
-def _inside(fsm: FSM) -> FSM:
+def _unwrap(fsm: FSM) -> FSM:
     return fsm.fsm if isinstance(fsm, Sessions) else fsm

@@ -41,8 +41,9 @@ class End(NamedTuple):
 
     session: int
     term: int
-    """0 if the client closed the session. Otherwise the term of the leader that expired it; the request then
-    takes effect only in an entry of that term.
+    """0 if the client closed the session, or else the term of the leader that expired it.
+
+    An expiry takes effect only in an entry of that term.
     """
 
 
@@ -57,9 +58,7 @@ Extension = Open | Do | End | SetLimit
 
 
 def open_session(ttl: float) -> bytes:
-    """Encode an extension that opens a session, which expires after ``ttl`` seconds without contact from its
-    client.
-    """
+    """Encode an extension that opens a session, which expires after ``ttl`` seconds without a keepalive."""
     return _encode("open", _seconds(ttl))
 
 
@@ -87,8 +86,12 @@ def end_session(session: int, term: int = 0) -> bytes:
 
 
 def set_limit(name: str, value: int) -> bytes:
-    """Encode an extension that sets a limit: ``sessions`` (the maximum number open) or one that the FSM
-    defines.
+    """Encode an extension that sets a replicated limit.
+
+    Args:
+        name: "sessions" for the maximum number of open sessions, or a limit that the state machine defines,
+            such as "store_bytes".
+        value: The new limit.
     """
     return _encode("set", name, value)
 

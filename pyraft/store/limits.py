@@ -10,11 +10,17 @@ from ..errors import CommandTooLargeError, ConfigError
 from .nesting import EXTENSION, SCALAR, SCALAR_SIZES, read_header
 
 MAX_DEPTH = 100
-"""Levels of lists and dicts in one argument. Recursive code such as ``deepcopy`` and ``json`` handles this many."""
+"""The maximum nesting of lists and dicts in one argument.
+
+Recursive code such as ``deepcopy`` and ``json`` can handle this many levels.
+"""
 MAX_VALUES = 1_000_000
-"""Values in one command or request. Each dict key counts as a value."""
+"""The maximum number of values in one command or request. Each dict key counts as a value."""
 MAX_CONTAINERS = 100_000
-"""Lists and dicts in one command or request. Each takes one byte to send, and about 60 bytes once decoded."""
+"""The maximum number of lists and dicts in one command or request.
+
+An empty one takes one byte to send, but about 60 bytes of memory once it is decoded.
+"""
 
 _ENVELOPE_DEPTH = 2  # [version, name, [argument, ...]]
 _SHORT_STRINGS = frozenset({0xC4, 0xD9})  # bin 8, str 8
@@ -31,58 +37,59 @@ def check_limits(data: bytes, what: str = "the command") -> None:
         ConfigError: The data is nested too deeply, or contains an extension type.
         CommandTooLargeError: The data contains too many values.
     """
-    at, end, values, containers = 0, len(data), 1, 0
-    left = 1  # Values that remain in the innermost container; ``outer`` has the same for its parents.
+    offset, end, values, containers = 0, len(data), 1, 0
+    # The number of unread values in the innermost container. ``outer`` holds that number for each parent.
+    remaining = 1
     outer: list[int] = []
-    while at < end:
-        left -= 1
-        first = data[at]
+    while offset < end:
+        remaining -= 1
+        first = data[offset]
         if size := SCALAR_SIZES[first]:
-            at += size
-        elif first in _SHORT_STRINGS and at + 1 < end:  # Common enough to save the call below.
-            at += 2 + data[at + 1]
+            offset += size
+        elif first in _SHORT_STRINGS and offset + 1 < end:  # Common enough to save the call below.
+            offset += 2 + data[offset + 1]
         else:
-            kind, length, at = read_header(data, at)
+            kind, length, offset = read_header(data, offset)
             if kind == SCALAR:
-                at += length
+                offset += length
             elif kind == EXTENSION:
-                if at <= end and data[at - 1] != _TIMESTAMP:
-                    raise _extension_error(what, int.from_bytes(data[at - 1 : at], signed=True))
-                at += length
+                if offset <= end and data[offset - 1] != _TIMESTAMP:
+                    raise _extension_error(what, int.from_bytes(data[offset - 1 : offset], signed=True))
+                offset += length
             else:
                 # Count the declared length: the decoder allocates that much before it reads the items.
                 values += length
                 containers += 1
-                outer.append(left)
-                left = length
+                outer.append(remaining)
+                remaining = length
                 if values > MAX_VALUES:
                     raise _size_error(what, f"{MAX_VALUES:,} values")
                 if containers > MAX_CONTAINERS:
                     raise _size_error(what, f"{MAX_CONTAINERS:,} lists and dicts")
                 if len(outer) > MAX_DEPTH + _ENVELOPE_DEPTH:
                     raise _depth_error(what)
-        while not left:
+        while not remaining:
             if not outer:
                 return
-            left = outer.pop()
+            remaining = outer.pop()
 
 
-def _extension_error(what: str, code: int) -> ConfigError:
+def _extension_error(subject: str, code: int) -> ConfigError:
     return ConfigError(
-        f"{what} contains msgpack extension type {code}, which is not a supported type. Convert the value to None, "
+        f"{subject} contains msgpack extension type {code}, which is not a supported type. Convert the value to None, "
         f"bool, int, float, str, bytes, list or dict"
     )
 
 
-def _size_error(what: str, limit: str) -> CommandTooLargeError:
+def _size_error(subject: str, limit: str) -> CommandTooLargeError:
     return CommandTooLargeError(
-        f"{what} contains more than {limit}, and decoding it would stall the server. Split it up, or send the bulk "
+        f"{subject} contains more than {limit}, and decoding it would stall the server. Split it up, or send the bulk "
         f"as one bytes value"
     )
 
 
-def _depth_error(what: str) -> ConfigError:
+def _depth_error(subject: str) -> ConfigError:
     return ConfigError(
-        f"{what} contains a value that is nested more than {MAX_DEPTH} levels deep, which not every member may be "
+        f"{subject} contains a value that is nested more than {MAX_DEPTH} levels deep, which not every member may be "
         f"able to process. Flatten the value, or send it as bytes"
     )

@@ -1,8 +1,8 @@
 """Encode and decode deeply nested msgpack without recursion.
 
-How deep msgpack itself goes depends on its version (511 or 1024 levels), on its build and, in pure Python, on the
-caller's stack. Members must not disagree about an entry for such reasons, so they use these slower functions
-wherever msgpack gives up. The format is the same.
+The nesting that the msgpack library supports depends on its version (511 or 1024 levels), on its build and,
+in pure Python, on the caller's stack. Members must not disagree about an entry for such reasons, so they fall
+back to these slower functions when the library reaches its limit. The format is the same.
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ SCALAR_SIZES = (
     *[0] * 12,  # fixext, str, array, map
     *[1] * 0x20,  # negative fixint
 )
-"""The encoded size of a scalar by its first byte, or 0 if that byte alone does not make it a scalar of known size."""
+"""The encoded size of a scalar, indexed by its first byte.
+
+The size is 0 if the value is not a scalar, or if the first byte does not determine its size.
+"""
 
 _LENGTH_FIELDS = {
     **{first: (SCALAR, 1 << (first - 0xC4)) for first in (0xC4, 0xC5, 0xC6)},
@@ -35,7 +38,7 @@ _LENGTH_FIELDS = {
     **{first: (ARRAY, 2 << (first - 0xDC)) for first in (0xDC, 0xDD)},
     **{first: (MAP, 2 << (first - 0xDE)) for first in (0xDE, 0xDF)},
 }
-"""By first byte: the kind of value, and the width of the length field that follows."""
+"""The kind of value and the width of its length field, keyed by the value's first byte."""
 
 
 def read_header(data: bytes, at: int) -> tuple[int, int, int]:
@@ -60,12 +63,12 @@ def read_header(data: bytes, at: int) -> tuple[int, int, int]:
 
 
 class Container(NamedTuple):
-    """Describes how to encode a value that contains other values."""
+    """A description of how to encode a value that contains other values."""
 
     header: bytes
     items: Iterable[Any]
     wrap: Callable[[list[bytes]], bytes] | None = None
-    """Turns the encoded pieces into the final encoding. Without it, they are concatenated."""
+    """A function that turns the encoded pieces into the final encoding. By default, they are concatenated."""
 
 
 def describe_container(value: Any, packer: msgpack.Packer) -> Container:
@@ -82,7 +85,8 @@ def pack_nested(value: Any, encode: Callable[[Any], bytes | Container], max_dept
         ValueError: The value contains itself, or is nested more than ``max_depth`` levels deep.
     """
     pieces: list[bytes] = []
-    # The open containers by id(), outermost first, each with its first piece and its parent's remaining items.
+    # The containers being encoded, keyed by id(), outermost first. Each value holds the container, its
+    # description, the position of its header in ``pieces``, and its parent's remaining items.
     parents: dict[int, tuple[Any, Container, int, Iterator[Any]]] = {}
     items: Iterator[Any] = iter([value])
     while True:
@@ -132,32 +136,32 @@ def unpack_nested(
     Raises:
         ValueError, TypeError: The data is malformed, or nested more than ``max_depth`` levels deep.
     """
-    stack, at = [_PartialContainer([], list, length=1)], 0
+    stack, offset = [_PartialContainer([], list, length=1)], 0
     while True:
         top = stack[-1]
-        if len(top.items) == top.length or at == top.end:
+        if len(top.items) == top.length or offset == top.end:
             stack.pop()
             if not stack:
                 break
             stack[-1].items.append(top.build(top.items))
             continue
-        if at >= len(data):
+        if offset >= len(data):
             raise ValueError("the input is incomplete")
-        kind, length, content = read_header(data, at)
+        kind, length, content = read_header(data, offset)
         if content > len(data):
             raise ValueError("the input is incomplete")
         if kind in (ARRAY, MAP):
             if len(stack) > max_depth:
                 raise ValueError(f"the value is nested more than {max_depth} levels deep")
             stack.append(_PartialContainer([], list if kind == ARRAY else _build_dict, length=length))
-            at = content
+            offset = content
         elif kind == EXTENSION and containers and data[content - 1] in containers:
             stack.append(_PartialContainer([], containers[data[content - 1]], end=content + length))
-            at = content
+            offset = content
         else:
-            top.items.append(msgpack.unpackb(data[at : content + length], **options))
-            at = content + length
-    if at != len(data):
+            top.items.append(msgpack.unpackb(data[offset : content + length], **options))
+            offset = content + length
+    if offset != len(data):
         raise ValueError("there is extra data after the value")
     return top.items[0]
 

@@ -76,9 +76,9 @@ class Replicated(FSM):
 
     def __new__(cls, *_: Any, **__: Any) -> Self:
         """Set up the bookkeeping here, so that subclasses need not call ``super().__init__()``."""
-        made = super().__new__(cls)
-        object.__setattr__(made, "_replicated", _Bookkeeping())
-        return made
+        instance = super().__new__(cls)
+        object.__setattr__(instance, "_replicated", _Bookkeeping())
+        return instance
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Reject a command or query that shadows an ``FSM`` method, and an override that omits the decorator."""
@@ -103,26 +103,27 @@ class Replicated(FSM):
         object.__setattr__(self, name, value)
 
     def apply(self, log: Log) -> Any:
-        """Run the command in ``log`` and return its result. An exception that it raises is reported to the
-        caller.
+        """Run the command in ``log`` and return its result.
+
+        An exception that the command raises is reported to the client that sent it.
         """
         try:
             name, arguments = decode_call(log.data)
         except ConfigError:
             raise command_error("BadCommand") from None
-        # Trust the sender's marker rather than the local class, so that all servers agree and none of them
-        # stops.
+        # Trust the sender's marker rather than the local class. Otherwise servers with different versions of
+        # the class could disagree, and a server without such a command would stop.
         if is_query(log.data):
             raise command_error("IsQuery")
-        inside = self._replicated
-        with inside.lock, applying():
+        bookkeeping = self._replicated
+        with bookkeeping.lock, applying():
             self._attach()
-            call = _find_method(self, name, "command")
-            inside.is_applying = True
+            spec = _find_method(self, name, "command")
+            bookkeeping.is_applying = True
             try:
-                if call is None:
+                if spec is None:
                     raise UnknownCallError(name)
-                result = call.run(self, arguments)
+                result = spec.run(self, arguments)
             except UnknownCallError as unknown:
                 raise UpdateNeededError(
                     f"{type(self).__name__} has no command {str(unknown)[:200]!r} on this server, but the "
@@ -130,7 +131,7 @@ class Replicated(FSM):
                     "newer version removed it"
                 ) from None
             finally:
-                inside.is_applying = False
+                bookkeeping.is_applying = False
             return _copy_result(result)
 
     def snapshot(self) -> bytes:
@@ -154,7 +155,7 @@ class Replicated(FSM):
 
     def store_configuration(self, index: int, configuration: Configuration) -> None:
         """Mark the object as used by a server, which rejects direct calls even before the first command."""
-        # apply() reports the error to the sender of each command.
+        # If the state cannot be serialized, apply() reports that to the sender of each command.
         with self._replicated.lock, suppress(ConfigError):
             self._attach()
 
@@ -164,10 +165,10 @@ class Replicated(FSM):
 
     def _attach(self) -> Attributes:
         """Mark the object as used by a server, and return the tracker of its attributes."""
-        inside = self._replicated
-        if inside.state is None:
-            inside.state = Attributes(self)
-        return inside.state
+        bookkeeping = self._replicated
+        if bookkeeping.state is None:
+            bookkeeping.state = Attributes(self)
+        return bookkeeping.state
 
 
 # Registered rather than inherited, so that a subclass can list both classes as bases in either order.
@@ -184,12 +185,12 @@ def run_query(owner: Replicated, data: bytes) -> bytes:
         name, arguments = decode_call(data)
     except ConfigError:
         return pack_refusal(command_error("UnknownQuery"))
-    call = _find_method(owner, name, "query")
-    if call is None:
+    spec = _find_method(owner, name, "query")
+    if spec is None:
         return pack_refusal(command_error("UnknownQuery"))
     try:
         with owner._replicated.lock:  # Encode under the lock: the result may refer to the state.
-            return pack_answer(call.run(owner, arguments))
+            return pack_answer(spec.run(owner, arguments))
     except UnknownCallError:
         return pack_refusal(command_error("UnknownQuery"))
     except Exception as error:
@@ -202,8 +203,8 @@ def check_call(owner: Replicated, data: bytes) -> None:
     name, arguments = decode_call(data)
     if is_query(data):
         raise ConfigError(f"{name[:80]}: {command_error('IsQuery').text}")
-    call = _find_method(owner, name, "command")
-    if call is None or not call.accepts(len(arguments)):
+    spec = _find_method(owner, name, "command")
+    if spec is None or not spec.accepts(len(arguments)):
         raise ConfigError(
             f"{type(owner).__name__} has no command {name[:80]!r} that takes {len(arguments)} arguments. "
             "Upgrade the servers before their clients"
@@ -211,14 +212,12 @@ def check_call(owner: Replicated, data: bytes) -> None:
 
 
 def _find_method(owner: Replicated, name: str, kind: str) -> MethodSpec | None:
-    call = getattr(getattr(type(owner), name, None), MARK, None)
-    return call if isinstance(call, MethodSpec) and call.kind == kind else None
+    spec = getattr(getattr(type(owner), name, None), MARK, None)
+    return spec if isinstance(spec, MethodSpec) and spec.kind == kind else None
 
 
 def _copy_result(result: Any) -> Any:
-    """Return a copy of ``result`` as a remote client would receive it, so that later commands cannot change
-    it.
-    """
+    """Copy ``result`` as a remote client would receive it, so that later commands cannot change it."""
     if type(result) in _ATOMS:
         return result
     try:

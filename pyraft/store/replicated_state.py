@@ -32,8 +32,9 @@ from .nesting import Container, describe_container, pack_nested, unpack_nested
 _MUTABLE_TYPES = (list, dict, set)
 
 _DELETED_KEY = "(gone)"
-"""A reserved key that lists the deleted attributes. An attribute that is merely absent is newer than the
-snapshot.
+"""A reserved key that lists the deleted attributes.
+
+This distinguishes them from attributes that were added to the class after the snapshot was taken.
 """
 
 SUPPORTED_TYPES = frozenset({NoneType, bool, int, float, str, bytes, list, dict, tuple, set, frozenset})
@@ -41,8 +42,9 @@ SUPPORTED_TYPES = frozenset({NoneType, bool, int, float, str, bytes, list, dict,
 _TUPLE, _SET, _FROZENSET, _INTEGER = 1, 2, 3, 4
 
 _ESCAPED, _ESCAPE_PREFIX = 127, b"pyraft-ext"
-"""Wraps an ``ExtType`` in the state that uses one of the codes above. Older versions accepted these as
-arguments.
+"""The type code and prefix that wrap an application's ``ExtType`` if it uses one of the codes above.
+
+The state can contain such values because older versions accepted them as command arguments.
 """
 
 _NESTING = frozenset({list, dict, set, tuple})
@@ -62,7 +64,7 @@ Path = list[Any]
 
 
 class Attributes:
-    """Serializes and restores the state of one object, and remembers its initial state."""
+    """A serializer for the state of one object, which also remembers the object's initial state."""
 
     def __init__(self, owner: object) -> None:
         """Record the initial state of ``owner``, whose ``__init__`` must have returned.
@@ -72,9 +74,9 @@ class Attributes:
         """
         self._class = type(owner)
         self._class_defaults = {name: packed for name, _, packed in _class_attributes(self._class)}
-        first = dict(_instance_attributes(owner))
-        self._names = list(first)
-        self._initial = pack_state(first)
+        initial = dict(_instance_attributes(owner))
+        self._names = list(initial)
+        self._initial = pack_state(initial)
 
     def pack(self, owner: object) -> bytes:
         """Serialize the current state of ``owner``.
@@ -82,25 +84,23 @@ class Attributes:
         Raises:
             ConfigError: An attribute holds a value that cannot be stored in a snapshot.
         """
-        found = {**self._modified_class_attributes(), **dict(_instance_attributes(owner))}
+        current = {**self._modified_class_attributes(), **dict(_instance_attributes(owner))}
         # Keep the order of __init__, even if an attribute was deleted and set again.
-        state = {**{name: found[name] for name in self._names if name in found}, **found}
-        gone = [name for name in self._names if name not in found]
-        return pack_state({**state, _DELETED_KEY: gone} if gone else state)
+        state = {**{name: current[name] for name in self._names if name in current}, **current}
+        deleted = [name for name in self._names if name not in current]
+        return pack_state({**state, _DELETED_KEY: deleted} if deleted else state)
 
     def replace(self, owner: object, state: dict[str, Any]) -> None:
-        """Replace the attributes of ``owner`` with ``state``. Attributes that it omits get their initial
-        values.
-        """
+        """Replace the attributes of ``owner`` with ``state``. Omitted attributes get their initial values."""
         for name, _ in list(_instance_attributes(owner)):
             object.__delattr__(owner, name)
-        at_first: dict[str, Any] = {}
+        initial: dict[str, Any] = {}
         for name in self._modified_class_attributes():
-            at_first |= unpack_state(self._class_defaults[name])
-        at_first |= unpack_state(self._initial)
+            initial |= unpack_state(self._class_defaults[name])
+        initial |= unpack_state(self._initial)
         for name in state.pop(_DELETED_KEY, ()):
-            at_first.pop(name, None)
-        for name, value in {**at_first, **state}.items():
+            initial.pop(name, None)
+        for name, value in {**initial, **state}.items():
             object.__setattr__(owner, name, value)
 
     def _modified_class_attributes(self) -> dict[str, Any]:
@@ -117,8 +117,9 @@ class Attributes:
 
 
 def is_method(owner: object, name: str) -> bool:
-    """Return whether ``name`` is a method. The simulator sets wrappers for methods on the instance; they are
-    not state.
+    """Return whether ``name`` is a method of ``owner``'s class.
+
+    The simulator stores method wrappers on the instance, and those are not part of the state.
     """
     return callable(getattr(type(owner), name, None))
 
@@ -138,10 +139,10 @@ def _class_attributes(kind: type) -> Iterator[tuple[str, Any, bytes]]:
 
     Those that cannot be serialized are assumed to be caches or function tables, and are skipped.
     """
-    found: dict[str, Any] = {}
-    for one in reversed(kind.__mro__):
-        found |= vars(one)
-    for name, value in found.items():
+    attributes: dict[str, Any] = {}
+    for base in reversed(kind.__mro__):
+        attributes |= vars(base)
+    for name, value in attributes.items():
         if type(value) in _MUTABLE_TYPES and not name.startswith("__"):
             try:
                 yield name, value, pack_state({name: value})
@@ -180,9 +181,9 @@ def unpack_state(data: bytes) -> Any:
     """
     values = _unpack(data)
     if type(values) is dict and _SHARED_KEY in values:
-        checksum, places = values.pop(_SHARED_KEY)
+        checksum, path_groups = values.pop(_SHARED_KEY)
         if checksum == _checksum(_pack(values)):
-            _restore_sharing(values, places)
+            _restore_sharing(values, path_groups)
     return values
 
 
@@ -202,8 +203,10 @@ def _has_extension(value: Any) -> bool:
         kinds = set(map(type, level))
         if msgpack.ExtType in kinds:
             return True
-        inner = [] if kinds.isdisjoint(_COLLECTIONS) else [one for one in level if type(one) in _COLLECTIONS]
-        level = list(chain.from_iterable([*inner, *(one.values() for one in inner if type(one) is dict)]))
+        inner = (
+            [] if kinds.isdisjoint(_COLLECTIONS) else [item for item in level if type(item) in _COLLECTIONS]
+        )
+        level = list(chain.from_iterable([*inner, *(item.values() for item in inner if type(item) is dict)]))
     return False
 
 
@@ -289,48 +292,49 @@ def _from_extension(depth: int, code: int, data: bytes) -> Any:
 
 
 def _shared_ids(values: dict[str, Any]) -> set[int]:
-    """Return the ``id()`` of every list, dict and set that is referenced more than once. Sharing a tuple has
-    no effect.
+    """Return the ``id()`` of every list, dict and set that is referenced more than once.
+
+    Tuples are left out, because sharing an immutable value has no effect.
     """
-    found: set[int] = set()
+    seen: set[int] = set()
     repeated: set[int] = set()
-    waiting: list[Any] = [values]
-    while waiting:
-        value = waiting.pop()
-        for one in value.values() if type(value) is dict else value:
-            kind = type(one)
+    stack: list[Any] = [values]
+    while stack:
+        value = stack.pop()
+        for item in value.values() if type(value) is dict else value:
+            kind = type(item)
             if kind not in _NESTING:
                 continue
             if kind is not tuple:
-                if id(one) in found:
-                    repeated.add(id(one))
+                if id(item) in seen:
+                    repeated.add(id(item))
                     continue
-                found.add(id(one))
+                seen.add(id(item))
             if kind is not set:  # The members of a set are immutable.
-                waiting.append(one)
+                stack.append(item)
     return repeated
 
 
 def _shared_paths(values: dict[str, Any], repeated: set[int]) -> list[list[Path]]:
     """Return the paths to each shared object. Only the first path to an object is followed into its contents."""
-    found: dict[int, list[Path]] = {}
-    waiting: list[tuple[Any, Path]] = [(values, [])]
-    while waiting:
-        value, path = waiting.pop()
+    paths_by_id: dict[int, list[Path]] = {}
+    stack: list[tuple[Any, Path]] = [(values, [])]
+    while stack:
+        value, path = stack.pop()
         if type(value) is not tuple and id(value) in repeated:
-            paths = found.setdefault(id(value), [])
+            paths = paths_by_id.setdefault(id(value), [])
             paths.append(path)
             if len(paths) > 1:
                 continue
         if type(value) is not set:
-            inside = _steps(value) if type(value) is dict else enumerate(value)
-            waiting += [(one, [*path, step]) for step, one in inside if type(one) in _NESTING]
-    return list(found.values())
+            children = _steps(value) if type(value) is dict else enumerate(value)
+            stack += [(item, [*path, step]) for step, item in children if type(item) in _NESTING]
+    return list(paths_by_id.values())
 
 
 def _steps(value: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
-    for position, (key, one) in enumerate(value.items()):
-        yield [position] if type(key) is float and isnan(key) else key, one
+    for position, (key, item) in enumerate(value.items()):
+        yield [position] if type(key) is float and isnan(key) else key, item
 
 
 def _key(outer: Any, step: Any) -> Any:
@@ -341,12 +345,12 @@ def _child(outer: Any, step: Any) -> Any:
     return outer[_key(outer, step)]
 
 
-def _restore_sharing(values: dict[str, Any], places: list[list[Path]]) -> None:
+def _restore_sharing(values: dict[str, Any], path_groups: list[list[Path]]) -> None:
     """Restore sharing: point the other paths of each group at the object that the first path leads to."""
-    for first, *others in places:
-        thing = reduce(_child, first, values)
+    for first, *others in path_groups:
+        shared = reduce(_child, first, values)
         for path in others:
-            _put(values, path, thing)
+            _put(values, path, shared)
 
 
 def _put(values: dict[str, Any], path: Path, value: Any) -> None:

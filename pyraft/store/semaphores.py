@@ -37,14 +37,21 @@ class Requester(NamedTuple):
 
 
 class Grant(NamedTuple):
-    """A lock permit or a queue item that a session holds."""
+    """A lock permit or a queue item that a session holds.
+
+    Attributes:
+        shelf: The name of the lock or queue.
+        item: The content of the queue item. It is empty for a lock.
+        attempt: How many times the item has been granted, including this grant.
+    """
 
     shelf: str
     ticket: int
     """The log index of the command that requested the grant."""
     token: int
-    """The fencing token: the log index of the command that made the grant. It is higher than that of any
-    earlier holder.
+    """The fencing token, which is the log index of the command that made the grant.
+
+    It is higher than the token of any earlier holder.
     """
     item: bytes
     attempt: int
@@ -58,8 +65,16 @@ class Holder(NamedTuple):
 
 
 class SemaphoreInfo(NamedTuple):
-    """A summary of a lock or queue, for display. ``holders`` and ``line`` may be truncated, but the counts
-    are exact.
+    """A summary of a lock or queue, for display.
+
+    ``holders`` and ``line`` may be truncated, but the counts are exact.
+
+    Attributes:
+        shelf: The name of the lock or queue.
+        lent: The number of permits or queue items that are currently granted.
+        waiting: The number of waiting requests.
+        holders: The session and note of each holder.
+        line: The wait queue: the session and note of each waiting request, oldest first.
     """
 
     shelf: str
@@ -91,29 +106,29 @@ class SemaphoreSnapshot(NamedTuple):
 
     def sessions(self) -> Iterator[int]:
         """Yield the session of every holder and every waiter."""
-        yield from (one.requester.session for _, one in self.granted)
-        yield from (asker.session for _, asker in self.waiters)
+        yield from (grant.requester.session for _, grant in self.granted)
+        yield from (requester.session for _, requester in self.waiters)
 
     def with_grants_of(self, other: SemaphoreSnapshot) -> SemaphoreSnapshot:
-        """Return this queue with those of its free items granted that ``other`` has granted."""
-        grants = {(one.item.position, one.item.content): one for _, one in other.granted}
-        free, lent = [], [*self.granted]
+        """Return a copy of this queue in which each free item that ``other`` has granted is also granted."""
+        grants = {(grant.item.position, grant.item.content): grant for _, grant in other.granted}
+        free, granted = [], [*self.granted]
         for item in self.free:
             grant = grants.get((item.position, item.content))
             if grant is None:
                 free.append(item)
             else:
-                lent.append((0, grant))
-        return self._replace(free=free, granted=lent)
+                granted.append((0, grant))
+        return self._replace(free=free, granted=granted)
 
     def held_by(self, session: int) -> SemaphoreSnapshot:
         """Return this state without waiters, and with every grant moved to ``session``."""
         # Negative tickets cannot collide with later ones, which are log indexes.
-        lent = [
-            (-1 - one.item.position, one._replace(requester=Requester(session, one.requester.note)))
-            for _, one in self.granted
+        granted = [
+            (-1 - grant.item.position, grant._replace(requester=Requester(session, grant.requester.note)))
+            for _, grant in self.granted
         ]
-        return self._replace(waiters=[], granted=lent)
+        return self._replace(waiters=[], granted=granted)
 
 
 class Semaphore:
@@ -127,17 +142,15 @@ class Semaphore:
         self.granted: dict[int, _GrantState] = {}
 
     def grant_available(self, index: int) -> None:
-        """Grant available items to waiters in order, with ``index`` as the fencing token, until either runs
-        out.
-        """
+        """Grant available items to the waiters in FIFO order, with ``index`` as the fencing token."""
         while self.waiters and (self.free or self.unused < self.slots):
             if self.free:
                 item = heappop(self.free)
             else:
                 item = Item(self.unused, b"", 1)
                 self.unused += 1
-            ticket, asker = self.waiters.popitem(last=False)
-            self.granted[ticket] = _GrantState(asker, item, index)
+            ticket, requester = self.waiters.popitem(last=False)
+            self.granted[ticket] = _GrantState(requester, item, index)
 
     def end(self, ticket: int, is_acked: bool) -> int:
         """End a valid ticket, and return the number of bytes freed.
@@ -145,21 +158,21 @@ class Semaphore:
         A waiter leaves the wait queue. A granted item returns to its original position, unless it is a queue
         item that was acknowledged.
         """
-        lent = self.granted.pop(ticket, None)
-        if lent is None:
+        grant = self.granted.pop(ticket, None)
+        if grant is None:
             del self.waiters[ticket]
         elif is_acked and not self.slots:
-            return _size(lent.item)
+            return _size(grant.item)
         else:
-            heappush(self.free, lent.item._replace(attempt=lent.item.attempt + 1))
+            heappush(self.free, grant.item._replace(attempt=grant.item.attempt + 1))
         return 0
 
     def summarize(self, name: str, limit: int) -> SemaphoreInfo:
         """Return a summary that lists a limited number of holders and waiters."""
         free = self.slots - len(self.granted) if self.slots else len(self.free)
-        holders = [one.requester for one in islice(self.granted.values(), limit)]
-        line = list(islice(self.waiters.values(), limit))
-        return SemaphoreInfo(name, self.slots, free, len(self.granted), len(self.waiters), holders, line)
+        holders = [grant.requester for grant in islice(self.granted.values(), limit)]
+        waiters = list(islice(self.waiters.values(), limit))
+        return SemaphoreInfo(name, self.slots, free, len(self.granted), len(self.waiters), holders, waiters)
 
     def is_idle(self) -> bool:
         """Return whether the semaphore has no holders, waiters or queue items, and can therefore be deleted."""
@@ -194,9 +207,7 @@ class SemaphoreTable:
         semaphore.grant_available(index)
 
     def acquire(self, name: str, slots: int, requester: Requester, index: int) -> None:
-        """Add a request to the wait queue, and grant it if an item is available. ``index`` becomes its
-        ticket.
-        """
+        """Add a request with the ticket ``index`` to the wait queue, and grant it if an item is available."""
         semaphore = self._semaphores.get(name)
         if semaphore is None:
             semaphore = self._semaphores[name] = Semaphore(slots)
@@ -233,20 +244,20 @@ class SemaphoreTable:
 
     def session_grants(self, session: int) -> list[Grant]:
         """Return the grants of a session, sorted by name and ticket."""
-        found = (
+        grants = (
             self.get_grant(name, ticket) for name, ticket in sorted(self._tickets_by_session.get(session, ()))
         )
-        return [loan for loan in found if loan]
+        return [grant for grant in grants if grant]
 
     def holders(self, name: str) -> list[Holder]:
         """Return the holders of a semaphore, oldest grant first."""
         semaphore = self._semaphores.get(name)
         granted = (
-            sorted(semaphore.granted.values(), key=lambda one: (one.token, one.item.position))
+            sorted(semaphore.granted.values(), key=lambda grant: (grant.token, grant.item.position))
             if semaphore
             else ()
         )
-        return [Holder(one.requester.note, one.token) for one in granted]
+        return [Holder(grant.requester.note, grant.token) for grant in granted]
 
     def waiting(self, name: str) -> int:
         """Return the number of waiting requests."""
@@ -297,24 +308,24 @@ class SemaphoreTable:
         semaphore.waiters.update((ticket, Requester(session, note)) for ticket, session, note in waiters)
         for ticket, session, note, token, *item in granted:
             semaphore.granted[ticket] = _GrantState(Requester(session, note), Item(*item), token)
-        for ticket, asker in [
+        for ticket, requester in [
             *semaphore.waiters.items(),
-            *((one, of.requester) for one, of in semaphore.granted.items()),
+            *((held, state.requester) for held, state in semaphore.granted.items()),
         ]:
-            self._tickets_by_session.setdefault(asker.session, set()).add((name, ticket))
+            self._tickets_by_session.setdefault(requester.session, set()).add((name, ticket))
             self.tickets += 1
         if not slots:
             self.bytes += sum(
-                map(_size, [*semaphore.free, *(one.item for one in semaphore.granted.values())])
+                map(_size, [*semaphore.free, *(grant.item for grant in semaphore.granted.values())])
             )
 
 
 def serialize_semaphore(semaphore: SemaphoreSnapshot) -> list[Any]:
-    """Return the snapshot representation of a semaphore. Equal states give equal lists, whatever their
-    history.
-    """
-    waiters = [[ticket, *asker] for ticket, asker in semaphore.waiters]
-    granted = [[ticket, *one.requester, one.token, *one.item] for ticket, one in sorted(semaphore.granted)]
+    """Return the snapshot representation of a semaphore, which is the same for equal states."""
+    waiters = [[ticket, *requester] for ticket, requester in semaphore.waiters]
+    granted = [
+        [ticket, *grant.requester, grant.token, *grant.item] for ticket, grant in sorted(semaphore.granted)
+    ]
     return [semaphore.name, semaphore.slots, semaphore.unused, sorted(semaphore.free), waiters, granted]
 
 
@@ -323,7 +334,7 @@ def _size(item: Item) -> int:
 
 
 _FIRST_PLACEHOLDER = 1 << 62
-"""Other session ids are log indexes, which stay below this value."""
+"""The lowest ID of a placeholder session. Other session IDs are log indexes, which stay below it."""
 _IDS_PER_RESTORE = 1 << 20
 
 
@@ -354,7 +365,8 @@ def delay_grants(
     restored_ttls = {id: session.ttl for id, session in table.open.items()}
     for semaphores, ttls in (restored, restored_ttls), (replaced, replaced_ttls):
         for semaphore in semaphores:
-            # Waiters count too: a release that was in flight may have served one on another member.
+            # Include the waiters: another member may already have applied a release and granted the item to
+            # one of them.
             longest = (
                 max((ttls.get(id, 0.0) for id in semaphore.sessions()), default=0.0)
                 if semaphore.granted

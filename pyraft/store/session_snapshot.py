@@ -117,11 +117,11 @@ def read(source: BinaryIO) -> tuple[SessionTable, BinaryIO]:
     if first != MAGIC:
         return SessionTable(), cast(BinaryIO, BufferedReader(_PrefixedReader(first, source)))
     try:
-        most, count = _read_value(source)
-        table = SessionTable(most)
+        max_sessions, count = _read_value(source)
+        table = SessionTable(max_sessions)
         for _ in range(count):
-            id, ttl, next, answers = _read_value(source)
-            table.add(id, SessionState(ttl, next, answers))
+            id, ttl, next, results = _read_value(source)
+            table.add(id, SessionState(ttl, next, results))
     except (ConfigError, ValueError, TypeError) as error:
         raise CorruptStoreError(
             f"the session table in the snapshot is truncated or corrupt: {error}"

@@ -22,13 +22,18 @@ DEFAULT_MAX_SESSIONS = 10_000
 
 MAX_RESULTS = 1024
 MAX_RESULT_BYTES = 1 << 20
-"""The size limit for a single result, and for the total of a session's results apart from the newest ones."""
+"""The size limit for a single result, and for the total of a session's older results.
+
+The newest ``_RECENT_RESULTS`` results do not count toward the total; see ``SessionState.admit``.
+"""
 
 _RECENT_RESULTS = 64
 
 CLIENT, SILENCE, TTL = END_REASONS = ("client", "silence", "ttl")
-"""Why a session ended: its client closed it, its keepalives stopped, or it belonged to a command whose TTL
-elapsed.
+"""The reasons why a session can end.
+
+"client" means that its client closed it, and "silence" that its keepalives stopped. "ttl" means that the
+session had no client, like that of a single command with a TTL, and its time ran out.
 """
 
 
@@ -41,7 +46,7 @@ class ResultSlot:
         self.result = result
 
 
-_NOTHING: deque[ResultSlot] = deque(maxlen=0)
+_NO_RESULTS: deque[ResultSlot] = deque(maxlen=0)
 
 
 class SessionState:
@@ -58,16 +63,16 @@ class SessionState:
         self.ttl = ttl
         self.next = next
         if not next:  # There can be very many such sessions, so they share one empty deque.
-            self._old = self._new = _NOTHING
+            self._old = self._new = _NO_RESULTS
             self._old_bytes = 0
             return
-        kept = [ResultSlot(answer) for answer in results]
-        self._old = deque(kept[:-_RECENT_RESULTS])
-        self._new = deque(kept[-_RECENT_RESULTS:])
-        self._old_bytes = sum(len(answer) for answer in results[:-_RECENT_RESULTS])
+        slots = [ResultSlot(result) for result in results]
+        self._old = deque(slots[:-_RECENT_RESULTS])
+        self._new = deque(slots[-_RECENT_RESULTS:])
+        self._old_bytes = sum(len(result) for result in results[:-_RECENT_RESULTS])
 
     def discard_acknowledged(self, answered_below: int) -> None:
-        """Discard the results that the client has acknowledged."""
+        """Discard the results of the commands below ``answered_below``, which the client has acknowledged."""
         first = self.next - len(self._old) - len(self._new)
         for _ in range(min(answered_below, self.next) - first):
             if self._old:
@@ -76,11 +81,10 @@ class SessionState:
                 self._new.popleft()
 
     def admit(self) -> ResultSlot | None:
-        """Reserve a slot for the result of the next command. Return None if too many results are
-        unacknowledged.
+        """Reserve a slot for the next command's result, or return None if too many are unacknowledged.
 
         The newest results do not count toward the size limit. Their commands may be in the current batch, so
-        whether they exist yet differs between servers.
+        some servers would already know their sizes and others would not.
         """
         if len(self._old) + len(self._new) >= MAX_RESULTS or self._old_bytes >= MAX_RESULT_BYTES:
             return None
@@ -89,9 +93,9 @@ class SessionState:
             self._old.append(oldest)
             self._old_bytes += len(oldest.result or b"")
         self.next += 1
-        kept = ResultSlot()
-        self._new.append(kept)
-        return kept
+        slot = ResultSlot()
+        self._new.append(slot)
+        return slot
 
     def needs_pending_results(self) -> bool:
         """Return whether ``admit`` would need the size of a result that is still pending."""
@@ -99,15 +103,15 @@ class SessionState:
 
     def get_slot(self, number: int) -> ResultSlot | None:
         """Return the result slot of command ``number``, or None if it was discarded."""
-        back = self.next - number
-        if back <= len(self._new):
-            return self._new[-back]
-        back -= len(self._new)
-        return self._old[-back] if back <= len(self._old) else None
+        age = self.next - number
+        if age <= len(self._new):
+            return self._new[-age]
+        age -= len(self._new)
+        return self._old[-age] if age <= len(self._old) else None
 
     def serialize(self) -> list[Any]:
         """Return the snapshot representation, ``[ttl, next, results]``."""
-        return [self.ttl, self.next, [kept.result for kept in (*self._old, *self._new)]]
+        return [self.ttl, self.next, [slot.result for slot in (*self._old, *self._new)]]
 
 
 class SessionTable:
@@ -173,16 +177,16 @@ class SessionTable:
         """
         session = self.open.get(do.session)
         if session is None or do.answered_below > session.next:
-            # A client that acknowledges commands that were never applied is from before the restore of a
-            # backup.
+            # If the client acknowledges commands that were never applied here, a backup was restored after it
+            # sent them.
             return pack_refusal(SessionEndedError(do.session))
         if do.number > session.next:
             return pack_refusal(command_error(OUT_OF_ORDER, session.next))
         if do.number < session.next:
-            kept = session.get_slot(do.number)
-            answer = kept.result if kept else pack_refusal(command_error(RESULT_DISCARDED))
-            self.repeated += answer is not None  # If the result is pending, the caller calls again.
-            return answer
+            slot = session.get_slot(do.number)
+            result = slot.result if slot else pack_refusal(command_error(RESULT_DISCARDED))
+            self.repeated += result is not None  # If the result is pending, the caller calls again.
+            return result
         if session.needs_pending_results():
             return None
         session.discard_acknowledged(do.answered_below)

@@ -18,8 +18,9 @@ from .session_table import CLIENT, MAX_RESULT_BYTES, SILENCE, ResultSlot, Sessio
 from .store import Store
 
 FORMAT = 1
-"""The entry format that this version supports. If the log sets a higher one, the server stops rather than
-diverge.
+"""The entry format that this version supports.
+
+If the log sets a higher format, the server stops so that it cannot diverge.
 """
 
 
@@ -75,9 +76,9 @@ class Sessions(ConfigurationStore, BackupRewriter):
     def open(self) -> Mapping[int, float]:
         """A copy of the TTL of each open session, by session ID. Thread-safe."""
         sessions = self._table.open
-        # Copy the IDs, not the items: allocating a tuple can trigger a switch to the thread that opens
-        # sessions.
-        return {id: found.ttl for id in list(sessions) if (found := sessions.get(id)) is not None}
+        # Copy the IDs, not the items. Allocating an item tuple can trigger a thread switch, and the FSM
+        # thread could then change the dict during the iteration.
+        return {id: state.ttl for id in list(sessions) if (state := sessions.get(id)) is not None}
 
     @property
     def changes(self) -> int:
@@ -96,8 +97,10 @@ class Sessions(ConfigurationStore, BackupRewriter):
 
     @property
     def ended(self) -> Mapping[str, int]:
-        """The number of sessions ended since this server started, by cause: "client", "silence" or "ttl".
-        Thread-safe.
+        """The number of sessions that have ended since this server started, by cause. Thread-safe.
+
+        The causes are "client" (closed by its client), "silence" (its keepalives stopped) and "ttl" (a
+        session without a client, such as that of a command with a TTL, expired).
         """
         return dict(self._table.ended)
 
@@ -109,8 +112,8 @@ class Sessions(ConfigurationStore, BackupRewriter):
                 which may not hold after a backup was restored.
             ttl: If nonzero, also require exactly this TTL. Clients use it to recognize their own session.
         """
-        found = self._table.open.get(session)
-        return found is not None and found.next >= answered_below and ttl in (0, found.ttl)
+        state = self._table.open.get(session)
+        return state is not None and state.next >= answered_below and ttl in (0, state.ttl)
 
     # FSM interface
 
@@ -118,10 +121,10 @@ class Sessions(ConfigurationStore, BackupRewriter):
         """Apply an entry. If it is a retry of an applied command, return the stored result instead."""
         if not self._is_batching and not log.extensions.startswith(MARK):
             return self.fsm.apply(log)
-        (answer,) = self._apply_all([log])
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+        (result,) = self._apply_all([log])
+        if isinstance(result, Exception):
+            raise result
+        return result
 
     def snapshot(self) -> FSMSnapshot | bytes:
         """Return the inner state machine's snapshot, preceded by the sessions if there are any."""
@@ -139,12 +142,13 @@ class Sessions(ConfigurationStore, BackupRewriter):
         self._table = table
 
     def restore_backup(self, source: BinaryIO, index: int) -> bool:
-        """Restore a backup and close its client sessions. Return whether the state now differs from the
-        backup.
+        """Restore a backup, close its client sessions, and return whether that changed the restored state.
 
-        The clients of those sessions have moved on since the backup was taken, so their next requests would
-        refer to grants and results that the restored state never had. In a ``Store``, locks and queue items
-        that an earlier holder may still rely on remain held until that holder's TTL has passed.
+        This method is internal; applications call ``Raft.restore``.
+
+        The clients of those sessions have kept working since the backup was taken, so their next requests
+        would refer to grants and results that the restored state never had. In a ``Store``, locks and queue
+        items that an earlier holder may still rely on remain held until that holder's TTL has passed.
         """
         store = self.fsm if isinstance(self.fsm, Store) else None
         replaced_ttls = self.open
@@ -166,8 +170,9 @@ class Sessions(ConfigurationStore, BackupRewriter):
         return bool(clients) or semaphores != restored
 
     def is_fatal(self, error: Exception) -> bool:
-        """Return whether ``error`` must stop the server: the log format is too new, or the inner state
-        machine says so.
+        """Return whether ``error`` must stop the server.
+
+        A log format that is too new is fatal. The inner state machine decides about all other errors.
         """
         return isinstance(error, NewerFormatError) or self.fsm.is_fatal(error)
 
@@ -180,8 +185,10 @@ class Sessions(ConfigurationStore, BackupRewriter):
 
     @applying()
     def _apply_all(self, logs: Sequence[Log]) -> list[Any]:
-        """Return one result for each entry. A result is an exception only if it is fatal or the entry has no
-        session metadata.
+        """Apply ``logs`` and return one result for each entry.
+
+        An error is returned as an exception instance only if it is fatal or the entry has no session
+        metadata. All other errors are encoded.
         """
         results: list[Any] = [None] * len(logs)
         pending: list[_Admitted] = []  # Passed to the inner state machine as one batch.
@@ -225,16 +232,16 @@ class Sessions(ConfigurationStore, BackupRewriter):
         admitted = self._admit(do)
         if isinstance(admitted, bytes):
             return admitted
-        answers = [None]
+        results = [None]
         command = _Admitted(0, log, True, admitted if do.session else None)
         if self._table.is_full(for_client=False):
             return _store_result(command, pack_refusal(StateFullError("sessions")))
         self._table.add(log.index, SessionState(do.ttl, 0))
-        self._apply_pending([command], answers)
-        if _is_success(answers[0]):
-            return answers[0]
+        self._apply_pending([command], results)
+        if _is_success(results[0]):
+            return results[0]
         ended = self._end(log.index, 0, log)  # A failed command leaves nothing for its session to own.
-        return ended if isinstance(ended, Exception) else answers[0]
+        return ended if isinstance(ended, Exception) else results[0]
 
     def _open(self, id: int, ttl: float) -> bytes:
         if self._table.is_full(for_client=True):
@@ -243,8 +250,10 @@ class Sessions(ConfigurationStore, BackupRewriter):
         return pack_answer(id)
 
     def _end(self, session: int, term: int, log: Log, reason: str = "") -> Any:
-        """End a session. An expiry is valid only in its leader's term, because a later leader may have had a
-        keepalive.
+        """End a session.
+
+        An expiry is valid only in the term of the leader that proposed it, because a later leader may have
+        received a keepalive.
         """
         if (term and term != log.term) or not self._table.remove(session, reason):
             return pack_answer(False)
@@ -295,7 +304,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
                 raise ValueError(
                     f"apply_batch() was given {len(logs)} commands and returned {len(results)} results"
                 )
-            return [(None, one) if isinstance(one, Exception) else (one, None) for one in results]
+            return [(None, result) if isinstance(result, Exception) else (result, None) for result in results]
         return [self._result(log) for log in logs]
 
     def _result(self, log: Log) -> tuple[Any, Exception | None]:
@@ -329,8 +338,8 @@ _NO_SLOT = ResultSlot()
 _SUCCESS = pack_answer(None)[:2]
 
 
-def _is_success(answer: Any) -> bool:
-    return isinstance(answer, bytes) and answer.startswith(_SUCCESS)
+def _is_success(result: Any) -> bool:
+    return isinstance(result, bytes) and result.startswith(_SUCCESS)
 
 
 def _read(log: Log) -> Extension | None:
@@ -341,9 +350,7 @@ def _read(log: Log) -> Extension | None:
 
 
 def _store_result(command: _Admitted, result: bytes) -> bytes:
-    """Store the result if the command has a session, and return what this attempt and every retry will
-    receive.
-    """
+    """Store the result if the command has a session, and return the result that every attempt receives."""
     if command.slot is None:
         return result
     if len(result) > MAX_RESULT_BYTES:

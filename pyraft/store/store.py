@@ -34,8 +34,9 @@ from .table import KeyTable, PageLimits
 _log = logging.getLogger(__name__)
 
 DEFAULT_MAX_BYTES = 1 << 30
-"""The default size limit of the state. All servers must agree on the limit, so only a log entry can change
-it.
+"""The default size limit of the state.
+
+All servers must agree on the limit, so only a log entry can change it.
 """
 _RESULT_OVERHEAD = 100
 """An upper bound on the bytes that an ``acquire`` result needs in addition to its item."""
@@ -78,14 +79,14 @@ class Store(BatchingFSM):
 
     def apply_batch(self, logs: Sequence[Log]) -> list[Any]:
         """Apply commands and return their results. The result of a rejected command is an exception instance."""
-        answers = []
+        results = []
         if logs:
             self._history.record_command(logs[0].index)
         for log in logs:
             with self._lock:  # Lock per command, so that readers do not wait for the whole batch.
-                answers.append(self._apply_command(log))
+                results.append(self._apply_command(log))
         self._notify_watchers()
-        return answers
+        return results
 
     def session_ended(self, session: int, log: Log) -> None:
         """Delete the ephemeral keys of a session, and pass its grants on to the next waiters."""
@@ -129,11 +130,11 @@ class Store(BatchingFSM):
 
     def _replace_semaphores(self, captured: list[SemaphoreSnapshot]) -> None:
         """Replace all locks and queues, for ``Sessions.restore_backup``."""
-        shelves = SemaphoreTable()
-        for shelf in captured:
-            shelves.restore_semaphore(serialize_semaphore(shelf))
+        semaphores = SemaphoreTable()
+        for semaphore in captured:
+            semaphores.restore_semaphore(serialize_semaphore(semaphore))
         with self._lock:
-            self._semaphores = shelves
+            self._semaphores = semaphores
 
     # Reads
 
@@ -169,15 +170,17 @@ class Store(BatchingFSM):
             return self._is_up_to_date(after) or self._history.covers(after)
 
     def changes(self, after: int | None, prefix: str = "", most_bytes: int = 1 << 20) -> Changes | None:
-        """Return the changes to keys under ``prefix`` since a cursor, or None if no command was applied
-        since.
+        """Return the changes to keys under ``prefix`` since the cursor ``after``.
 
-        If the history no longer covers the cursor, the result is a full snapshot.
+        The result is None if no command has been applied since then. If the history no longer covers the
+        cursor, the result is a full snapshot.
 
         Args:
             after: The ``Changes.index`` of the previous result from any server, or None for a full snapshot.
-            most_bytes: The result ends with the first command that exceeds this size. A full snapshot is
-                never split, but shares its values with the store instead of copying them.
+            prefix: The prefix of the keys to include.
+            most_bytes: The approximate maximum size of the result, which ends with the first command that
+                exceeds this size. A full snapshot is never split, but shares its values with the store
+                instead of copying them.
         """
         with self._lock:
             if after is not None and self._is_up_to_date(after):
@@ -190,8 +193,10 @@ class Store(BatchingFSM):
                 is_full = False
         if is_full:
             return Changes(index, {key: Entry(key, cell[0], cell[1]) for key, cell in cells}, [], True)
-        latest = {key: (at, value) for at, (key, value) in recent if key.startswith(prefix)}
-        puts = {key: Entry(key, value, at) for key, (at, value) in latest.items() if value is not None}
+        latest = {key: (revision, value) for revision, (key, value) in recent if key.startswith(prefix)}
+        puts = {
+            key: Entry(key, value, revision) for key, (revision, value) in latest.items() if value is not None
+        }
         return Changes(index, puts, [key for key in latest if key not in puts], False)
 
     def subscribe(self, callback: Callable[[], Any]) -> Callable[[], None]:
@@ -228,12 +233,15 @@ class Store(BatchingFSM):
         """
         with self._lock:
             semaphores = self._semaphores.all()
-        # Rank without the lock: there may be very many semaphores, and a race only affects which ones are
-        # shown.
-        chosen = nlargest(limit, semaphores, key=lambda one: (len(one[1].waiters), len(one[1].granted)))
+        # Rank without the lock: there may be very many semaphores, and a race only affects the selection.
+        chosen = nlargest(limit, semaphores, key=lambda pair: (len(pair[1].waiters), len(pair[1].granted)))
         with self._lock:
-            found = [shelf.summarize(name, most_people) for name, shelf in chosen if not shelf.is_idle()]
-        return sorted(found, key=lambda one: (-one.waiting, one.shelf))
+            summaries = [
+                semaphore.summarize(name, most_people)
+                for name, semaphore in chosen
+                if not semaphore.is_idle()
+            ]
+        return sorted(summaries, key=lambda info: (-info.waiting, info.shelf))
 
     def sizes(self) -> Sizes:
         """Return the number of keys, the size of the state and the number of tickets."""
@@ -242,11 +250,12 @@ class Store(BatchingFSM):
             return Sizes(len(table.cells), table.bytes + semaphores.bytes, semaphores.tickets)
 
     def granted(self) -> int:
-        """Return the number of locks and queue items currently held. The other tickets in ``sizes`` are
-        waiting.
+        """Return the number of locks and queue items that are currently held.
+
+        The rest of ``sizes().tickets`` are waiting requests.
         """
         with self._lock:
-            return sum(len(shelf.granted) for _, shelf in self._semaphores.all())
+            return sum(len(semaphore.granted) for _, semaphore in self._semaphores.all())
 
     loans = grants
     """Alias of ``grants``."""
@@ -278,11 +287,13 @@ class Store(BatchingFSM):
         if bound and not session:
             return command_error("NeedsSession")
         if expect:
-            found = {
-                key: table.revision(key) for key, wanted in expect.items() if table.revision(key) != wanted
+            mismatches = {
+                key: table.revision(key)
+                for key, expected in expect.items()
+                if table.revision(key) != expected
             }
-            if found:
-                return _conflict(found)
+            if mismatches:
+                return _conflict(mismatches)
         if puts and self._is_full(table.growth(puts, deletes)):
             return StateFullError()
         for key, value in puts.items():
@@ -324,8 +335,7 @@ class Store(BatchingFSM):
             return [log.index, 0, b"", 0]
         result = [log.index, grant.token, grant.item, grant.attempt]
         # If the result is too large for a session to store, the client would get an error and never learn of
-        # its grant. Respond as if the request were waiting; the client then finds the grant through
-        # ``grants``.
+        # its grant. Omit the token and the item instead; the client then finds the grant through ``grants``.
         return [log.index, 0, b"", grant.attempt] if _is_too_large(result, grant.item) else result
 
     def _end(self, log: Log, shelf: str, ticket: int, is_acked: bool) -> bool:
@@ -363,6 +373,7 @@ class Store(BatchingFSM):
                 _log.exception("a Store subscriber raised an exception; ignoring it")
 
 
+# The handler for each encoded verb. In the handlers, ``shelf`` is the name of a lock or queue.
 _VERBS: dict[str, Callable[..., Any]] = {
     "write": Store._write,
     "add": Store._add,
@@ -373,18 +384,18 @@ _VERBS: dict[str, Callable[..., Any]] = {
 }
 
 
-def _conflict(found: dict[str, int]) -> ConflictError:
+def _conflict(mismatches: dict[str, int]) -> ConflictError:
     """Return a ConflictError for ``found``, with fewer keys if it would be too large for a session to store."""
-    error = ConflictError(found)
-    if len(found) > _SAFE_CONFLICT_KEYS and len(pack_refusal(error)) > MAX_RESULT_BYTES:
-        return ConflictError(dict(islice(found.items(), _SAFE_CONFLICT_KEYS)))
+    error = ConflictError(mismatches)
+    if len(mismatches) > _SAFE_CONFLICT_KEYS and len(pack_refusal(error)) > MAX_RESULT_BYTES:
+        return ConflictError(dict(islice(mismatches.items(), _SAFE_CONFLICT_KEYS)))
     return error
 
 
-def _is_too_large(answer: list[Any], item: bytes) -> bool:
-    """Return whether ``answer``, which contains ``item``, is too large for a session to store."""
+def _is_too_large(result: list[Any], item: bytes) -> bool:
+    """Return whether ``result``, which contains ``item``, is too large for a session to store."""
     limit = MAX_RESULT_BYTES
-    return len(item) > limit - _RESULT_OVERHEAD and len(pack_answer(answer)) > limit
+    return len(item) > limit - _RESULT_OVERHEAD and len(pack_answer(result)) > limit
 
 
 def _parse_number(text: bytes) -> int | None:

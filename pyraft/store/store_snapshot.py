@@ -55,8 +55,8 @@ class StoreSnapshot(FSMSnapshot):
         yield [*self._header, len(self._cells), len(self._semaphores)]
         for key in sorted(self._cells):
             yield [key, *self._cells[key]]
-        for shelf in sorted(self._semaphores, key=lambda one: one.name):
-            yield serialize_semaphore(shelf)
+        for semaphore in sorted(self._semaphores, key=lambda semaphore: semaphore.name):
+            yield serialize_semaphore(semaphore)
 
     def release(self) -> None:
         """Free the copy."""
@@ -78,13 +78,13 @@ def read(source: BinaryIO) -> tuple[Header, dict[str, Cell], SemaphoreTable]:
         )
     values = msgpack.Unpacker(source, max_buffer_size=_MAX_VALUE_BYTES)
     try:
-        *header, keys, names = next(values)
+        *header, key_count, semaphore_count = next(values)
         cells: dict[str, Cell] = {}
-        for _ in range(keys):
+        for _ in range(key_count):
             key, value, revision, session = next(values)
             cells[key] = (value, revision, session)
         semaphores = SemaphoreTable()
-        for _ in range(names):
+        for _ in range(semaphore_count):
             semaphores.restore_semaphore(next(values))
         if next(values, None) is not None:
             raise ValueError("unexpected data after the last value")

@@ -12,11 +12,15 @@ from typing import NamedTuple
 from .changes import OVERHEAD, Entry, Page
 
 Cell = tuple[bytes, int, int]
-"""A value, its revision and its session (0 for none). The garbage collector stops tracking plain tuples."""
+"""A value, its revision and its session (0 for none).
+
+This is a plain tuple because the garbage collector stops tracking those, which keeps collections short.
+"""
 
 _CHUNK_KEYS = 1024
-"""The maximum number of keys per chunk. With a single list, an insertion takes 64 µs at 100,000 keys and 941
-µs at a million.
+"""The maximum number of keys per chunk.
+
+With a single list, an insertion takes 64 µs at 100,000 keys and 941 µs at a million.
 """
 
 
@@ -39,7 +43,7 @@ class KeyTable:
         self.cells = cells
         self.bytes = sum(_size(key, cell[0]) for key, cell in cells.items())
         self._order = SortedKeys(cells)
-        self._bound: dict[int, set[str]] = {}
+        self._keys_by_session: dict[int, set[str]] = {}
         for key, (_, _, session) in cells.items():
             self._bind(key, session)
 
@@ -73,7 +77,7 @@ class KeyTable:
 
     def ephemeral_keys(self, session: int) -> list[str]:
         """Return the ephemeral keys of a session, sorted."""
-        return sorted(self._bound.get(session, ()))
+        return sorted(self._keys_by_session.get(session, ()))
 
     def growth(self, puts: dict[str, bytes], deletes: list[str]) -> int:
         """Return the number of bytes by which these changes would grow the table."""
@@ -87,8 +91,9 @@ class KeyTable:
         return grown
 
     def page(self, prefix: str, after: str, index: int, limits: PageLimits) -> Page:
-        """Return the first keys under ``prefix`` that are greater than ``after``. The first key is included
-        at any size.
+        """Return the first keys under ``prefix`` that are greater than ``after``.
+
+        The first key is included even if it exceeds the size limit.
         """
         entries: list[Entry] = []
         size = 0
@@ -107,14 +112,14 @@ class KeyTable:
 
     def _bind(self, key: str, session: int) -> None:
         if session:
-            self._bound.setdefault(session, set()).add(key)
+            self._keys_by_session.setdefault(session, set()).add(key)
 
     def _unbind(self, key: str, session: int) -> None:
         if session:
-            keys = self._bound[session]
+            keys = self._keys_by_session[session]
             keys.discard(key)
             if not keys:
-                del self._bound[session]
+                del self._keys_by_session[session]
 
 
 def _size(key: str, value: bytes) -> int:
@@ -128,7 +133,7 @@ class SortedKeys:
         ordered = sorted(keys)
         half = _CHUNK_KEYS // 2
         self._chunks = [ordered[start : start + half] for start in range(0, len(ordered), half)]
-        self._last_keys = [piece[-1] for piece in self._chunks]
+        self._last_keys = [chunk[-1] for chunk in self._chunks]
 
     def add(self, key: str) -> None:
         """Add a key, which must not be in the set."""
@@ -136,22 +141,22 @@ class SortedKeys:
             self._chunks, self._last_keys = [[key]], [key]
             return
         position = min(bisect_left(self._last_keys, key), len(self._last_keys) - 1)
-        piece = self._chunks[position]
-        insort(piece, key)
-        if len(piece) > _CHUNK_KEYS:
-            half = len(piece) // 2
-            self._chunks[position : position + 1] = [piece[:half], piece[half:]]
-            self._last_keys[position : position + 1] = [piece[half - 1], piece[-1]]
+        chunk = self._chunks[position]
+        insort(chunk, key)
+        if len(chunk) > _CHUNK_KEYS:
+            half = len(chunk) // 2
+            self._chunks[position : position + 1] = [chunk[:half], chunk[half:]]
+            self._last_keys[position : position + 1] = [chunk[half - 1], chunk[-1]]
         else:
-            self._last_keys[position] = piece[-1]
+            self._last_keys[position] = chunk[-1]
 
     def remove(self, key: str) -> None:
         """Remove a key, which must be in the set."""
         position = bisect_left(self._last_keys, key)
-        piece = self._chunks[position]
-        del piece[bisect_left(piece, key)]
-        if piece:
-            self._last_keys[position] = piece[-1]
+        chunk = self._chunks[position]
+        del chunk[bisect_left(chunk, key)]
+        if chunk:
+            self._last_keys[position] = chunk[-1]
         else:
             del self._chunks[position], self._last_keys[position]
 
@@ -164,8 +169,8 @@ class SortedKeys:
             position = bisect_left(self._last_keys, prefix)
             first = bisect_left(self._chunks[position], prefix) if position < len(self._chunks) else 0
         for number in range(position, len(self._chunks)):
-            piece = self._chunks[number]
-            for key in piece[first:] if first else piece:
+            chunk = self._chunks[number]
+            for key in chunk[first:] if first else chunk:
                 if not key.startswith(prefix):
                     return
                 yield key
