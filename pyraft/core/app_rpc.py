@@ -33,7 +33,7 @@ _MAX_INBOUND_BYTES = 64 * 1024 * 1024
 """The maximum total size of the requests being handled."""
 _NO_LIMIT = 1 << 30
 _JOIN_TIMEOUT = 5.0
-"""The time that sender threads get to notice that the transport is closed."""
+"""Seconds that sender threads get to notice that the transport is closed."""
 
 
 class AppRpc:
@@ -146,22 +146,22 @@ class AppRpc:
                 self._release_inbound(rpc)
                 self._reject(rpc, f"{node.id} failed to start the request handler: {error}")
 
-    def _reject(self, rpc: IncomingRpc, why: str) -> None:
-        rpc.respond(AskResponse(self._node.header, refusal=why))
+    def _reject(self, rpc: IncomingRpc, reason: str) -> None:
+        rpc.respond(AskResponse(self._node.header, refusal=reason))
 
     def _admit(self, rpc: IncomingRpc) -> bool:
         with self._lock:
             if not self._has_capacity_for(rpc):
                 # Stop counting requests whose sender has given up, even if their handlers are still running.
-                self._inbound = {one for one in self._inbound if not one.abandoned}
+                self._inbound = {pending for pending in self._inbound if not pending.abandoned}
                 if not self._has_capacity_for(rpc):
                     return False
             self._inbound.add(rpc)
             return True
 
     def _has_capacity_for(self, rpc: IncomingRpc) -> bool:
-        waiting = sum(one.size_bytes for one in self._inbound)
-        return len(self._inbound) < _MAX_IN_FLIGHT and waiting + rpc.size_bytes <= _MAX_INBOUND_BYTES
+        inbound_bytes = sum(pending.size_bytes for pending in self._inbound)
+        return len(self._inbound) < _MAX_IN_FLIGHT and inbound_bytes + rpc.size_bytes <= _MAX_INBOUND_BYTES
 
     def _release_inbound(self, rpc: IncomingRpc) -> None:
         with self._lock:
@@ -173,35 +173,37 @@ class AppRpc:
             self._release_inbound(rpc)
             return
         try:
-            answer = handler(data)
+            response = handler(data)
         except BaseException as error:  # Includes SystemExit: the handler must not terminate this thread.
             self._node.log.exception("the application's request handler failed")
             self._respond(rpc, _handler_error(error))
             return
-        if isinstance(answer, Future):
-            answer.add_done_callback(partial(self._on_handler_done, rpc))
+        if isinstance(response, Future):
+            response.add_done_callback(partial(self._on_handler_done, rpc))
         else:
-            self._respond(rpc, answer)
+            self._respond(rpc, response)
 
     def _on_handler_done(self, rpc: IncomingRpc, future: Future[bytes]) -> None:
         try:
-            answer: object = future.result()
+            response: object = future.result()
         except (Exception, CancelledError) as error:
-            answer = _handler_error(error)
-        self._respond(rpc, answer)
+            response = _handler_error(error)
+        self._respond(rpc, response)
 
-    def _respond(self, rpc: IncomingRpc, answer: object) -> None:
+    def _respond(self, rpc: IncomingRpc, response: object) -> None:
         self._release_inbound(rpc)
-        if isinstance(answer, RaftError):
-            rpc.respond(answer)
-        elif not isinstance(answer, bytes):
-            rpc.respond(TransportError(f"the request handler must return bytes, got {type(answer).__name__}"))
-        elif len(answer) > MAX_APP_RPC_BYTES:
+        if isinstance(response, RaftError):
+            rpc.respond(response)
+        elif not isinstance(response, bytes):
             rpc.respond(
-                TransportError(f"the response is {len(answer)} bytes, but the limit is {MAX_APP_RPC_BYTES}")
+                TransportError(f"the request handler must return bytes, got {type(response).__name__}")
+            )
+        elif len(response) > MAX_APP_RPC_BYTES:
+            rpc.respond(
+                TransportError(f"the response is {len(response)} bytes, but the limit is {MAX_APP_RPC_BYTES}")
             )
         else:
-            rpc.respond(AskResponse(self._node.header, answer))
+            rpc.respond(AskResponse(self._node.header, response))
 
     # -- Shutdown --
 

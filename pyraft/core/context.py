@@ -109,18 +109,18 @@ class NodeContext(NodeServices):
         while True:
             if self.state.leader != self._observed_leader:
                 self._publish_leader()  # A vote or a heartbeat timeout may have cleared the leader.
-            watch = self._pending_transfer
-            until = deadline if watch is None else min(deadline, watch.deadline)
+            transfer = self._pending_transfer
+            until = deadline if transfer is None else min(deadline, transfer.deadline)
             event = self.inbox.take(until)
             self.runtime.look_after_callers()
             if event is None:
-                if watch is None or until == deadline:
+                if transfer is None or until == deadline:
                     now = self.runtime.now()
                     self.metrics.main_woke_late(now - deadline)
                     self.fsm.unread_errors.log_pending(now)
                     self.problems.log_periodically(now)
                     return None
-                self.finish_transfer(_transfer_failed(f"{watch.target} did not become leader in time"))
+                self.finish_transfer(_transfer_failed(f"{transfer.target} did not become leader in time"))
             elif isinstance(event, ConfigReloaded):
                 self._reload(event.config)
                 return event
@@ -142,17 +142,17 @@ class NodeContext(NodeServices):
 
     def _reject_foreign_log(self, rpc: IncomingRpc) -> bool:
         """Reject the request if its sender has a foreign log, and return whether it was rejected."""
-        found = self.foreign_logs.check(rpc.request)
-        if found is None:
+        rejection = self.foreign_logs.check(rpc.request)
+        if rejection is None:
             return False
-        answer, why = found
-        if why:
+        response, reason = rejection
+        if reason:
             self.metrics.foreign_logs_total += 1
-            self.log.error("rejected a request: %s", why)
+            self.log.error("rejected a request: %s", reason)
         if isinstance(rpc.request, AppendEntriesRequest | InstallSnapshotRequest):
             sender = rpc.request.header.id or rpc.request.header.addr
             self.problems.set_foreign_log(sender, self.foreign_logs.reported[sender])
-        rpc.respond(answer)  # type: ignore[arg-type]  # of a snapshot, to who asks about one
+        rpc.respond(response)  # type: ignore[arg-type]  # the response type matches the request
         return True
 
     def _reload(self, config: Config) -> None:
@@ -195,8 +195,7 @@ class NodeContext(NodeServices):
             leadership.write_started_at = None
 
     def reserve_rpc_bytes(self, size_bytes: int, limit: int) -> bool:
-        """Reserve ``size_bytes`` in the main thread's RPC backlog, or return False if that would exceed
-        ``limit``.
+        """Reserve ``size_bytes`` in the main thread's RPC backlog, and return whether they fit in ``limit``.
 
         An empty backlog accepts a request of any size. May be called from any thread.
         """
@@ -225,10 +224,14 @@ class NodeContext(NodeServices):
         self.leadership_changed.notify()
 
     def mark_diverged(self, request: AppendEntriesRequest | InstallSnapshotRequest) -> None:
-        """Stop following a leader whose log diverges from the local snapshot while neither is committed."""
+        """Stop following a leader whose log diverges from the local snapshot.
+
+        This applies only while neither the snapshot nor the leader's conflicting entries are known to be
+        committed.
+        """
         self.state.leader = None
-        snapshot, disputed = self.state.log.snapshot, self._diverged
-        if disputed is None or disputed[1] != snapshot:  # Log once per snapshot, not once per term.
+        snapshot, diverged = self.state.log.snapshot, self._diverged
+        if diverged is None or diverged[1] != snapshot:  # Log once per snapshot, not once per term.
             self.log.warning(
                 "not following leader=%s: its log diverges from the local snapshot at index %d, and "
                 "neither is known to be committed. This resolves once a quorum is available to commit one "
@@ -243,8 +246,9 @@ class NodeContext(NodeServices):
         return self._diverged == (term, self.state.log.snapshot)
 
     def record_leader_contact(self, request: AppendEntriesRequest | InstallSnapshotRequest) -> None:
-        """Record the sender as the current leader and update the last contact time, unless its log has
-        diverged.
+        """Record the sender as the current leader and update the last contact time.
+
+        Does nothing if the sender's log has diverged from the local snapshot.
         """
         if self.is_diverged(request.term):
             return
@@ -255,9 +259,9 @@ class NodeContext(NodeServices):
             self._set_leader(leader)
             self.log.info("following leader=%s address=%s", *map(display_name, leader))
             self.leadership_changed.notify()
-        watch = self._pending_transfer
-        if watch is not None and request.term > watch.term:
-            won = leader[0] == watch.target
+        transfer = self._pending_transfer
+        if transfer is not None and request.term > transfer.term:
+            won = leader[0] == transfer.target
             self.finish_transfer(None if won else _transfer_failed(f"{leader[0]} became leader instead"))
 
     def _set_leader(self, leader: tuple[str, str] | None) -> None:
@@ -271,20 +275,21 @@ class NodeContext(NodeServices):
         self.notifier.observe(LeaderObservation(*(leader or (None, None))))
 
     def track_transfer(self, future: RaftFuture[None], target: str, term: int, deadline: float) -> None:
-        """Resolve ``future`` once the leader after ``term`` is known. It succeeds only if that leader is
-        ``target``.
+        """Complete ``future`` once the leader of a term after ``term`` is known.
+
+        The transfer succeeds only if that leader is ``target``.
         """
         self._pending_transfer = _PendingTransfer(future, target, term, deadline)
 
     def finish_transfer(self, make_error: Callable[[], RaftError] | None) -> None:
         """Complete the pending leadership transfer, if any. It succeeds if ``make_error`` is None."""
-        watch, self._pending_transfer = self._pending_transfer, None
-        if watch is None:
+        transfer, self._pending_transfer = self._pending_transfer, None
+        if transfer is None:
             return
         if make_error is None:
-            self.notifier.resolve(watch.future)
+            self.notifier.resolve(transfer.future)
         else:
-            self.notifier.fail([watch.future], make_error)
+            self.notifier.fail([transfer.future], make_error)
 
     def current_leader(self) -> str | None:
         """Return the leader's ID if it is this server or made contact within the heartbeat timeout, or None."""
@@ -294,20 +299,20 @@ class NodeContext(NodeServices):
             return None
         if state.role is RaftState.LEADER:
             return leader[0]
-        heard = state.last_contact
-        if heard is None or self.runtime.now() - heard >= self.config.heartbeat_timeout:
+        last_contact = state.last_contact
+        if last_contact is None or self.runtime.now() - last_contact >= self.config.heartbeat_timeout:
             return None
         return leader[0]
 
     def log_configuration_change(self, before: Configurations) -> None:
         """Log the latest configuration if it differs from the one in ``before``."""
-        now = self.state.configurations
-        if now.latest_index != before.latest_index:
+        current = self.state.configurations
+        if current.latest_index != before.latest_index:
             members = ", ".join(
                 f"{display_name(s.id)}@{display_name(s.address)}({s.suffrage.name})"
-                for s in now.latest.servers
+                for s in current.latest.servers
             )
-            self.log.info("configuration changed index=%d members=[%s]", now.latest_index, members)
+            self.log.info("configuration changed index=%d members=[%s]", current.latest_index, members)
 
 
 class _PendingTransfer(NamedTuple):
@@ -319,5 +324,5 @@ class _PendingTransfer(NamedTuple):
     deadline: float
 
 
-def _transfer_failed(why: str) -> Callable[[], RaftError]:
-    return lambda: TransferFailedError(f"failed to transfer leadership: {why}")
+def _transfer_failed(reason: str) -> Callable[[], RaftError]:
+    return lambda: TransferFailedError(f"failed to transfer leadership: {reason}")

@@ -98,8 +98,8 @@ class DirectoryMonitor:
 
 def file_checks(*parts: object) -> list[Callable[[], None]]:
     """Return the ``check_files`` method of each distinct object in ``parts`` that has one."""
-    found = [getattr(part, "check_files", None) for part in {id(part): part for part in parts}.values()]
-    return [check for check in found if callable(check)]
+    methods = [getattr(part, "check_files", None) for part in {id(part): part for part in parts}.values()]
+    return [check for check in methods if callable(check)]
 
 
 class _Store(Protocol):

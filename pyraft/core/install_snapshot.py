@@ -84,7 +84,8 @@ def _validate(request: InstallSnapshotRequest) -> RaftError | None:
     error = validate_request(request)
     if error is None and (not 0 < request.last_log_term <= request.term or request.last_log_index < 1):
         return TransportError(
-            "corrupt request: the snapshot's index or term is zero, or its term is higher than the sender's"
+            f"corrupt request: invalid snapshot position (index {request.last_log_index}, term "
+            f"{request.last_log_term}) from a leader in term {request.term}"
         )
     return error
 
@@ -189,9 +190,8 @@ def _install(node: NodeContext, meta: SnapshotMeta) -> None:
     before = state.configurations
     state.install_snapshot(meta)
     node.log_configuration_change(before)
-    node.problems.set_problem(
-        DEPRECATED_ENTRIES_TOPIC, None
-    )  # The snapshot replaces any unsupported entries.
+    # The snapshot replaces any unsupported entries.
+    node.problems.set_problem(DEPRECATED_ENTRIES_TOPIC, None)
     node.log.info("installed snapshot=%s index=%d log_ends=%d", meta.id, meta.index, state.log.last.index)
     node.fsm.restore(meta, node.snapshots.opener(meta))
     finish_catch_up(node)

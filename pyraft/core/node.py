@@ -167,8 +167,9 @@ class Node:
         self.stopped_future: ShutdownFuture = ShutdownFuture(runtime, lambda: self._main)
 
     def _mark_in_use(self, user: str | None) -> None:
-        """Mark the stores and the transport as used by ``user``, so that no other server in this process uses
-        them.
+        """Mark the stores and the transport as in use by the server with ID ``user``, or as free if None.
+
+        The mark keeps other servers in this process from using them.
         """
         for part in self._parts:
             with suppress(AttributeError):  # A custom class may not allow new attributes.
@@ -187,13 +188,15 @@ class Node:
     def start(self, raft: Any) -> None:
         """Start the threads and serve requests for ``raft``. On failure, shut down and release all resources."""
         context = self.context
-        known = context.state.configuration
+        stored_configuration = context.state.configuration
         context.problems.initial_configuration = self.initial_configuration or Configuration()
-        for text in startup_warnings(context.id, context.header.addr, known, self.initial_configuration):
+        for text in startup_warnings(
+            context.id, context.header.addr, stored_configuration, self.initial_configuration
+        ):
             context.log.warning("%s", text)
-        used = problems.register_fsm(self._fsm, self, is_restored=context.fsm.has_changed)
-        if used:
-            context.log.warning("%s", used)
+        fsm_warning = problems.register_fsm(self._fsm, self, is_restored=context.fsm.has_changed)
+        if fsm_warning:
+            context.log.warning("%s", fsm_warning)
         try:
             context.transport.attach(raft)
             self._threads.start()
@@ -334,8 +337,9 @@ class Node:
                 return Follower(self.context, transition.pending_rpc)
 
     def _on_fsm_progress(self, proposals: ProposalQueue) -> None:
-        """Wake the leader loop and the snapshotter after the FSM applies entries, which frees capacity for
-        proposals.
+        """Wake the leader loop and the snapshotter after the FSM has applied entries.
+
+        Applying entries frees capacity for proposals and may make a snapshot due.
         """
         if len(proposals):
             proposals.channel.poke()

@@ -75,7 +75,9 @@ class Notifier:
     def deregister(self, observer: Observer) -> None:
         """Stop delivering observations to ``observer``. Does nothing if it is not registered."""
         with self._lock:
-            self._observers = tuple(known for known in self._observers if known is not observer)
+            self._observers = tuple(
+                registered for registered in self._observers if registered is not observer
+            )
             observer.end(self)
 
     def deregister_all(self) -> None:
@@ -111,28 +113,28 @@ class Notifier:
                 _log.exception("an observer's filter raised an exception; other observers are not affected")
 
     def abandon(self) -> None:
-        """Complete the pending futures on the calling thread because the notify thread is stuck in a
-        callback.
+        """Complete the pending futures on behalf of a notify thread that is stuck in a callback.
 
         This method runs callbacks and can get stuck too, so call it on a thread that may block indefinitely.
         """
         self._abandoned = True
-        left: list[Any] = [self._current]
-        self._inbox.close(left.append)
+        events: list[Any] = [self._current]
+        self._inbox.close(events.append)
         # Wake all waiters before running any callback, because a callback may never return.
         finished = []
-        seen = 0
-        while seen < len(left):  # Events submitted in the meantime are appended to this list.
-            finished += _finish_quietly(left[seen])
-            seen += 1
+        handled = 0
+        while handled < len(events):  # Events submitted in the meantime are appended to this list.
+            finished += _finish_quietly(events[handled])
+            handled += 1
         self._inbox.close(_finish)
-        for event in left[seen:]:
+        for event in events[handled:]:
             finished += _finish_quietly(event)
-            seen += 1
+            handled += 1
         for future in finished:
             future.run_callbacks()
-        # Added by a thread that obtained the old handler before the second close().
-        for event in left[seen:]:
+        # Another thread may have looked up the first close() handler before it was replaced, and appended an
+        # event since.
+        for event in events[handled:]:
             _finish(event)
 
 

@@ -145,8 +145,10 @@ class ReadIndexThread:
         return None if soonest == inf else soonest
 
     def _drain_inbox(self, until: float | None) -> _RoundResult | None:
-        """Drain the inbox, waiting no longer than ``until`` for the first event. Return early with a round's
-        result.
+        """Drain the inbox, waiting no longer than ``until`` for the first event.
+
+        Returns:
+            The result of a round as soon as one is found, or None if there is none.
         """
         event = self._inbox.take(until)
         now = self._node.runtime.now()
@@ -171,13 +173,14 @@ class ReadIndexThread:
         return [_Read(future, deadlines.get(id(future), inf)) for future in futures if not future.done()]
 
     def _run_round(self) -> None:
-        """Request one read index for all waiting reads. After a transient failure, they wait for the next
-        round.
+        """Request one read index for all waiting reads.
+
+        After a transient failure, the reads wait for the next round.
         """
         self._in_round, self._waiting = self._waiting, []
-        began = self._node.runtime.measured()
+        started_at = self._node.runtime.measured()
         result = self._request_read_index()
-        self._node.metrics.read_round_seconds.add(self._node.runtime.measured() - began)
+        self._node.metrics.read_round_seconds.add(self._node.runtime.measured() - started_at)
         reads, self._in_round = self._in_round, []
         self._has_failed = False
         if isinstance(result, int):
@@ -217,23 +220,25 @@ class ReadIndexThread:
     def _await_result(self, this_round: object, until: float) -> int | Response | RaftError:
         """Wait for the round's result while any read still needs it, accepting and expiring reads meanwhile."""
         while self._in_round and not self._stopping:
-            answer = self._drain_inbox(min(until, self._next_deadline))
-            if answer is not None and answer.round is this_round:
-                return answer.result
+            outcome = self._drain_inbox(min(until, self._next_deadline))
+            if outcome is not None and outcome.round is this_round:
+                return outcome.result
             self._expire_late()
             if self._node.runtime.now() >= until:
                 break
         return ReadTimeoutError("timed out waiting for the leader's response")
 
-    def _index_from_response(self, answer: Response) -> int | RaftError:
-        if not isinstance(answer, ReadIndexResponse):
-            return ReadTimeoutError("the leader sent an unexpected response type")
+    def _index_from_response(self, response: Response) -> int | RaftError:
+        if not isinstance(response, ReadIndexResponse):
+            return ReadTimeoutError(
+                f"the leader sent an unexpected {type(response).__name__} in response to a ReadIndex request"
+            )
         snapshot = self._node.state.log.snapshot
-        if answer.index <= snapshot.index and answer.term > snapshot.term:
+        if response.index <= snapshot.index and response.term > snapshot.term:
             # A read index is at or after an entry of the leader's own term. If the local snapshot covers that
             # index with an older term, the leader's log has diverged from it.
             return ReadTimeoutError("this server has a user-restored snapshot that the leader does not have")
-        return answer.index
+        return response.index
 
     def _expire_late(self) -> None:
         if self._node.runtime.now() < self._next_deadline:
@@ -246,8 +251,8 @@ class ReadIndexThread:
             self._confirmed = self._expire(running, _RUNNING) + self._expire(behind, _BEHIND)
         else:
             self._confirmed = self._expire(self._confirmed, _BEHIND)
-        left = [*self._waiting, *self._in_round, *self._confirmed]
-        self._next_deadline = min((read.deadline for read in left), default=inf)
+        pending = [*self._waiting, *self._in_round, *self._confirmed]
+        self._next_deadline = min((read.deadline for read in pending), default=inf)
 
     def _warn_about_slow_reads(self) -> None:
         """Log a warning for each read function that has blocked the FSM thread for too long."""
@@ -264,12 +269,12 @@ class ReadIndexThread:
                     now - read.started_at,
                 )
 
-    def _expire(self, reads: list[_Read], why: str) -> list[_Read]:
+    def _expire(self, reads: list[_Read], reason: str) -> list[_Read]:
         """Fail the reads whose deadline has passed, and return the rest."""
         now = self._node.runtime.now()
-        late = [read.future for read in reads if read.deadline <= now]
-        text = f"read timed out on {self._node.id}: {why}"
-        self._node.notifier.fail(late, lambda: ReadTimeoutError(text))
+        expired = [read.future for read in reads if read.deadline <= now]
+        text = f"read timed out on {self._node.id}: {reason}"
+        self._node.notifier.fail(expired, lambda: ReadTimeoutError(text))
         return [read for read in reads if read.deadline > now]
 
     def _dispose(self, event: Any) -> None:

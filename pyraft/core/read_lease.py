@@ -57,7 +57,9 @@ def has_lease(node: NodeContext, leadership: Leadership) -> bool:
     computed_for, until = leadership.lease
     if computed_for is not configurations or now >= until:
         peers = leadership.peers
-        grants = {id: session.lease_granted_until for id, session in peers.items() if session.alive}
+        grants = {
+            id: replication.lease_granted_until for id, replication in peers.items() if replication.alive
+        }
         until = read_lease_expiry(configurations, node.id, grants)
         leadership.lease = (configurations, until)
         if now >= until:

@@ -84,7 +84,7 @@ def validate_request(
     if error is not None:
         return error
     if getattr(request, "term", 0) > MAX_TERM:
-        return TransportError("corrupt request: the term is out of range")
+        return TransportError(f"corrupt request: the term is out of range (the maximum is {MAX_TERM})")
     return None
 
 
@@ -195,8 +195,8 @@ def on_append_entries(
 
     log = state.log
     log.checksum.adopt(LogPosition(request.prev_log_term, request.prev_log_entry), request.lineage)
-    known = count_already_stored(request.entries, log.last.index, log.term_at, log.snapshot.index)
-    missing = list(request.entries[known:])
+    stored_count = count_already_stored(request.entries, log.last.index, log.term_at, log.snapshot.index)
+    missing = list(request.entries[stored_count:])
     last_verified = request.prev_log_entry + len(request.entries)
     commit = follower_commit_index(state.commit_index, request.leader_commit_index, last_verified)
     if missing:  # Steps 3 and 4.
@@ -278,7 +278,7 @@ def _configuration_for_vote(state: NodeState, candidate_last: LogPosition) -> Co
 
 
 def on_peer_info(node: NodeContext) -> StandingResponse:
-    """Report this server's term, last index and configuration to a peer, for example during its discovery."""
+    """Return this server's term, last index and configuration, in response to a ``StandingRequest``."""
     state = node.state
     return StandingResponse(node.header, state.hard_state.term, state.log.last.index, state.configuration)
 
@@ -351,8 +351,9 @@ def _append_reply(
 
 
 def _leader_has_diverged(state: NodeState, request: AppendEntriesRequest, upto: int) -> bool:
-    """Return whether the request, up to index ``upto``, shows that the leader diverged from the local
-    snapshot.
+    """Return whether the request shows that the leader's log diverges from the local snapshot.
+
+    Only the request's entries up to index ``upto`` are considered.
     """
     snapshot, prev, entries = state.log.snapshot, request.prev_log_entry, request.entries
     if prev > snapshot.index or prev > upto:
@@ -430,15 +431,15 @@ def _reject_prev_entry(node: NodeContext, request: AppendEntriesRequest) -> Appe
         node.log.info(
             "joining with an empty log; this server will not campaign until it has caught up with the leader"
         )
-    reply = _append_reply(node, success=False, no_retry_backoff=True)
+    response = _append_reply(node, success=False, no_retry_backoff=True)
     # Entries before the snapshot's last index cannot be compared.
     if request.prev_log_entry < log.snapshot.index:
-        return replace(reply, hint_index=log.snapshot.index, hint_term=log.snapshot.term)
+        return replace(response, hint_index=log.snapshot.index, hint_term=log.snapshot.term)
     upto = min(request.prev_log_entry - 1, log.last.index)
     if upto < max(log.oldest_known(), 1):
-        return reply
+        return response
     bound = agreement_bound(log.term_at, log.oldest_known(), upto, request.prev_log_term)
-    return replace(reply, hint_index=bound.index, hint_term=bound.term)
+    return replace(response, hint_index=bound.index, hint_term=bound.term)
 
 
 def _reject_conflict(node: NodeContext, request: AppendEntriesRequest, index: int) -> TransportError:
@@ -461,13 +462,15 @@ def _reject_conflict(node: NodeContext, request: AppendEntriesRequest, index: in
 def _store_missing(
     node: NodeContext, request: AppendEntriesRequest, missing: list[Log], commit: int
 ) -> TransportError | None:
-    """Persist the entries and activate any configurations among them, or return an error if they are
-    unsupported.
+    """Persist the entries and activate any configurations among them.
+
+    Returns:
+        An error if the entries are unsupported and were not stored, otherwise None.
     """
     state = node.state
-    special = [log for log in missing if log.type is not COMMAND]
-    if special:
-        error = _check_deprecated_entries(special)
+    non_commands = [log for log in missing if log.type is not COMMAND]
+    if non_commands:
+        error = _check_deprecated_entries(non_commands)
         node.problems.set_problem(
             DEPRECATED_ENTRIES_TOPIC, None if error is None else f"this server is rejecting entries: {error}"
         )
@@ -482,19 +485,19 @@ def _store_missing(
     state.log.replace_suffix(missing, commit)
     node.metrics.log_written(node.runtime.now() - started_at, first, missing[-1].index)
     node.metrics.received_entries_total += len(missing)
-    if special:
-        state.activate_configurations(special)
+    if non_commands:
+        state.activate_configurations(non_commands)
     if state.configurations is not before:
         node.log_configuration_change(before)
     return None
 
 
-def _check_deprecated_entries(special: list[Log]) -> TransportError | None:
+def _check_deprecated_entries(non_commands: list[Log]) -> TransportError | None:
     """Return an error if any entry is a membership change from a protocol version below 3, or None.
 
     pyraft cannot interpret these entries, so it would not know the resulting configuration.
     """
-    for log in special:
+    for log in non_commands:
         name = _DEPRECATED_ENTRY_TYPES.get(log.type)
         if name is not None:
             return TransportError(

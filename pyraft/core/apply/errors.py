@@ -71,23 +71,23 @@ class _CommandError(NamedTuple):
 class _ErrorTracker:
     """An object owned by a failed command's future, whose finalizer reports an unretrieved error."""
 
-    __slots__ = ("_errors", "_note")
+    __slots__ = ("_errors", "_unretrieved")
 
-    def __init__(self, errors: UnreadErrors, note: _CommandError) -> None:
+    def __init__(self, errors: UnreadErrors, command_error: _CommandError) -> None:
         self._errors = errors
-        self._note: _CommandError | None = note
+        self._unretrieved: _CommandError | None = command_error
 
     def mark_retrieved(self) -> None:
         """Mark the exception as retrieved."""
-        self._note = None
+        self._unretrieved = None
 
     def __del__(self) -> None:
         # This can run on any thread, at any point, and during interpreter shutdown, so it must not block or
         # raise.
-        note = self._note
-        if note is not None:
+        command_error = self._unretrieved
+        if command_error is not None:
             with suppress(BaseException):
-                self._errors._on_unretrieved(note)
+                self._errors._on_unretrieved(command_error)
 
 
 class UnreadErrors:
@@ -100,12 +100,11 @@ class UnreadErrors:
     def __init__(self, server_id: str, metrics: Metrics) -> None:
         self._server_id = server_id
         self._metrics = metrics
-        # Only the first error is kept; None counts each later one.
+        # Only the first error is kept. Each later error appends None, so that the length is the count.
         self._unread: deque[_CommandError | None] = deque()
         self._logged = 0
-        self._remote_error: _CommandError | None = (
-            None  # the latest error of a command that has no future on this server
-        )
+        # The latest error of a command that has no future on this server.
+        self._remote_error: _CommandError | None = None
         self._remote_count = 0
         self._log_at = -inf
         self._log_remote_at = -inf
@@ -118,16 +117,16 @@ class UnreadErrors:
     def record(self, log: Log, error: Exception, future: RaftFuture[Any] | None) -> None:
         """Record that a command raised ``error``, and fail its future if it has one. FSM thread only."""
         self._metrics.apply_errors_total += 1
-        note = _CommandError(log.index, error)
+        command_error = _CommandError(log.index, error)
         if future is None:
-            self._remote_error = note
+            self._remote_error = command_error
             self._remote_count += 1
         else:
-            future.try_set_raised(error, _ErrorTracker(self, note).mark_retrieved)
+            future.try_set_raised(error, _ErrorTracker(self, command_error).mark_retrieved)
 
-    def _on_unretrieved(self, note: _CommandError) -> None:
+    def _on_unretrieved(self, command_error: _CommandError) -> None:
         is_first = not self._unread
-        self._unread.append(note if is_first else None)
+        self._unread.append(command_error if is_first else None)
         if self._closed and is_first:
             self._log_unread()
 
@@ -136,16 +135,16 @@ class UnreadErrors:
         if self._unread and now >= self._log_at:
             self._log_at = now + _LOG_INTERVAL
             self._log_unread()
-        note = self._remote_error
-        if note is not None and now >= self._log_remote_at:
+        command_error = self._remote_error
+        if command_error is not None and now >= self._log_remote_at:
             self._log_remote_at = now + _LOG_INTERVAL
             count, self._remote_count, self._remote_error = self._remote_count, 0, None
             _log.info(
                 "the state machine raised for commands submitted on other servers count=%d latest_entry=%d "
                 "error=%r [id=%s]",
                 count,
-                note.entry,
-                note.error,
+                command_error.entry,
+                command_error.error,
                 self._server_id,
             )
 
@@ -156,21 +155,21 @@ class UnreadErrors:
         self._closed = True
 
     def _log_unread(self) -> None:
-        notes = []
+        command_errors = []
         with suppress(IndexError):
             while True:
-                notes.append(self._unread.popleft())
-        self._logged += len(notes)
-        for note in notes:
-            if note is not None:
-                more = f" and {len(notes) - 1} more" if len(notes) > 1 else ""
+                command_errors.append(self._unread.popleft())
+        self._logged += len(command_errors)
+        for command_error in command_errors:
+            if command_error is not None:
+                suffix = f" and {len(command_errors) - 1} more" if len(command_errors) > 1 else ""
                 _log.warning(
                     "the state machine raised for the command at entry %d%s, and the exception was never "
                     "retrieved: %r [id=%s]",
-                    note.entry,
-                    more,
-                    note.error,
+                    command_error.entry,
+                    suffix,
+                    command_error.error,
                     self._server_id,
-                    exc_info=note.error,
+                    exc_info=command_error.error,
                 )
                 return

@@ -93,7 +93,9 @@ class FsmRunner:
         self._stages_finished = 0
         self.failure: BaseException | None = None
         self._fail_futures = fail
-        self._apply_request: ApplyUpTo | None = None  # the latest such event, if nothing is queued after it
+        # The latest queued ApplyUpTo. Its target may be raised while no entries or restore are queued after
+        # it.
+        self._apply_request: ApplyUpTo | None = None
         self._inbox: Inbox = runtime.inbox(f"{server_id}-fsm")
         self._fsm = fsm
         self._batching = fsm if isinstance(fsm, BatchingFSM) else None
@@ -145,10 +147,10 @@ class FsmRunner:
         Returns:
             False if the wait timed out, otherwise True.
         """
-        fresh = IndexWaiters(self._runtime)
+        new_waiters = IndexWaiters(self._runtime)
         # Register before the first check of the condition, so that the FSM thread's wake-up cannot be missed.
         with self._waiters_lock:
-            waiters = self._awaited.setdefault(index, fresh)
+            waiters = self._awaited.setdefault(index, new_waiters)
             waiters.callers += 1
         try:
             return waiters.wait_until(lambda: self.applied_index >= index or self.stopping, timeout)
@@ -249,7 +251,9 @@ class FsmRunner:
             self.wake_waiting()
 
     def _wake_reached(self) -> None:
-        """Wake only the threads whose index is applied. The others would just compete for the GIL."""
+        """Wake only the threads whose index is applied. Waking the rest would only make them compete for the
+        GIL.
+        """
         for index in list(self._awaited):
             if index <= self.applied_index:
                 self._wake(index)
@@ -269,7 +273,7 @@ class FsmRunner:
             return
         # Keep every read in self._reads until the loop ends, so that abandon() finds them if a callback gets
         # stuck.
-        later = []
+        still_waiting = []
         for read in self._reads:
             if read.target < self._restored_at:
                 # A restore has moved the state past the confirmed read index. If it was a user restore, the
@@ -277,11 +281,11 @@ class FsmRunner:
                 self.retry_reads(read.futures)
                 continue
             if read.target > self.applied_index:
-                later.append(read)
+                still_waiting.append(read)
                 continue
             for future in read.futures:
                 future.try_set_result(read.target)
-        self._reads = later
+        self._reads = still_waiting
 
     # log entries
 
@@ -377,13 +381,13 @@ class FsmRunner:
         before = self.applied_index
         if not self.has_changed:
             self.has_changed = any(log.type is COMMAND for log in logs)
-        began = self._runtime.measured()
+        started_at = self._runtime.measured()
         if self._batching is not None:
             self._apply_in_batches(self._batching, logs, futures)
         else:
             self._apply_one_by_one(self._fsm, logs, futures)
         del logs, futures  # see _apply_one_by_one
-        self.metrics.applied(self._runtime.measured() - began, before + 1, self.applied_index)
+        self.metrics.applied(self._runtime.measured() - started_at, before + 1, self.applied_index)
 
     def _apply_one_by_one(self, fsm: FSM, logs: Sequence[Log], futures: Futures) -> None:
         apply = fsm.apply
@@ -409,7 +413,7 @@ class FsmRunner:
                 self._configuration_committed(log, future)
             self._applied_term = log.term
             self.applied_index = log.index
-            if not log.index & 63:
+            if not log.index & 63:  # report progress every 64 entries, so that a long batch frees capacity
                 self._on_progress()
             if log.index in self._awaited:
                 self._wake(log.index)
@@ -443,10 +447,10 @@ class FsmRunner:
         except BaseException as raised:
             if results is logs:
                 self._fail(raised, logs[0], futures[0])
-            what = (
+            message = (
                 f"apply_batch() must return a list with one result per command, got {type(results).__name__}"
             )
-            self._fail(TypeError(what), logs[0], futures[0])
+            self._fail(TypeError(message), logs[0], futures[0])
         if count != len(logs):
             self._fail(
                 ValueError(f"apply_batch() was given {len(logs)} commands and returned {count} results"),
@@ -498,7 +502,7 @@ class FsmRunner:
             )
             return
         self.calling = "snapshot"
-        began = self._runtime.measured()
+        started_at = self._runtime.measured()
         try:
             state = self._fsm.snapshot()
         except BaseException as raised:  # includes SystemExit: user code must not end this thread
@@ -511,7 +515,7 @@ class FsmRunner:
             return
         finally:
             self.calling = None
-            self.metrics.capture_seconds.add(self._runtime.measured() - began)
+            self.metrics.capture_seconds.add(self._runtime.measured() - started_at)
         if not isinstance(state, FSMSnapshot | bytes):
             event.callback(
                 SnapshotFailedError(
@@ -528,11 +532,13 @@ class FsmRunner:
     def _restore(self, event: Restore) -> None:
         meta = event.meta
         if meta.index <= self.applied_index or meta.index < self._fsm_log.snapshot.index:
-            return  # obsolete: the FSM is past it, or a newer one is queued and this one may be deleted
+            # The snapshot is obsolete: the FSM is past it, or a newer one is queued and may have displaced
+            # it.
+            return
         source = open_state(event)
         self.has_changed = True
         self.calling = "restore"
-        began = self._runtime.measured()
+        started_at = self._runtime.measured()
         try:
             with source:
                 self._fsm.restore(source)
@@ -544,16 +550,16 @@ class FsmRunner:
         except BaseException as raised:
             raise restore_failure(meta, raised) from raised
         self.calling = None
-        self.metrics.restore_seconds.add(self._runtime.measured() - began)
+        self.metrics.restore_seconds.add(self._runtime.measured() - started_at)
         _log.info("restored snapshot=%s index=%d bytes=%d", meta.id, meta.index, meta.size)
 
     def _run_staged_restore(self, restore: StagedRestore) -> None:
         self.has_changed = True
         self.calling = "restore"
-        began = self._runtime.measured()
+        started_at = self._runtime.measured()
         error = restore.load(self._fsm)
         self.calling = None
-        self.metrics.restore_seconds.add(self._runtime.measured() - began)
+        self.metrics.restore_seconds.add(self._runtime.measured() - started_at)
         restore.callback(error)
         match restore.wait():
             case RestoreDecision.KEPT:

@@ -69,11 +69,11 @@ class StagedRestore:
     def load(self, fsm: FSM) -> SnapshotFailedError | None:
         """Capture the current state of ``fsm`` and load the new one. Return the error if loading fails."""
         try:
-            before = fsm.snapshot()
-            if isinstance(before, FSMSnapshot | bytes):
-                self._previous = before
+            previous = fsm.snapshot()
+            if isinstance(previous, FSMSnapshot | bytes):
+                self._previous = previous
             else:
-                self._rollback_error = f"FSM.snapshot returned {type(before).__name__}"
+                self._rollback_error = f"FSM.snapshot returned {type(previous).__name__}"
         except BaseException as raised:  # not fatal: a broken state may be the reason for the restore
             self._rollback_error = f"FSM.snapshot failed with {raised!r}"
         try:
@@ -134,13 +134,13 @@ class StagedRestore:
         Returns:
             The sink that the caller must cancel after the rollback, or None if none was needed.
         """
-        before, staged = self._previous, None
+        previous, staged = self._previous, None
         try:
-            if isinstance(before, bytes):
-                self._open_previous = lambda: io.BytesIO(before)
-            elif before is not None:
+            if isinstance(previous, bytes):
+                self._open_previous = lambda: io.BytesIO(previous)
+            elif previous is not None:
                 staged = StagedSnapshot(make_sink())
-                persist(before, staged)
+                persist(previous, staged)
                 self._open_previous = staged.read_back
         except BaseException as raised:
             self._rollback_error = f"failed to write the previous state: {raised!r}"

@@ -26,8 +26,8 @@ from .transfer import LeadershipTransfer
 from .user_restore import UserRestore
 
 MAX_BATCH_DELAY = 0.05  # seconds
-# A base and a per-proposal time in seconds. A longer delay means that another thread is keeping the GIL from
-# the callers.
+# A batch delay is expected to last at most this base time plus this time per proposal, in seconds. A longer
+# delay means that another thread is keeping the GIL from the callers.
 _SLOW_CALLERS = 0.003, 0.001
 
 
@@ -86,9 +86,9 @@ class Appender:
         if not proposals:
             return None
         self.taken = proposals  # if anything fails from here on, these futures must be failed
-        waited = node.proposals.longest_wait()
-        if waited is not None:
-            node.metrics.queue_seconds.add(waited)
+        queue_seconds = node.proposals.longest_wait()
+        if queue_seconds is not None:
+            node.metrics.queue_seconds.add(queue_seconds)
         logs, futures = self._entries_for(proposals)
         transition = self.append(logs, futures)
         if len(node.proposals):
@@ -122,19 +122,19 @@ class Appender:
             for peer in self._peers.by_id.values()
             if peer.replicator.try_send_inline(logs, size, before, started_at)
         ]
-        writing = node.runtime.measured()
+        write_started_at = node.runtime.measured()
         node.state.log.write_staged(node.state.commit_index)
         self._leadership.write_started_at = None
-        node.metrics.log_written(node.runtime.measured() - writing, logs[0].index, logs[-1].index)
+        node.metrics.log_written(node.runtime.measured() - write_started_at, logs[0].index, logs[-1].index)
         for replicator in to_notify:
             replicator.notify()
-        took = node.runtime.now() - started_at
+        elapsed = node.runtime.now() - started_at
         node.metrics.appended_entries_total += len(logs)
         node.metrics.appended_batches_total += 1
         inflight.written = logs[-1].index
         inflight.advance()
-        if took >= node.config.election_timeout and len(node.state.configuration.voters) > 1:
-            node.log.warning("stepping down: a log write took %.3f s", took)
+        if elapsed >= node.config.election_timeout and len(node.state.configuration.voters) > 1:
+            node.log.warning("stepping down: a log write took %.3f s", elapsed)
             return Transition(RoleName.FOLLOWER)
         return None
 
@@ -161,7 +161,9 @@ class Appender:
             node.proposals.channel.poke()
 
     def _capacity(self) -> tuple[int, int]:
-        """Return how many more entries and bytes may be appended before the FSM catches up. Zero means wait."""
+        """Return how many more entries and bytes may be appended. Zero means that the FSM must catch up
+        first.
+        """
         config, applied, waiting = self._node.config, self._node.fsm.applied_index, self._node.proposals
         while self._unapplied and self._unapplied[0][0] <= applied:
             self._unapplied_bytes -= self._unapplied.popleft()[1]
@@ -199,8 +201,8 @@ def _usable_capacity(used: int, limit: int, wanted: int) -> int:
     Writing a few entries each time the FSM makes progress would cost more than waiting until a full batch
     fits.
     """
-    left = limit - used
-    return left if left >= max(min(wanted, (limit + 1) // 2), 1) else 0
+    unused = limit - used
+    return unused if unused >= max(min(wanted, (limit + 1) // 2), 1) else 0
 
 
 def transfer_in_progress(id: str) -> Callable[[], LeadershipTransferInProgressError]:
@@ -220,7 +222,7 @@ class BatchDelay:
 
     Attributes:
         ends_at: The deadline of the current delay, or infinity if there is none.
-        left_some: Whether the previous batch left proposals in the queue.
+        has_backlog: Whether the previous batch left proposals in the queue.
     """
 
     def __init__(self, node: NodeContext) -> None:
@@ -229,13 +231,16 @@ class BatchDelay:
         self.has_backlog = False
 
     def stop(self) -> bool:
-        """End the delay, hurrying any late callers, and return whether a delay was active."""
+        """End the delay, and return whether one was active.
+
+        If the delay took unusually long, the runtime is asked to wake more callers at a time.
+        """
         if self.ends_at == inf:
             return False
         node = self._node
-        lasted = MAX_BATCH_DELAY - (self.ends_at - node.runtime.now())
+        elapsed = MAX_BATCH_DELAY - (self.ends_at - node.runtime.now())
         self.ends_at = inf
-        if lasted > _SLOW_CALLERS[0] + _SLOW_CALLERS[1] * len(node.proposals):
+        if elapsed > _SLOW_CALLERS[0] + _SLOW_CALLERS[1] * len(node.proposals):
             node.runtime.hurry_callers()
         return True
 

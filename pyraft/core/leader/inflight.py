@@ -75,7 +75,7 @@ class InflightList:
             if voter.id == self._node.id:
                 matched.append(self.written)
             elif voter.id in self._peers.by_id:
-                matched.append(self._peers.by_id[voter.id].session.match_index)
+                matched.append(self._peers.by_id[voter.id].replication.match_index)
             else:
                 matched.append(0)
         commit = leader_commit_index(state.commit_index, matched, self.first_of_term)

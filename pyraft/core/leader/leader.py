@@ -84,9 +84,8 @@ class Leader:
             self._peers.beat_now,
         )
         self._restore = UserRestore(node, self)
-        self._step_down: Transition | None = (
-            None  # a pending step-down, which takes effect after the current event
-        )
+        # A pending step-down, which takes effect after the current event.
+        self._step_down: Transition | None = None
         self._check_quorum = CheckQuorum(node, self._peers.contacts)
         self._duplicate_check = DuplicateIdCheck(node)
         self._inflight = InflightList(node, self._leadership, self._peers, self._reads, self._changes, self)
@@ -146,12 +145,14 @@ class Leader:
                     self._reads.poll()
                     self._transfers.advance()  # it may be waiting for voters to release their lease grants
                     self._changes.peer_responded()
-                case ForeignLogFound(replication=session):
-                    self._on_foreign_log(session)
-                case HigherTermSeen(replication=session) if session.alive and not self._peers.is_leaving(
-                    session
+                case ForeignLogFound(replication=replication):
+                    self._on_foreign_log(replication)
+                case HigherTermSeen(replication=replication) if (
+                    replication.alive and not self._peers.is_leaving(replication)
                 ):
-                    node.log.info("stepping down: peer=%s has a higher term=%d", session.peer.id, event.term)
+                    node.log.info(
+                        "stepping down: peer=%s has a higher term=%d", replication.peer.id, event.term
+                    )
                     transition = self._adopt_term(event.term)
                 case LeaderRequest():
                     self._on_request(event)
@@ -227,32 +228,32 @@ class Leader:
     # -- responses from peers --
 
     def _on_matched(self, event: PeerMatched) -> None:
-        session = event.replication
-        if not session.alive or session.leadership is not self._leadership:
+        replication = event.replication
+        if not replication.alive or replication.leadership is not self._leadership:
             return
-        if session.is_foreign and event.index:  # a match at index 0 proves nothing: it holds for any log
-            session.is_foreign = False
-            self._node.problems.set_foreign_log(session.peer.id, None)
-            self._node.log.info("peer=%s no longer has a foreign log", session.peer.id)
+        if replication.is_foreign and event.index:  # a match at index 0 proves nothing: it holds for any log
+            replication.is_foreign = False
+            self._node.problems.set_foreign_log(replication.peer.id, None)
+            self._node.log.info("peer=%s no longer has a foreign log", replication.peer.id)
         if event.round_trip_s is not None:
             self._node.metrics.replication_seconds.add(event.round_trip_s)
-        if event.index > session.match_index:
-            session.match_index = event.index
+        if event.index > replication.match_index:
+            replication.match_index = event.index
             if event.index > self._node.state.commit_index:  # otherwise the commit index cannot advance
                 self._inflight.advance()
             self._transfers.advance()
             self._changes.advance()
         self._reads.poll()
 
-    def _on_foreign_log(self, session: PeerReplication) -> None:
+    def _on_foreign_log(self, replication: PeerReplication) -> None:
         """Record that a peer has a foreign log, log it once, and fail a pending request to add that peer."""
-        if session.is_foreign or not session.alive or session.leadership is not self._leadership:
+        if replication.is_foreign or not replication.alive or replication.leadership is not self._leadership:
             return
-        session.is_foreign = True
-        session.match_index = 0  # the entries that it acknowledged earlier are gone
+        replication.is_foreign = True
+        replication.match_index = 0  # the entries that it acknowledged earlier are gone
         self._node.metrics.foreign_logs_total += 1
-        text = f"{describe_foreign(session.peer, self._node.id)}. {FOREIGN_LOG_ADVICE}"
-        self._node.problems.set_foreign_log(session.peer.id, text)
+        text = f"{describe_foreign(replication.peer, self._node.id)}. {FOREIGN_LOG_ADVICE}"
+        self._node.problems.set_foreign_log(replication.peer.id, text)
         self._node.log.error("%s", text)
         self._changes.advance()
 
@@ -335,8 +336,8 @@ class Leader:
         self._inflight.reset_to_snapshot(meta.index)
         node.fsm.restore(meta, node.snapshots.opener(meta))
         for peer in former:
-            self._peers.start(peer.session.peer)
-            self._peers.by_id[peer.session.peer.id].session.contact = peer.session.contact
+            self._peers.start(peer.replication.peer)
+            self._peers.by_id[peer.replication.peer.id].replication.contact = peer.replication.contact
         transition = self._appender.append([self._appender.first_entry()], [written.future])
         self._step_down = self._step_down or transition
 
@@ -376,7 +377,7 @@ class Leader:
         node.leadership = None
         for peer in self._peers.all():
             peer.stop()
-            record_advertised_address(node, peer.session.peer, peer.session.peer.address)
+            record_advertised_address(node, peer.replication.peer, peer.replication.peer.address)
         node.problems.clear_failures("entries")
         self._transfers.on_step_down()
         self._changes.fail_all(self._not_leader_error)
@@ -385,14 +386,14 @@ class Leader:
         failure = self._failure
 
         def lost() -> LeadershipLostError:
-            why = (
+            cause = (
                 ""
                 if failure is None
                 else f". The server stopped after a fatal error: {str(failure) or repr(failure)}"
             )
             error = LeadershipLostError(
                 f"{node.id} lost leadership in term {self._leadership.term} before the command was "
-                f"committed; a later leader may still apply it. Read the state before retrying{why}"
+                f"committed; a later leader may still apply it. Read the state before retrying{cause}"
             )
             error.__cause__ = failure
             return error
@@ -427,10 +428,10 @@ def _future_callback(node: NodeContext, future: RaftFuture[None]) -> Callable[[i
 def _rpc_callback(node: NodeContext, rpc: IncomingRpc, term: int) -> Callable[[int | RaftError], None]:
     """Return a read index callback that responds to another server's ReadIndex request."""
 
-    def answer_rpc(result: int | RaftError) -> None:
+    def respond(result: int | RaftError) -> None:
         if isinstance(result, RaftError):
             rpc.respond(TransportError(str(result)))
         else:
             rpc.respond(ReadIndexResponse(node.header, term, result))
 
-    return answer_rpc
+    return respond

@@ -38,7 +38,7 @@ class MembershipHost(Protocol):
 
 class _CatchUpRound(NamedTuple):
     request: MembershipRequested
-    round: int  # 0: the server need not catch up, but the leader waits for its first response
+    round: int  # In round 0 the server need not catch up; the leader only waits for its first response.
     target: int  # the leader's last index at the start of the round
     started_at: float
 
@@ -52,7 +52,8 @@ class MembershipChanges:
         self._leader = leader
         self._waiting: deque[MembershipRequested] = deque()
         self._catching_up: _CatchUpRound | None = None
-        self._checking_address: MembershipRequested | None = None  # its new address is being checked
+        # The change whose new address is being checked.
+        self._checking_address: MembershipRequested | None = None
         self._address_checked: MembershipRequested | None = None
         self._probe: QuorumProbe | None = None
         self._is_advancing = False
@@ -108,8 +109,8 @@ class MembershipChanges:
     def expire(self) -> None:
         """Fail the changes that have timed out, and advance the others."""
         now = self._node.runtime.now()
-        late = [r for r in self._waiting if r.deadline is not None and r.deadline <= now]
-        for request in late:
+        expired = [r for r in self._waiting if r.deadline is not None and r.deadline <= now]
+        for request in expired:
             self._waiting.remove(request)
             self._fail(request, f"{request.change} timed out while waiting for another membership change")
         if self._catching_up is not None:
@@ -145,25 +146,25 @@ class MembershipChanges:
 
     def _expire_catching_up(self, current: _CatchUpRound, now: float) -> None:
         deadline = current.request.deadline
-        session = self._peers.replication(current.request.change.id)
-        last_contact = session.contact if session is not None else -inf
+        replication = self._peers.replication(current.request.change.id)
+        last_contact = replication.contact if replication is not None else -inf
         if not current.round:
             if deadline is not None and deadline <= now:
                 self._finish_catch_up(current)
         elif deadline is not None and deadline <= now:
-            why = self._node.problems.failure_reason(current.request.change.id)
+            reason = self._node.problems.failure_reason(current.request.change.id)
             self._abort_catch_up(
                 current,
-                "it did not catch up before the timeout" + (f": {why}" if why else ""),
+                "it did not catch up before the timeout" + (f": {reason}" if reason else ""),
             )
         elif (
             now - max(last_contact, current.started_at)
             > _UNREACHABLE_AFTER * self._node.config.election_timeout
         ):
-            why = self._node.problems.failure_reason(current.request.change.id) or "no response"
+            reason = self._node.problems.failure_reason(current.request.change.id) or "no response"
             self._abort_catch_up(
                 current,
-                f"it is unreachable: {why}. Check that it is running and that the address is correct",
+                f"it is unreachable: {reason}. Check that it is running and that the address is correct",
             )
 
     def _start(self, request: MembershipRequested) -> None:
@@ -240,17 +241,20 @@ class MembershipChanges:
         The server has caught up once it completes a round within an election timeout (dissertation §4.2.1).
         """
         node = self._node
-        session = self._peers.replication(current.request.change.id)
-        if session is None or not self._leader.can_change():
+        replication = self._peers.replication(current.request.change.id)
+        if replication is None or not self._leader.can_change():
             return
-        if session.is_foreign:
-            self._reject_foreign(current, session)
+        if replication.is_foreign:
+            self._reject_foreign(current, replication)
             return
         if not current.round:
-            if session.match_index or node.runtime.now() - current.started_at >= node.config.election_timeout:
+            if (
+                replication.match_index
+                or node.runtime.now() - current.started_at >= node.config.election_timeout
+            ):
                 self._finish_catch_up(current)
             return
-        if session.match_index < current.target:
+        if replication.match_index < current.target:
             return
         if node.runtime.now() - current.started_at < node.config.election_timeout:
             self._finish_catch_up(current)
@@ -283,22 +287,24 @@ class MembershipChanges:
         self._node.current_event = request  # see _start
         self._leader.append_configuration(after, request.future)
 
-    def _abort_catch_up(self, current: _CatchUpRound, why: str) -> None:
-        session = self._peers.replication(current.request.change.id)
+    def _abort_catch_up(self, current: _CatchUpRound, reason: str) -> None:
+        replication = self._peers.replication(current.request.change.id)
         self._catching_up = None
-        match_index = session.match_index if session is not None else 0
+        match_index = replication.match_index if replication is not None else 0
         self._fail(
             current.request,
-            f"{current.request.change} was rejected because a lagging voter would delay commits: {why} (it "
+            f"{current.request.change} was rejected because a lagging voter would delay commits: {reason} "
+            "(it "
             f"has entries up to {match_index} of {self._node.state.log.last.index}). Nothing was changed",
         )
         self._sync_peers()
 
-    def _reject_foreign(self, current: _CatchUpRound, session: PeerReplication) -> None:
+    def _reject_foreign(self, current: _CatchUpRound, replication: PeerReplication) -> None:
         self._catching_up = None
-        why = describe_foreign(session.peer, self._node.id)
+        reason = describe_foreign(replication.peer, self._node.id)
         error = ForeignLogError(
-            f"{current.request.change} was rejected: {why}. The membership was not changed. {FOREIGN_LOG_ADVICE}"
+            f"{current.request.change} was rejected: {reason}. The membership was not changed. "
+            f"{FOREIGN_LOG_ADVICE}"
         )
         self._node.notifier.fail_one(current.request.future, error)
         self._sync_peers()

@@ -28,13 +28,13 @@ from ..state.problems import address_change_call
 
 
 class PeerHandle(NamedTuple):
-    session: PeerReplication
+    replication: PeerReplication
     replicator: Replicator
     heartbeat: Heartbeat
 
     def stop(self) -> None:
         """Stop the peer's threads. From now on nothing is sent to the peer, and its responses are ignored."""
-        self.session.invalidate()
+        self.replication.invalidate()
         self.replicator.stop()
         self.heartbeat.stop()
 
@@ -59,18 +59,18 @@ class Peers:
 
     def replication(self, server_id: str) -> PeerReplication | None:
         peer = self.by_id.get(server_id)
-        return None if peer is None else peer.session
+        return None if peer is None else peer.replication
 
     def match_index(self, server_id: str) -> int:
-        session = self.replication(server_id)
-        return 0 if session is None else session.match_index
+        replication = self.replication(server_id)
+        return 0 if replication is None else replication.match_index
 
     def is_responsive(self, server_id: str) -> bool:
         """Return whether the peer has responded within ``leader_lease_timeout``."""
-        session = self.replication(server_id)
+        replication = self.replication(server_id)
         return (
-            session is not None
-            and self._node.runtime.now() - session.contact <= self._node.config.leader_lease_timeout
+            replication is not None
+            and self._node.runtime.now() - replication.contact <= self._node.config.leader_lease_timeout
         )
 
     def contacts(self) -> list[float]:
@@ -83,14 +83,14 @@ class Peers:
             if voter.id == self._node.id:
                 contacts.append(inf)
             elif voter.id in self.by_id:
-                contacts.append(self.by_id[voter.id].session.contact)
+                contacts.append(self.by_id[voter.id].replication.contact)
             else:
                 contacts.append(-inf)
         return contacts
 
-    def is_leaving(self, session: PeerReplication) -> bool:
-        leaving = self._leaving.get(session.peer.id)
-        return leaving is not None and leaving.peer.session is session
+    def is_leaving(self, replication: PeerReplication) -> bool:
+        leaving = self._leaving.get(replication.peer.id)
+        return leaving is not None and leaving.peer.replication is replication
 
     def beat_now(self) -> None:
         for peer in self.by_id.values():
@@ -114,25 +114,25 @@ class Peers:
             leaving = self._leaving.pop(server.id, None)
             if leaving is not None:
                 leaving.peer.stop()
-            known = self.by_id.get(server.id)
-            if known is None:
+            existing = self.by_id.get(server.id)
+            if existing is None:
                 self.start(server)
-            elif known.session.peer.address != server.address:
+            elif existing.replication.peer.address != server.address:
                 # The new address may be a different machine, so discard what the old one acknowledged.
-                contact = known.session.contact
-                known.stop()
+                contact = existing.replication.contact
+                existing.stop()
                 self.start(server)
-                self.by_id[server.id].session.contact = contact
+                self.by_id[server.id].replication.contact = contact
 
     def start_catch_up(self, server: Server) -> None:
         leaving = self._leaving.pop(server.id, None)
         if leaving is not None:
             leaving.peer.stop()
-        known = self.by_id.get(server.id)
-        if known is not None and known.session.peer.address != server.address:
+        existing = self.by_id.get(server.id)
+        if existing is not None and existing.replication.peer.address != server.address:
             self.by_id.pop(server.id).stop()
-            known = None
-        if known is None:
+            existing = None
+        if existing is None:
             self.start(server)
 
     def remove_non_members(self, is_preparing: Callable[[str], bool]) -> None:
@@ -142,12 +142,12 @@ class Peers:
                 continue
             peer = self.by_id.pop(id)
             self._publish_peers()
-            record_advertised_address(self._node, peer.session.peer, peer.session.peer.address)
-            self._node.notifier.observe(PeerObservation(peer.session.peer, removed=True))
+            record_advertised_address(self._node, peer.replication.peer, peer.replication.peer.address)
+            self._node.notifier.observe(PeerObservation(peer.replication.peer, removed=True))
             # Keep replicating for a while. A server that does not learn that its removal is committed keeps
             # requesting votes.
             until = self._node.runtime.now() + self._node.config.election_timeout
-            peer.session.is_leaving = True
+            peer.replication.is_leaving = True
             self._leaving[id] = RemovedPeer(peer, until)
 
     def expire(self, now: float) -> None:
@@ -161,7 +161,7 @@ class Peers:
         return [leaving.until for leaving in self._leaving.values()]
 
     def stop_all(self) -> list[PeerHandle]:
-        """Stop all peers, and return those that are members. They remain in ``by_id``."""
+        """Stop all peers, and return those that were not removed. The returned peers remain in ``by_id``."""
         for peer in self.all():
             peer.stop()
         self._leaving.clear()
@@ -172,23 +172,23 @@ class Peers:
         return [*self.by_id.values(), *(leaving.peer for leaving in self._leaving.values())]
 
     def _publish_peers(self) -> None:
-        self._leadership.peers = {id: peer.session for id, peer in self.by_id.items()}
+        self._leadership.peers = {id: peer.replication for id, peer in self.by_id.items()}
 
     def start(self, server: Server) -> None:
         node, state = self._node, self._node.state
         # Probe from the commit index rather than from the end of the log. A peer with an empty disk takes the
-        # probed position as its catch-up target (see rules/membership.py). Every possible leader has the
+        # probed position as its catch-up target (see rules/bootstrap.py). Every possible leader has the
         # committed entries, so the peer can then vote for any of them, whereas the end of the log may exist
         # only on this server. Index 1, the bootstrap entry, is the same on all servers.
         committed = max(state.commit_index, state.configurations.committed_index, 1)
-        session = PeerReplication(server, self._leadership, node.runtime.now(), committed + 1)
-        known = LogPosition(state.log.term_at(state.commit_index) or 0, state.commit_index)
+        replication = PeerReplication(server, self._leadership, node.runtime.now(), committed + 1)
+        commit_position = LogPosition(state.log.term_at(state.commit_index) or 0, state.commit_index)
         replicator = Replicator(
             runtime=node.runtime,
             header=node.header,
             log=node.state.log,
             transport=node.transport,
-            session=session,
+            replication=replication,
             to_main=node.inbox.put,
             snapshots=node.snapshots,
             on_result=partial(self._record_result, server, "entries"),
@@ -198,18 +198,18 @@ class Peers:
             runtime=node.runtime,
             header=node.header,
             transport=node.transport,
-            session=session,
+            replication=replication,
             to_main=node.inbox.put,
             on_reachable=replicator.peer_is_reachable,
             observe=node.notifier.observe,
             on_result=partial(self._record_result, server, ""),
-            lineage=state.log.checksum.encode(known),
+            lineage=state.log.checksum.encode(commit_position),
             on_address=partial(record_advertised_address, node, server),
             on_lease_grants=partial(self._record_lease_grants, server),
         )
         record_advertised_address(node, server, server.address)
         node.problems.set_foreign_log(server.id, None)  # until the peer rejects this leader's log
-        self.by_id[server.id] = PeerHandle(session, replicator, heartbeat)
+        self.by_id[server.id] = PeerHandle(replication, replicator, heartbeat)
         self._publish_peers()
         node.notifier.observe(PeerObservation(server))
         node.spawn(f"repl-{server.id}", replicator.run)
@@ -220,9 +220,9 @@ class Peers:
         text = None
         if not is_granting and self._node.state.configuration.is_voter(peer.id):
             text = (
-                f"{display_name(peer.id)} does not grant read leases, so it does not count toward the quorum for "
-                "lease_reads. Either lease_reads is disabled on that server, or it runs an older version "
-                "or hashicorp/raft"
+                f"{display_name(peer.id)} does not grant read leases, so it does not count toward the quorum "
+                "for lease_reads. Either lease_reads is disabled on that server, or it runs an older "
+                "version or hashicorp/raft"
             )
         self._node.problems.set_problem(f"lease grants of {peer.id}", text)
 
@@ -272,12 +272,12 @@ def check_new_address(node: NodeContext, member: Server, address: str) -> Config
             address_change_call(member, member.address),
         )
         return None
-    why = _address_conflict(node, member, address, response)
-    if why is None:
+    conflict = _address_conflict(node, member, address, response)
+    if conflict is None:
         return None
     return ConfigError(
-        f"{address_change_call(member, address)} was rejected: {member.id!r} is a member at {member.address!r}, "
-        f"and {why}. Nothing was changed"
+        f"{address_change_call(member, address)} was rejected: {member.id!r} is a member at "
+        f"{member.address!r}, and {conflict}. Nothing was changed"
     )
 
 
@@ -289,29 +289,29 @@ def record_advertised_address(node: NodeContext, peer: Server, advertised: str) 
     text = None
     if advertised != peer.address:
         text = (
-            f"{display_name(peer.id)} responds at its configured address {display_name(peer.address)} but advertises "
-            f"{display_name(advertised)}, and redirects others there. "
-            f"Start it with advertise={peer.address!r}, or call "
-            f"{address_change_call(peer, advertised)} on the leader"
+            f"{display_name(peer.id)} responds at its configured address {display_name(peer.address)} but "
+            f"advertises {display_name(advertised)}, and redirects others there. Start it with "
+            f"advertise={peer.address!r}, or call {address_change_call(peer, advertised)} on the leader"
         )
     node.problems.set_problem(f"address of {peer.id}", text)
 
 
 def _address_conflict(node: NodeContext, member: Server, address: str, response: Response) -> str | None:
-    found = response.header
-    if found.id not in ("", member.id):
+    responder = response.header
+    if responder.id not in ("", member.id):
         return (
-            f"the server at {address!r} is {found.id!r}. To add that server, call add_voter({found.id!r}, "
-            f"{address!r}); otherwise correct the address"
+            f"the server at {address!r} is {responder.id!r}. To add that server, call "
+            f"add_voter({responder.id!r}, {address!r}); otherwise correct the address"
         )
     if member.id == node.id:
-        is_this_server = found.addr in ("", node.header.addr)
+        is_this_server = responder.addr in ("", node.header.addr)
         return (
             None
             if is_this_server
             else f"it is the current leader; the server at {address!r} has the same ID. Stop that server"
         )
-    # A server started with bootstrap= is safe: it runs discovery before it votes, and has a term afterward.
+    # A server started with bootstrap= reports that initial configuration in ``first_members``. Such a server
+    # is safe: it runs discovery before it votes, and has a term afterward.
     is_blank = isinstance(response, StandingResponse) and not (
         response.last_log or response.term or response.first_members.servers
     )

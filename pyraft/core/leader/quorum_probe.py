@@ -42,7 +42,12 @@ class QuorumProbe:
         peers.start_probe(self._started_at)
 
     def poll(self) -> bool | QuorumLossError:
-        """Return True once a quorum has responded, the error once too many are unreachable, else False."""
+        """Check the responses received so far.
+
+        Returns:
+            True if a quorum has responded, an error if too many voters are unreachable, or False if the
+            outcome is still open.
+        """
         contacts = {voter.id: self._contact(voter.id) for voter in self._after.voters}
         responded = [id for id, contact in contacts.items() if contact > self._started_at]
         if is_elected(self._after, responded):
@@ -65,6 +70,6 @@ class QuorumProbe:
     def _contact(self, id: str) -> float:
         if id == self._node.id:
             return inf
-        session = self._peers.replication(id)
+        replication = self._peers.replication(id)
         # A server with a foreign log may respond, but it stores none of this leader's entries.
-        return -inf if session is None or session.is_foreign else session.contact
+        return -inf if replication is None or replication.is_foreign else replication.contact

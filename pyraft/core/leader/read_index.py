@@ -51,7 +51,11 @@ class ReadIndexRounds:
         self._pending: list[_PendingRead] = []
 
     def verify(self, callback: ReadCallback) -> None:
-        """Invoke the callback once a quorum has confirmed leadership. Its index is not a read index."""
+        """Invoke ``callback`` once a quorum has confirmed leadership.
+
+        The index passed to the callback must not be used for reads, because it may not cover all acknowledged
+        writes.
+        """
         self._confirm([callback])
 
     def read(self, callback: ReadCallback, may_read: bool) -> None:

@@ -106,8 +106,8 @@ class LeadershipTransfer:
             self._fail(f"{target.id} was sent TimeoutNow but did not become leader in time")
         else:
             self._fail(
-                f"{target.id} did not catch up in time: it has entries up to {self._match_index(target.id)} of "
-                f"{self._node.state.log.last.index}"
+                f"{target.id} did not catch up in time: it has entries up to {self._match_index(target.id)} "
+                f"of {self._node.state.log.last.index}"
             )
 
     def on_configuration_changed(self) -> None:
@@ -141,9 +141,9 @@ class LeadershipTransfer:
         if not leadership.is_lease_revoked:
             leadership.is_lease_revoked = True
             self._beat_now()
-        voters, sessions = node.state.configuration.voters, leadership.peers
-        free = {id for id, session in sessions.items() if session.is_released} | {node.id, target.id}
-        return sum(voter.id in free for voter in voters) >= majority(len(voters))
+        voters, peers = node.state.configuration.voters, leadership.peers
+        released = {id for id, replication in peers.items() if replication.is_released} | {node.id, target.id}
+        return sum(voter.id in released for voter in voters) >= majority(len(voters))
 
     def _choose_target(self, request: TransferRequested) -> Server:
         """Return the target of the transfer.
@@ -159,35 +159,37 @@ class LeadershipTransfer:
                 f"{node.id} is already transferring leadership to {self._target and self._target.id}; wait "
                 "for that transfer to finish"
             )
-        others = [voter for voter in node.state.configuration.voters if voter.id != node.id]
+        other_voters = [voter for voter in node.state.configuration.voters if voter.id != node.id]
         if request.target is None and request.address is None:
-            if not others:
+            if not other_voters:
                 raise ConfigError(
                     f"cannot transfer leadership: {node.id} is the only voter; add another voter first"
                 )
-            return max(others, key=lambda voter: (self._is_responsive(voter.id), self._match_index(voter.id)))
-        found = self._find_target(request)
-        if found.id == node.id:
-            raise ConfigError(f"cannot transfer leadership to itself: {node.id} is already the leader")
-        if found not in others:
-            raise NotVoterError(
-                f"cannot transfer leadership to {found.id}: it is not a voter; add_voter() first"
+            return max(
+                other_voters, key=lambda voter: (self._is_responsive(voter.id), self._match_index(voter.id))
             )
-        if request.address is not None and request.address != found.address:
+        member = self._find_target(request)
+        if member.id == node.id:
+            raise ConfigError(f"cannot transfer leadership to itself: {node.id} is already the leader")
+        if member not in other_voters:
+            raise NotVoterError(
+                f"cannot transfer leadership to {member.id}: it is not a voter; add_voter() first"
+            )
+        if request.address is not None and request.address != member.address:
             raise ConfigError(
-                f"cannot transfer leadership: {found.id} is at {found.address!r}, not {request.address!r}; "
+                f"cannot transfer leadership: {member.id} is at {member.address!r}, not {request.address!r}; "
                 "omit the address"
             )
-        return found
+        return member
 
     def _find_target(self, request: TransferRequested) -> Server:
         """Return the member that the request identifies, by ID or otherwise by address."""
         configuration = self._node.state.configuration
         if request.target is not None:
-            found = configuration.find(request.target)
-            if found is None:
+            member = configuration.find(request.target)
+            if member is None:
                 raise ConfigError(f"cannot transfer leadership to {request.target!r}: it is not a member")
-            return found
+            return member
         for server in configuration.servers:
             if server.address == request.address:
                 return server
@@ -213,10 +215,10 @@ class LeadershipTransfer:
 
         node.spawn(f"transfer-{target.id}", run)
 
-    def _fail(self, why: str) -> None:
+    def _fail(self, reason: str) -> None:
         future = self._future
         assert future is not None
-        text = f"failed to transfer leadership: {why}"
+        text = f"failed to transfer leadership: {reason}"
         self._node.log.warning("%s", text)
         self._node.notifier.fail([future], lambda: TransferFailedError(text))
         self._clear()

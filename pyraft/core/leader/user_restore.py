@@ -55,7 +55,7 @@ class UserRestore:
         self._leader = leader
         self._future: RaftFuture[None] | None = None
         self._deadline = inf
-        self.blocks_reads = False  # blocks reads while the FSM may hold uncommitted state
+        self.blocks_reads = False  # true while the FSM may hold uncommitted state
 
     @property
     def is_active(self) -> bool:
@@ -78,7 +78,8 @@ class UserRestore:
         elif not self._leader.is_settled():
             event.respond(
                 ConfigError(
-                    "cannot restore a snapshot now: a configuration is not committed yet; retry shortly"
+                    f"cannot restore a snapshot now: {self._describe_uncommitted()} is not committed yet; "
+                    "retry shortly"
                 )
             )
         else:
@@ -179,6 +180,17 @@ class UserRestore:
     def finish(self) -> None:
         self._future, self._deadline, self.blocks_reads = None, inf, False
         self._leader.resume()
+
+    def _describe_uncommitted(self) -> str:
+        """Name the entry that must be committed before a restore can start."""
+        state = self._node.state
+        # Check the term first. Until it commits an entry, a new leader may not know that the latest
+        # configuration is committed.
+        if state.log.term_at(state.commit_index) != state.hard_state.term:
+            return "the leader's first entry of its term"
+        if state.configurations.latest_index != state.configurations.committed_index:
+            return "a membership change"
+        return "the previous restore"
 
 
 def _finalize_error(error: Exception) -> StorageError:

@@ -38,13 +38,13 @@ class RequestBuilder:
         self,
         runtime: Runtime,
         header: RpcHeader,
-        session: PeerReplication,
+        replication: PeerReplication,
         log: NodeLog,
         throttle: CatchUpThrottle,
     ) -> None:
         self._runtime = runtime
         self._header = header
-        self._session = session
+        self._replication = replication
         self._entries = log
         self._throttle = throttle
         self.needs_snapshot = False
@@ -59,7 +59,7 @@ class RequestBuilder:
             probe: Whether to omit the entries. A probe only tests whether the logs match, so a slow link does
                 not have to carry a full batch within one deadline only to have it rejected.
         """
-        leadership = self._session.leadership
+        leadership = self._replication.leadership
         prev = first - 1
         end = self._entries.last.index
         prev_term = self._entries.term_at(prev)
@@ -73,12 +73,12 @@ class RequestBuilder:
         lineage = b"" if prev_term is None else self._checksums(LogPosition(prev_term, prev), logs, probe)
         # Check this after reading the log. If leadership ended before the read, the entries may be another
         # leader's and must not be sent under this term.
-        if not self._session.alive:
+        if not self._replication.alive:
             return None
         self.needs_snapshot = prev_term is None
         if prev_term is None:
             return None
-        if not self._session.may_send(self._runtime.now(), leadership.config.election_timeout):
+        if not self._replication.may_send(self._runtime.now(), leadership.config.election_timeout):
             return None  # the local disk has stalled: stay silent so that another server is elected
         # Cap the commit index at the last entry that this request verifies. A follower running another
         # implementation could otherwise commit stale entries of its own beyond that point.
@@ -88,7 +88,7 @@ class RequestBuilder:
 
     def build_staged(self, logs: Sequence[Log], before: LogPosition) -> AppendEntriesRequest:
         """Return the request for ``logs``, which were just staged after ``before``. Main thread only."""
-        leadership = self._session.leadership
+        leadership = self._replication.leadership
         latest = leadership.latest_request
         if latest is not None and latest.entries is logs:
             return latest
@@ -102,7 +102,7 @@ class RequestBuilder:
 
     def _reuse(self, request: AppendEntriesRequest) -> AppendEntriesRequest:
         """Reuse an identical request built for another peer, so that the transport encodes it once."""
-        leadership = self._session.leadership
+        leadership = self._replication.leadership
         latest = leadership.latest_request
         if (
             latest is not None
@@ -125,7 +125,7 @@ class RequestBuilder:
         Raises:
             LogNotFoundError: If the entries have been compacted.
         """
-        config = self._session.leadership.config
+        config = self._replication.leadership.config
         max_entries, max_bytes = config.max_append_entries, config.max_append_bytes // slowness
         self.read_store = not self._entries.is_in_memory(prev + 1)
         if self.read_store:
@@ -139,7 +139,10 @@ class RequestBuilder:
         return logs
 
     def _checksums(self, prev: LogPosition, logs: Sequence[Log], probe: bool) -> bytes:
-        """Return the checksums with which the peer verifies that its log matches up to ``prev``."""
+        """Return the checksums with which the peer verifies that its log matches up to ``prev``.
+
+        They are sent in the request's ``lineage`` field.
+        """
         checksum = self._entries.checksum
         if probe:
             return checksum.encode(prev)
@@ -147,11 +150,13 @@ class RequestBuilder:
             return checksum.encode_at(prev)
         # The peer is far behind the cached checksums, so continue from the checksum of the previous request.
         index, value = self._last_checksum
-        known = value if index == prev.index else checksum.at(prev.index)
-        if known is None:
+        prev_checksum = value if index == prev.index else checksum.at(prev.index)
+        if prev_checksum is None:
             return b""
-        self._last_checksum = prev.index + len(logs), add_to_checksum(known, logs)
-        return encode_checksums(LogChecksums(checksum.since, (Checkpoint(prev.index, prev.term, known),)))
+        self._last_checksum = prev.index + len(logs), add_to_checksum(prev_checksum, logs)
+        return encode_checksums(
+            LogChecksums(checksum.since, (Checkpoint(prev.index, prev.term, prev_checksum),))
+        )
 
 
 class ResponseReady(NamedTuple):
@@ -175,14 +180,14 @@ class ResponseHandler:
     def __init__(
         self,
         runtime: Runtime,
-        session: PeerReplication,
+        replication: PeerReplication,
         log: NodeLog,
         to_main: Callable[[Any], None],
         inbox: Inbox,
     ) -> None:
         """Initialize the handler. ``inbox`` is the replicator's inbox."""
         self._runtime = runtime
-        self._session = session
+        self._replication = replication
         self._entries = log
         self._to_main = to_main
         self._inbox = inbox
@@ -191,7 +196,7 @@ class ResponseHandler:
     def on_response(self, stream: PipelineState, response: AppendEntriesResponse) -> None:
         """Match ``response`` to its request, and wake the replicator if it has to act on it."""
         try:
-            check_sender(self._session.peer, response)
+            check_sender(self._replication.peer, response)
             sent = stream.outstanding.popleft()
         except TransportError as error:
             self._inbox.put(PipelineFailed(stream, error, response))
@@ -201,7 +206,7 @@ class ResponseHandler:
                 PipelineFailed(stream, TransportError("received a response with no matching request"))
             )
             return
-        self._session.in_flight = len(stream.outstanding)
+        self._replication.in_flight = len(stream.outstanding)
         now = self._runtime.now()
         self.report(sent.request, response, sent.at, now)
         stream.responses.append(ReceivedResponse(sent, response, now))
@@ -216,30 +221,32 @@ class ResponseHandler:
         self, request: AppendEntriesRequest, response: AppendEntriesResponse, sent_at: float, now: float
     ) -> None:
         """Report to the main thread the outcome of a request whose response arrived at ``now``."""
-        session = self._session
-        term = session.leadership.term
+        replication = self._replication
+        term = replication.leadership.term
         if response.foreign or self.is_foreign_log(response):
-            self._to_main(ForeignLogFound(session))
+            self._to_main(ForeignLogFound(replication))
         elif response.term > term:
-            self._to_main(HigherTermSeen(session, response.term))
+            self._to_main(HigherTermSeen(replication, response.term))
         elif response.term == term:
-            is_awaited = session.record_response(sent_at)
+            is_awaited = replication.record_response(sent_at)
             if response.success:
-                took = now - sent_at if request.entries else None
-                self._to_main(PeerMatched(session, request.prev_log_entry + len(request.entries), took))
+                round_trip_s = now - sent_at if request.entries else None
+                self._to_main(
+                    PeerMatched(replication, request.prev_log_entry + len(request.entries), round_trip_s)
+                )
             elif is_awaited:
-                self._to_main(PeerResponded(session))
+                self._to_main(PeerResponded(replication))
         # A response from an older term is ignored, because it says nothing about the peer's state in this
         # term.
 
     def is_routine(self, response: AppendEntriesResponse) -> bool:
         """Return whether ``response`` is a plain acknowledgment in the current term."""
-        return response.success and response.term == self._session.leadership.term
+        return response.success and response.term == self._replication.leadership.term
 
     def is_foreign_log(self, response: AppendEntriesResponse) -> bool:
         """Return whether the peer's snapshot covers entries of this term that this leader never wrote."""
         return (
             not response.success
-            and response.hint_term == response.term == self._session.leadership.term
+            and response.hint_term == response.term == self._replication.leadership.term
             and response.hint_index > self._entries.last.index
         )

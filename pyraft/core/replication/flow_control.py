@@ -83,8 +83,8 @@ class SendWindow:
         slowness: A power of two that multiplies the timeout and divides the request size on a slow link.
     """
 
-    def __init__(self, session: PeerReplication, runtime: Runtime) -> None:
-        self._session = session
+    def __init__(self, replication: PeerReplication, runtime: Runtime) -> None:
+        self._replication = replication
         self._runtime = runtime
         self.in_flight: deque[SentRequest] = deque()
         self._bytes = 0
@@ -92,14 +92,14 @@ class SendWindow:
         self.last_response_at = 0.0
         self.slowness = 1
         self._slow_at = -inf  # when a response last needed the longer timeout
-        session.in_flight_bytes = lambda: self._bytes
+        replication.in_flight_bytes = lambda: self._bytes
 
     def add(self, stream: PipelineState, request: AppendEntriesRequest, now: float, size: int) -> None:
         """Record that ``request``, with ``size`` bytes of entries, is about to be sent on ``stream``."""
         sent = SentRequest(request, now, size)
         stream.outstanding.append(sent)  # before sending: the response may arrive before send() returns
         self.in_flight.append(sent)
-        self._session.in_flight = len(stream.outstanding)
+        self._replication.in_flight = len(stream.outstanding)
         self._bytes += size
 
     def remove(self, received: ReceivedResponse) -> None:
@@ -108,6 +108,7 @@ class SendWindow:
             self._decay_slowness(received.at)
         self._bytes -= self.in_flight.popleft().size
         self.last_response_at = received.at
+        # The weight of 1/8 is the one that TCP uses for its smoothed round-trip time (RFC 6298).
         self._round_trip += (received.at - received.sent.at - self._round_trip) / 8
 
     def clear(self) -> None:
@@ -152,7 +153,7 @@ class SendWindow:
 
     def _is_full(self) -> bool:
         return (
-            len(self.in_flight) >= self._session.leadership.config.max_inflight_appends
+            len(self.in_flight) >= self._replication.leadership.config.max_inflight_appends
             or self._bytes >= self._runtime.limits.window_bytes
         )
 
@@ -168,7 +169,7 @@ class SendWindow:
     @property
     def timeout(self) -> float:
         """Seconds without any response after which the pipeline is abandoned."""
-        return 2 * self._session.leadership.config.election_timeout * self.slowness
+        return 2 * self._replication.leadership.config.election_timeout * self.slowness
 
     def on_pipeline_failed(self) -> None:
         """Double the timeout after a failed pipeline if the peer responded to heartbeats in the meantime.
@@ -176,15 +177,16 @@ class SendWindow:
         A peer responds only after it has received the last byte of a request, and a retry starts again at the
         first byte. With a fixed timeout, a link that is too slow would retransmit the same request forever.
         """
-        if self.in_flight and self._session.contact > self.silent_since():
+        if self.in_flight and self._replication.contact > self.silent_since():
             self.slowness = min(2 * self.slowness, _MAX_SLOWNESS)
 
     def _decay_slowness(self, received_at: float) -> None:
-        """Halve the timeout if no response has needed it for a long time.
+        """Halve the timeout if no response has been slow for a long time.
 
-        A response needs the timeout if it takes at least a quarter of it: with half the timeout and requests
-        twice as large, it would have been too late. The timeout has to recover because a dead connection is
-        indistinguishable from a slow link until its replacement responds promptly.
+        A response is slow if it takes at least a quarter of the timeout: with half the timeout and requests
+        twice as large, it would have been too late. The timeout must be able to shrink again, because a dead
+        connection also raises it: a dead connection looks like a slow link until a new connection responds
+        promptly.
         """
         if 4 * (received_at - self.silent_since()) >= self.timeout:
             self._slow_at = received_at
@@ -232,7 +234,7 @@ class CatchUpThrottle:
         self.resume_at = now + min(max((now - started_at) * _DELAY_FACTOR, min_delay), _MAX_DELAY)
 
     def _check_busy(self) -> bool:
-        """Return whether commands are arriving, but slowly enough to catch up in small chunks."""
+        """Return whether commands are arriving, but slowly enough for the peer to catch up in small chunks."""
         grown, self._end_when_read = self._end - self._end_when_read, self._end
         is_quiet = self._runtime.now() - self._grew_at >= _BUSY_PERIOD
         return not is_quiet and 2 * grown < self.read_count

@@ -59,14 +59,14 @@ class Heartbeat:
         runtime: Runtime,
         header: RpcHeader,
         transport: Transport,
-        session: PeerReplication,
+        replication: PeerReplication,
         to_main: Callable[[Any], None],
         on_reachable: Callable[[], None],
         observe: Callable[[Observation], None],
         on_result: Callable[[RaftError | None], None] = lambda error: None,
         lineage: bytes = b"",
         on_address: Callable[[str], None] = lambda address: None,
-        on_lease_grants: Callable[[bool], None] = lambda has_some: None,
+        on_lease_grants: Callable[[bool], None] = lambda is_granting: None,
     ) -> None:
         """Initialize the sender.
 
@@ -81,9 +81,9 @@ class Heartbeat:
                 that ends.
         """
         self._runtime = runtime
-        self._request = AppendEntriesRequest(header, session.leadership.term, lineage=lineage)
+        self._request = AppendEntriesRequest(header, replication.leadership.term, lineage=lineage)
         self._transport = transport
-        self._session = session
+        self._replication = replication
         self._to_main = to_main
         self._on_reachable = on_reachable
         self._observe = observe
@@ -91,22 +91,22 @@ class Heartbeat:
         self._on_address = on_address
         self._on_lease_grants = on_lease_grants
         self._denials = 0  # consecutive denied lease requests
-        self._peer_address = session.peer.address
-        self._rng = runtime.random(f"heartbeat:{header.id}:{session.peer.id}")
-        self._inbox: Inbox = runtime.inbox(f"{header.id}-beat-{session.peer.id}")
+        self._peer_address = replication.peer.address
+        self._rng = runtime.random(f"heartbeat:{header.id}:{replication.peer.id}")
+        self._inbox: Inbox = runtime.inbox(f"{header.id}-beat-{replication.peer.id}")
         self._wakeup = NotifyChannel(self._inbox, _BeatNow())
         self._failures = 0
 
     @property
     def _config(self) -> Config:
-        return self._session.leadership.config
+        return self._replication.leadership.config
 
     def beat_now(self) -> None:
         """Send a heartbeat without waiting for the next interval. May be called from any thread."""
         self._wakeup.poke()
 
     def stop(self) -> None:
-        """Wake the thread so that it exits. ``PeerReplication`` must have been ended first."""
+        """Wake the thread so that it exits. Call ``PeerReplication.invalidate`` first."""
         self._inbox.put(_Stop())
 
     def run(self) -> None:
@@ -117,59 +117,60 @@ class Heartbeat:
             self._reset_denials()
 
     def _loop(self) -> None:
-        while self._session.alive:
-            self._wakeup.clear()  # clear first: this heartbeat serves only the requests made so far
-            if self._session.may_send(self._runtime.now(), self._config.election_timeout):
+        while self._replication.alive:
+            # Clear before sending, so that a later beat_now() call triggers another heartbeat.
+            self._wakeup.clear()
+            if self._replication.may_send(self._runtime.now(), self._config.election_timeout):
                 self._beat()
             if isinstance(self._inbox.take(self._runtime.now() + self._next_delay()), _Stop):
                 return
 
     def _beat(self) -> None:
-        session = self._session
+        replication = self._replication
         # Read these before sending. A peer that has lost nothing then reports at least these values, whatever
         # the replicator sends concurrently.
-        acknowledged, known_commit = session.acked_index, session.acked_commit
+        acknowledged, known_commit = replication.acked_index, replication.acked_commit
         request, requested_at = self._with_lease()
         sent_at = self._runtime.now()
         try:
-            response = ask_peer(self._transport, session.peer, request, self._config.heartbeat_timeout)
+            response = ask_peer(self._transport, replication.peer, request, self._config.heartbeat_timeout)
         except RaftError as error:
             self._on_result(error)
             self._failures += 1
-            if not session.is_leaving:
-                silence = self._runtime.now() - session.contact
-                self._observe(FailedHeartbeatObservation(session.peer.id, silence))
+            if not replication.is_leaving:
+                silent_s = self._runtime.now() - replication.contact
+                self._observe(FailedHeartbeatObservation(replication.peer.id, silent_s))
             return
         if not isinstance(response, AppendEntriesResponse):
             return
         self._on_result(None)
-        if response.header.addr not in ("", self._peer_address) and session.alive:
+        if response.header.addr not in ("", self._peer_address) and replication.alive:
             self._peer_address = advertised = response.header.addr
-            if not response.hint_index and is_ip_for_hostname(advertised, session.peer.address):
+            if not response.hint_index and is_ip_for_hostname(advertised, replication.peer.address):
                 # hashicorp/raft's transport reports an IP address instead of its host name
-                advertised = session.peer.address
+                advertised = replication.peer.address
             self._on_address(advertised)
         if response.foreign:
-            self._to_main(ForeignLogFound(session))
+            self._to_main(ForeignLogFound(replication))
             return
         has_restarted = response.last_log < acknowledged or 0 < response.hint_index <= known_commit
         if self._failures or has_restarted:
             if self._failures:
-                self._observe(ResumedHeartbeatObservation(session.peer.id))
+                self._observe(ResumedHeartbeatObservation(replication.peer.id))
             self._failures = 0
             self._on_reachable()
-        if response.term > session.leadership.term:
-            self._to_main(HigherTermSeen(session, response.term))
-        elif response.term == session.leadership.term:
+        if response.term > replication.leadership.term:
+            self._to_main(HigherTermSeen(replication, response.term))
+        elif response.term == replication.leadership.term:
             is_released = request.lease and self._record_grant(request, requested_at, response)
-            if session.record_response(sent_at) or is_released:
-                self._to_main(PeerResponded(session))
+            if replication.record_response(sent_at) or is_released:
+                self._to_main(PeerResponded(replication))
 
     def _with_lease(self) -> tuple[AppendEntriesRequest, float]:
         """Return the heartbeat with its lease flag set, and the current time on the suspend-aware clock."""
         if not self._config.lease_reads:
             return self._request, 0.0
-        lease = GIVES_LEASE_BACK if self._session.leadership.is_lease_revoked else ASKS_FOR_LEASE
+        lease = GIVES_LEASE_BACK if self._replication.leadership.is_lease_revoked else ASKS_FOR_LEASE
         return replace(self._request, lease=lease), self._runtime.through_sleep()
 
     def _record_grant(
@@ -180,13 +181,13 @@ class Heartbeat:
         Returns:
             Whether this response is the peer's first acknowledgment that the lease has been released.
         """
-        session = self._session
+        replication = self._replication
         if request.lease == GIVES_LEASE_BACK:
-            was_released, session.is_released = session.is_released, True
+            was_released, replication.is_released = replication.is_released, True
             return not was_released
         if response.promised_ms:
             seconds = lease_seconds(response.promised_ms / 1000, self._config.leader_lease_timeout)
-            session.lease_granted_until = requested_at + seconds
+            replication.lease_granted_until = requested_at + seconds
             self._reset_denials()
         else:
             self._denials += 1

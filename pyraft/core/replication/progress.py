@@ -32,10 +32,10 @@ class PeerProgress:
         commit_sent: The highest commit index that the peer has acknowledged.
     """
 
-    def __init__(self, session: PeerReplication, log: NodeLog) -> None:
-        self._session = session
+    def __init__(self, replication: PeerReplication, log: NodeLog) -> None:
+        self._replication = replication
         self._entries = log
-        self.next = self._first = session.next_index
+        self.next = self._first = replication.next_index
         self.commit_sent = 0
         # Whether a probe has jumped to the end of the peer's log since the last reset.
         self._has_skipped = False
@@ -48,10 +48,10 @@ class PeerProgress:
         """Restart probing at the commit index, as at the start of replication.
 
         The peer's disk may have been wiped in the meantime. Such a peer derives its catch-up target from the
-        probe that it rejects (see ``rules/membership.py``). A peer that merely lags reports its last index.
+        probe that it rejects (see ``rules/bootstrap.py``). A peer that merely lags reports its last index.
         """
-        self.next = max(self._first, self._session.leadership.commit_index + 1)
-        self._session.next_index = self.next
+        self.next = max(self._first, self._replication.leadership.commit_index + 1)
+        self._replication.next_index = self.next
         self._has_skipped = False
 
     def skip_ahead(self, response: AppendEntriesResponse) -> bool:
@@ -64,7 +64,7 @@ class PeerProgress:
         if self._has_skipped or end < self.next:
             return False
         self._has_skipped = True
-        self.next = self._session.next_index = int(end) + 1
+        self.next = self._replication.next_index = int(end) + 1
         return True
 
     def on_accepted(self, request: AppendEntriesRequest) -> None:
@@ -72,17 +72,17 @@ class PeerProgress:
         if request.entries:
             self._rejected_from = inf
         last_index = request.prev_log_entry + len(request.entries)
-        self.next = self._session.next_index = max(self.next, last_index + 1)
+        self.next = self._replication.next_index = max(self.next, last_index + 1)
         self.commit_sent = max(self.commit_sent, request.leader_commit_index)
-        self._session.acked_index = last_index
-        self._session.acked_commit = max(self._session.acked_commit, request.leader_commit_index)
+        self._replication.acked_index = last_index
+        self._replication.acked_commit = max(self._replication.acked_commit, request.leader_commit_index)
 
     def on_snapshot_installed(self, index: int) -> None:
         """Record that the peer has installed a snapshot that ends at ``index``."""
         self._rejected_from = inf
-        self.next = self._session.next_index = self._after_snapshot = max(self.next, index + 1)
+        self.next = self._replication.next_index = self._after_snapshot = max(self.next, index + 1)
         self.commit_sent = min(self.commit_sent, index)
-        self._session.acked_index = index
+        self._replication.acked_index = index
 
     def is_after_snapshot(self, request: AppendEntriesRequest) -> bool:
         """Return whether ``request`` directly follows the latest snapshot that the peer installed."""
@@ -96,8 +96,8 @@ class PeerProgress:
         if self.next <= oldest < request.prev_log_entry:
             self.next = oldest + 1  # try the oldest known entry before resorting to a snapshot
         self.commit_sent = min(self.commit_sent, self.next - 1)
-        self._session.acked_index = min(self._session.acked_index, self.next - 1)
-        self._session.next_index = self.next
+        self._replication.acked_index = min(self._replication.acked_index, self.next - 1)
+        self._replication.next_index = self.next
         return has_moved
 
     def _next_to_try(self, request: AppendEntriesRequest, response: AppendEntriesResponse) -> int:
@@ -147,7 +147,7 @@ class PeerBackoff:
     def __init__(
         self,
         runtime: Runtime,
-        session: PeerReplication,
+        replication: PeerReplication,
         own_id: str,
         on_result: Callable[[RaftError | None], None],
     ) -> None:
@@ -158,7 +158,7 @@ class PeerBackoff:
                 again.
         """
         self._runtime = runtime
-        self._session = session
+        self._replication = replication
         self._own_id = own_id
         self._on_result = on_result
         self.consecutive_failures = 0
@@ -169,10 +169,16 @@ class PeerBackoff:
 
     def delay(self) -> float:
         """Return the number of seconds to wait before the next attempt."""
-        return backoff_delay(self.consecutive_failures, self._session.leadership.config.heartbeat_timeout / 2)
+        return backoff_delay(
+            self.consecutive_failures, self._replication.leadership.config.heartbeat_timeout / 2
+        )
 
     def count_failure(self) -> None:
-        """Count a failed attempt. Only the delivery of entries resets this count for the following failures."""
+        """Count a failed attempt.
+
+        A successful probe resets ``consecutive_failures``, but the next failure resumes from the earlier
+        count. The backoff therefore keeps growing until entries get through.
+        """
         self._since_entries += 1
         self.consecutive_failures = max(self.consecutive_failures + 1, self._since_entries)
 
@@ -186,9 +192,11 @@ class PeerBackoff:
             self._send_failed_at = now
         self.count_failure()
         self._on_result(error)
-        if self._unreachable_since is None and self._session.alive and not self._session.is_leaving:
+        if self._unreachable_since is None and self._replication.alive and not self._replication.is_leaving:
             self._unreachable_since = self._runtime.now()
-            _log.info("failed to reach peer=%s error=%s [id=%s]", self._session.peer.id, error, self._own_id)
+            _log.info(
+                "failed to reach peer=%s error=%s [id=%s]", self._replication.peer.id, error, self._own_id
+            )
 
     def on_entries_accepted(self) -> None:
         """Reset the backoff because the peer accepted a pipelined request."""
@@ -213,8 +221,11 @@ class PeerBackoff:
             self._on_result(None)
         since = self._unreachable_since
         if since is not None:
-            for_s = self._runtime.now() - since
+            unreachable_s = self._runtime.now() - since
             _log.info(
-                "peer=%s is reachable again for_s=%.1f [id=%s]", self._session.peer.id, for_s, self._own_id
+                "peer=%s is reachable again for_s=%.1f [id=%s]",
+                self._replication.peer.id,
+                unreachable_s,
+                self._own_id,
             )
             self._unreachable_since = None

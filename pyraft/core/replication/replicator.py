@@ -59,7 +59,10 @@ class _Stop(NamedTuple):
 
 
 _BOOTSTRAP_INDEX = 1
-"""The last index after a bootstrap on an empty disk. Such a server reports the data loss itself."""
+"""The last index of a server that bootstrapped again on an empty disk.
+
+Such a server reports the data loss itself, so the leader does not warn about it.
+"""
 
 
 class Replicator:
@@ -72,11 +75,11 @@ class Replicator:
         header: RpcHeader,
         log: NodeLog,
         transport: Transport,
-        session: PeerReplication,
+        replication: PeerReplication,
         to_main: Callable[[Any], None],
         snapshots: SnapshotProvider,
         on_result: Callable[[RaftError | None], None] = lambda error: None,
-        on_lost_entries: Callable[[int, int], None] = lambda had, has: None,
+        on_lost_entries: Callable[[int, int], None] = lambda acknowledged, last_index: None,
     ) -> None:
         """Initialize the replicator.
 
@@ -90,26 +93,26 @@ class Replicator:
         self._header = header
         self._entries = log
         self._transport = transport
-        self._session = session
+        self._replication = replication
         self._to_main = to_main
-        self._rng = runtime.random(f"replicator:{header.id}:{session.peer.id}")
-        self._inbox: Inbox = runtime.inbox(f"{header.id}-repl-{session.peer.id}")
+        self._rng = runtime.random(f"replicator:{header.id}:{replication.peer.id}")
+        self._inbox: Inbox = runtime.inbox(f"{header.id}-repl-{replication.peer.id}")
         self._wakeup = NotifyChannel(self._inbox, _Notified())
         self._commit_due: float | None = None  # when to send the commit index if no other request carries it
         self._token = SendToken(self._inbox)
         self._wakes_at = 0.0
         self._checked_at = 0.0
         self._stream: PipelineState | None = None
-        self._snapshots = PeerSnapshotSender(runtime, header, transport, session, snapshots, log)
+        self._snapshots = PeerSnapshotSender(runtime, header, transport, replication, snapshots, log)
         self._has_reconnected = False  # set until the replicator thread has handled the reconnect
         self._reconnected_at = 0.0  # when the heartbeat thread last saw the peer reconnect
         self._throttle = CatchUpThrottle(runtime, log.last.index)
-        self._requests = RequestBuilder(runtime, header, session, log, self._throttle)
-        self._window = SendWindow(session, runtime)
-        self._progress = PeerProgress(session, log)
+        self._requests = RequestBuilder(runtime, header, replication, log, self._throttle)
+        self._window = SendWindow(replication, runtime)
+        self._progress = PeerProgress(replication, log)
         self._on_lost_entries = on_lost_entries
-        self._backoff = PeerBackoff(runtime, session, header.id, on_result)
-        self._responses = ResponseHandler(runtime, session, log, to_main, self._inbox)
+        self._backoff = PeerBackoff(runtime, replication, header.id, on_result)
+        self._responses = ResponseHandler(runtime, replication, log, to_main, self._inbox)
 
     # -- called from other threads --
 
@@ -139,7 +142,7 @@ class Replicator:
             self._token.release()
         if not is_sent:
             self._wakeup.poke()
-        commit_timeout = self._session.leadership.config.commit_timeout
+        commit_timeout = self._replication.leadership.config.commit_timeout
         return is_sent and self._wakes_at > now + min(commit_timeout, self._window.timeout / 4)
 
     def peer_is_reachable(self) -> None:
@@ -151,7 +154,7 @@ class Replicator:
         self._inbox.put(_Reachable())
 
     def stop(self) -> None:
-        """Wake the thread so that it exits. ``PeerReplication`` must have been ended first."""
+        """Wake the thread so that it exits. Call ``PeerReplication.invalidate`` first."""
         self._inbox.put(_Stop())
 
     # -- replicator thread --
@@ -159,7 +162,7 @@ class Replicator:
     def run(self) -> None:
         """Alternate between probing and streaming until replication to the peer ends."""
         try:
-            while self._session.alive:
+            while self._replication.alive:
                 if self._probe():
                     self._stream_entries()
         finally:
@@ -172,7 +175,7 @@ class Replicator:
         """Send one probe and wait for the response. Return whether streaming can start."""
         if self._backoff.consecutive_failures and not self._wait_before_retry(self._backoff.delay()):
             return False
-        config = self._session.leadership.config
+        config = self._replication.leadership.config
         self._wakeup.clear()
         request = self._requests.build(self._progress.next, probe=True)
         if self._requests.needs_snapshot:
@@ -183,7 +186,7 @@ class Replicator:
             return False
         sent_at = self._runtime.now()
         try:
-            response = ask_peer(self._transport, self._session.peer, request, config.election_timeout)
+            response = ask_peer(self._transport, self._replication.peer, request, config.election_timeout)
         except RaftError as error:
             self._on_failure(error, is_probe=True)
             return False
@@ -201,8 +204,8 @@ class Replicator:
         while True:
             event = self._inbox.take(deadline)
             if event is None or isinstance(event, _Reachable):
-                return self._session.alive
-            if isinstance(event, _Stop) or not self._session.alive:
+                return self._replication.alive
+            if isinstance(event, _Stop) or not self._replication.alive:
                 return False
             if isinstance(event, _Notified):
                 # New entries shorten the backoff but do not end it. Otherwise a dead peer would be retried
@@ -216,7 +219,7 @@ class Replicator:
         """Stream entries to the peer until replication ends, a request is rejected or the pipeline fails."""
         if not self._open_stream():
             return
-        while self._session.alive and self._is_streaming():
+        while self._replication.alive and self._is_streaming():
             self._wakeup.clear()
             self._process_responses()
             wake_at = self._send_pending()
@@ -248,10 +251,9 @@ class Replicator:
         assert stream is not None
         defers_wakeup = self._entries.last.index < self._progress.next
         if self._window.in_flight:
-            check_at = self._window.in_flight[-1].at + self._session.leadership.config.commit_timeout / 4
-            defers_wakeup = (
-                defers_wakeup and check_at > self._checked_at
-            )  # already overdue: wake on the response
+            check_at = self._window.in_flight[-1].at + self._replication.leadership.config.commit_timeout / 4
+            # If the check is already overdue, let the response wake this thread.
+            defers_wakeup = defers_wakeup and check_at > self._checked_at
             if defers_wakeup:
                 wake_at = min(wake_at, check_at)
         self._responses.defers_wakeup = defers_wakeup
@@ -263,11 +265,11 @@ class Replicator:
         return self._token.park(wake_at)
 
     def _send_inline(self, logs: Sequence[Log], size: int, before: LogPosition, now: float) -> bool:
-        """Send ``logs`` unless the replicator has other work to do first. Return False if it has.
+        """Send ``logs`` and return True, or return False if the replicator has other work to do first.
 
         Runs on the main thread, which must hold the send token.
         """
-        stream, session = self._stream, self._session
+        stream, replication = self._stream, self._replication
         if stream is None or stream.pipeline is None or self._has_reconnected:
             return False
         while stream.responses:
@@ -276,7 +278,7 @@ class Replicator:
             self._on_response(stream.responses.popleft())
         if self._progress.next != before.index + 1 or not self._window.may_send_inline(len(logs)):
             return False
-        if not session.alive:
+        if not replication.alive:
             return False
         error = self._send(self._requests.build_staged(logs, before), now, size)
         if error is not None:
@@ -301,7 +303,7 @@ class Replicator:
             self._abandon_stream(event.error)
         if event.response is not None:
             with suppress(RaftError):  # drops a connection that leads to the wrong server
-                check_answer(self._transport, self._session.peer, event.response)
+                check_answer(self._transport, self._replication.peer, event.response)
 
     def _check_progress(self) -> None:
         """Abandon the pipeline if its responses have timed out: the peer is paused or the connection is dead."""
@@ -321,7 +323,7 @@ class Replicator:
         try:
             with transport_errors(self._transport):
                 stream.pipeline = self._transport.pipeline(
-                    self._session.peer,
+                    self._replication.peer,
                     partial(handler.on_response, stream),
                     partial(handler.on_error, stream),
                 )
@@ -330,7 +332,7 @@ class Replicator:
             return False
         self._stream = stream
         self._has_reconnected = False
-        self._session.state = "replicate"
+        self._replication.state = "replicate"
         return True
 
     def _send_pending(self) -> float | None:
@@ -356,11 +358,11 @@ class Replicator:
                 self._back_to_probing()
                 return None
             if request is None:
-                return now + self._session.leadership.config.heartbeat_timeout / 10
+                return now + self._replication.leadership.config.heartbeat_timeout / 10
             size = sum([len(entry.encoded) for entry in request.entries])
-            later = window.delay_until(len(request.entries), size, now)
-            if later is not None:
-                return later
+            send_at = window.delay_until(len(request.entries), size, now)
+            if send_at is not None:
+                return send_at
             error = self._send(request, now, size)
             if error is not None:
                 self._on_failure(error)
@@ -374,7 +376,7 @@ class Replicator:
         Called when there are no entries to send. The timer stops once the peer knows that all its entries are
         committed.
         """
-        window, progress, leadership = self._window, self._progress, self._session.leadership
+        window, progress, leadership = self._window, self._progress, self._replication.leadership
         if window.in_flight:
             self._commit_due = None
             return window.silent_since() + window.timeout
@@ -402,7 +404,7 @@ class Replicator:
         stream = self._stream
         assert stream is not None and stream.pipeline is not None
         self._window.add(stream, request, now, size)
-        self._progress.next = self._session.next_index = request.prev_log_entry + len(request.entries) + 1
+        self._progress.next = self._replication.next_index = request.prev_log_entry + len(request.entries) + 1
         self._commit_due = None
         try:
             stream.pipeline.send(request)
@@ -427,9 +429,9 @@ class Replicator:
     def _close_stream(self) -> None:
         stream, self._stream = self._stream, None
         self._window.clear()
-        self._session.in_flight = 0
-        self._session.acked_commit = 0
-        self._session.state = "probe"
+        self._replication.in_flight = 0
+        self._replication.acked_commit = 0
+        self._replication.state = "probe"
         if stream is not None and stream.pipeline is not None:
             stream.pipeline.close()
 
@@ -438,7 +440,7 @@ class Replicator:
     def _update_progress(self, request: AppendEntriesRequest, response: AppendEntriesResponse) -> bool:
         """Update the next index and the backoff, and return whether the peer accepted the request."""
         backoff = self._backoff
-        is_unusable = response.term != self._session.leadership.term or response.foreign
+        is_unusable = response.term != self._replication.leadership.term or response.foreign
         if is_unusable or self._responses.is_foreign_log(response):
             # Either leadership is about to end or an operator must intervene. Back off until then.
             backoff.consecutive_failures += 1
@@ -457,8 +459,8 @@ class Replicator:
             backoff.consecutive_failures = 0
         else:
             backoff.count_failure()
-        if _BOOTSTRAP_INDEX < response.last_log < self._session.acked_index:
-            self._on_lost_entries(self._session.acked_index, response.last_log)
+        if _BOOTSTRAP_INDEX < response.last_log < self._replication.acked_index:
+            self._on_lost_entries(self._replication.acked_index, response.last_log)
         if not self._progress.on_rejected(request, response):
             backoff.consecutive_failures += 1  # no other index to try: back off before repeating this one
         self._window.clear()  # every later request depends on the rejected one
@@ -468,7 +470,7 @@ class Replicator:
 
     def _send_snapshot(self) -> None:
         """Send the newest snapshot and continue replication after it. Blocks during the transfer."""
-        session = self._session
+        replication = self._replication
         self._requests.needs_snapshot = False
         try:
             meta, response = self._snapshots.send_newest(lambda: self._reconnected_at)
@@ -477,14 +479,14 @@ class Replicator:
             return
         self._backoff.on_snapshot_sent()
         if response.foreign:
-            self._to_main(ForeignLogFound(session))
-        elif response.term > session.leadership.term:
-            self._to_main(HigherTermSeen(session, response.term))
-        if response.term != session.leadership.term or not response.success:
+            self._to_main(ForeignLogFound(replication))
+        elif response.term > replication.leadership.term:
+            self._to_main(HigherTermSeen(replication, response.term))
+        if response.term != replication.leadership.term or not response.success:
             self._backoff.count_failure()
             return
         self._progress.on_snapshot_installed(meta.index)
-        self._to_main(PeerMatched(session, meta.index))
+        self._to_main(PeerMatched(replication, meta.index))
 
     def _on_failure(self, error: RaftError, is_probe: bool = False) -> None:
         """Record a failure and return to probing, with a backoff that grows until entries get through."""

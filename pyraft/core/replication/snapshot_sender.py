@@ -64,14 +64,14 @@ class PeerSnapshotSender:
         runtime: Runtime,
         header: RpcHeader,
         transport: Transport,
-        session: PeerReplication,
+        replication: PeerReplication,
         snapshots: SnapshotProvider,
         log: NodeLog,
     ) -> None:
         self._runtime = runtime
         self._header = header
         self._transport = transport
-        self._session = session
+        self._replication = replication
         self._snapshots = snapshots
         self._entries = log
 
@@ -93,52 +93,54 @@ class PeerSnapshotSender:
             with source:
                 return meta, self._send(meta, source, reconnected_at)
         finally:
-            self._session.state = "probe"
+            self._replication.state = "probe"
 
     def _send(
         self, meta: SnapshotMeta, source: BinaryIO, reconnected_at: Callable[[], float]
     ) -> InstallSnapshotResponse:
-        session, config = self._session, self._session.leadership.config
+        replication, config = self._replication, self._replication.leadership.config
         _log.info(
             "sending snapshot=%s to peer=%s bytes=%d [id=%s]",
             meta.id,
-            session.peer.id,
+            replication.peer.id,
             meta.size,
             self._header.id,
         )
-        session.state = "snapshot"
+        replication.state = "snapshot"
         progress = _ProgressReader(source, self._runtime)
 
-        def is_over() -> bool:
+        def should_abort() -> bool:
             # If the peer reconnected during the transfer and there has been no progress since, it has lost
             # the partial snapshot.
-            now, came_back = self._runtime.now(), reconnected_at()
-            silent_s = now - max(progress.last_read_at, came_back)
-            is_forgotten = (
-                came_back > progress.started_at
-                and silent_s > _RECONNECT_TIMEOUTS * session.leadership.config.election_timeout
+            now, last_reconnect = self._runtime.now(), reconnected_at()
+            silent_s = now - max(progress.last_read_at, last_reconnect)
+            is_transfer_lost = (
+                last_reconnect > progress.started_at
+                and silent_s > _RECONNECT_TIMEOUTS * replication.leadership.config.election_timeout
             )
             # Tolerate a longer disk stall than usual. A sole voter remains leader while its disk stalls, and
             # could otherwise never complete a transfer.
-            return is_forgotten or not session.may_send(now, _PROGRESS_TIMEOUTS * config.election_timeout)
+            return is_transfer_lost or not replication.may_send(
+                now, _PROGRESS_TIMEOUTS * config.election_timeout
+            )
 
         # A snapshot contains only committed entries, so sending it is safe even if leadership ends at this
         # moment. The transfer is aborted in that case only to avoid wasted work.
         with transport_errors(self._transport):
             response = self._transport.install_snapshot(
-                session.peer,
+                replication.peer,
                 self._request(meta),
-                progress,  # type: ignore[arg-type]  # it only reads
+                progress,  # type: ignore[arg-type]  # the transport only calls read()
                 _PROGRESS_TIMEOUTS * config.election_timeout,
-                is_over,
+                should_abort,
             )
-        check_answer(self._transport, session.peer, response)
+        check_answer(self._transport, replication.peer, response)
         return response
 
     def _request(self, meta: SnapshotMeta) -> InstallSnapshotRequest:
         return InstallSnapshotRequest(
             self._header,
-            self._session.leadership.term,
+            self._replication.leadership.term,
             meta.index,
             meta.term,
             meta.configuration,

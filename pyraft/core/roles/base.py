@@ -58,11 +58,12 @@ def handle_rpc(node: NodeContext, rpc: IncomingRpc) -> None:
     """
     if isinstance(rpc, SnapshotStep):
         try:
-            verdict = on_install_snapshot(node, rpc.snapshot, rpc.stored)
+            decision = on_install_snapshot(node, rpc.snapshot, rpc.stored)
         except BaseException:
+            # A transport thread is blocked until it gets a decision.
             rpc.decide(TransportError(f"{node.id} cannot install the snapshot: the server is stopping"))
-            raise  # a transport thread is blocked until it gets a result
-        rpc.decide(verdict)
+            raise
+        rpc.decide(decision)
     elif not rpc.abandoned:
         committed = node.state.commit_index
         rpc.respond(rpc_handlers.handle_request(node, rpc.request))
@@ -128,7 +129,10 @@ def probe_without_pre_vote(node: NodeContext, peer: Server) -> RequestVoteRespon
     request = RequestVoteRequest(node.header, 0, 0, 0, False)
     response = ask_peer(node.transport, peer, request, node.config.election_timeout)
     if not isinstance(response, RequestVoteResponse):
-        raise TransportError(f"{peer.id} at {peer.address} sent an unexpected response")
+        raise TransportError(
+            f"{peer.id} at {peer.address} sent an unexpected {type(response).__name__} in response to a "
+            "vote request"
+        )
     return response
 
 

@@ -169,9 +169,9 @@ class Candidate:
         def run() -> None:
             response: RequestVoteResponse | RequestPreVoteResponse | None = None
             try:
-                got = ask_peer(node.transport, voter, request, node.config.election_timeout)
-                if isinstance(got, RequestVoteResponse | RequestPreVoteResponse):
-                    response = got
+                received = ask_peer(node.transport, voter, request, node.config.election_timeout)
+                if isinstance(received, RequestVoteResponse | RequestPreVoteResponse):
+                    response = received
                 node.problems.record_success(voter.id)
             except RaftError as error:
                 node.problems.record_failure(voter, error)
@@ -208,8 +208,8 @@ class Candidate:
     def _on_rpc(self, rpc: IncomingRpc) -> Transition | None:
         node, request = self._node, rpc.request
         term_before = node.state.hard_state.term
-        leader = leader_term(rpc)
-        if leader is not None and leader >= term_before:
+        sender_term = leader_term(rpc)
+        if sender_term is not None and sender_term >= term_before:
             rejection = check_leader_membership(node, request)
             if rejection is not None:
                 rpc.respond(rejection)

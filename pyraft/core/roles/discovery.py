@@ -1,8 +1,11 @@
 """Discovery: a server with an empty disk determines whether its cluster already exists.
 
 The disk may be new, or it may have been wiped, in which case the server has forgotten its votes and the
-entries it acknowledged. It therefore neither votes nor accepts entries until enough peers have reported their
-state. The rules in ``core/rules`` decide how it starts, based on those reports.
+entries it acknowledged. It therefore neither votes nor accepts entries until all other voters have reported
+their state. The rules in ``rules/bootstrap.py`` decide how it starts, based on those reports.
+
+``StandingRequest`` is the RPC that queries a peer's term, last index and configuration. Its ``first_members``
+field holds the sender's initial configuration.
 
 Main thread only, except for one short-lived thread per peer that sends the requests.
 """
@@ -62,9 +65,9 @@ from .base import (
 from .follower import write_bootstrap_entry
 
 _LOG_INTERVAL = 5.0  # seconds
-_NEW_CLUSTER_MAX_INDEX = 2  # entries
+_NEW_CLUSTER_MAX_INDEX = 2  # A new cluster's log holds the bootstrap entry and the first leader's no-op.
 _MISMATCH_EXPIRY_TIMEOUTS = 4
-"""Election timeouts after its last request until a server with a different member list is considered gone."""
+"""Election timeouts after which a mismatched member list is forgotten, unless its server sends it again."""
 _MISMATCH_ADVICE = (
     "The cluster cannot bootstrap until the lists match: start all servers with the same bootstrap=, and "
     "restart those that had a different list"
@@ -109,7 +112,7 @@ class Discovery:
             event = node.next_event(min([log_at, *(until for _, until in self._mismatches.values())]))
             match event:
                 case None if node.runtime.now() < log_at:
-                    pass  # a server with a different member list may have expired
+                    pass  # a recorded mismatch may have expired
                 case None:
                     log_at = node.runtime.now() + _LOG_INTERVAL
                     self._log_pending_voters()
@@ -221,11 +224,11 @@ class Discovery:
             failures = 0
             while True:
                 try:
-                    standing = self._query(server)
-                    node.inbox.put(PeerInfoReceived(server.id, standing))
+                    info = self._query(server)
+                    node.inbox.put(PeerInfoReceived(server.id, info))
                     if not (
-                        is_non_member(node.id, [standing])
-                        or describe_peer_mismatch(self._configuration, server.id, standing)
+                        is_non_member(node.id, [info])
+                        or describe_peer_mismatch(self._configuration, server.id, info)
                     ):
                         return
                     failures += 1  # keep polling until an operator fixes the mismatch
@@ -258,7 +261,10 @@ class Discovery:
                 "peer=%s cannot report its log position; it may not be a pyraft server", server.id
             )
         if not isinstance(response, StandingResponse | RequestPreVoteResponse | RequestVoteResponse):
-            raise TransportError(f"{server.id} at {server.address} sent an unexpected response")
+            raise TransportError(
+                f"{server.id} at {server.address} sent an unexpected {type(response).__name__} during "
+                "discovery"
+            )
         if not response.header.id:
             raise TransportError(
                 f"the server at {server.address} did not report an ID (expected {server.id})"

@@ -115,7 +115,7 @@ class Follower:
                 case RestoreFailed() | PeerMatched() | PeerResponded() | HigherTermSeen():
                     pass  # left over from this server's time as leader
                 case TransferResponded() | ForeignLogFound():
-                    pass  # likewise
+                    pass  # also left over from this server's time as leader
                 case VoteReceived() | AddressProbed() | DuplicateIdChecked():
                     pass  # left over from an earlier role
 
@@ -127,7 +127,7 @@ class Follower:
         return max(self._timer_started_at, last_contact or 0.0, self._node.voted_at) + self._timeout
 
     def _is_sole_voter(self) -> bool:
-        """Return whether this is the only voter and no other server has contacted it since startup."""
+        """Return whether this is the only voter, is caught up, and has not voted for another server."""
         state = self._node.state
         return state.is_sole_voter and state.hard_state.catch_up is None and not self._node.voted_at
 

@@ -1,5 +1,7 @@
 """Probes that detect a duplicate server ID and that diagnose why there is no leader.
 
+Both send a ``StandingRequest``, the RPC that queries a server's term, last index and configuration.
+
 Main thread only, except for the short-lived threads that send the requests.
 """
 
@@ -59,12 +61,12 @@ class DuplicateIdCheck:
 
     def _has_moved(self) -> bool:
         node = self._node
-        own = node.state.configuration.find(node.id)
-        return own is not None and own.address != node.header.addr and not node.state.is_sole_voter
+        member = node.state.configuration.find(node.id)
+        return member is not None and member.address != node.header.addr and not node.state.is_sole_voter
 
     def _query(self, member: Server) -> None:
         node, text = self._node, None
-        before = node.own_probes_received
+        probes_before = node.own_probes_received
         try:
             with transport_errors(node.transport):
                 response = node.transport.call(
@@ -73,7 +75,7 @@ class DuplicateIdCheck:
                 # Drop the connection, because the host name may soon resolve to a different server.
                 node.transport.forget(member)
             # This server did not receive the request itself, so the response came from another one.
-            if response.header.id == node.id and node.own_probes_received == before:
+            if response.header.id == node.id and node.own_probes_received == probes_before:
                 text = _describe_duplicate(node, member)
         except RaftError:
             pass  # no pyraft server is reachable at that address
@@ -81,13 +83,13 @@ class DuplicateIdCheck:
 
 
 def _describe_duplicate(node: NodeContext, member: Server) -> str:
-    own = "" if member.address == node.header.addr else f" at {node.header.addr!r}"
+    location = "" if member.address == node.header.addr else f" at {node.header.addr!r}"
     id, address = node.id, member.address
     return (
         f"duplicate server ID: another server with ID {id!r} is running at the configured address "
-        f"{address!r}, and this server{own} has a copy of its data directory. This server will not lead, "
-        "because two servers voting under one ID can lose acknowledged writes. Stop this server, or stop "
-        "the other one if this is the one to keep"
+        f"{address!r}, and this server{location} has a copy of its data directory. This server will not "
+        "lead, because two servers voting under one ID can lose acknowledged writes. Stop this server, or "
+        "stop the other one if this is the one to keep"
     )
 
 
@@ -112,7 +114,7 @@ def probe_peers(node: NodeContext) -> None:
 def _probe_voter(node: NodeContext, voter: Server) -> None:
     def run() -> None:
         try:
-            answer = ask_peer(
+            response = ask_peer(
                 node.transport, voter, StandingRequest(node.header), node.config.election_timeout
             )
         except UnsupportedProtocolError:
@@ -121,7 +123,7 @@ def _probe_voter(node: NodeContext, voter: Server) -> None:
             node.problems.record_failure(voter, error)
             return
         node.problems.record_success(voter.id)
-        if isinstance(answer, StandingResponse):
-            node.problems.record_peer_configuration(voter.id, answer.configuration)
+        if isinstance(response, StandingResponse):
+            node.problems.record_peer_configuration(voter.id, response.configuration)
 
     node.spawn(f"ask-{voter.id}", run)

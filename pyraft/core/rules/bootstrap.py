@@ -121,9 +121,9 @@ def state_after_rejection(
     is_new_cluster = not leader_commit and prev.index <= 1
     if catch_up.min_candidate_log is None or is_new_cluster:
         return hard_state
-    reach = max(catch_up.min_candidate_log, min(prev, LogPosition(leader_term, leader_commit)))
+    min_candidate_log = max(catch_up.min_candidate_log, min(prev, LogPosition(leader_term, leader_commit)))
     term, target = max(catch_up.term, leader_term), max(catch_up.index, leader_commit)
-    return replace(hard_state, catch_up=CatchUpTarget(term, target, reach))
+    return replace(hard_state, catch_up=CatchUpTarget(term, target, min_candidate_log))
 
 
 def is_caught_up(catch_up: CatchUpTarget, committed: LogPosition, last: LogPosition) -> bool:
@@ -190,60 +190,69 @@ def cluster_exists(responses: Collection[PeerInfo]) -> bool:
 
 def is_non_member(own_id: str, responses: Collection[PeerInfo]) -> bool:
     """Return whether a cluster exists and every configuration that its servers reported excludes this server."""
-    known = [s.configuration for s in responses if _is_past_first_entry(s) and s.configuration.servers]
-    return bool(known) and all(configuration.find(own_id) is None for configuration in known)
+    configurations = [
+        s.configuration for s in responses if _is_past_first_entry(s) and s.configuration.servers
+    ]
+    return bool(configurations) and all(
+        configuration.find(own_id) is None for configuration in configurations
+    )
 
 
-def describe_peer_mismatch(ours: Configuration, peer: str, info: PeerInfo) -> str | None:
-    """Describe how an initial configuration reported during discovery differs from ``ours``.
+def describe_peer_mismatch(local: Configuration, peer: str, info: PeerInfo) -> str | None:
+    """Describe how an initial configuration reported during discovery differs from ``local``.
 
     Returns None if they match, if the peer did not report one, or if the peer is past the bootstrap entry.
     """
     if _is_past_first_entry(info):
         return None
-    return describe_mismatch(ours, peer, info.configuration if info.last_log else info.initial_configuration)
+    return describe_mismatch(local, peer, info.configuration if info.last_log else info.initial_configuration)
 
 
-def describe_mismatch(ours: Configuration, peer: str, theirs: Configuration) -> str | None:
-    """Describe how two initial configurations differ, or return None if they match or ``theirs`` is empty."""
-    if not theirs.servers or sorted_by_id(ours) == sorted_by_id(theirs):
+def describe_mismatch(local: Configuration, peer: str, remote: Configuration) -> str | None:
+    """Describe how two initial configurations differ, or return None if they match or ``remote`` is empty."""
+    if not remote.servers or sorted_by_id(local) == sorted_by_id(remote):
         return None
     differences = []
-    for server in sorted_by_id(Configuration({*ours.servers, *theirs.servers})).servers:
-        here, there = ours.find(server.id), theirs.find(server.id)
-        text = _describe_server_mismatch(server.id, peer, here, there)
-        if text not in differences and here != there:
+    for server in sorted_by_id(Configuration({*local.servers, *remote.servers})).servers:
+        local_server, remote_server = local.find(server.id), remote.find(server.id)
+        text = _describe_server_mismatch(server.id, peer, local_server, remote_server)
+        if text not in differences and local_server != remote_server:
             differences.append(text)
     return (
-        f"{peer!r} was started with a different initial configuration: it has {_format_members(theirs)}, but this "
-        f"server has {_format_members(ours)}. Differences: {'; '.join(differences)}"
+        f"{peer!r} was started with a different initial configuration: it has {_format_members(remote)}, but "
+        f"this server has {_format_members(local)}. Differences: {'; '.join(differences)}"
     )
 
 
 def describe_non_member(
-    own_id: str, own_address: str, ours: Configuration, responses: Mapping[str, PeerInfo]
+    own_id: str, own_address: str, local: Configuration, responses: Mapping[str, PeerInfo]
 ) -> str:
     """Return the message for an empty server whose peers already belong to a cluster that excludes it."""
     peer, info = next((peer, s) for peer, s in sorted(responses.items()) if is_non_member(own_id, [s]))
-    there = info.configuration
-    names = ", ".join(display_name(member.id) for member in there.servers)
+    peer_configuration = info.configuration
+    names = ", ".join(display_name(member.id) for member in peer_configuration.servers)
     return (
-        f"{display_name(peer)} belongs to a cluster ({names}) that does not include {display_name(own_id)}: call "
-        f"add_voter({own_id!r}, {own_address!r}) on its leader. If that cluster was created with "
-        f"{_format_members(there)} by mistake, stop it, move its data directories away, and restart it with this "
-        f"server's initial configuration: {_format_members(ours)}"
+        f"{display_name(peer)} belongs to a cluster ({names}) that does not include {display_name(own_id)}: "
+        f"call add_voter({own_id!r}, {own_address!r}) on its leader. If that cluster was created with "
+        f"{_format_members(peer_configuration)} by mistake, stop it, move its data directories away, and "
+        f"restart it with this server's initial configuration: {_format_members(local)}"
     )
 
 
-def _describe_server_mismatch(id: str, peer: str, here: Server | None, there: Server | None) -> str:
-    if there is None:
+def _describe_server_mismatch(
+    id: str, peer: str, local_server: Server | None, remote_server: Server | None
+) -> str:
+    if remote_server is None:
         return f"{id!r} is missing there"
-    if here is None:
+    if local_server is None:
         return f"{id!r} is missing here"
-    if here.address == there.address:
-        return f"{id!r} is a {there.suffrage.name.lower()} there and a {here.suffrage.name.lower()} here"
-    text = f"{id!r} is at {there.address!r} there and at {here.address!r} here"
-    if all(server.address.rpartition(":")[0] in _LOOPBACK for server in (here, there)):
+    if local_server.address == remote_server.address:
+        return (
+            f"{id!r} is a {remote_server.suffrage.name.lower()} there and a "
+            f"{local_server.suffrage.name.lower()} here"
+        )
+    text = f"{id!r} is at {remote_server.address!r} there and at {local_server.address!r} here"
+    if all(server.address.rpartition(":")[0] in _LOOPBACK for server in (local_server, remote_server)):
         text += " (both are loopback addresses, but a server's address must be spelled the same everywhere)"
     return text
 

@@ -26,8 +26,10 @@ class LogPosition:
 START_OF_LOG = LogPosition(0, 0)
 
 MAX_TERM = 2**62
-"""The highest valid term. No cluster reaches it, so a higher term indicates corruption. Adopting such a term
-could leave no room for further elections.
+"""The highest valid term.
+
+No cluster reaches it, so a higher term indicates corruption. Adopting such a term could exhaust the terms
+that are left for later elections.
 """
 
 
@@ -132,7 +134,11 @@ def is_member(configuration: Configuration, sender: str, address: str) -> bool:
     empty.
     """
     members = configuration.servers
-    return not members or not sender or any([sender == one.id or address == one.address for one in members])
+    return (
+        not members
+        or not sender
+        or any([sender == member.id or address == member.address for member in members])
+    )
 
 
 def must_screen_candidates(is_joining: bool, last: LogPosition) -> bool:

@@ -119,7 +119,7 @@ def unique_noop_data(now: int) -> bytes:
 def encode_checksums(checksums: LogChecksums) -> bytes:
     """Encode the checksums for a message or for snapshot metadata."""
     return _SINCE.pack(checksums.since) + b"".join(
-        [_CHECKPOINT.pack(*mark) for mark in checksums.checkpoints]
+        [_CHECKPOINT.pack(*checkpoint) for checkpoint in checksums.checkpoints]
     )
 
 
@@ -131,12 +131,14 @@ def decode_checksums(data: bytes) -> LogChecksums | None:
     """Decode the checksums, or return None if ``data`` is empty or has an unknown format."""
     if len(data) < _SINCE.size or (len(data) - _SINCE.size) % _CHECKPOINT.size:
         return None
-    marks = tuple(Checkpoint(*numbers) for numbers in _CHECKPOINT.iter_unpack(data[_SINCE.size :]))
-    return LogChecksums(_SINCE.unpack_from(data)[0], marks)
+    checkpoints = tuple(Checkpoint(*fields) for fields in _CHECKPOINT.iter_unpack(data[_SINCE.size :]))
+    return LogChecksums(_SINCE.unpack_from(data)[0], checkpoints)
 
 
 def find_mismatch(
-    own_since: int, own_checkpoint: Callable[[Checkpoint], Checkpoint | None], theirs: LogChecksums | None
+    own_since: int,
+    own_checkpoint: Callable[[Checkpoint], Checkpoint | None],
+    peer_checksums: LogChecksums | None,
 ) -> Checkpoint | None:
     """Return the first of the peer's checkpoints that proves that the logs differ, or None.
 
@@ -145,11 +147,11 @@ def find_mismatch(
             comparable.
         own_checkpoint: Returns the local checkpoint at the same index as its argument, or None if it is
             unknown.
-        theirs: The peer's checksums, if it sent any.
+        peer_checksums: The peer's checksums, if it sent any.
     """
-    if theirs is None or theirs.since != own_since:
+    if peer_checksums is None or peer_checksums.since != own_since:
         return None
-    for checkpoint in theirs.checkpoints:
+    for checkpoint in peer_checksums.checkpoints:
         own = own_checkpoint(checkpoint)
         if own is not None and own.term == checkpoint.term and own.value != checkpoint.value:
             return checkpoint

@@ -90,10 +90,11 @@ class MembershipChange:
     """Do not wait for a response from a voter that has already been silent for an election timeout."""
 
     def __str__(self) -> str:
-        where = f", {self.address!r}" if self.address else ""
-        # demote_voter() takes no address; the server offers that combination as adding a non-voter.
-        kind = Change.ADD_NONVOTER if where and self.kind is Change.DEMOTE_VOTER else self.kind
-        return f"{kind.value}({self.id!r}{where})"
+        address_argument = f", {self.address!r}" if self.address else ""
+        # demote_voter() takes no address. The HTTP server demotes with an address when it is asked to add a
+        # non-voter, so name the call that the user made.
+        kind = Change.ADD_NONVOTER if address_argument and self.kind is Change.DEMOTE_VOTER else self.kind
+        return f"{kind.value}({self.id!r}{address_argument})"
 
 
 def next_configuration(current: Configuration, index: int, change: MembershipChange) -> Configuration:
@@ -133,25 +134,25 @@ def quorum_loss(
     remaining = ", ".join([display_name(voter.id) for voter in after.voters])
     missing = ", ".join([display_name(id) for id in unreachable])
     return QuorumLossError(
-        f"cannot {verb} voter {display_name(change.id)}: the cluster would lose quorum (remaining voters: {remaining}; "
-        f"unreachable: {missing}). Nothing was changed. Restart {missing}, or call "
+        f"cannot {verb} voter {display_name(change.id)}: the cluster would lose quorum (remaining voters: "
+        f"{remaining}; unreachable: {missing}). Nothing was changed. Restart {missing}, or call "
         f"remove_server({unreachable[0]!r}) first"
     )
 
 
 def _apply_change(current: Configuration, change: MembershipChange) -> tuple[Server, ...]:
-    known = current.find(change.id)
+    member = current.find(change.id)
     if change.kind is Change.ADD_VOTER:
         return _with_server(current, Server(change.id, change.address))
     if change.kind is Change.ADD_NONVOTER:
         # An existing voter stays a voter; the call then only changes its address.
-        suffrage = known.suffrage if known is not None else Suffrage.NONVOTER
+        suffrage = member.suffrage if member is not None else Suffrage.NONVOTER
         return _with_server(current, Server(change.id, change.address, suffrage))
-    if known is None:
+    if member is None:
         members = ", ".join(server.id for server in current.servers)
         raise ConfigError(f"{change}: there is no server {change.id!r}; the members are {members}")
     if change.kind is Change.DEMOTE_VOTER:
-        return _with_server(current, Server(change.id, change.address or known.address, Suffrage.NONVOTER))
+        return _with_server(current, Server(change.id, change.address or member.address, Suffrage.NONVOTER))
     return tuple(server for server in current.servers if server.id != change.id)
 
 

@@ -90,8 +90,8 @@ def agreement_bound(term_at: Callable[[int], int | None], oldest: int, index: in
     low, high = oldest, index
     while low < high:
         middle = (low + high + 1) // 2
-        found = term_at(middle)
-        if found is not None and found <= term:
+        middle_term = term_at(middle)
+        if middle_term is not None and middle_term <= term:
             low = middle
         else:
             high = middle - 1

@@ -35,7 +35,7 @@ def backoff_delay(failures: int, maximum: float) -> float:
 
 
 def quorum_contact(contacts: Collection[float]) -> float:
-    """Return the latest time that a quorum of ``contacts`` is at or after.
+    """Return the latest time ``t`` such that a quorum of the voters has a contact time of ``t`` or later.
 
     Args:
         contacts: For each voter, the send time of the latest request that it responded to.

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class SnapshotSchedule:
-    """The decision when to take a snapshot. Snapshot thread only, except for ``has_grown``."""
+    """The schedule of automatic snapshots. Snapshot thread only, except for ``has_grown``."""
 
     def __init__(self, node: NodeServices, store: SnapshotStore, log_directory: object) -> None:
         self._node = node

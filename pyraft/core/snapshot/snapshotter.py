@@ -305,7 +305,7 @@ class Snapshotter:
         # not contain.
         self._served += self._drain_requests()
         captured = self._capture(newer_than)
-        began = self._node.runtime.now()
+        started_at = self._node.runtime.now()
         self._is_persisting = True
         try:
             meta = write_snapshot(
@@ -317,10 +317,10 @@ class Snapshotter:
         finally:
             self._is_persisting = False
         self._node.problems.set_problem("snapshot", None)
-        took = self._node.runtime.now() - began
-        self._node.metrics.snapshot_seconds.add(took)
+        elapsed = self._node.runtime.now() - started_at
+        self._node.metrics.snapshot_seconds.add(elapsed)
         self._node.log.info(
-            "snapshot taken id=%s index=%d bytes=%d took_s=%.3f", meta.id, meta.index, meta.size, took
+            "snapshot taken id=%s index=%d bytes=%d took_s=%.3f", meta.id, meta.index, meta.size, elapsed
         )
         # Check this first: if it raises, the futures must still be in the list so that they are failed.
         is_kept = self._is_kept(meta)

@@ -66,7 +66,7 @@ def restore_newest(
         raise StorageError(f"the snapshot store failed to list its snapshots: {error!r}") from error
     reasons = []
     unusable: list[SnapshotMeta] = []
-    is_touched = False  # whether the FSM may have loaded part of a snapshot
+    is_fsm_modified = False  # whether the FSM may have loaded part of a snapshot
     skipped: dict[LogPosition, Configuration] = {}
     rejected: tuple[LogPosition, FSMFailedError] | None = None  # the newest snapshot that the FSM rejected
     for meta in metas:
@@ -82,7 +82,7 @@ def restore_newest(
             _log.error("failed to restore snapshot=%s: %s [id=%s]", meta.id, error, server_id)
             reasons.append(f"{meta.id}: {error}")
             unusable.append(meta)
-            is_touched = is_touched or isinstance(error, FSMFailedError)
+            is_fsm_modified = is_fsm_modified or isinstance(error, FSMFailedError)
             skipped.setdefault(snapshot_position(meta), meta.configuration)
             if rejected is None and isinstance(error, FSMFailedError) and not _is_read_error(error):
                 rejected = snapshot_position(meta), error
@@ -93,12 +93,12 @@ def restore_newest(
         return meta
     if rejected is not None:  # no data is lost, so do not advise clearing the directory
         raise rejected[1]
-    if reasons and (is_touched or not _is_log_complete(log_store, () if with_any_members else unusable)):
-        why = "; ".join(reasons)
-        advice = "" if REJOIN in why else f". {REJOIN}"
+    if reasons and (is_fsm_modified or not _is_log_complete(log_store, () if with_any_members else unusable)):
+        details = "; ".join(reasons)
+        advice = "" if REJOIN in details else f". {REJOIN}"
         raise CorruptStoreError(
             "none of the snapshots can be restored, and the log alone cannot rebuild the state: "
-            f"{why}{advice}"
+            f"{details}{advice}"
         )
     return None
 
@@ -121,12 +121,12 @@ def _is_log_complete(log_store: LogStore, snapshots: Sequence[SnapshotMeta]) -> 
         if log_store.first_index() != 1:
             return False
         try:
-            named = [log_store.get_log(meta.configuration_index) for meta in snapshots]
+            entries = [log_store.get_log(meta.configuration_index) for meta in snapshots]
         except LogNotFoundError:
             return False
     return all(
         log.type is LogType.CONFIGURATION and decode_configuration(log.data) == meta.configuration
-        for log, meta in zip(named, snapshots, strict=True)
+        for log, meta in zip(entries, snapshots, strict=True)
     )
 
 
@@ -184,9 +184,9 @@ def check_reaches(
             )
 
 
-def _lost_state_error(what: str, last: LogPosition) -> CorruptStoreError:
+def _lost_state_error(problem: str, last: LogPosition) -> CorruptStoreError:
     return CorruptStoreError(
-        f"{what}, and the usable snapshot and log end at entry {last.index}, so the state after that is "
+        f"{problem}, and the usable snapshot and log end at entry {last.index}, so the state after that is "
         f"lost. Restore the snapshot from a backup. {REJOIN}"
     )
 

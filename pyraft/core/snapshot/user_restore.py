@@ -100,7 +100,7 @@ class UserRestoreWriter:
 
     def _restore(self, event: UserRestoreRequest, meta: SnapshotMeta, source: BinaryIO) -> None:
         position = self._call_leader(
-            lambda answer: RestoreRequested(answer, meta, event.future, event.deadline)
+            lambda respond: RestoreRequested(respond, meta, event.future, event.deadline)
         )
         sink = StagedSnapshot(self._create_sink(position))
         try:
@@ -139,7 +139,7 @@ class UserRestoreWriter:
         self, event: UserRestoreRequest, position: RestorePosition, meta: SnapshotMeta, staged: StagedSnapshot
     ) -> None:
         """Load the snapshot into the FSM and pass it to the leader. Roll back the FSM if either step fails."""
-        self._call_leader(lambda answer: RestoreReceived(answer, event.future))
+        self._call_leader(lambda respond: RestoreReceived(respond, event.future))
         restore = StagedRestore(self._node.runtime, meta, staged, self._post_result)
         self._node.fsm.stage(restore)
         sink: SnapshotSink = staged
@@ -149,7 +149,7 @@ class UserRestoreWriter:
                 cancel(staged)
                 sink, size = self._write_rewritten(position, restore.rewritten)
                 meta = replace(meta, id=sink.id, size=size)
-            self._call_leader(lambda answer: RestoreWritten(answer, meta, sink, event.future))
+            self._call_leader(lambda respond: RestoreWritten(respond, meta, sink, event.future))
             restore.keep()
         except RaftError as error:
             if sink is not staged:  # the caller cancels the staged snapshot
@@ -157,14 +157,14 @@ class UserRestoreWriter:
             if self._is_stopping():
                 raise
             current = replace(position, index=self._node.fsm.applied_index)
-            old = restore.reject(lambda: self._create_sink(current))
+            rollback_sink = restore.reject(lambda: self._create_sink(current))
             try:
                 self._wait()
             except RaftShutdownError:
                 raise error from None
             finally:
-                if old is not None:
-                    cancel(old)
+                if rollback_sink is not None:
+                    cancel(rollback_sink)
             raise
         finally:
             restore.close()
@@ -193,11 +193,11 @@ class UserRestoreWriter:
             ) from error
         return sink, size
 
-    def _raise_if_aborted(self, restored: RaftFuture[None]) -> None:
+    def _raise_if_aborted(self, future: RaftFuture[None]) -> None:
         """Raise ``RaftError`` if the restore has been aborted, so that the rest of the snapshot is not read."""
         if self._is_stopping():
             raise self._node.shut_down_error()
-        if restored.done():
+        if future.done():
             raise SnapshotFailedError("the restore was aborted")
 
     def _call_leader(self, make_request: Callable[[Callable[[Any], None]], LeaderQuery]) -> Any:

@@ -113,8 +113,9 @@ class TransferRequested(LeaderRequest):
 
 @dataclass(frozen=True, slots=True)
 class TransferResponded:
-    """The transfer target responded, or the request failed with ``error``. ``future`` identifies the
-    transfer.
+    """The transfer target responded, or the request failed with ``error``.
+
+    ``future`` identifies the transfer.
     """
 
     future: RaftFuture[Any]

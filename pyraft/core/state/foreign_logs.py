@@ -3,6 +3,8 @@
 Unrelated clusters have entries with the same index and term, so Raft's consistency check would accept a
 server that has another cluster's data, and the state machines would silently diverge. Such requests are
 rejected here before any role sees them, so they cannot change the log, the term or the vote.
+
+The check compares log checksums, which a request carries in its ``lineage`` field.
 """
 
 from __future__ import annotations
@@ -73,17 +75,17 @@ class ForeignLogFilter:
                 return None  # Fast path: the request extends the end of the local log.
         match request:
             case AppendEntriesRequest() | InstallSnapshotRequest():
-                why = self._check_leader(request)
+                reason = self._check_leader(request)
             case RequestVoteRequest() | RequestPreVoteRequest():
-                why = self._checksum_mismatch(request.lineage)
+                reason = self._checksum_mismatch(request.lineage)
             case _:
                 return None
-        if why is None:
+        if reason is None:
             return None
         sender = request.header.id or request.header.addr
         if sender in self.reported:
             return self._rejection(request), ""
-        self.reported[sender] = self._describe(request.header, why)
+        self.reported[sender] = self._describe(request.header, reason)
         return self._rejection(request), self.reported[sender]
 
     def _check_leader(self, request: AppendEntriesRequest | InstallSnapshotRequest) -> str | None:
@@ -91,27 +93,29 @@ class ForeignLogFilter:
         if self._rejected == (sender, request.term):
             # Keep rejecting. Otherwise the leader would back up to where the logs match and resend the rest.
             return "its log was already rejected in this term"
-        why = self._checksum_mismatch(request.lineage)
-        if why is None and isinstance(request, AppendEntriesRequest):
-            why = self._entry_mismatch(request)
+        reason = self._checksum_mismatch(request.lineage)
+        if reason is None and isinstance(request, AppendEntriesRequest):
+            reason = self._entry_mismatch(request)
         # A stale leader may legitimately lack committed entries.
-        if why is None and request.term >= self._state.hard_state.term:
-            why = self._committed_mismatch(request)
-        if why is not None:
+        if reason is None and request.term >= self._state.hard_state.term:
+            reason = self._committed_mismatch(request)
+        if reason is not None:
             self._rejected = (sender, request.term)
             if self._state.leader is not None and self._state.leader[0] == sender:
                 # Otherwise a transport thread would keep acknowledging this leader's heartbeats.
                 self._state.leader = None
-        return why
+        return reason
 
     def _checksum_mismatch(self, lineage: bytes) -> str | None:
         if not lineage:
             return None
         log = self._state.log
-        mark = find_mismatch(
-            log.checksum.since, lambda mark: log.checkpoint_at(mark.entry), decode_checksums(lineage)
+        checkpoint = find_mismatch(
+            log.checksum.since,
+            lambda checkpoint: log.checkpoint_at(checkpoint.entry),
+            decode_checksums(lineage),
         )
-        return None if mark is None else _describe_checkpoint(mark)
+        return None if checkpoint is None else _describe_checkpoint(checkpoint)
 
     def _entry_mismatch(self, request: AppendEntriesRequest) -> str | None:
         """Describe a mismatch between the request's entries and stored entries with the same index and term."""
@@ -127,11 +131,11 @@ class ForeignLogFilter:
         last = entries[count - 1]
         if log.term_at(last.index) != last.term:
             return None
-        own, theirs = log.checksum.at(last.index), add_to_checksum(value, entries[:count])
+        local_checksum, leader_checksum = log.checksum.at(last.index), add_to_checksum(value, entries[:count])
         return (
             None
-            if own is None or own == theirs
-            else _describe_checkpoint(Checkpoint(last.index, last.term, theirs))
+            if local_checksum is None or local_checksum == leader_checksum
+            else _describe_checkpoint(Checkpoint(last.index, last.term, leader_checksum))
         )
 
     def _committed_mismatch(self, request: AppendEntriesRequest | InstallSnapshotRequest) -> str | None:
@@ -140,19 +144,19 @@ class ForeignLogFilter:
         Every legitimate leader has all committed entries (§5.4.3), so a mismatch means that one of the two
         servers runs on a diverged copy of the cluster's data.
         """
-        theirs = _checkpoint_positions(request.lineage)
+        positions = _checkpoint_positions(request.lineage)
         if isinstance(request, AppendEntriesRequest) and not request.is_heartbeat:
             prev, term, entries = request.prev_log_entry, request.prev_log_term, request.entries
             if not is_contiguous(prev, term, entries, request.term):
                 return None  # The request was corrupted in transit.
-            theirs.append(LogPosition(term, prev))
+            positions.append(LogPosition(term, prev))
             if entries and entries[0].index <= self._state.commit_index:
-                theirs += [LogPosition(entry.term, entry.index) for entry in entries]
-        return self._committed_term_mismatch(theirs)
+                positions += [LogPosition(entry.term, entry.index) for entry in entries]
+        return self._committed_term_mismatch(positions)
 
-    def _committed_term_mismatch(self, theirs: list[LogPosition]) -> str | None:
+    def _committed_term_mismatch(self, positions: list[LogPosition]) -> str | None:
         state, log = self._state, self._state.log
-        for position in theirs:
+        for position in positions:
             index = position.index
             # Skip the snapshot's index. The snapshot may come from a user restore whose leader failed before
             # it was committed; rpc_handlers.reject_diverged handles that case.
@@ -161,7 +165,8 @@ class ForeignLogFilter:
             term = log.term_at(index)
             if term is None:  # The entry was compacted.
                 term = next(
-                    (mark.term for mark in log.checksum.checkpoints if mark.entry == index), position.term
+                    (checkpoint.term for checkpoint in log.checksum.checkpoints if checkpoint.entry == index),
+                    position.term,
                 )
             if term != position.term:
                 return (
@@ -187,25 +192,29 @@ class ForeignLogFilter:
             return RequestVoteResponse(header, state.hard_state.term)
         return RequestPreVoteResponse(header, state.hard_state.term)
 
-    def _describe(self, sender: RpcHeader, why: str) -> str:
-        own = self._state.server_id
+    def _describe(self, sender: RpcHeader, reason: str) -> str:
+        own_id = self._state.server_id
         return (
-            f"the log of {sender.id!r} at {sender.addr!r} does not match the log of this server, {own!r}: "
-            f"{why}. One of the two data directories belongs to another cluster, comes from a diverged copy "
-            f"of this one, or is corrupt. If the other members follow {sender.id!r}, the wrong one is that "
-            f"of {own!r}. No entries were replicated. {FOREIGN_LOG_ADVICE}"
+            f"the log of {sender.id!r} at {sender.addr!r} does not match the log of this server, {own_id!r}: "
+            f"{reason}. One of the two data directories belongs to another cluster, comes from a diverged "
+            f"copy of this one, or is corrupt. If the other members follow {sender.id!r}, the wrong one is "
+            f"that of {own_id!r}. No entries were replicated. {FOREIGN_LOG_ADVICE}"
         )
 
 
 def _checkpoint_positions(lineage: bytes) -> list[LogPosition]:
     checksums = decode_checksums(lineage)
-    return [] if checksums is None else [LogPosition(mark.term, mark.entry) for mark in checksums.checkpoints]
+    return (
+        []
+        if checksums is None
+        else [LogPosition(checkpoint.term, checkpoint.entry) for checkpoint in checksums.checkpoints]
+    )
 
 
 def _describe_checkpoint(checkpoint: Checkpoint) -> str:
     return (
-        f"both logs have entry {checkpoint.entry} with term {checkpoint.term}, but their checksums up to that entry "
-        "differ"
+        f"both logs have entry {checkpoint.entry} with term {checkpoint.term}, but their checksums up to "
+        "that entry differ"
     )
 
 
@@ -215,4 +224,7 @@ def _value_before(entry: Log, checksums: LogChecksums | None, since: int) -> int
         return None
     if entry.index == since + 1:
         return 0
-    return next((mark.value for mark in checksums.checkpoints if mark.entry == entry.index - 1), None)
+    return next(
+        (checkpoint.value for checkpoint in checksums.checkpoints if checkpoint.entry == entry.index - 1),
+        None,
+    )

@@ -50,9 +50,8 @@ class LeaseGrant:
     def release(self, term: int) -> None:
         """End the grant early because the leader of ``term`` has released it. May be called from any thread."""
         with self._lock:
-            if (
-                self._state.hard_state.term == term
-            ):  # Otherwise the grant may already belong to a later leader.
+            # In any other term, the grant may already belong to a later leader.
+            if self._state.hard_state.term == term:
                 self.until = -inf
 
     def forbids(self, candidate: str) -> bool:

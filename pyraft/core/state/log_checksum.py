@@ -3,6 +3,8 @@
 The main thread updates it as entries are appended, and any thread may read it. The checksum is cached at the
 end of each batch, and the cache is thinned out as the log grows. For any other index, it is recomputed by
 reading the entries after the nearest cached value.
+
+``lineage`` is the name of the encoded checksums in messages and snapshot metadata.
 """
 
 from __future__ import annotations
@@ -95,34 +97,35 @@ class RunningChecksum:
 
     def encode(self, *positions: LogPosition) -> bytes:
         """Encode the checkpoints together with the checksums at those ``positions`` that are known."""
-        since, marks = self.since, self.checkpoints
-        return encode_checksums(LogChecksums(since, marks + self._at_positions(positions)))
+        since, checkpoints = self.since, self.checkpoints
+        return encode_checksums(LogChecksums(since, checkpoints + self._at_positions(positions)))
 
     def encode_prefix(self, position: LogPosition) -> bytes:
-        """Encode the checksums of the log prefix that ends at ``position``, or return ``b""`` if they are
-        unknown.
-        """
+        """Encode the checksums of the log up to ``position``, or return ``b""`` if they are unknown."""
         generation = self._generation
-        since, marks, here = self.since, self.checkpoints, self._at_positions((position,))
+        since, checkpoints, at_position = self.since, self.checkpoints, self._at_positions((position,))
         # Discard the result if reset() ran concurrently. A mix of old and new state would be stored in a
         # snapshot and make the log look like another cluster's.
-        if not here or generation % 2 or generation != self._generation:
+        if not at_position or generation % 2 or generation != self._generation:
             return b""
         return encode_checksums(
-            LogChecksums(since, tuple(m for m in marks if m.entry < position.index) + here)
+            LogChecksums(
+                since,
+                tuple(checkpoint for checkpoint in checkpoints if checkpoint.entry < position.index)
+                + at_position,
+            )
         )
 
     def after_restore(self, position: LogPosition, committed: int) -> bytes:
-        """Encode the checksums of a log that continues from a user restore at ``position``, past the current
-        end.
+        """Encode the checksums for a user restore at ``position``, which is past the end of the log.
 
         Checkpoints after ``committed`` are omitted, because other servers may overwrite those entries if the
         restore is never committed.
         """
         value = crc32(_POSITION.pack(position.term, position.index), self._points[-1].value)
-        marks = (mark for mark in self.checkpoints if mark.entry <= committed)
+        checkpoints = (checkpoint for checkpoint in self.checkpoints if checkpoint.entry <= committed)
         return encode_checksums(
-            LogChecksums(self.since, (*marks, Checkpoint(position.index, position.term, value)))
+            LogChecksums(self.since, (*checkpoints, Checkpoint(position.index, position.term, value)))
         )
 
     def encode_at(self, position: LogPosition) -> bytes:
@@ -137,7 +140,10 @@ class RunningChecksum:
         The value distinguishes this log from other logs that reach the same index. Members normally have the
         same checkpoints, although a restart or a truncation occasionally adds or omits one.
         """
-        return max((mark for mark in self.checkpoints if mark.entry <= index), default=_NO_CHECKPOINT).value
+        return max(
+            (checkpoint for checkpoint in self.checkpoints if checkpoint.entry <= index),
+            default=_NO_CHECKPOINT,
+        ).value
 
     def _at_positions(self, positions: Sequence[LogPosition]) -> tuple[Checkpoint, ...]:
         values = [(position, self.at(position.index)) for position in positions if position.index]
@@ -161,25 +167,26 @@ class RunningChecksum:
 
     def _replace_state(self, position: LogPosition, checksums: LogChecksums | None) -> None:
         self._term = position.term
-        marks = () if checksums is None else checksums.checkpoints
-        here = [mark for mark in marks if mark.entry == position.index]
-        if checksums is None or (position.index and not here):
+        checkpoints = () if checksums is None else checksums.checkpoints
+        at_position = [checkpoint for checkpoint in checkpoints if checkpoint.entry == position.index]
+        if checksums is None or (position.index and not at_position):
             self.since, self.checkpoints = position.index, ()
             self._points = [_Point(position.index, 0, 0)]
             return
         self.since = checksums.since
         self.checkpoints = tuple(
-            mark
-            for mark in marks
-            if mark.entry < position.index or (mark.entry == position.index and _is_power_of_two(mark.entry))
+            checkpoint
+            for checkpoint in checkpoints
+            if checkpoint.entry < position.index
+            or (checkpoint.entry == position.index and _is_power_of_two(checkpoint.entry))
         )
-        self._points = [_Point(position.index, here[0].value if here else 0, 0)]
+        self._points = [_Point(position.index, at_position[0].value if at_position else 0, 0)]
 
     def adopt(self, position: LogPosition, lineage: bytes) -> None:
-        """Adopt the leader's checksums at ``position``, where both logs match, unless the local ones cover
-        the full log.
+        """Adopt the leader's checksums at ``position``, where both logs match.
 
-        This makes the checksums of servers that started at different indexes comparable again.
+        This makes the checksums of servers that started at different indexes comparable again. Local
+        checksums that cover the entire log are kept.
         """
         if not self.since or position.index != self.end:
             return
@@ -187,7 +194,7 @@ class RunningChecksum:
         if (
             checksums is not None
             and checksums.since != self.since
-            and position.index in [m.entry for m in checksums.checkpoints]
+            and position.index in [checkpoint.entry for checkpoint in checksums.checkpoints]
         ):
             self.reset(position, lineage)
 
@@ -213,7 +220,7 @@ class RunningChecksum:
             return
         kept = [point for point in self._points if point.entry < last]
         self._points = [*kept, _Point(last, value, kept[-1].size if kept else 0)]
-        self.checkpoints = tuple(mark for mark in self.checkpoints if mark.entry <= last)
+        self.checkpoints = tuple(checkpoint for checkpoint in self.checkpoints if checkpoint.entry <= last)
         # Forces a checkpoint at the next entry, which may be the first of a new leader's term.
         self._term = 0
 
@@ -238,11 +245,15 @@ class RunningChecksum:
             value = add_to_checksum(value, logs[done:count])
             self.checkpoints = (*self.checkpoints, Checkpoint(log.index, log.term, value))
             done = count
-        starts = [mark for mark in self.checkpoints if not _is_power_of_two(mark.entry)]
-        if len(starts) > _MAX_TERM_CHECKPOINTS:
-            old = starts[-_MAX_TERM_CHECKPOINTS].entry
+        term_starts = [
+            checkpoint for checkpoint in self.checkpoints if not _is_power_of_two(checkpoint.entry)
+        ]
+        if len(term_starts) > _MAX_TERM_CHECKPOINTS:
+            oldest_kept = term_starts[-_MAX_TERM_CHECKPOINTS].entry
             self.checkpoints = tuple(
-                mark for mark in self.checkpoints if mark.entry >= old or _is_power_of_two(mark.entry)
+                checkpoint
+                for checkpoint in self.checkpoints
+                if checkpoint.entry >= oldest_kept or _is_power_of_two(checkpoint.entry)
             )
         return value, logs[done:]
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from ...log import Log
 
 _SAMPLE_BYTES = 64 * 1024
-_LARGE_BYTES = 4096
+_LARGE_BYTES = 4096  # The average entry size above which each entry of a batch is sampled.
 _READ_BYTES = 1024 * 1024
 _MAX_BATCH_ENTRIES = 4096
 
@@ -63,64 +63,64 @@ class LogSizes:
         """Record that the entries from index ``first`` on were truncated."""
         if self._samples[-1].last < first:
             return
-        kept = [mark for mark in (*self._older, *self._samples) if mark.last < first]
-        gone = self.total - kept[-1].upto if kept else 0
-        self._samples = [_Sample(mark.upto + gone, mark.last) for mark in kept] or [
+        kept = [sample for sample in (*self._older, *self._samples) if sample.last < first]
+        truncated_bytes = self.total - kept[-1].upto if kept else 0
+        self._samples = [_Sample(sample.upto + truncated_bytes, sample.last) for sample in kept] or [
             _Sample(self.total, first - 1)
         ]
         self._older = ()
 
     def compact(self, last: int) -> None:
         """Record that the entries up to index ``last`` were compacted."""
-        gone = bisect_right(self._samples, last, key=_by_index) - 1
-        if gone > 0:
-            self._samples = self._samples[gone:]
+        dropped = bisect_right(self._samples, last, key=_by_index) - 1
+        if dropped > 0:
+            self._samples = self._samples[dropped:]
             self._older = ()
 
     def bytes_after(self, index: int) -> int:
-        """Return a lower estimate of the size in bytes of the entries after ``index``."""
-        marks = self._samples
-        if marks[0].last > index:
-            marks = [*self._older, marks[0]]
-        place = bisect_right(marks, index, key=_by_index)
-        if place and marks[place - 1].last == index:
-            place -= 1
-        return self.total - marks[place].upto if place < len(marks) else 0
+        """Return a lower bound on the size in bytes of the entries after ``index``."""
+        samples = self._samples
+        if samples[0].last > index:
+            samples = [*self._older, samples[0]]
+        offset = bisect_right(samples, index, key=_by_index)
+        if offset and samples[offset - 1].last == index:
+            offset -= 1
+        return self.total - samples[offset].upto if offset < len(samples) else 0
 
     def suffix_start(self, size: int) -> int:
         """Return the first index of a log suffix of at least ``size`` bytes, or 0 if the log is smaller."""
-        marks, wanted = self._samples, self.total - size
-        if marks[0].upto > wanted:
-            marks = [*self._older, marks[0]]
-        place = bisect_right(marks, wanted, key=_by_size)
-        return marks[place - 1].last + 1 if place else 0
+        samples, wanted = self._samples, self.total - size
+        if samples[0].upto > wanted:
+            samples = [*self._older, samples[0]]
+        offset = bisect_right(samples, wanted, key=_by_size)
+        return samples[offset - 1].last + 1 if offset else 0
 
     def scan_existing(self, size: int, first: int, read: Callable[[int, int, int], Sequence[Log]]) -> None:
-        """Sample about ``size`` bytes of the entries that existed at startup, going back no further than
-        ``first``.
+        """Sample about ``size`` bytes of the entries that existed at startup, newest first.
 
-        Call this once, from a single thread. ``read`` is ``NodeLog.read``, and its exceptions propagate.
+        The scan stops at index ``first``. Call this once, from a single thread. ``read`` is ``NodeLog.read``,
+        and its exceptions propagate.
         """
         end = self._samples[0].last
         older: list[_Sample] = []
-        found, at_once = 0, 1
-        while end >= max(first, 1) and found <= size:
-            next = start = max(first, end - at_once + 1)
-            before = found
-            while next <= end:
-                logs = read(next, end, _READ_BYTES)
-                found += sum([len(log.encoded) for log in logs])
-                next = logs[-1].index + 1
+        scanned_bytes, batch_entries = 0, 1
+        while end >= max(first, 1) and scanned_bytes <= size:
+            next_index = start = max(first, end - batch_entries + 1)
+            before = scanned_bytes
+            while next_index <= end:
+                logs = read(next_index, end, _READ_BYTES)
+                scanned_bytes += sum([len(log.encoded) for log in logs])
+                next_index = logs[-1].index + 1
             end = start - 1
-            older.insert(0, _Sample(-found, end))
-            if found - before < _SAMPLE_BYTES:
-                at_once = min(2 * at_once, _MAX_BATCH_ENTRIES)
+            older.insert(0, _Sample(-scanned_bytes, end))
+            if scanned_bytes - before < _SAMPLE_BYTES:
+                batch_entries = min(2 * batch_entries, _MAX_BATCH_ENTRIES)
         self._older = older
 
 
-def _by_index(mark: _Sample) -> int:
-    return mark.last
+def _by_index(sample: _Sample) -> int:
+    return sample.last
 
 
-def _by_size(mark: _Sample) -> int:
-    return mark.upto
+def _by_size(sample: _Sample) -> int:
+    return sample.upto

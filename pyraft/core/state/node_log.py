@@ -115,29 +115,31 @@ class NodeLog:
         This must run before the log is discarded in favor of the snapshot.
         """
         checksums = decode_checksums(lineage)
-        mark = None if checksums is None else self._find_mismatch(checksums)
-        if mark is not None:
+        checkpoint = None if checksums is None else self._find_mismatch(checksums)
+        if checkpoint is not None:
             raise CorruptStoreError(
                 f"the snapshot at index {self.snapshot.index} and the log belong to different clusters: "
-                f"their checksums up to entry {mark.entry} differ. The snapshot directory may have been "
-                "copied from another server, or the wrong disk may be mounted. Nothing was changed; "
+                f"their checksums up to entry {checkpoint.entry} differ. The snapshot directory may have "
+                "been copied from another server, or the wrong disk may be mounted. Nothing was changed; "
                 f"restore the correct snapshot directory. {REJOIN}"
             )
 
     def _find_mismatch(self, checksums: LogChecksums) -> Checkpoint | None:
         """Return the first of the snapshot's checkpoints that the retained entries contradict, or None."""
         oldest = max(self.first_index - 1, self.snapshot.index - CHECKSUM_SAVE_INTERVAL)
-        marks = sorted({Checkpoint(checksums.since, 0, 0), *checksums.checkpoints})
+        checkpoints = sorted({Checkpoint(checksums.since, 0, 0), *checksums.checkpoints})
         try:
-            for before, mark in pairwise(one for one in marks if oldest <= one.entry <= self.last.index):
+            for before, checkpoint in pairwise(
+                candidate for candidate in checkpoints if oldest <= candidate.entry <= self.last.index
+            ):
                 if before.entry >= self.first_index and self.stored(before.entry).term != before.term:
                     continue  # The terms differ, so a leader overwrote this part of the log.
                 value, term, first = before.value, before.term, before.entry + 1
-                while first <= mark.entry:
-                    logs = self.read(first, mark.entry, _READ_BYTES)
+                while first <= checkpoint.entry:
+                    logs = self.read(first, checkpoint.entry, _READ_BYTES)
                     value, term, first = add_to_checksum(value, logs), logs[-1].term, first + len(logs)
-                if term == mark.term and value != mark.value:
-                    return mark
+                if term == checkpoint.term and value != checkpoint.value:
+                    return checkpoint
         except RaftError:  # Code that needs the unreadable entry reports the error.
             pass
         return None
@@ -178,10 +180,10 @@ class NodeLog:
         checksums = decode_checksums(saved)
         if checksums is None or not checksums.checkpoints:
             return
-        mark = checksums.checkpoints[-1]
+        checkpoint = checksums.checkpoints[-1]
         # If the term differs, the entry was overwritten after the checksum was saved.
-        if mark.entry > self.checksum.end and self.term_at(mark.entry) == mark.term:
-            self.checksum.reset(LogPosition(mark.term, mark.entry), saved)
+        if checkpoint.entry > self.checksum.end and self.term_at(checkpoint.entry) == checkpoint.term:
+            self.checksum.reset(LogPosition(checkpoint.term, checkpoint.entry), saved)
 
     # -- Any thread --
 
@@ -256,7 +258,9 @@ class NodeLog:
 
     def checkpoint_at(self, index: int) -> Checkpoint | None:
         """Return the term and checksum at ``index``, or None if either is unknown."""
-        known = next((mark for mark in self.checksum.checkpoints if mark.entry == index), None)
+        known = next(
+            (checkpoint for checkpoint in self.checksum.checkpoints if checkpoint.entry == index), None
+        )
         # Checkpoints at powers of two survive compaction, so there is no need to read the log.
         if known is not None or index & (index - 1) == 0:
             return known
@@ -283,8 +287,9 @@ class NodeLog:
     # -- Main thread --
 
     def drop_prefix(self, upto: int, max_entries: int) -> bool:
-        """Delete at most ``max_entries`` of the oldest entries, up to index ``upto`` and never past the
-        snapshot.
+        """Delete at most ``max_entries`` of the oldest entries, up to index ``upto``.
+
+        Entries after the snapshot are never deleted.
 
         Returns:
             Whether more entries remain to be deleted.
@@ -411,14 +416,14 @@ class NodeLog:
         except Exception as error:
             raise StorageError(f"failed to read entry {index} from the log store: {error}") from error
 
-    def _store_call(self, what: str, call: Callable[..., None], *arguments: Any) -> None:
+    def _store_call(self, action: str, call: Callable[..., None], *arguments: Any) -> None:
         try:
             call(*arguments)
         except NodeFailedError:
             raise
         except Exception as error:
             raise StorageError(
-                f"the log store failed to {what}, so its contents are unknown: {error}"
+                f"the log store failed to {action}, so its contents are unknown: {error}"
             ) from error
 
 
@@ -447,14 +452,14 @@ def _read_chunks(chunks: tuple[_Chunk, ...], first: int, last: int, max_bytes: i
         part = chunk.logs
         if first > chunk.first or last < chunk.end - 1:
             part = part[max(first - chunk.first, 0) : last + 1 - chunk.first]
-            weight = sum([len(log.encoded) for log in part])
+            part_size = sum([len(log.encoded) for log in part])
         else:
-            weight = chunk.size
-        if max_bytes is not None and size + weight > max_bytes:
+            part_size = chunk.size
+        if max_bytes is not None and size + part_size > max_bytes:
             logs.extend(_fitting(part, max_bytes - size, at_least_one=not logs))
             break
         logs.extend(part)
-        size += weight
+        size += part_size
     if not logs:
         raise LogNotFoundError(first)
     return logs

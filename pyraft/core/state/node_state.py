@@ -18,7 +18,7 @@ from ..rules.election import MAX_TERM, START_OF_LOG, CatchUpTarget, HardState, L
 from ..rules.membership import Configurations
 from .node_log import CHECKSUM_SAVE_INTERVAL, NodeLog
 
-HARD_STATE_KEY = b"Ballot"
+HARD_STATE_KEY = b"Ballot"  # The spelling is part of the disk format.
 _CHECKSUM_KEY = b"LogChecksum"
 
 
@@ -96,13 +96,15 @@ class NodeState:
 
     @property
     def may_campaign(self) -> bool:
-        """Whether this server is a voter, or lost its vote in a change that may not be committed yet.
+        """Whether this server is a voter, or was removed or demoted by an entry that may be uncommitted.
 
-        Servers that lack that entry may be unable to elect anyone else, so this server must keep campaigning
-        until the entry is committed. It does not count its own vote (dissertation §4.2.2).
+        Servers that lack that entry may be unable to elect any other server, so this server must keep
+        campaigning until the entry is committed. It does not count its own vote (dissertation §4.2.2).
         """
-        known = self.configurations
-        was_voter = known.latest_index > self.commit_index and known.committed.is_voter(self.server_id)
+        configurations = self.configurations
+        was_voter = configurations.latest_index > self.commit_index and configurations.committed.is_voter(
+            self.server_id
+        )
         return self.is_voter or was_voter
 
     @property
@@ -111,8 +113,8 @@ class NodeState:
 
         If so, no other server can become leader.
         """
-        known = self.configurations
-        voters = (*known.latest.voters, *known.committed.voters)
+        configurations = self.configurations
+        voters = (*configurations.latest.voters, *configurations.committed.voters)
         return self.is_voter and all(voter.id == self.server_id for voter in voters)
 
     def save_hard_state(self, hard_state: HardState) -> None:
@@ -125,8 +127,8 @@ class NodeState:
             return
         if hard_state.term < self.hard_state.term:
             raise CorruptStoreError(
-                f"{self.server_id} tried to lower its term from {self.hard_state.term} to {hard_state.term}. Keep "
-                "its data directory and report a bug: Raft forbids this (§5.1)."
+                f"{self.server_id} tried to lower its term from {self.hard_state.term} to {hard_state.term}. "
+                "Keep its data directory and report a bug: Raft forbids this (§5.1)."
             )
         try:
             self._stable.set(HARD_STATE_KEY, encode_hard_state(hard_state))
@@ -141,7 +143,7 @@ class NodeState:
         self.hard_state = hard_state
 
     def adopt_term(self, term: int) -> None:
-        """Advance to ``term`` and clear the vote, if ``term`` is valid and higher than the current term
+        """Advance to ``term`` and clear the vote, if ``term`` is valid and higher than the current one
         (§5.1).
         """
         if self.hard_state.term < term <= MAX_TERM:
@@ -214,8 +216,8 @@ def encode_hard_state(hard_state: HardState) -> bytes:
     """
     catch_up = hard_state.catch_up
     vote = b"" if hard_state.voted_for is None else hard_state.voted_for.encode()
-    joined = None if catch_up is None else catch_up.min_candidate_log
-    version = (1 if joined is None else 2) + (2 if hard_state.max_lease_s else 0)
+    min_candidate_log = None if catch_up is None else catch_up.min_candidate_log
+    version = (1 if min_candidate_log is None else 2) + (2 if hard_state.max_lease_s else 0)
     return (
         _HARD_STATE.pack(
             version,
@@ -225,7 +227,11 @@ def encode_hard_state(hard_state: HardState) -> bytes:
             catch_up.term if catch_up else 0,
             catch_up.index if catch_up else 0,
         )
-        + (b"" if joined is None else _POSITION.pack(joined.term, joined.index))
+        + (
+            b""
+            if min_candidate_log is None
+            else _POSITION.pack(min_candidate_log.term, min_candidate_log.index)
+        )
         + (_SECONDS.pack(hard_state.max_lease_s) if hard_state.max_lease_s else b"")
         + vote
     )
@@ -258,17 +264,17 @@ def load_hard_state(stable_store: StableStore) -> HardState:
         )
     try:
         version, term, has_vote, has_target, target_term, target = _HARD_STATE.unpack_from(record)
-        at, joined, max_lease_s = _HARD_STATE.size, None, 0.0
+        offset, min_candidate_log, max_lease_s = _HARD_STATE.size, None, 0.0
         if version in (2, 4):
-            joined = LogPosition(*_POSITION.unpack_from(record, at))
-            at += _POSITION.size
+            min_candidate_log = LogPosition(*_POSITION.unpack_from(record, offset))
+            offset += _POSITION.size
         if version in (3, 4):
-            (max_lease_s,) = _SECONDS.unpack_from(record, at)
-            at += _SECONDS.size
-        vote = record[at:].decode()
-    except (struct.error, UnicodeDecodeError) as found:
-        raise CorruptStoreError(f"failed to decode the term and vote record: {found}") from found
-    catch_up = CatchUpTarget(target_term, target, joined) if has_target else None
+            (max_lease_s,) = _SECONDS.unpack_from(record, offset)
+            offset += _SECONDS.size
+        vote = record[offset:].decode()
+    except (struct.error, UnicodeDecodeError) as error:
+        raise CorruptStoreError(f"failed to decode the term and vote record: {error}") from error
+    catch_up = CatchUpTarget(target_term, target, min_candidate_log) if has_target else None
     return HardState(term, vote if has_vote else None, catch_up, max_lease_s)
 
 
@@ -290,11 +296,11 @@ def _read_configurations(store: LogStore, log: NodeLog, snapshot: SnapshotMeta |
 
     Each configuration entry implies that the previous one is committed.
     """
-    found = Configurations()
+    configurations = Configurations()
     if snapshot is not None:
-        found = Configurations.from_snapshot(snapshot.configuration, snapshot.configuration_index)
+        configurations = Configurations.from_snapshot(snapshot.configuration, snapshot.configuration_index)
     if not log.first_index:
-        return found
+        return configurations
     indexes = getattr(store, "configuration_indexes", None)
     for index in indexes() if indexes else range(log.first_index, log.last.index + 1):
         if index <= log.snapshot.index:
@@ -304,5 +310,5 @@ def _read_configurations(store: LogStore, log: NodeLog, snapshot: SnapshotMeta |
         except LogNotFoundError:
             continue  # Some log stores allow gaps.
         if entry.type is LogType.CONFIGURATION:
-            found = found.with_appended(decode_configuration(entry.data), index)
-    return found
+            configurations = configurations.with_appended(decode_configuration(entry.data), index)
+    return configurations

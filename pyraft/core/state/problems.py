@@ -35,7 +35,8 @@ _EVIDENCE_TTL = 10.0
 _PROTOCOL_MISMATCH_TEXTS = ("WRONG_VERSION", "Tls handshake", "Ssl handshake", "HTTP/2", "Socket closed")
 _ADVICE_BY_TEXT = {
     "timed out before receiving SETTINGS frame": (
-        "The process accepts connections but does not respond; check whether it is paused or short of CPU time"
+        "The process accepts connections but does not respond; check whether it is paused or short of CPU "
+        "time"
     ),
     "certificate has expired": (
         "Replace the peer's certificate, which is reloaded without a restart, or correct this server's clock"
@@ -59,8 +60,7 @@ class UnreachablePeer(NamedTuple):
         seconds = max(now - self.since, 0)
         return (
             f"{display_name(self.peer.id)} ({display_name(self.peer.address)}) has been "
-            f"unreachable for {seconds:.0f} s: "
-            f"{self.reason}"
+            f"unreachable for {seconds:.0f} s: {self.reason}"
         )
 
 
@@ -68,7 +68,7 @@ class Problems:
     """The current problems of one server. Methods may be called from any thread unless noted otherwise.
 
     Attributes:
-        first_members: The initial configuration given at startup, or an empty one.
+        initial_configuration: The initial configuration given at startup, or an empty one.
     """
 
     def __init__(
@@ -93,16 +93,15 @@ class Problems:
         self._warn = warn
         self._transport_problems = transport_problems
         self._unreachable: dict[tuple[str, str], UnreachablePeer] = {}  # Keyed by peer ID and request kind.
+        # Messages by topic. "arrival" is the topic of discovery, and "double" that of a duplicate server ID.
         self._by_topic: dict[str, str] = {}
         # The message and the time at which it was recorded, by peer ID.
         self._foreign_logs: dict[str, tuple[str, float]] = {}
         # A peer and the configuration that it reported, which excludes this server.
         self._excluded_by: tuple[str, Configuration] | None = None
-        self._leaderless_since: float | None = (
-            # The time of the first check that found no leader. The last contact time would also count a pause
-            # of the process.
-            None
-        )
+        # The time of the first check that found no leader. Measuring from the last contact instead would
+        # include any time for which the process was paused.
+        self._leaderless_since: float | None = None
         self._next_warning_at = 0.0
         self._log_again_at: dict[str, float] = {}  # When each message may be logged again.
         self._logged_unreachable: set[str] = set()
@@ -116,27 +115,33 @@ class Problems:
             kind: The kind of request. Kinds are tracked separately, because one may fail while another
                 succeeds.
         """
-        known = self._unreachable.get((peer.id, kind))
-        since = known.since if known is not None and known.peer.address == peer.address else self._now()
-        now, is_wrong_server = self._now(), isinstance(error, WrongServerError)
-        lately = (
-            known is not None and known.peer == peer and now - (known.wrong_server_at or -inf) < _EVIDENCE_TTL
+        previous = self._unreachable.get((peer.id, kind))
+        since = (
+            previous.since if previous is not None and previous.peer.address == peer.address else self._now()
         )
-        if lately and not is_wrong_server:
+        now, is_wrong_server = self._now(), isinstance(error, WrongServerError)
+        was_wrong_server = (
+            previous is not None
+            and previous.peer == peer
+            and now - (previous.wrong_server_at or -inf) < _EVIDENCE_TTL
+        )
+        if was_wrong_server and not is_wrong_server:
             # Connections to a wrong server are closed. Do not let the resulting errors hide the cause.
             return
-        why = describe_peer_error(error, peer.id, peer.address)
-        self._unreachable[peer.id, kind] = UnreachablePeer(peer, since, why, now if is_wrong_server else None)
+        reason = describe_peer_error(error, peer.id, peer.address)
+        self._unreachable[peer.id, kind] = UnreachablePeer(
+            peer, since, reason, now if is_wrong_server else None
+        )
 
     def record_success(self, peer_id: str, kind: str = "") -> None:
         """Record that a request to the peer succeeded."""
         if self._unreachable:
             self._unreachable.pop((peer_id, kind), None)
 
-    def clear_failures(self, tried: str) -> None:
-        """Discard the failures of a kind of request that is no longer sent."""
+    def clear_failures(self, request_kind: str) -> None:
+        """Discard the failures of ``request_kind``, a kind of request that is no longer sent."""
         for id, kind in list(self._unreachable):
-            if kind == tried:
+            if kind == request_kind:
                 self._unreachable.pop((id, kind), None)
 
     def clear_peer_problems(self) -> None:
@@ -173,20 +178,16 @@ class Problems:
 
     def failure_reason(self, peer_id: str) -> str | None:
         """Return the reason why requests to the peer are failing, or None if they are not."""
-        for missing in list(self._unreachable.values()):
-            if missing.peer.id == peer_id:
-                return missing.reason
+        for record in list(self._unreachable.values()):
+            if record.peer.id == peer_id:
+                return record.reason
         return None
 
     def wrong_server_error(self, peer: Server) -> str | None:
         """Return the error message if a different server responds at the address of ``peer``, or None."""
-        for missing in list(self._unreachable.values()):
-            if (
-                missing.peer.id == peer.id
-                and missing.peer.address == peer.address
-                and missing.wrong_server_at
-            ):
-                return missing.reason
+        for record in list(self._unreachable.values()):
+            if record.peer.id == peer.id and record.peer.address == peer.address and record.wrong_server_at:
+                return record.reason
         return None
 
     def describe(self) -> tuple[str, ...]:
@@ -197,18 +198,20 @@ class Problems:
             return tuple(texts)
         if state.is_sole_voter:
             texts += single_server_warnings(state.server_id, state.configuration, self.initial_configuration)
-        others = self._foreign_log_messages()
-        texts += others.values()
+        foreign_logs = self._foreign_log_messages()
+        texts += foreign_logs.values()
         if state.role is not RaftState.LEADER and state.leader is None:
             texts += self._no_leader_reasons()
         now = self._now()
-        missing = [one.describe(now) for one in self._unreachable_peers() if one.peer.id not in others]
-        return (*texts, *missing)
+        unreachable = [
+            record.describe(now) for record in self._unreachable_peers() if record.peer.id not in foreign_logs
+        ]
+        return (*texts, *unreachable)
 
     def unreachable(self) -> dict[str, str]:
-        """Return the message for each unreachable member, by server id."""
+        """Return the message for each unreachable member, by server ID."""
         now = self._now()
-        return {missing.peer.id: missing.describe(now) for missing in self._unreachable_peers()}
+        return {record.peer.id: record.describe(now) for record in self._unreachable_peers()}
 
     def why_no_leader(self) -> str:
         """Return the current problems as one message for a caller that is waiting for a leader. Never empty."""
@@ -220,17 +223,17 @@ class Problems:
 
     def _foreign_log_messages(self) -> dict[str, str]:
         """Return the foreign log messages for members, and for non-members that made contact recently."""
-        lately, members = self._now() - _EVIDENCE_TTL, self._state.configuration
-        found = list(self._foreign_logs.items())
-        return {id: text for id, (text, at) in found if at >= lately or members.find(id) is not None}
+        cutoff, members = self._now() - _EVIDENCE_TTL, self._state.configuration
+        records = list(self._foreign_logs.items())
+        return {id: text for id, (text, at) in records if at >= cutoff or members.find(id) is not None}
 
     def _unreachable_peers(self) -> list[UnreachablePeer]:
         """Return one record for each unreachable member, starting with the longest outage."""
         members = self._state.configuration
         by_id: dict[str, UnreachablePeer] = {}
-        for missing in sorted(list(self._unreachable.values()), key=lambda one: one.since):
-            if not members.servers or members.find(missing.peer.id) is not None:
-                by_id.setdefault(missing.peer.id, missing)
+        for record in sorted(list(self._unreachable.values()), key=lambda record: record.since):
+            if not members.servers or members.find(record.peer.id) is not None:
+                by_id.setdefault(record.peer.id, record)
         return list(by_id.values())
 
     def _no_leader_reasons(self) -> list[str]:
@@ -238,8 +241,8 @@ class Problems:
         id, members = state.server_id, state.configuration
         join = f"call add_voter({id!r}, {self._address!r}) on its leader"
         if self._excluded_by is not None:
-            who, others = self._excluded_by
-            cluster = f"{display_name(who)} belongs to a cluster ({_names(others.servers)})"
+            peer_id, peer_members = self._excluded_by
+            cluster = f"{display_name(peer_id)} belongs to a cluster ({_names(peer_members.servers)})"
             is_new = not members.servers
             return [f"{cluster} that does not include {display_name(id)}: {'' if is_new else _REMOVED}{join}"]
         if "arrival" in self._by_topic:
@@ -275,13 +278,13 @@ class Problems:
 
     def _no_quorum_reasons(self, members: Configuration) -> list[str]:
         voters = members.voters
-        missing = {one.peer.id for one in self._unreachable_peers()}
-        there, needed = sum(voter.id not in missing for voter in voters), len(voters) // 2 + 1
-        if there >= needed:
+        unreachable = {record.peer.id for record in self._unreachable_peers()}
+        reachable, needed = sum(voter.id not in unreachable for voter in voters), len(voters) // 2 + 1
+        if reachable >= needed:
             return []
         return [
             f"a quorum requires {needed} of the voters ({_names(voters)}), but this server can reach only "
-            f"{there}"
+            f"{reachable}"
         ]
 
     # -- Periodic logging (main thread) --
@@ -294,8 +297,8 @@ class Problems:
         """Log the problems that have persisted. A missing leader is logged again once a minute."""
         self._log_topics(now)
         state = self._state
-        is_led = state.leader is not None and now - (state.last_contact or 0.0) < WARN_AFTER
-        if state.role is RaftState.LEADER or is_led:
+        has_leader = state.leader is not None and now - (state.last_contact or 0.0) < WARN_AFTER
+        if state.role is RaftState.LEADER or has_leader:
             self._leaderless_since = None
             self._next_warning_at = 0.0
             if state.role is RaftState.LEADER:
@@ -310,14 +313,14 @@ class Problems:
             self._warn(f"no leader for {silent_s:.0f} s: {self.why_no_leader()}")
 
     def _waits_to_be_added(self) -> bool:
-        """Return whether this is a new server without a configuration, which is expected to have no leader
-        yet.
-        """
+        """Return whether this is a new server without a configuration, for which having no leader is normal."""
         return self._state.is_pristine and not self._by_topic and self._excluded_by is None
 
     def _log_unreachable(self, now: float) -> None:
-        lasting = {one.peer.id: one for one in self._unreachable_peers() if now - one.since >= WARN_AFTER}
-        new = [one.describe(now) for id, one in lasting.items() if id not in self._logged_unreachable]
+        lasting = {
+            record.peer.id: record for record in self._unreachable_peers() if now - record.since >= WARN_AFTER
+        }
+        new = [record.describe(now) for id, record in lasting.items() if id not in self._logged_unreachable]
         self._logged_unreachable = set(lasting)
         if new:
             self._warn("; ".join(new))
@@ -443,33 +446,31 @@ def _name(fsm: FSM) -> str:
 
 
 def startup_warnings(
-    own_id: str, own_address: str, known: Configuration, initial_configuration: Configuration | None
+    own_id: str, own_address: str, stored: Configuration, initial_configuration: Configuration | None
 ) -> list[str]:
     """Return warnings about settings that disagree with the stored configuration.
 
     Args:
         own_address: The address at which peers reach this server, according to its transport.
-        known: The latest configuration in the log, or an empty one.
-        first_members: The initial configuration given at startup, or None.
+        stored: The latest configuration in the log, or an empty one.
+        initial_configuration: The initial configuration given at startup, or None.
     """
-    if not known.servers:
+    if not stored.servers:
         return []
-    found = []
-    own = known.find(own_id)
+    warnings = []
+    own = stored.find(own_id)
     if own is not None and own.address != own_address:
-        found.append(describe_address_mismatch(own, own_address))
+        warnings.append(describe_address_mismatch(own, own_address))
     if initial_configuration is not None:
-        found += _membership_warnings(own_id, known, initial_configuration)
-    return found
+        warnings += _membership_warnings(own_id, stored, initial_configuration)
+    return warnings
 
 
 def single_server_warnings(
-    own_id: str, known: Configuration, initial_configuration: Configuration
+    own_id: str, stored: Configuration, initial_configuration: Configuration
 ) -> list[str]:
-    """Return a warning if a single-server cluster was started with an initial configuration that lists other
-    servers.
-    """
-    others = [server for server in initial_configuration.servers if known.find(server.id) is None]
+    """Return a warning if the cluster has a single server but the initial configuration lists more."""
+    others = [server for server in initial_configuration.servers if stored.find(server.id) is None]
     if not others:
         return []
     calls = ", ".join(address_change_call(server, server.address) for server in others)
@@ -491,40 +492,40 @@ def describe_address_mismatch(own: Server, address: str) -> str:
     return (
         f"the cluster configuration has {own.id!r} at {own.address!r}, but this server's address is "
         f"{address!r}, so its peers are using the wrong address. If you have not already done so, call "
-        f"{address_change_call(own, address)} on the leader. If another server is running at {own.address!r} with "
-        "a copy of this data directory, stop this one. If so many servers have moved that no leader can be "
-        "elected, recover_cluster gives the cluster its new addresses"
+        f"{address_change_call(own, address)} on the leader. If another server is running at {own.address!r} "
+        "with a copy of this data directory, stop this one. If so many servers have moved that no leader "
+        "can be elected, recover_cluster gives the cluster its new addresses"
     )
 
 
-def _membership_warnings(own_id: str, known: Configuration, listed: Configuration) -> list[str]:
-    non_members = [server for server in listed.servers if known.find(server.id) is None]
-    unlisted = [voter for voter in known.voters if listed.find(voter.id) is None]
+def _membership_warnings(own_id: str, stored: Configuration, listed: Configuration) -> list[str]:
+    non_members = [server for server in listed.servers if stored.find(server.id) is None]
+    unlisted = [voter for voter in stored.voters if listed.find(voter.id) is None]
     moved = [
-        (old, new) for new in listed.servers if (old := known.find(new.id)) and old.address != new.address
+        (old, new) for new in listed.servers if (old := stored.find(new.id)) and old.address != new.address
     ]
-    found = []
+    differences = []
     if non_members:
         calls = ", ".join(f"add_voter({server.id!r}, {server.address!r})" for server in non_members)
-        found.append(
+        differences.append(
             f"it lists {_ids(non_members)}, which the cluster does not have: call {calls} on the leader"
         )
     if unlisted:
-        found.append(
+        differences.append(
             f"it omits {_ids(unlisted)}, which the cluster has: add them to the list, or call remove_server"
         )
     for old, new in moved:
         if new.id != own_id:  # This server's own address has a separate warning.
-            found.append(
+            differences.append(
                 f"it has {new.id!r} at {new.address!r}, but the cluster has it at {old.address!r}: call "
                 f"{address_change_call(old, new.address)} on the leader if it has moved"
             )
-    if not found:
+    if not differences:
         return []
     return [
-        f"bootstrap= differs from the stored configuration, which takes precedence: {'; '.join(found)}. A "
-        "server that is added must start with an empty data directory. If the membership changed while "
-        "this server was down, it will receive the change from the leader"
+        "bootstrap= differs from the stored configuration, which takes precedence: "
+        f"{'; '.join(differences)}. A server that is added must start with an empty data directory. If the "
+        "membership changed while this server was down, it will receive the change from the leader"
     ]
 
 

@@ -67,10 +67,10 @@ class ProposalQueue:
         return self._bytes
 
     def put(self, proposal: Proposal, timeout: float | None = None) -> None:
-        """Enqueue ``proposal``, waiting up to ``timeout`` seconds for capacity, or indefinitely if it is
-        None.
+        """Enqueue ``proposal``, waiting up to ``timeout`` seconds for capacity. None means no limit.
 
-        The call never waits on a pyraft thread or on a thread that runs an asyncio event loop.
+        When called from one of pyraft's own threads or from a thread that runs an asyncio event loop, this
+        method fails instead of waiting.
 
         Raises:
             EnqueueTimeoutError: If the queue stayed full. The command was not appended to any log.
@@ -119,8 +119,9 @@ class ProposalQueue:
         return items
 
     def _try_put(self, proposal: Proposal, not_full: Signal | None = None) -> bool:
-        """Enqueue ``proposal`` if it fits. Otherwise return False and set ``not_full`` after the next
-        dequeue.
+        """Enqueue ``proposal`` if it fits, and return whether it did.
+
+        If it does not fit, ``not_full`` is set after the next dequeue.
         """
         # This is the hot path, so _size_of() is inlined.
         size = len(proposal[1]) + len(proposal[2]) + _OVERHEAD_BYTES
@@ -161,8 +162,8 @@ class ProposalQueue:
             if self._try_put(proposal, not_full):
                 return
             self._report_full()
-            left = None if deadline is None else deadline - self._runtime.now()
-            if (left is not None and left <= 0) or not not_full.wait(left):
+            remaining = None if deadline is None else deadline - self._runtime.now()
+            if (remaining is not None and remaining <= 0) or not not_full.wait(remaining):
                 with self._lock:
                     if not_full in self._waiting:
                         self._waiting.remove(not_full)
@@ -173,8 +174,9 @@ class ProposalQueue:
                 )
 
     def _report_full(self) -> None:
-        """Wake the leader loop, which may be delaying a batch to collect more. One urgent wakeup per batch is
-        enough.
+        """Wake the leader loop, which may be delaying a batch to collect more proposals.
+
+        Only the first call per batch interrupts that delay.
         """
         if self._reported_full:
             self.channel.poke()
@@ -185,10 +187,10 @@ class ProposalQueue:
     def _take_prefix(self, max_count: int, max_bytes: int) -> list[Proposal]:
         size = count = 0
         for proposal in self._items:
-            more = _size_of(proposal)
-            if count and (count >= max_count or size + more > max_bytes):
+            proposal_size = _size_of(proposal)
+            if count and (count >= max_count or size + proposal_size > max_bytes):
                 break
-            size += more
+            size += proposal_size
             count += 1
         taken, self._items = self._items[:count], self._items[count:]
         self._bytes -= size
