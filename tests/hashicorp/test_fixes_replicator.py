@@ -34,7 +34,7 @@ class Stream:
 
     def __init__(self, peer, on_reply, on_error):
         self.peer, self.on_reply, self.on_error = peer, on_reply, on_error
-        self.unanswered = []
+        self.outstanding = []
         self.closed = False
 
     def send(self, request):
@@ -42,11 +42,11 @@ class Stream:
         if self.peer.answers:
             self.on_reply(self.peer.accept(request))
         else:
-            self.unanswered.append(request)
+            self.outstanding.append(request)
 
     def refuse(self):
         """Reject the oldest request without ``no_retry_backoff``, as hashicorp/raft does on a disk error."""
-        self.unanswered.pop(0)
+        self.outstanding.pop(0)
         self.on_reply(AppendEntriesResponse(FOLLOWER, 1, self.peer.holds, False))
 
     def close(self):
@@ -97,7 +97,7 @@ class ReplicatorThread:
             header=LEADER,
             log=log,
             transport=peer,
-            session=self.session,
+            replication=self.session,
             to_main=self.facts.append,
             snapshots=None,
         )
@@ -217,8 +217,8 @@ def in_long_backoff(running):
         election_timeout=NEVER,
         leader_lease_timeout=NEVER,
     )
-    run.replicator._failures.consecutive_failures = 100
-    assert run.replicator._failures.delay() > WAIT_TIMEOUT
+    run.replicator._backoff.consecutive_failures = 100
+    assert run.replicator._backoff.delay() > WAIT_TIMEOUT
     return peer, run.start()
 
 
@@ -230,7 +230,7 @@ def test_fix_D5_stopping_replication_interrupts_the_backoff(running):
     assert not run.thread.is_alive()
 
 
-@pytest.mark.parametrize("news", ["poke", "peer_is_reachable"])
+@pytest.mark.parametrize("news", ["notify", "peer_is_reachable"])
 def test_fix_D5_notification_interrupts_the_backoff(running, news):
     peer, run = in_long_backoff(running)
 

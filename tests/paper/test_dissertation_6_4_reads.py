@@ -204,7 +204,7 @@ def test_heartbeat_response_is_timestamped_with_the_request_send_time():
         runtime=node.runtime,
         header=node.header,
         transport=Slow(),
-        session=session,
+        replication=session,
         to_main=lambda event: None,
         on_reachable=lambda: None,
         observe=lambda observation: None,

@@ -164,7 +164,7 @@ def test_restore_is_rejected_while_configuration_is_uncommitted(cluster):
     leader.raft.add_nonvoter("n9", "n9:1")
     eventually(lambda: leader.raft.get_configuration().index > 1, "in the log")
 
-    with pytest.raises(ConfigError, match="not committed yet"):
+    with pytest.raises(ConfigError, match="a membership change is not committed yet"):
         leader.raft.restore(*external_snapshot()).result(WAIT_TIMEOUT)
 
 

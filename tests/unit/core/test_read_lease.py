@@ -190,7 +190,7 @@ def stage_restore(leading):
 
 def finish_restore(leading, trial):
     trial.keep()
-    leading.node.fsm._try_out(trial)
+    leading.node.fsm._run_staged_restore(trial)
     leading.node.fsm.applied_index = leading.last
 
 
@@ -201,7 +201,7 @@ def test_no_lease_read_during_staged_restore_or_rollback(leading):
     assert leading.index is None
 
     trial = stage_restore(leading)
-    leading.leader._restore.end()  # timed out, but the FSM still holds the staged state
+    leading.leader._restore.finish()  # timed out, but the FSM still holds the staged state
     assert leading.index is None
     assert leads_by_lease(leading.node)
 
@@ -335,7 +335,7 @@ def beating(leading):
         runtime=leading.node.runtime,
         header=leading.node.header,
         transport=voter,
-        session=leading.sessions["s2"],
+        replication=leading.sessions["s2"],
         to_main=lambda event: None,
         on_reachable=lambda: None,
         observe=lambda observation: None,

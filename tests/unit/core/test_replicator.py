@@ -84,7 +84,7 @@ def start():
             header=LEADER,
             log=node_log(log) if isinstance(log, str) else log,
             transport=peer,
-            session=session,
+            replication=session,
             to_main=facts.append,
             snapshots=snapshots,
         )
@@ -155,7 +155,7 @@ def test_response_from_wrong_server_is_treated_as_failure(start, caplog):
 
     replicator, facts = start(Misled())
 
-    eventually(lambda: replicator._failures.consecutive_failures >= 2, "the responses count as failures")
+    eventually(lambda: replicator._backoff.consecutive_failures >= 2, "the responses count as failures")
     assert "expected n2 at n2.test:1, but n3 responded" in caplog.text
     assert not facts
     assert "n2" in replicator._transport.forgotten, "a new connection may reach the right server"
@@ -178,7 +178,7 @@ def test_successful_probe_does_not_reset_backoff_for_failing_batch(start):
     peer = Peer(rejects=True)
     replicator, _ = start(peer)
 
-    eventually(lambda: replicator._failures.consecutive_failures >= 4, "the backoff grows")
+    eventually(lambda: replicator._backoff.consecutive_failures >= 4, "the backoff grows")
 
 
 class SlowToRead(InmemStore):
@@ -204,7 +204,7 @@ def far_behind(seconds, entries):
         header=LEADER,
         log=NodeLog(SlowToRead(runtime, seconds, entries)),
         transport=peer,
-        session=session,
+        replication=session,
         to_main=lambda event: None,
         snapshots=None,
     )
@@ -293,7 +293,7 @@ class SlowLink:
     def __init__(self, logs, bytes_per_second, transport_timeout=inf):
         self.runtime, self.replicator, _ = far_behind(0.0, logs)
         self.pipelines = self.replicator._transport.pipelines
-        self.session = self.replicator._session
+        self.session = self.replicator._replication
         self.bytes_per_second = bytes_per_second
         self.transport_timeout = transport_timeout
         self.abandoned = []
@@ -548,7 +548,7 @@ def test_commit_index_reaches_peer_without_waking_replicator(parked):
     replicator, stream, _ = parked
     stage(replicator, b"x")
     stream.answer()
-    replicator._session.leadership.commit_index = 4
+    replicator._replication.leadership.commit_index = 4
 
     eventually(lambda: stream.sent[-1].leader_commit_index == 4, "the commit index is sent")
     assert not stream.sent[-1].entries
@@ -557,7 +557,7 @@ def test_commit_index_reaches_peer_without_waking_replicator(parked):
 def test_inline_send_to_long_idle_replicator_requests_wakeup(parked):
     """Otherwise the response would not be checked until the replicator's long wait ends."""
     replicator, stream, _ = parked
-    replicator._session.leadership.commit_index = 3
+    replicator._replication.leadership.commit_index = 3
     eventually(lambda: stream.sent[-1].leader_commit_index == 3, "the commit index is sent")
     stream.answer()
     eventually(
@@ -585,7 +585,7 @@ def test_replicator_closes_pipeline_that_fails_during_inline_send(parked):
 
     eventually(lambda: stream.closed, "the pipeline is closed")
     eventually(
-        lambda: replicator._failures.consecutive_failures or replicator._transport.probes > 1,
+        lambda: replicator._backoff.consecutive_failures or replicator._transport.probes > 1,
         "the replicator probes",
     )
 
@@ -593,7 +593,7 @@ def test_replicator_closes_pipeline_that_fails_during_inline_send(parked):
 def test_replicator_survives_pipeline_failure_during_tick(parked):
     replicator, stream, _ = parked
     stream.rejects = True
-    replicator._session.leadership.commit_index = 3
+    replicator._replication.leadership.commit_index = 3
 
     eventually(lambda: stream.closed, "the tick finds it broken")
     eventually(lambda: len(replicator._transport.pipelines) > 1, "a new pipeline is opened")
@@ -668,7 +668,7 @@ def test_every_pipeline_failure_backs_off_and_probes_at_commit_index(start, how)
     peer = BreaksStreams(how)
     replicator, _ = start(peer, first=3)
 
-    eventually(lambda: replicator._failures.consecutive_failures >= 5, "the backoff grows")
+    eventually(lambda: replicator._backoff.consecutive_failures >= 5, "the backoff grows")
 
     assert peer.asked[:6] == [2, 1] * 3
     assert len(peer.pipelines) <= 6  # one more failure may have occurred since
@@ -743,7 +743,7 @@ def test_replicator_backs_off_when_go_server_cannot_store_entries(start):
     peer = FullDisk(1, "111")
     replicator, _ = start(peer, log="1" * 12)
 
-    eventually(lambda: replicator._failures.consecutive_failures >= 5, "the backoff grows")
+    eventually(lambda: replicator._backoff.consecutive_failures >= 5, "the backoff grows")
 
     assert len(peer.pipelines) <= 6  # one more failure may have occurred since
     assert set(peer.asked) == {3}  # the probe index does not move back
@@ -787,7 +787,7 @@ def test_ineffective_snapshot_is_resent_with_backoff(start, caplog, has_space):
     log = behind_a_snapshot(20, 60)
     replicator, _ = start(peer, first=71, log=log, snapshots=NewestSnapshot(20))
 
-    eventually(lambda: replicator._failures.consecutive_failures >= 5, "the backoff grows")
+    eventually(lambda: replicator._backoff.consecutive_failures >= 5, "the backoff grows")
 
     assert peer.sent <= 6  # one more failure may have occurred since
     assert sum("failed to reach" in message for message in caplog.messages) == (not has_space)
