@@ -17,10 +17,11 @@ from .exit_codes import CORRUPT, NOT_APPLIED, SUCCESS, USAGE, ExitError
 from .output import ProgressLine, confirm, format_size, print_json, print_out, printable
 
 _IDLE_TIMEOUT = 600.0
-"""A server may need minutes to write or load a state of many gigabytes."""
+"""Seconds that a transfer may stall. A server may need minutes to write or load a state of many gigabytes."""
 _RESTORE_EXIT_CODES = EXIT_CODES | {307: NOT_APPLIED, 404: USAGE, 422: CORRUPT}
-"""The exit codes of a restore. 307: the leader has changed; 404: the server is too old; 422: the backup is
-corrupt.
+"""The exit code for each HTTP status of a restore.
+
+307 means that the leader has changed, 404 that the server is too old, and 422 that the backup is corrupt.
 """
 
 
@@ -54,34 +55,34 @@ def _check_target(path: str) -> None:
             f"{printable(path)!r} is not a regular file, which a backup needs because it is renamed into "
             "place once complete. Write to a file, then copy or compress it",
         )
-    folder = os.path.dirname(os.path.abspath(path))
-    if not os.path.isdir(folder):
-        raise ExitError(USAGE, f"directory {printable(folder)!r} does not exist; create it first")
+    directory = os.path.dirname(os.path.abspath(path))
+    if not os.path.isdir(directory):
+        raise ExitError(USAGE, f"directory {printable(directory)!r} does not exist; create it first")
 
 
 def restore(options: Namespace) -> int:
     """Replace the state of the entire cluster with a backup."""
     meta = _verify_file(options.file)
-    servers = ClusterClient(options)
-    cluster, endpoint = servers.find_leader()
-    id = cluster["leader"]
+    client = ClusterClient(options)
+    cluster, endpoint = client.find_leader()
+    leader_id = cluster["leader"]
     members = [f"{member['id']} at {member['address']}" for member in cluster["members"]]
-    last = max(member.get("commit_index", 0) for member in cluster["members"])
+    commit_index = max(member.get("commit_index", 0) for member in cluster["members"])
     confirm(
         options,
         f"{printable(options.file)} is intact: {_describe(meta)}.\nThe restore replaces all data in the "
-        f"cluster of {printable(', '.join(members))}, which has committed {last} entries. The membership "
+        f"cluster of {printable(', '.join(members))}, which has committed {commit_index} entries. The membership "
         "does not change. To be able to undo the restore, take a backup "
         f"first.{_version_warning(cluster['members'])}",
         "Replace the data?",
     )
     size = os.path.getsize(options.file)
     with open(options.file, "rb") as file, ProgressLine("restore", size) as progress:
-        response = servers.upload(endpoint, "/v1/backup", progress.wrap(file), size, _IDLE_TIMEOUT)
+        response = client.upload(endpoint, "/v1/backup", progress.wrap(file), size, _IDLE_TIMEOUT)
     if response.status >= 300:
         raise ExitError(exit_code_for(response.status, _RESTORE_EXIT_CODES), error_text(response))
     if options.json:
-        print_json({"file": options.file, "index": meta.index, "bytes": meta.size, "leader": id})
+        print_json({"file": options.file, "index": meta.index, "bytes": meta.size, "leader": leader_id})
     else:
         print_out("done: a quorum has the restored state, and the remaining members will catch up")
     return SUCCESS
@@ -98,8 +99,9 @@ def check_file(options: Namespace) -> int:
 
 
 def _version_warning(members: list[dict[str, Any]]) -> str:
-    """Return a warning if an upgrade is in progress, because only the leader checks that it can read the
-    backup.
+    """Return a warning if the members run different versions, or else an empty string.
+
+    Only the leader checks that it can read the backup, so an older follower may fail to load it.
     """
     versions = sorted({str(member["version"]) for member in members if member.get("version")})
     if len(versions) < 2:

@@ -1,4 +1,7 @@
-"""The CLI's requests to a cluster: the client's HTTP layer and retry policy, without a session, with exit codes."""
+"""The CLI's requests to a cluster.
+
+They use the client's HTTP layer and retry policy, but no session. Failures are translated into exit codes.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +51,7 @@ _RETRY_DELAY = 0.2
 _GRACE_SECONDS = 2.0
 """Time for the response to arrive after the server's own timeout has expired."""
 _WATCH_IDLE_TIMEOUT = 15.0
-"""A server sends a keepalive every 5 seconds."""
+"""Seconds of silence after which a watch reconnects. A server sends a keepalive every 5 seconds."""
 _IDENTITY_FIELDS = ("run", "pid", "clients")
 """The status fields that distinguish two members with the same id. Older servers do not report ``run``."""
 
@@ -71,7 +74,7 @@ def exit_code_for(status: int, codes: Mapping[int, int] = EXIT_CODES) -> int:
 
 
 class ClusterClient:
-    """The servers listed in ``--servers``.
+    """A client for the servers listed in ``--servers``.
 
     Requests have no session, so a write is retried only if it provably was not applied: it was never sent, or
     a server rejected it. Any other failure of a write exits with UNKNOWN.
@@ -120,20 +123,21 @@ class ClusterClient:
         """
         is_write = method != "GET"
 
-        def attempt(place: Endpoint, left: float) -> HttpResponse:
-            seconds = max(left, 0.1, min_timeout)
+        def attempt(endpoint: Endpoint, remaining: float) -> HttpResponse:
+            seconds = max(remaining, 0.1, min_timeout)
             target = f"{path}{'&' if '?' in path else '?'}timeout={seconds:.3f}"
-            question = HttpRequest(method, target, body, headers or {}, wants_receipt=is_write)
-            reply = self._send(place, question, seconds + _GRACE_SECONDS)
+            request = HttpRequest(method, target, body, headers or {}, wants_receipt=is_write)
+            response = self._send(endpoint, request, seconds + _GRACE_SECONDS)
             if is_write:
-                self._check_origin(place, reply, returns_number="?add=" in path)
-            elif reply.status == 200 and _is_html(reply):  # Treat it like a server that denies access.
+                self._check_origin(endpoint, response, returns_number="?add=" in path)
+            # A web server that is not pyraft responded. Treat it like a server that denies access.
+            elif response.status == 200 and _is_html(response):
                 raise StatusError(
                     HttpResponse(421, {}, b"received an HTML page; check that --servers lists pyraft servers")
                 )
-            if reply.status >= 300:
-                raise StatusError(reply)
-            return reply
+            if response.status >= 300:
+                raise StatusError(response)
+            return response
 
         return self._with_failover(path, attempt, can_repeat=not is_write)
 
@@ -142,7 +146,8 @@ class ClusterClient:
         return json.loads(self.request("GET", path).body)
 
     def _send(self, endpoint: Endpoint, request: HttpRequest, seconds: float) -> HttpResponse:
-        # Use a new connection: if a server closed an idle one just then, a write's outcome would be unknown.
+        # Use a new connection. If the server closed a reused one just as a write was sent, the outcome would
+        # be unknown.
         with closing(self._new_transport()) as transport:
             return transport.request(endpoint, request, seconds)
 
@@ -209,12 +214,13 @@ class ClusterClient:
     def _is_from_old_server(self, endpoint: Endpoint, response: HttpResponse) -> bool:
         """Return whether ``response`` is a definite rejection by a server that predates receipts.
 
-        Proxies return the retryable statuses when they lose a response, so these never count without a
-        receipt.
+        A receipt is the request's nonce, which a server echoes in its errors. A proxy that loses a response
+        returns one of the retryable statuses, so those statuses are never definite without a receipt.
         """
         if is_retryable(response) or not {"error"} <= response.details.keys() <= {"error", "found", "leader"}:
             return False
-        # Every version quotes an unknown path in its 404, and only an old one omits the receipt.
+        # Probe with a random path. Every version quotes an unknown path in its 404, which identifies a pyraft
+        # server, and only an old version omits the receipt.
         path = f"/v1/{new_nonce()}"
         try:
             probe = self._send(endpoint, HttpRequest("GET", path, wants_receipt=True), CONNECT_SECONDS)
@@ -232,9 +238,9 @@ class ClusterClient:
         try:
             with ExitStack() as stack:
 
-                def attempt(place: Endpoint, left: float) -> HTTPResponse:
+                def attempt(endpoint: Endpoint, remaining: float) -> HTTPResponse:
                     return stack.enter_context(
-                        self._new_transport().download(place, HttpRequest("GET", path), idle_timeout)
+                        self._new_transport().download(endpoint, HttpRequest("GET", path), idle_timeout)
                     )
 
                 yield self._with_failover(path, attempt)
@@ -253,7 +259,8 @@ class ClusterClient:
             response = self._new_transport().upload(endpoint, path, body, size, idle_timeout)
         except (
             StatusError
-        ) as rejection:  # A server applies nothing of an incomplete body, whoever rejected it.
+            # A server never applies an incomplete body, so this is definite even if a proxy sent the rejection.
+        ) as rejection:
             return rejection.response
         except NotDeliveredError as error:
             raise ExitError(NOT_APPLIED, f"{_explain(error)}. Nothing was changed") from error
@@ -276,12 +283,11 @@ class ClusterClient:
         deadline = time.monotonic() + self._timeout
         while True:
             status = self.get_json("/v1/status")
-            leader = next((one for one in status["members"] if one["id"] == status["leader"]), None)
+            leader = next((member for member in status["members"] if member["id"] == status["leader"]), None)
             if leader is not None:
                 break
-            if (
-                time.monotonic() + _RETRY_DELAY >= deadline
-            ):  # An election normally finishes within the timeout.
+            # An election normally finishes within the timeout.
+            if time.monotonic() + _RETRY_DELAY >= deadline:
                 raise ExitError(
                     NOT_APPLIED, f"{status.get('headline', 'the cluster has no leader')}; see `pyraft status`"
                 )
@@ -328,7 +334,7 @@ class ClusterClient:
     def watch(self, path: str) -> Iterator[dict[str, Any]]:
         """Yield the events of a watch indefinitely, resuming on another server after a failure.
 
-        The first event of each connection has ``begins`` set.
+        Each event gets an additional field, ``begins``, which is true for the first event of a connection.
         """
         transport, cursor, last_error = self._new_transport(), "", ""
         failures, was_accepted, is_reported = 0, False, False
@@ -350,8 +356,8 @@ class ClusterClient:
                     last_error, was_accepted = f"{endpoint}: {error_text(rejection.response)}", True
             except TransportError as error:
                 last_error = _explain(error)
-                # After an earlier success, this server may be restarting and accept a token that the others
-                # do not know.
+                # Once a server has accepted this watch, do not count unreachable servers toward a final
+                # denial. This one may be restarting, and may be the only one that knows the token.
                 if not was_accepted:
                     self._retry.record_unreachable(endpoint)
             failures += 1
@@ -371,7 +377,7 @@ def _check_same_cluster(cluster: dict[str, Any], endpoint: Endpoint, reported: d
     Raises:
         ExitError: The member belongs to another cluster.
     """
-    member = next((one for one in cluster["members"] if one["id"] == reported["id"]), None)
+    member = next((candidate for candidate in cluster["members"] if candidate["id"] == reported["id"]), None)
     if member is None:
         is_foreign = bool(reported.get("leader"))  # A removed member of this cluster would know no leader.
     else:
@@ -431,7 +437,9 @@ def read_token(options: Namespace) -> str | None:
     # A token that was read from a file may have a byte order mark and a trailing newline.
     token: str = (options.token or "").strip("\ufeff \t\r\n")
     if not (token.isascii() and token.isprintable()):
-        raise ExitError(USAGE, "the token must consist of printable ASCII characters")  # Never show a secret.
+        raise ExitError(
+            USAGE, "the token must consist of printable ASCII characters"
+        )  # Do not quote a secret.
     # An empty PYRAFT_TOKEN means no token, which leaves authentication to the certificate.
     return token or None
 

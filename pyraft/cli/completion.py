@@ -31,7 +31,7 @@ def completion(options: Namespace) -> int:
     from .main import make_parser
 
     words = dict(_completions("", make_parser()))
-    cases = "\n".join(f'        "{path}") words="{" ".join(found)}" ;;' for path, found in words.items())
+    cases = "\n".join(f'        "{path}") words="{" ".join(choices)}" ;;' for path, choices in words.items())
     paths = "|".join(f'"{path}"' for path in words if path)
     start = "autoload -U +X bashcompinit && bashcompinit\n" if options.shell == "zsh" else ""
     print_out(_BASH.format(shell=options.shell, start=start, paths=paths, cases=cases))
@@ -40,14 +40,14 @@ def completion(options: Namespace) -> int:
 
 def _completions(path: str, parser: argparse.ArgumentParser) -> list[tuple[str, list[str]]]:
     """Return each command path with the words that may follow it."""
-    here: list[str] = []
-    below: list[tuple[str, list[str]]] = []
+    words: list[str] = []
+    subcommands: list[tuple[str, list[str]]] = []
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for name, child in action.choices.items():
-                here.append(name)
-                below += _completions(f"{path} {name}", child)
+                words.append(name)
+                subcommands += _completions(f"{path} {name}", child)
         elif action.help != argparse.SUPPRESS:
-            here += [option for option in action.option_strings if option.startswith("--")]
-            here += [str(choice) for choice in action.choices or () if not action.option_strings]
-    return [(path, here), *below]
+            words += [option for option in action.option_strings if option.startswith("--")]
+            words += [str(choice) for choice in action.choices or () if not action.option_strings]
+    return [(path, words), *subcommands]

@@ -160,9 +160,9 @@ def _log_tail(member: _Member, count: int = 5) -> str:
     return "\n".join(_read_log(member, end - _TAIL_BYTES).splitlines()[-count:]) or "(no output)"
 
 
-def _read_log(member: _Member, first: int = 0) -> str:
+def _read_log(member: _Member, offset: int = 0) -> str:
     with member.log.open("rb") as log:
-        log.seek(max(first, member.log_offset))
+        log.seek(max(offset, member.log_offset))
         return log.read().decode(errors="replace")
 
 
@@ -174,11 +174,11 @@ def _supervise(members: list[_Member]) -> None:
             if code is None:
                 continue
             alive.remove(member)
-            how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+            outcome = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
             if code > 0:
                 print_streaming(printable(_log_tail(member, 1)))
             print_streaming(
-                f"{member.id} (pid {member.process.pid}) {how}. To restart it, run in another terminal:"
+                f"{member.id} (pid {member.process.pid}) {outcome}. To restart it, run in another terminal:"
             )
             print_streaming(f"  pyraft {shlex.join(member.command)}")
         time.sleep(_POLL_INTERVAL)
@@ -206,7 +206,7 @@ def check_existing_cluster(home: Path, size: int, first_port: int) -> None:
         ExitError: The servers would not find each other, or one of them is already running.
     """
     known = _existing_servers(home)
-    members = max(known.values(), key=lambda one: one[:2], default=(0, 0, Configuration()))[2]
+    members = max(known.values(), key=lambda state: state[:2], default=(0, 0, Configuration()))[2]
     ids = [f"n{number}" for number in range(1, _MAX_SERVERS + 1) if members.find(f"n{number}") is not None]
     if not ids:
         return
@@ -235,26 +235,26 @@ def _existing_servers(home: Path) -> dict[str, tuple[int, int, Configuration]]:
             continue
         try:
             with closing(open_stopped(str(directory))) as store:
-                found = read_state(store)
+                state = read_state(store)
         except StorageError:  # The server reports corruption itself when it starts.
             continue
         except ExitError as error:
             if error.code not in (CORRUPT, USAGE):
                 raise
             continue
-        if found.configuration.servers:
-            known[directory.name] = (found.end.term, found.end.index, found.configuration)
+        if state.configuration.servers:
+            known[directory.name] = (state.end.term, state.end.index, state.configuration)
     return known
 
 
 def _first_port(members: Configuration, ids: list[str]) -> int | None:
     """Return the port of n1 if the members have consecutive ports, or None if their addresses were changed."""
-    firsts = set()
+    first_ports = set()
     for id in ids:
         member = members.find(id)
         assert member is not None
         try:
-            firsts.add(split_address(member.address, "address")[1] - int(id[1:]) + 1)
+            first_ports.add(split_address(member.address, "address")[1] - int(id[1:]) + 1)
         except ConfigError:
             return None
-    return firsts.pop() if len(firsts) == 1 else None
+    return first_ports.pop() if len(first_ports) == 1 else None

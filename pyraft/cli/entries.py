@@ -53,11 +53,11 @@ def appended_time(log: Log) -> str | None:
 
 def format_members(configuration: Configuration) -> str:
     """List the members with their addresses, marking the non-voters."""
-    found = [
+    descriptions = [
         f"{server.id} at {server.address}" + ("" if server.suffrage is Suffrage.VOTER else " (non-voter)")
         for server in configuration.servers
     ]
-    return _joined(found) or "none"
+    return _joined(descriptions) or "none"
 
 
 def _describe_command(log: Log) -> str:
@@ -91,6 +91,7 @@ def _describe_data(data: bytes) -> str:
 
 
 def _describe_store_command(command: list[Any]) -> str:
+    # The encoded verbs "stock", "take" and "back" stand for enqueue, acquire and release.
     match command[1:]:
         case ["write", puts, deletes, expect, bound]:
             parts = [f"put {abbreviate(key)} = {abbreviate(value)}" for key, value in puts.items()]
@@ -120,8 +121,10 @@ def abbreviate(value: Any) -> str:
     Bytes are shown as text if they are UTF-8, and otherwise in hex.
     """
     if isinstance(value, bytes):
+        # A UTF-8 character has up to 4 bytes. Truncation may split one, so errors are ignored in that case.
+        max_bytes = 4 * _MAX_CHARACTERS
         try:
-            text = value[: 4 * _MAX_CHARACTERS].decode(errors="strict" if len(value) < 240 else "ignore")
+            text = value[:max_bytes].decode(errors="strict" if len(value) < max_bytes else "ignore")
         except UnicodeDecodeError:
             return f"{value[:16].hex(' ')}{' …' * (len(value) > 16)} ({len(value)} bytes)"
         return _truncate(text, len(value))
@@ -138,8 +141,8 @@ def _truncate(text: str, length: int) -> str:
 
 
 def _joined(parts: list[str]) -> str:
-    more = len(parts) - _MAX_PARTS
-    return ", ".join(parts[:_MAX_PARTS]) + (f", and {more} more" if more > 0 else "")
+    omitted = len(parts) - _MAX_PARTS
+    return ", ".join(parts[:_MAX_PARTS]) + (f", and {omitted} more" if omitted > 0 else "")
 
 
 _DESCRIBERS: dict[LogType, Callable[[Log], str]] = {

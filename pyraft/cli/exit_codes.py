@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 SUCCESS, NEGATIVE, USAGE, NOT_APPLIED, UNKNOWN, CORRUPT = range(6)
-"""Success; negative result; usage error; not applied, so a retry is safe; outcome unknown; corruption found."""
+"""The exit codes 0 to 5.
+
+In order: success; negative result, such as a missing key; usage error; not applied, so a retry is safe;
+outcome unknown; corruption found.
+"""
 
 
 class ExitError(Exception):

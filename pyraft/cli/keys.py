@@ -68,11 +68,11 @@ def add(options: Namespace) -> int:
 
 
 def list_keys(options: Namespace) -> int:
-    servers, after, rows = ClusterClient(options), "", []
+    client, after, rows = ClusterClient(options), "", []
     checked_text("the prefix", options.prefix)
     while True:
         query = urlencode({"prefix": options.prefix, "after": after, "max_age": options.max_age})
-        page = servers.get_json(f"/v1/keys?{query}")
+        page = client.get_json(f"/v1/keys?{query}")
         for entry in page["keys"]:
             if options.json:
                 print_streaming(entry)
@@ -88,24 +88,24 @@ def list_keys(options: Namespace) -> int:
 
 def watch(options: Namespace) -> int:
     checked_text("the prefix", options.prefix)
-    # Remember a hash of each entry, because revisions repeat in a recreated cluster.
+    # Remember a hash of each entry rather than its revision, because revisions repeat in a recreated cluster.
     known: dict[str, int] = {}
-    state: set[str] | None = None  # The keys of the full snapshot that is being received.
+    snapshot_keys: set[str] | None = None  # The keys of the full snapshot that is being received.
     for event in ClusterClient(options).watch(f"/v1/watch?{urlencode({'prefix': options.prefix})}"):
-        if event["whole"]:
-            state = set()
+        if event["whole"]:  # A full snapshot starts with this event.
+            snapshot_keys = set()
         elif event["begins"]:  # The previous connection ended, possibly in the middle of a snapshot.
-            state = None
+            snapshot_keys = None
         for entry in event["puts"]:
             key, version = entry["key"], hash(tuple(entry.values()))
             if known.get(key) != version:  # A full snapshot after a gap repeats unchanged keys.
                 known[key] = version
                 _print_change(options, event["index"], entry)
-            if state is not None:
-                state.add(key)
+            if snapshot_keys is not None:
+                snapshot_keys.add(key)
         deleted = event["deletes"]
-        if state is not None and not event["more"]:
-            deleted, state = [key for key in known if key not in state], None
+        if snapshot_keys is not None and not event["more"]:
+            deleted, snapshot_keys = [key for key in known if key not in snapshot_keys], None
         for key in deleted:
             known.pop(key, None)
             _print_change(options, event["index"], {"key": key, "deleted": True})

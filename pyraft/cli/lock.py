@@ -33,7 +33,7 @@ _FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 
 
 def lock(options: Namespace) -> int:
-    """Run the program and return its exit code.
+    """Run the program while holding the lock, and return its exit code.
 
     Exit with 1 if the wait times out, or with 4 if the lock is lost.
     """
@@ -50,8 +50,8 @@ def lock(options: Namespace) -> int:
         )
         with client:
             note = options.note.encode("utf-8", "surrogateescape")
-            waiting = client.lock(options.name, slots=options.slots, note=note, timeout=options.wait)
-            with waiting as hold:
+            cluster_lock = client.lock(options.name, slots=options.slots, note=note, timeout=options.wait)
+            with cluster_lock as hold:
                 code = _run(options.program, hold, options.ttl)
                 if hold.is_lost:
                     raise ExitError(UNKNOWN, f"lost lock {options.name!r}; the program was stopped")
@@ -72,10 +72,12 @@ def _run(program: list[str], hold: Hold, ttl: float) -> int:
     """Run ``program``, and stop it before the lock can expire."""
     command = [sys.executable, "-I", "-S", os.path.join(os.path.dirname(__file__), "lock_exec.py")]
     command += [str(os.getpid()), *program]
-    environment = {**os.environ, "PYRAFT_TOKEN_OF_LOCK": str(hold.token)}
-    with _SignalForwarder() as forwarding:
+    # Both variables hold the fencing token. Existing scripts read the older name, PYRAFT_TOKEN_OF_LOCK.
+    token = str(hold.token)
+    environment = {**os.environ, "PYRAFT_FENCING_TOKEN": token, "PYRAFT_TOKEN_OF_LOCK": token}
+    with _SignalForwarder() as forwarder:
         process = subprocess.Popen(command, env=environment, process_group=0)  # noqa: S603  (the user chose the program)
-        forwarding.attach(process)
+        forwarder.attach(process)
         return _supervise(process, hold, ttl)
 
 
@@ -87,7 +89,7 @@ def _supervise(process: subprocess.Popen[bytes], hold: Hold, ttl: float) -> int:
             while True:
                 try:
                     code = process.wait(_POLL_INTERVAL)
-                    return 128 - code if code < 0 else code
+                    return 128 - code if code < 0 else code  # A shell reports signal N as 128 + N.
                 except subprocess.TimeoutExpired:
                     pass
                 if _is_suspended(process):
@@ -158,18 +160,18 @@ class _Foreground:
 
     def _set_foreground(self, group: int) -> None:
         if self._has_terminal:
-            before = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+            previous_handler = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
             try:
                 os.tcsetpgrp(0, group)
             except OSError:
                 pass  # The program has exited, or the terminal is gone.
-            signal.signal(signal.SIGTTOU, before)
+            signal.signal(signal.SIGTTOU, previous_handler)
 
 
 def _is_suspended(process: subprocess.Popen[bytes]) -> bool:
     """Return whether the program was suspended with Ctrl-Z.
 
-    The shell does not notice that and cannot resume it.
+    The program is not the shell's child, so the shell would neither notice the suspension nor resume it.
     """
     if not hasattr(os, "waitid"):  # macOS lacks it before Python 3.13.
         return False

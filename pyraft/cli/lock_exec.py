@@ -24,6 +24,7 @@ def main(parent: str, program: list[str]) -> None:
         os.execvp(program[0], program)  # noqa: S606  (the user chose the program; no shell is involved)
     except OSError as error:
         print(f"pyraft: failed to run {program[0]!r}: {error.strerror}", file=sys.stderr)
+        # As in a shell, 127 means "not found" and 126 means "not executable".
         sys.exit(127 if isinstance(error, FileNotFoundError) else 126)
 
 

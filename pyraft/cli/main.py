@@ -39,7 +39,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print_safely("pyraft: " + "\n".join(map(printable, str(exit_error).split("\n"))), sys.stderr)
         return exit_error.code
     except KeyboardInterrupt:
-        return 130
+        return 130  # 128 + SIGINT, as in a shell.
     except BrokenPipeError:  # The reader closed the pipe, as `head` does.
         discard_output(sys.stdout)
         return 0
@@ -56,8 +56,8 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     meaning.
     """
     first = arguments.index("--") + 1 if "--" in arguments else len(arguments)
-    hidden = [_DASHES_PLACEHOLDER if argument == "--" else argument for argument in arguments[first:]]
-    options = make_parser().parse_args([*arguments[:first], *hidden])
+    escaped = [_DASHES_PLACEHOLDER if argument == "--" else argument for argument in arguments[first:]]
+    options = make_parser().parse_args([*arguments[:first], *escaped])
     for name, value in vars(options).items():
         if isinstance(value, list):
             setattr(
@@ -77,9 +77,9 @@ def make_parser() -> argparse.ArgumentParser:
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
     client = _client_options()
 
-    def add(name: str, run: str, help: str, **more: Any) -> argparse.ArgumentParser:
+    def add(name: str, run: str, help: str, **kwargs: Any) -> argparse.ArgumentParser:
         command = commands.add_parser(
-            name, help=help, description=help, epilog=_EXIT_CODES_HELP, parents=[client], **more
+            name, help=help, description=help, epilog=_EXIT_CODES_HELP, parents=[client], **kwargs
         )
         command.set_defaults(run=run)
         return command
@@ -106,7 +106,9 @@ def make_parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _client_options(seconds: float | None = 10.0, text: str = "10") -> argparse.ArgumentParser:
+def _client_options(
+    default_timeout: float | None = 10.0, default_help: str = "10"
+) -> argparse.ArgumentParser:
     options = argparse.ArgumentParser(add_help=False)
     options.add_argument(
         "--servers",
@@ -121,9 +123,9 @@ def _client_options(seconds: float | None = 10.0, text: str = "10") -> argparse.
     options.add_argument(
         "--timeout",
         type=_seconds,
-        default=seconds,
+        default=default_timeout,
         metavar="SECONDS",
-        help=f"request timeout, at most 60 (default: {text})",
+        help=f"request timeout, at most 60 (default: {default_help})",
     )
     options.add_argument(
         "--token",
@@ -134,8 +136,8 @@ def _client_options(seconds: float | None = 10.0, text: str = "10") -> argparse.
     return options
 
 
-def _add_tls(parser: argparse.ArgumentParser, ca: str) -> None:
-    parser.add_argument("--ca", type=_path, metavar="FILE", help=ca)
+def _add_tls(parser: argparse.ArgumentParser, ca_help: str) -> None:
+    parser.add_argument("--ca", type=_path, metavar="FILE", help=ca_help)
     parser.add_argument(
         "--certificate", type=_path, metavar="FILE", help="certificate to present, in PEM format"
     )
@@ -279,9 +281,9 @@ def _add_keys(add: _Add) -> None:
             metavar="REVISION",
             help="apply only if the key has this revision; 0 means that it must not exist",
         )
-    number = add("add", "keys:add", "add to a counter and print its new value")
-    number.add_argument("key", metavar="KEY", help="key of the counter; a missing key counts as 0")
-    number.add_argument(
+    counter = add("add", "keys:add", "add to a counter and print its new value")
+    counter.add_argument("key", metavar="KEY", help="key of the counter; a missing key counts as 0")
+    counter.add_argument(
         "amount", metavar="AMOUNT", nargs="?", type=int, default=1, help="integer to add (default: 1)"
     )
     listing = add("list", "keys:list_keys", "list the keys that start with PREFIX")
@@ -312,7 +314,8 @@ def _add_lock(add: _Add) -> None:
         "program",
         metavar="PROGRAM",
         nargs="+",
-        help="program and its arguments; it receives the fencing token in $PYRAFT_TOKEN_OF_LOCK",
+        help="program and its arguments; it receives the lock's fencing token in $PYRAFT_FENCING_TOKEN, and "
+        "under the older name $PYRAFT_TOKEN_OF_LOCK",
     )
     lock.add_argument(
         "--wait",
@@ -343,7 +346,7 @@ def _add_members(commands: Any) -> None:
     )
     members.set_defaults(run="members:list_members")
     verbs = members.add_subparsers(metavar="VERB")
-    quiet = _without_defaults(*timeout)
+    inherited = _without_defaults(*timeout)
     for name, help in {
         "add": "add a server once it has caught up with the log",
         "remove": "remove a member",
@@ -352,7 +355,7 @@ def _add_members(commands: Any) -> None:
         "demote": "make a voter a non-voter",
         "lead": "transfer leadership to a member",
     }.items():
-        verb = verbs.add_parser(name, help=help, description=help, parents=[quiet])
+        verb = verbs.add_parser(name, help=help, description=help, parents=[inherited])
         verb.add_argument("id", metavar="ID", help="id of the server")
         if name in ("add", "move"):
             verb.add_argument("address", metavar="HOST:PORT", help="address at which other members reach it")
@@ -389,12 +392,12 @@ def _add_backups(add: _Add) -> None:
 def _add_offline(commands: Any) -> None:
     """Add the commands that work on the data directory of a stopped server."""
 
-    def add(name: str, run: str, help: str, what: str = "") -> argparse.ArgumentParser:
+    def add(name: str, run: str, help: str, help_suffix: str = "") -> argparse.ArgumentParser:
         command: argparse.ArgumentParser = commands.add_parser(
             name, help=help, description=help, epilog=_EXIT_CODES_HELP
         )
         command.add_argument(
-            "directory", type=_path, metavar="DIR", help=f"data directory of a stopped server{what}"
+            "directory", type=_path, metavar="DIR", help=f"data directory of a stopped server{help_suffix}"
         )
         command.set_defaults(run=run)
         return command
@@ -430,17 +433,18 @@ def _add_offline(commands: Any) -> None:
     )
 
 
-def _without_defaults(seconds: float | None, text: str) -> argparse.ArgumentParser:
+def _without_defaults(default_timeout: float | None, default_help: str) -> argparse.ArgumentParser:
     """Return the client options without defaults, so that a subcommand keeps the values given before it."""
-    again = _client_options(seconds, text)
-    for action in again._actions:
+    options = _client_options(default_timeout, default_help)
+    for action in options._actions:
         action.default = argparse.SUPPRESS
-    return again
+    return options
 
 
 def _path(text: str) -> str:
-    """Reject an empty path, which would select the working directory or silently disable TLS or
-    authentication.
+    """Return ``text`` unless it is empty.
+
+    An empty path would select the working directory, or silently disable TLS or authentication.
     """
     if not text.strip():
         raise argparse.ArgumentTypeError("the path is empty; check for an unset variable")

@@ -12,7 +12,9 @@ from .exit_codes import NEGATIVE, NOT_APPLIED, SUCCESS, UNKNOWN, USAGE, ExitErro
 from .output import print_json, print_out, print_safely, print_table, printable
 
 _CATCH_UP_SECONDS = 30.0
-"""Long enough for the leader to give up on an unreachable server (ten election timeouts) and report the
+"""The default timeout for adding or promoting a server.
+
+It is long enough for the leader to give up on an unreachable server (ten election timeouts) and report the
 reason.
 """
 
@@ -41,7 +43,7 @@ def status(options: Namespace) -> int:
 
 
 def _print_status(cluster: dict[str, Any]) -> None:
-    last = max((member.get("last_index", 0) for member in cluster["members"]), default=0)
+    last_index = max((member.get("last_index", 0) for member in cluster["members"]), default=0)
     print_table(
         (
             "ID",
@@ -57,9 +59,10 @@ def _print_status(cluster: dict[str, Any]) -> None:
             "PID",
             "VERSION",
         ),
-        [_row(member, last) for member in cluster["members"]],
+        [_row(member, last_index) for member in cluster["members"]],
     )
-    problems = cluster.get("wrong", ())  # Older servers report neither this field nor a headline.
+    # The field "wrong" lists the cluster's problems. Older servers report neither it nor a headline.
+    problems = cluster.get("wrong", ())
     if problems or not cluster["healthy"] or any(member["answers"] is None for member in cluster["members"]):
         print_out(
             printable(
@@ -73,19 +76,20 @@ def _print_status(cluster: dict[str, Any]) -> None:
         print_out(f"- {printable(text)}")
 
 
-def _row(member: dict[str, Any], last: int) -> list[object]:
+def _row(member: dict[str, Any], last_index: int) -> list[object]:
+    # The field "answers" is True if the member responded, False if it did not, and None if that is unknown.
     if not member["answers"]:
         role = "no answer" if member["answers"] is False else "unknown"
         return [member["id"], role, *(None,) * 7, member["address"], None, None]
     role = member["role"] if member["suffrage"] == "voter" else f"{member['role']}, {member['suffrage']}"
-    heard = member.get("heard")
+    since_contact = member.get("heard")
     return [
         member["id"],
         role,
         member["term"],
         member["last_index"],
-        last - member["applied_index"],
-        None if heard is None else f"{heard:.1f} s",
+        last_index - member["applied_index"],
+        None if since_contact is None else f"{since_contact:.1f} s",
         _milliseconds(member.get("write")),
         _milliseconds(member.get("late")),
         member.get("clients"),
@@ -145,10 +149,10 @@ def lead(options: Namespace) -> int:
 
 def _find_member(options: Namespace) -> dict[str, Any]:
     members: list[dict[str, Any]] = ClusterClient(options).get_json("/v1/members")["members"]
-    found = next((member for member in members if member["id"] == options.id), None)
-    if found is None:
+    target = next((member for member in members if member["id"] == options.id), None)
+    if target is None:
         raise ExitError(NEGATIVE, f"there is no member {options.id!r}")
-    return found
+    return target
 
 
 def _change_member(

@@ -35,6 +35,7 @@ class StoppedServer:
     """The persistent state of a stopped server.
 
     Attributes:
+        newest: The metadata of the newest snapshot, if there is one.
         end: The last position covered by the log or a snapshot.
         configuration: The latest configuration that this server knows.
     """
@@ -82,8 +83,8 @@ def read_state(store: StoppedStore) -> StoppedServer:
     if last:
         ends.append(LogPosition(store.get_log(last).term, last))
     configuration = newest.configuration if newest is not None else Configuration()
-    at = newest.configuration_index if newest is not None else 0
-    later = [index for index in store.configurations if index > at]
+    configuration_index = newest.configuration_index if newest is not None else 0
+    later = [index for index in store.configurations if index > configuration_index]
     if later:
         configuration = decode_configuration(store.get_log(later[-1]).data)
     return StoppedServer(

@@ -58,8 +58,9 @@ def printable(text: str) -> str:
 
 
 def strip_quotes(text: str) -> str:
-    """Strip whitespace, a Windows byte order mark, and the quotes that ``docker --env-file`` leaves in
-    values.
+    """Strip whitespace, a Windows byte order mark and enclosing quotes.
+
+    ``docker --env-file`` leaves such quotes in values.
     """
     text = text.strip("\ufeff \t\r\n")
     return text[1:-1] if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'" else text
@@ -87,8 +88,9 @@ def _open_stream(number: int) -> TextIO:
 
 
 def discard_output(stream: TextIO) -> None:
-    """Redirect ``stream`` to the null device after a broken pipe, so that later writes and the final flush
-    succeed.
+    """Redirect ``stream`` to the null device after a broken pipe.
+
+    Otherwise, later writes and the flush at exit would fail too.
     """
     devnull = os.open(os.devnull, os.O_WRONLY)
     os.dup2(devnull, stream.fileno())
@@ -121,8 +123,9 @@ def _encoded(text: str, encoding: str) -> bytes:
 
 
 def print_safely(text: str, stream: TextIO, end: str = "\n") -> None:
-    """Like ``write``, but ignore a broken pipe, for commands that must continue even if their output is not
-    read.
+    """Write ``text`` like ``write``, but ignore a broken pipe.
+
+    Use this in commands that must continue even if their output is not read.
     """
     try:
         write(text, stream, end)
@@ -168,7 +171,7 @@ class ProgressLine:
 
 
 class _CountingReader:
-    """A counting reader. It has no ``fileno``, so that callers cannot bypass it."""
+    """A file wrapper that counts the bytes read. It has no ``fileno``, so that callers cannot bypass it."""
 
     def __init__(self, file: BinaryIO, progress: ProgressLine) -> None:
         self._file = file

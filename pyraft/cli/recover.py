@@ -84,20 +84,20 @@ def _uses_store(stopped: StoppedServer) -> bool:
     return True
 
 
-def _new_members(file: str | None, id: str, before: Configuration) -> Configuration:
+def _new_members(file: str | None, id: str, current: Configuration) -> Configuration:
     if file is not None:
         try:
             return read_config_json(file)
         except ConfigError as error:
             raise ExitError(USAGE, printable(str(error))) from error
-    own = before.find(id)
-    if own is None:
+    this_server = current.find(id)
+    if this_server is None:
         raise ExitError(
             USAGE,
             f"{printable(id)} is not in its own latest configuration, so its address is unknown. List the "
             f'members in FILE, as [{{"id": "n1", "address": "host:port"}}]. Nothing was changed',
         )
-    return Configuration((Member(own.id, own.address),))
+    return Configuration((Member(this_server.id, this_server.address),))
 
 
 def _confirm_preconditions(options: Namespace, id: str, state: StoppedServer) -> None:
@@ -166,14 +166,16 @@ def _restore_ownership(path: str, directory: str) -> None:
     if os.geteuid() != 0 or not owner.st_uid:
         return
     for folder, _, names in os.walk(path):
-        for one in (folder, *(os.path.join(folder, name) for name in names)):
-            if not os.lstat(one).st_uid:
-                os.chown(one, owner.st_uid, owner.st_gid, follow_symlinks=False)
+        for entry in (folder, *(os.path.join(folder, name) for name in names)):
+            if not os.lstat(entry).st_uid:
+                os.chown(entry, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 
 def _rewrite_configuration(directory: str, id: str, members: Configuration, uses_store: bool) -> None:
-    own = members.find(id)
-    transport = InmemTransport(InmemNetwork(), own.address if own is not None else "127.0.0.1:7000")
+    this_server = members.find(id)
+    transport = InmemTransport(
+        InmemNetwork(), this_server.address if this_server is not None else "127.0.0.1:7000"
+    )
     try:
         with closing(LMDBStore(directory, server_id=id)) as store:
             snapshots = FileSnapshotStore(directory)
@@ -191,8 +193,8 @@ def _rewrite_configuration(directory: str, id: str, members: Configuration, uses
 
 
 def _print_next_steps(id: str, members: Configuration, state: StoppedServer, uses_store: bool) -> None:
-    own = members.find(id)
-    address = "" if own is None else own.address
+    this_server = members.find(id)
+    address = "" if this_server is None else this_server.address
     how_to_check = (
         "pyraft status, pyraft list"
         if uses_store

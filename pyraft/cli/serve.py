@@ -61,15 +61,13 @@ def parse_members(text: str) -> dict[str, str]:
 
 
 class _LogFormatter(logging.Formatter):
-    """A log formatter that rewrites the library's advice as ``pyraft`` commands and escapes control
-    characters.
-    """
+    """A log formatter that escapes control characters and rewrites Python advice as ``pyraft`` commands."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        return printable(_in_commands(super().formatMessage(record)))  # Messages may quote other servers.
+        return printable(_with_cli_advice(super().formatMessage(record)))  # Messages may quote other servers.
 
 
-def _in_commands(text: str) -> str:
+def _with_cli_advice(text: str) -> str:
     from .._advice import to_cli_advice  # Import late: it is slow to load.
 
     return to_cli_advice(text)
@@ -109,9 +107,9 @@ def serve(options: Namespace) -> int:
     except CorruptStoreError as error:
         raise ExitError(CORRUPT, str(error)) from error
     except ConfigError as error:
-        raise ExitError(USAGE, _in_commands(str(error))) from error
+        raise ExitError(USAGE, _with_cli_advice(str(error))) from error
     except RaftError as error:
-        raise ExitError(NEGATIVE, _in_commands(str(error))) from error
+        raise ExitError(NEGATIVE, _with_cli_advice(str(error))) from error
     if failure is not None:
         raise ExitError(
             CORRUPT if isinstance(failure, StorageError) else NEGATIVE, f"the server stopped: {failure}"
@@ -140,7 +138,7 @@ def _warn_if_root(directory: str) -> None:
 
 def _warn_if_join_missing(options: Namespace, members: Configuration) -> None:
     """Warn if this command line would bootstrap a new, empty cluster after the loss of the disk."""
-    other = next((one for one in members.servers if one.id != options.id), None)
+    other = next((server for server in members.servers if server.id != options.id), None)
     if other is not None and not options.join and len(parse_members(options.members or "")) < 2:
         _log.warning(
             "%r was bootstrapped alone, but the cluster now has other members. Add --join %s to its "
@@ -167,16 +165,16 @@ def _open(options: Namespace) -> Server:
             "--members is empty, so each server would bootstrap its own cluster. Check for an unset "
             "variable, or omit --members to run a single server",
         )
-    own = members.get(options.id)
-    if members and own is None:
+    listed_address = members.get(options.id)
+    if members and listed_address is None:
         raise ExitError(
             USAGE,
             f"--members lists {', '.join(map(repr, members))} but not this server; add {options.id!r}",
         )
     if not options.join and len(members) < 2:
         _check_misplaced_data(options.directory, options.id)
-    address = options.address or own or "127.0.0.1:7000"
-    advertised = options.advertise or own or address
+    address = options.address or listed_address or "127.0.0.1:7000"
+    advertised = options.advertise or listed_address or address
     return Server(
         options.directory,
         id=options.id,
@@ -199,13 +197,13 @@ def _check_misplaced_data(directory: str, id: str) -> None:
     That happens when a volume is mounted at a different level than before. A single server would silently
     bootstrap an empty cluster.
     """
-    here = Path(directory).absolute()
-    if _stored_server_id(here) is not None:
+    path = Path(directory).absolute()
+    if _stored_server_id(path) is not None:
         return
-    below: list[Path] = []
+    children: list[Path] = []
     with suppress(OSError):
-        below = sorted(here.iterdir())
-    for other in (here.parent, *below):
+        children = sorted(path.iterdir())
+    for other in (path.parent, *children):
         if _stored_server_id(other) == id:
             raise ExitError(
                 USAGE,
@@ -216,8 +214,9 @@ def _check_misplaced_data(directory: str, id: str) -> None:
 
 
 def _stored_server_id(directory: Path) -> object:
-    """Return the server id recorded in ``directory``, "" if it is unknown, or None if there is no server
-    data.
+    """Return the server id that is recorded in ``directory``.
+
+    The result is an empty string if the id is unreadable, and None if the directory has no server data.
     """
     try:
         identity = json.loads((directory / IDENTITY).read_bytes())

@@ -75,9 +75,9 @@ class Client:
             ConfigError: An argument is invalid.
         """
         runtime = ClientRuntime()
-        context = None if tls is None else _tls_context_source(tls, runtime)
-        new_wire = partial(SocketTransport, runtime, _checked_token(token), context)
-        self._open(ClientContext(servers, runtime, new_wire, ttl=ttl, timeout=timeout, follow=follow))
+        tls_context = None if tls is None else _tls_context_source(tls, runtime)
+        new_transport = partial(SocketTransport, runtime, _checked_token(token), tls_context)
+        self._open(ClientContext(servers, runtime, new_transport, ttl=ttl, timeout=timeout, follow=follow))
 
     @classmethod
     def over(cls, new_wire: Callable[[], HttpTransport], runtime: Runtime, **settings: Any) -> Client:
@@ -116,7 +116,7 @@ class Client:
         """
         commands.check_key("key", key)
         future = self._context.new_future("get")
-        finish = future.map_callback(lambda found: None if found is None else Entry(key, *found))
+        finish = future.map_callback(lambda fields: None if fields is None else Entry(key, *fields))
         self._context.read(["get", key], checked_max_age(max_age), finish)
         return future
 
@@ -149,9 +149,9 @@ class Client:
             self._context.read(["list", prefix, last, count], age, future.chain_callback(on_page), deadline)
 
         def on_page(page: Any) -> None:
-            found, has_more, *_ = page
-            entries.extend(Entry(*entry) for entry in found)
-            if has_more and found and len(entries) < limit:
+            rows, has_more, *_ = page
+            entries.extend(Entry(*entry) for entry in rows)
+            if has_more and rows and len(entries) < limit:
                 request_page()
             else:
                 future.finish(entries)
@@ -273,20 +273,20 @@ class Client:
             context.read(
                 ["get", key],
                 0.0,
-                future.chain_callback(lambda found: context.updater.submit(partial(write, found))),
+                future.chain_callback(lambda current: context.updater.submit(partial(write, current))),
                 deadline,
             )
 
-        def write(found: list[Any] | None) -> None:
-            value, revision = found or (None, 0)
+        def write(current: list[Any] | None) -> None:
+            value, revision = current or (None, 0)
             try:
-                new = change(value)
-                puts, deletes = ({}, [key]) if new is None else ({key: new}, [])
-                context.send(commands.write(puts, deletes, {key: revision}), written, deadline=deadline)
+                new_value = change(value)
+                puts, deletes = ({}, [key]) if new_value is None else ({key: new_value}, [])
+                context.send(commands.write(puts, deletes, {key: revision}), on_written, deadline=deadline)
             except Exception as error:
                 future.finish(None, error)
 
-        def written(revision: Any, error: BaseException | None) -> None:
+        def on_written(revision: Any, error: BaseException | None) -> None:
             if not isinstance(error, ConflictError):
                 future.finish(revision, error)
             elif context.runtime.now() >= deadline:
@@ -338,8 +338,7 @@ class Client:
     # ── Custom state machines ──
 
     def apply(self, command: bytes) -> RaftFuture[Any]:
-        """Apply ``command`` to the cluster's state machine, and return a future of the state machine's
-        result.
+        """Apply ``command`` to the cluster's state machine, and return a future of the result.
 
         This works with any state machine. The result may be None, a bool, int, float, str, bytes, list or
         dict; a tuple arrives as a list.
@@ -393,9 +392,10 @@ class Client:
             context.close_in_background()
 
     def leave(self, seconds: float) -> None:
-        """Close the client like ``close``, but wait at most ``seconds`` for each of its threads.
+        """Close the client without waiting longer than ``seconds`` for each of its threads.
 
-        A server calls this on its in-process clients when it stops.
+        This method is internal: a server calls it on its in-process clients when it stops. Applications call
+        ``close``. It does not change the cluster's membership.
         """
         self._context.close()
         if self._context.runtime.must_not_wait() is None:
@@ -436,9 +436,8 @@ def _checked_token(token: Any) -> str | None:
     token = token.strip() if isinstance(token, str) else token
     if token is None or (isinstance(token, str) and token and token.isascii() and token.isprintable()):
         return token
-    raise ConfigError(
-        "token must be a non-empty string of printable ASCII characters"
-    )  # Never show a secret.
+    # The message omits the value, because it is a secret.
+    raise ConfigError("token must be a non-empty string of printable ASCII characters")
 
 
 def _tls_context_source(tls: Any, runtime: Runtime) -> Callable[[], ssl.SSLContext]:

@@ -31,7 +31,10 @@ _DISCOVERY_TIMEOUT = 5.0
 
 
 class ClientRuntime(ThreadRuntime):
-    """A runtime that wakes each caller directly. A server's wake-up chain needs a thread that a client lacks."""
+    """A runtime that wakes each waiting caller directly.
+
+    The default runtime wakes callers through a ``WakeupChain``, which needs a thread that only servers run.
+    """
 
     def caller_signal(self, is_command: bool = False) -> Signal:
         return self.signal()
@@ -80,8 +83,8 @@ class ClientContext:
         self.endpoints = EndpointPool(servers, follow, runtime)
         self._discovery_worker = SerialWorker(runtime, "pyraft-client-members")
         self._identity_check = IdentityCheck()
-        self.endpoints.discover = lambda place: self._discovery_worker.submit(
-            partial(self._discover_members, place)
+        self.endpoints.discover = lambda endpoint: self._discovery_worker.submit(
+            partial(self._discover_members, endpoint)
         )
         self.timers = Timers(runtime)
         self.on_alive: list[Callable[[], None]] = []
@@ -101,7 +104,7 @@ class ClientContext:
         self.callbacks = SerialWorker(runtime, "pyraft-client-callbacks", may_wait=True)
         self._lock = runtime.lock()
         self._readers: dict[bool, ReadBatcher] = {}
-        self._listeners: WeakSet[Closeable] = WeakSet()
+        self._streams: WeakSet[Closeable] = WeakSet()
         self._operations: WeakSet[ClientFuture[Any]] = WeakSet()
         self.is_closed = False
 
@@ -156,7 +159,10 @@ class ClientContext:
     def read(
         self, read: list[Any], max_age: float, done: DoneCallback, deadline: float | None = None
     ) -> None:
-        """Submit a read, and call ``done`` with its result or error."""
+        """Submit a read, and call ``done`` with its result or error.
+
+        ``read`` is the operation's name followed by its arguments, such as ``["get", key]``.
+        """
         self.check_usable()
         # Local reads have their own reader, so that they never queue behind reads that wait for a quorum.
         is_local = max_age == float("inf")
@@ -169,14 +175,14 @@ class ClientContext:
                 self._readers[is_local] = reader
         reader.submit(PendingRead(read, max_age, self.deadline() if deadline is None else deadline, done))
 
-    def register_stream(self, listener: Closeable) -> None:
-        """Close ``listener`` when the client closes, or immediately if it is already closed."""
+    def register_stream(self, stream: Closeable) -> None:
+        """Close ``stream`` when the client closes, or immediately if it is already closed."""
         self.timers.start()  # The finalizer of an unreferenced client needs the timer thread to be running.
         with self._lock:
-            self._listeners.add(listener)
+            self._streams.add(stream)
             is_closed = self.is_closed
         if is_closed:
-            listener.close()
+            stream.close()
 
     def new_transport(self) -> HttpTransport:
         """Return a new transport, which has its own connection."""
@@ -193,15 +199,17 @@ class ClientContext:
             self._operations.add(future)
 
     def wait_for_operations(self) -> None:
-        """Wait for the multi-step operations, but for only one timeout in total: a user function may never
-        return.
+        """Wait for the registered multi-step operations to complete.
+
+        The total wait is limited to about one timeout, because a function passed to ``Client.update`` may
+        never return.
         """
         if self.is_closed or self._fork_guard.is_child:
             return
         with self._lock:  # Copy the set, so that the lock is not held while waiting.
-            chains = [*self._operations]
+            operations = [*self._operations]
         until = self.deadline(self.timeout + 1.0)
-        for future in chains:
+        for future in operations:
             future.wait(max(until - self.runtime.now(), 0.0))
 
     def close(self) -> None:
@@ -210,9 +218,9 @@ class ClientContext:
             return  # A forked child shares its connections with the parent.
         with self._lock:
             self.is_closed = True
-            readers, listeners = [*self._readers.values()], [*self._listeners]
-        for listener in listeners:
-            listener.close()
+            readers, streams = [*self._readers.values()], [*self._streams]
+        for stream in streams:
+            stream.close()
         self.session.close()
         for reader in readers:
             reader.close()
@@ -231,7 +239,7 @@ class ClientContext:
         self.timers.stop()
 
     def close_soon(self) -> None:
-        """Schedule the shutdown of a client that was garbage collected, together with its grants and watches.
+        """Schedule the shutdown of a client that was garbage collected.
 
         This runs in a finalizer, so it must not take a lock.
         """

@@ -84,8 +84,8 @@ class ClientFuture(RaftFuture[T]):
     def _notify_watchers(self, run_callbacks: bool) -> None:
         super()._notify_watchers(False)
         if run_callbacks and "_callbacks" in self.__dict__:
-            # Starting the callback thread may fail, and the calling thread still has other futures to
-            # complete.
+            # Use ``run_safely``: starting the callback thread may fail, and the calling thread still has
+            # other futures to complete.
             run_safely(partial(self._callback_worker.submit, self.run_callbacks))
 
     def _mark_exception_retrieved(self) -> None:
@@ -156,7 +156,7 @@ def _run_leftover(call: Call | None) -> None:
 class Timers:
     """A dedicated timer thread, so that deadlines fire even while other threads are blocked.
 
-    Calls must not block.
+    The scheduled calls must not block.
     """
 
     def __init__(self, runtime: Runtime) -> None:
@@ -178,7 +178,9 @@ class Timers:
             self._inbox.put(True)
 
     def start(self) -> None:
-        """Start the thread, which ``call_soon`` does not do."""
+        """Start the thread if it is not running. ``call_at`` does this automatically, but ``call_soon``
+        cannot.
+        """
         with self._lock:
             if self._task is None and not self._is_stopped:
                 self._task = self._runtime.spawn("pyraft-client-alarms", self._run)

@@ -145,9 +145,9 @@ class Outbox:
 
     @property
     def is_empty(self) -> bool:
-        """Whether no caller is waiting.
+        """Whether no caller is waiting for a pending command.
 
-        Releases that no caller waits for do not count: closing the session has the same effect.
+        A release that no caller waits for does not count, because closing the session releases the grant too.
         """
         now = self._runtime.now()
         with self._lock:
@@ -157,8 +157,9 @@ class Outbox:
             )
 
     def needs_session(self) -> bool:
-        """Return whether an unsent command needs a session, after failing leading commands whose session has
-        ended.
+        """Return whether any unsent command needs a session.
+
+        Commands at the front of the queue that belong to an ended session are failed first.
         """
         stale = []
         with self._lock:
@@ -173,9 +174,10 @@ class Outbox:
         return is_needed
 
     def _is_from_ended_session(self, command: Command) -> bool:
-        """Return whether the command's session has ended.
+        """Return whether the command is tied to a session that has ended.
 
-        In another session or cluster, it could affect the wrong grant.
+        Such a command must not be sent: in another session or cluster, its ticket could name a different
+        grant.
         """
         return command.session not in ("", self.session)
 
@@ -234,7 +236,8 @@ class Outbox:
         """Mark ``batch`` as in flight and return True, or return False if it must no longer be sent."""
         with self._lock:
             if any(command.is_reported and command.data is not _NOOP for command in batch):
-                return False  # The caller may have been notified that the command was not applied.
+                # The command timed out, and its caller may have been told that it was not applied.
+                return False
             for command in batch:
                 command.is_in_flight = True
             return True
@@ -309,8 +312,10 @@ class Outbox:
 
     @property
     def has_gap(self) -> bool:
-        """Whether a sequence number is in use by a command that can be neither retried nor replaced with a
-        no-op.
+        """Whether a timed-out command leaves a gap in the sequence numbers.
+
+        That happens if the command cannot be replaced with a no-op. It must not be retried either, so the
+        session has to be abandoned.
         """
         with self._lock:
             return any(command.is_reported and not self._can_replace(command) for command in self._numbered)
@@ -336,11 +341,15 @@ class Outbox:
         with self._lock:
             pending = [command for command in (*self._numbered, *self._unsent) if not command.is_reported]
             expired = [
-                (one, one.may_be_applied or one.is_in_flight) for one in pending if one.deadline <= now
+                (command, command.may_be_applied or command.is_in_flight)
+                for command in pending
+                if command.deadline <= now
             ]
             for command, _ in expired:
                 command.is_reported = True
-            self._timer_at = min((one.deadline for one in pending if one.deadline > now), default=inf)
+            self._timer_at = min(
+                (command.deadline for command in pending if command.deadline > now), default=inf
+            )
             next_at = self._timer_at
         for command, is_unknown in expired:
             command.done(

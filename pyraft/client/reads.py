@@ -26,6 +26,7 @@ _MAX_PENDING = 100_000
 _MIN_ATTEMPT_TIMEOUT = 1.0
 _MAX_ATTEMPT_TIMEOUT = 30.0
 _GRACE = 0.5
+"""Seconds allowed for the response to arrive after the server's own timeout has expired."""
 _INFINITE_AGE = 1e18
 """A ``max_age`` of at least this many seconds is treated as infinite."""
 
@@ -33,15 +34,15 @@ _INFINITE_AGE = 1e18
 class PendingRead:
     """A read with its staleness limit, deadline and callback."""
 
-    __slots__ = ("deadline", "done", "is_reported", "max_age", "read", "size")
+    __slots__ = ("deadline", "done", "is_reported", "max_age", "operation", "size")
 
-    def __init__(self, read: list[Any], max_age: float, deadline: float, done: DoneCallback) -> None:
-        self.read = read
+    def __init__(self, operation: list[Any], max_age: float, deadline: float, done: DoneCallback) -> None:
+        self.operation = operation
         self.max_age = max_age
         self.deadline = deadline
         self.done = done
         self.is_reported = False
-        self.size = sum(len(field) for field in read if isinstance(field, bytes | str))
+        self.size = sum(len(field) for field in operation if isinstance(field, bytes | str))
 
 
 class ReadBatcher:
@@ -65,7 +66,7 @@ class ReadBatcher:
         self._attempt_timeout = AttemptTimeout(_MIN_ATTEMPT_TIMEOUT, _MAX_ATTEMPT_TIMEOUT, runtime)
         self._last_error = ""  # The last error since a successful response.
 
-    def submit(self, reading: PendingRead) -> None:
+    def submit(self, read: PendingRead) -> None:
         """Queue a read. Thread-safe.
 
         Raises:
@@ -79,21 +80,21 @@ class ReadBatcher:
                     f"read rejected: this client already has {_MAX_PENDING} pending reads. Wait for some "
                     "of them to complete"
                 )
-            self._waiting.append(reading)
-            is_earlier = reading.deadline < self._timer_at
+            self._waiting.append(read)
+            is_earlier = read.deadline < self._timer_at
             if is_earlier:
-                self._timer_at = reading.deadline
+                self._timer_at = read.deadline
             if self._task is None:
                 self._task = self._runtime.spawn("pyraft-client-reads", self._run)
         if is_earlier:
-            self._timers.call_at(reading.deadline, self._expire)
+            self._timers.call_at(read.deadline, self._expire)
         self._wakeup.poke()
 
     def close(self) -> None:
         """Stop the thread once the pending reads finish. Thread-safe and non-blocking."""
         with self._lock:
             self._is_closing = True
-            is_needed = any(not reading.is_reported for reading in self._waiting)
+            is_needed = any(not read.is_reported for read in self._waiting)
         if not is_needed:
             self._transport.interrupt()
         self._wakeup.poke()
@@ -107,9 +108,9 @@ class ReadBatcher:
             return
         with self._lock:
             waiting = [*self._waiting]
-        for reading in waiting:
+        for read in waiting:
             self._report(
-                reading,
+                read,
                 None,
                 ReadTimeoutError(f"the client was closed before a server responded. {self._last_error}"),
             )
@@ -133,29 +134,29 @@ class ReadBatcher:
                 self._waiting.popleft()
             batch: list[PendingRead] = []
             size = 0
-            for reading in self._waiting:
-                if reading.max_age != self._waiting[0].max_age or len(batch) == _MAX_BATCH_READS:
+            for read in self._waiting:
+                if read.max_age != self._waiting[0].max_age or len(batch) == _MAX_BATCH_READS:
                     break
-                if reading.is_reported:
+                if read.is_reported:
                     continue
-                size += reading.size
+                size += read.size
                 if batch and size > _MAX_BATCH_BYTES:
                     break
-                batch.append(reading)
+                batch.append(read)
             return batch
 
     def _send_batch(self, batch: list[PendingRead]) -> None:
         endpoint = self._retry.endpoint
         remaining = batch[0].deadline - self._runtime.now()
-        seconds = self._attempt_timeout.start(
-            remaining / 3
-        )  # Leave time to try other servers before the deadline.
+        # Leave time to try other servers before the deadline.
+        seconds = self._attempt_timeout.start(remaining / 3)
         limit = seconds + _GRACE
         # A query runs application code, which may be slow.
-        if any(reading.read[0] == "query" for reading in batch):
+        if any(read.operation[0] == "query" for read in batch):
             limit = max(limit, remaining / 2)
+        # The fields are the format version, the staleness limit, the minimum log index, and the reads.
         body = pack(
-            [1, float(batch[0].max_age), self._endpoints.max_seen_index, [reading.read for reading in batch]]
+            [1, float(batch[0].max_age), self._endpoints.max_seen_index, [read.operation for read in batch]]
         )
         request = HttpRequest("POST", f"/v1/read?timeout={seconds:.3f}", body)
         self._last_error = self._last_error or no_response_yet(endpoint)
@@ -176,16 +177,16 @@ class ReadBatcher:
         self._endpoints.record_response(endpoint, index)
         self._retry.record_success()
         self._last_error = ""
-        for reading, result in zip(batch, results, strict=False):
-            self._report(reading, *decode_result(result))
+        for read, result in zip(batch, results, strict=False):
+            self._report(read, *decode_result(result))
         if not results:
             self._fail_over(NotAppliedError(f"{endpoint} returned no results"))
 
     def _handle_rejection(self, endpoint: Endpoint, response: HttpResponse, batch: list[PendingRead]) -> None:
         error = response_error(endpoint, response)
         if self._retry.is_final(endpoint, response):
-            for reading in batch:
-                self._report(reading, None, error)
+            for read in batch:
+                self._report(read, None, error)
             return
         self._fail_over(error)
 
@@ -193,24 +194,24 @@ class ReadBatcher:
         self._last_error = self._retry.explain(error)
         self._retry.rotate()
 
-    def _report(self, reading: PendingRead, value: Any, error: BaseException | None) -> None:
+    def _report(self, read: PendingRead, value: Any, error: BaseException | None) -> None:
         with self._lock:
-            if reading.is_reported:
+            if read.is_reported:
                 return
-            reading.is_reported = True
-        reading.done(value, error)
+            read.is_reported = True
+        read.done(value, error)
 
     def _expire(self) -> None:
         now = self._runtime.now()
         with self._lock:
-            pending = [reading for reading in self._waiting if not reading.is_reported]
-            expired = [reading for reading in pending if reading.deadline <= now]
-            for reading in expired:
-                reading.is_reported = True
-            self._timer_at = min((one.deadline for one in pending if one.deadline > now), default=inf)
+            pending = [read for read in self._waiting if not read.is_reported]
+            expired = [read for read in pending if read.deadline <= now]
+            for read in expired:
+                read.is_reported = True
+            self._timer_at = min((read.deadline for read in pending if read.deadline > now), default=inf)
             next_at = self._timer_at
-        for reading in expired:
-            reading.done(None, ReadTimeoutError(f"the read timed out. {self._last_error}"))
+        for read in expired:
+            read.done(None, ReadTimeoutError(f"the read timed out. {self._last_error}"))
         if next_at < inf:
             self._timers.call_at(next_at, self._expire)
 

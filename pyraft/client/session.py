@@ -41,7 +41,7 @@ _MAX_ATTEMPT_TIMEOUT = 30.0
 _GRACE = 0.5
 """Seconds allowed for the response to arrive after the server's own timeout has expired."""
 _CLOSE_TIMEOUT = 1.0
-_CLOSED_STATUSES = (200, 204, 410)
+_CLOSED_STATUSES = (200, 204, 410)  # 410 means that the session had already ended.
 _NO_HEADERS: Mapping[str, str] = {}
 
 
@@ -50,10 +50,11 @@ class ClientSession:
 
     Attributes:
         id: The id of the open session, or 0 if there is none.
-        session_ttl: The ttl with which the session was opened. It is unique, even across clusters.
+        session_ttl: The ttl with which the session was opened. Its random last digits identify the session
+            even across clusters; see ``_unique_ttl``.
         path: The session's URL path, which includes the ttl and is therefore unique too.
-        alive_until: The time on ``Runtime.through_sleep`` before which the session cannot expire, so no other
-            client can receive its grants.
+        alive_until: The time before which the session cannot expire, so that no other client can receive its
+            grants. It refers to the suspend-aware clock, ``Runtime.through_sleep``.
     """
 
     def __init__(
@@ -161,8 +162,8 @@ class ClientSession:
             self._abandon(SessionEndedError(self.id))
         self._is_stopped = True
         self._outbox.reject_unsent(_closed_error())
-        for address in self._abandoned:
-            self._try_close(address)
+        for path in self._abandoned:
+            self._try_close(path)
         self._transport.close()
 
     @property
@@ -196,7 +197,7 @@ class ClientSession:
 
     def _open(self) -> None:
         """Open a session. If the response is lost, the orphaned session expires on its own."""
-        now = self._runtime.through_sleep()
+        sent_at = self._runtime.through_sleep()
         ttl = _unique_ttl(self._ttl, self._rng)
         try:
             response = self._request("POST", f"/v1/sessions?ttl={ttl!r}")
@@ -214,13 +215,15 @@ class ClientSession:
         self.path = f"/v1/sessions/{session}?ttl={ttl!r}"
         self._outbox.session = self.path
         self.id = session
-        self._record_alive(now)
+        self._record_alive(sent_at)
 
     def _send_batch(self, batch: list[Command]) -> None:
         """Send a batch of commands. An empty batch is a keepalive."""
-        now, endpoint = self._runtime.through_sleep(), self._retry.endpoint
+        sent_at, endpoint = self._runtime.through_sleep(), self._retry.endpoint
         number = batch[0].number if batch else self._outbox.next_number
         data = [[command.data, command.ttl] if command.ttl else command.data for command in batch]
+        # The fields are the format version, the first sequence number, the lowest number that still
+        # awaits a result, the commands, and the ttl that identifies the session.
         body = pack([1, number, number, data, self.session_ttl])
         try:
             response = self._request_traced(
@@ -240,11 +243,10 @@ class ClientSession:
             self._fail_over(error)
             return
         self._endpoints.record_response(endpoint, index)
-        self._record_alive(now)
+        self._record_alive(sent_at)
         self._outbox.complete(batch, results)
-        self._outbox.finish_attempt(
-            batch, is_not_applied=False
-        )  # The outcome of commands without a result is unknown.
+        # The outcome of commands without a result is unknown.
+        self._outbox.finish_attempt(batch, is_not_applied=False)
         if batch and not results:
             self._fail_over(OutcomeUnknownError(self._outbox.last_error))
 
@@ -277,9 +279,9 @@ class ClientSession:
         """
         self._retry.record_success()
         self._outbox.last_error = ""
-        passed = self._runtime.through_sleep() - since
+        elapsed = self._runtime.through_sleep() - since
         self.alive_until = max(self.alive_until, since + self._ttl * _CLOCK_DRIFT_FACTOR)
-        self._keepalive_at = self._runtime.now() + self._ttl / _KEEPALIVES_PER_TTL - passed
+        self._keepalive_at = self._runtime.now() + self._ttl / _KEEPALIVES_PER_TTL - elapsed
         self._on_alive()
 
     def _abandon(self, error: RaftError) -> None:
@@ -374,12 +376,12 @@ def _closed_error() -> NotAppliedError:
 
 
 def _unique_ttl(ttl: float, rng: random.Random) -> float:
-    """Return ``ttl`` changed by a random factor of less than 1e-7, which makes it a unique tag for the
-    session.
+    """Return ``ttl`` with a random relative change of less than 1e-7, so that it also identifies the session.
 
     Session ids are log indexes, so they repeat in a cluster that was recreated at the same addresses or that
-    lost the end of its log in a recovery. There, a client must not mistake another client's session for its
-    own. The ttl serves as the tag because every version stores it with the session, in the log and in
-    snapshots.
+    lost the end of its log in a recovery. In such a cluster, a client must not mistake another client's
+    session for its own. The ttl serves as the tag because every version stores it with the session, in the
+    log and in snapshots. A short ttl is increased and a long one decreased, so that the result stays in the
+    valid range.
     """
     return ttl + (1 if ttl < 1 else -1) * ttl * rng.random() * 1e-7

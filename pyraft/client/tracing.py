@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 def find_tracer() -> Tracer | None:
     """Return a tracer, or None if the application has not configured a tracer provider.
 
-    An application with a provider has already imported the API, so other applications never pay for the
-    import.
+    This function looks in ``sys.modules`` instead of importing OpenTelemetry. An application that has a
+    provider has already imported it, and other applications do not pay for the import.
     """
     trace: Any = sys.modules.get("opentelemetry.trace")
     if trace is None or isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):

@@ -17,8 +17,9 @@ class AsgiTransport(HttpTransport):
     """A transport that runs an ASGI application on the calling thread, one request at a time."""
 
     def __init__(self, new_app: Callable[[], AsgiApp]) -> None:
-        """Create a transport with its own application from ``new_app``, because an application is tied to one
-        event loop.
+        """Create a transport with its own event loop and application.
+
+        An application is tied to one event loop, so ``new_app`` must return a new one on each call.
         """
         self._app = new_app()
         self._loop = asyncio.new_event_loop()

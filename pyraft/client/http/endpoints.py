@@ -24,6 +24,7 @@ _DISCOVERY_INTERVAL = 30.0
 """Seconds between member discoveries while no server reports a membership change."""
 _MIN_DISCOVERY_INTERVAL = 1.0
 """The minimum number of seconds between member discoveries."""
+_MAX_DISCOVERED = 100
 _MAX_VERSION_DIGITS = 19
 _AVOID_SECONDS, _MAX_AVOID_SECONDS = 5.0, 60.0
 """Seconds for which a failed endpoint is skipped: after the first failure, and at most."""
@@ -41,7 +42,7 @@ class EndpointPool:
     """
 
     def __init__(
-        self, given: str | Iterable[str], follow: bool, runtime: Runtime, *, in_order: bool = False
+        self, addresses: str | Iterable[str], follow: bool, runtime: Runtime, *, in_order: bool = False
     ) -> None:
         """Parse the configured addresses.
 
@@ -56,7 +57,7 @@ class EndpointPool:
         self.discover: Callable[[Endpoint], None] | None = None
         self._discover_at = self._discovered_at = -inf
         self._members_version = 0  # The highest version of the member list that a server has reported.
-        self._configured = parse_endpoints(given)
+        self._configured = parse_endpoints(addresses)
         self._discovered: list[Endpoint] = []
         self._leader: Endpoint | None = None
         # For each skipped endpoint: until when it is skipped, and the length of that period.
@@ -88,8 +89,9 @@ class EndpointPool:
         return next((candidate for candidate in candidates if not self._is_avoided(candidate)), candidates[0])
 
     def record_response(self, endpoint: Endpoint, index: Any = None) -> None:
-        """Record a response from ``endpoint`` that reflects the log up to ``index``, and start discovery if
-        it is due.
+        """Record a response from ``endpoint``, and start member discovery if it is due.
+
+        ``index`` is the log index that the response reflects, if it reports one.
         """
         now = self._now()
         if endpoint in self._avoided and not self._is_avoided(endpoint):
@@ -103,8 +105,9 @@ class EndpointPool:
     def record_members_version(self, version: str | None) -> bool:
         """Record a server's version of the member list, and return whether it is the latest one known.
 
-        A newer version schedules discovery, because all known members may be replaced one after another.
-        Older servers send no version.
+        A newer version schedules discovery. Otherwise, a client would lose the cluster if all the members
+        that it knows were replaced one after another. Older servers send no version, which counts as the
+        latest.
         """
         if (
             version is None
@@ -128,13 +131,12 @@ class EndpointPool:
         The period doubles with each repeated failure.
         """
         if not self._is_avoided(endpoint):
-            _, before = self._avoided.get(endpoint, (0.0, _AVOID_SECONDS / 2))
-            seconds = min(2 * before, _MAX_AVOID_SECONDS)
+            _, previous_seconds = self._avoided.get(endpoint, (0.0, _AVOID_SECONDS / 2))
+            seconds = min(2 * previous_seconds, _MAX_AVOID_SECONDS)
             self._avoided[endpoint] = self._now() + seconds, seconds
 
     def record_leader_hint(self, address: str | None) -> None:
-        """Record a server's hint that the leader listens at ``address``, which is None if the leader is
-        unknown.
+        """Record a server's hint that the leader listens at ``address``. None means that it knows no leader.
 
         Only known endpoints are accepted: from this host, an unchecked address may lead to another cluster.
         """
@@ -155,8 +157,12 @@ class EndpointPool:
         """Replace the discovered endpoints with those in a member list."""
         if not self.follow or not isinstance(members, list):
             return
-        found = [parse_advertised(member.get("clients")) for member in members if isinstance(member, dict)]
-        self._discovered = [endpoint for endpoint in found if endpoint is not None][:100] or self._discovered
+        advertised = [
+            parse_advertised(member.get("clients")) for member in members if isinstance(member, dict)
+        ]
+        self._discovered = [endpoint for endpoint in advertised if endpoint is not None][
+            :_MAX_DISCOVERED
+        ] or self._discovered
         if self._leader not in self.all:
             self._leader = None
 
@@ -165,17 +171,19 @@ class EndpointPool:
         return until > self._now()
 
 
-def parse_endpoints(given: Any, name: str = "servers") -> list[Endpoint]:
+def parse_endpoints(addresses: Any, name: str = "servers") -> list[Endpoint]:
     """Parse ``"host:port,host:port"`` or a list of addresses. ``name`` identifies the setting in errors.
 
     Raises:
         ConfigError: No address is given, or an address is not ``host:port``.
     """
-    if isinstance(given, str):
-        given = re.split(r"[\s,;]+", given)
-    if isinstance(given, bytes) or not isinstance(given, Iterable):
-        raise ConfigError(f"servers must be 'host:port,host:port' or a list of addresses, got {given!r:.200}")
-    texts = [text.strip() if isinstance(text, str) else text for text in given]
+    if isinstance(addresses, str):
+        addresses = re.split(r"[\s,;]+", addresses)
+    if isinstance(addresses, bytes) or not isinstance(addresses, Iterable):
+        raise ConfigError(
+            f"servers must be 'host:port,host:port' or a list of addresses, got {addresses!r:.200}"
+        )
+    texts = [text.strip() if isinstance(text, str) else text for text in addresses]
     endpoints = [Endpoint(*split_address(text, name)) for text in texts if text != ""]
     if not endpoints:
         raise ConfigError(f"{name} is empty: specify the host:port of at least one member")
@@ -201,7 +209,7 @@ class IdentityCheck:
         self._verified: dict[Endpoint, str] = {}
 
     def without_foreign(self, members: Any, transport: HttpTransport) -> Any:
-        """Return ``members`` without those at whose address a different server responds."""
+        """Return ``members``, omitting each member whose advertised address leads to a different server."""
         if not isinstance(members, list):
             return members
         return [

@@ -66,7 +66,7 @@ class EventStream(ABC):
     def _listen(self, endpoint: Endpoint) -> RaftError | None:
         """Read events from ``endpoint`` until the stream ends.
 
-        Return an error if other servers would reject it too.
+        Return the error if the request was rejected and other servers would reject it too, or else None.
         """
         target, headers = self.next_request()
         try:
@@ -84,11 +84,12 @@ class EventStream(ABC):
         return None
 
     def _tracking_members(self, endpoint: Endpoint, lines: Iterable[bytes]) -> Iterator[bytes]:
-        """Yield ``lines`` while driving member discovery, because a client that only watches gets no other
-        responses.
+        """Yield ``lines``, and let each of them trigger member discovery if it is due.
+
+        A client that only watches receives no other responses that could trigger it.
         """
         for line in lines:
             if line.startswith(b"members: "):
-                self._endpoints.record_members_version(line[9:].decode().strip())
+                self._endpoints.record_members_version(line.removeprefix(b"members: ").decode().strip())
             self._endpoints.record_response(endpoint)
             yield line

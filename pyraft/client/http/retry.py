@@ -34,7 +34,11 @@ _SLOW_SECONDS = 0.4
 """An attempt that lasts this long counts as slow. The value is below the shortest attempt timeout."""
 _RETRYABLE_STATUSES = (408, 429, 503)
 _FINAL_STATUSES = (501, 507)
-"""Any other status from 500 up leaves the outcome unknown: servers send 500 and 504, and proxies many more."""
+"""The server errors that are never retried: "not implemented" and "insufficient storage".
+
+Apart from these and 503, a status from 500 up leaves the outcome unknown. Servers send 500 and 504, and
+proxies many more.
+"""
 _DENIAL_GRACE_SECONDS = 5.0
 """Seconds to keep retrying denials while another server is unreachable, because that server may be
 restarting.
@@ -42,7 +46,10 @@ restarting.
 _DENIAL_RESET_SECONDS = 10.0
 """Seconds after which earlier denials are forgotten, because the servers' settings may have changed."""
 _MIN_DENIALS = 3
-"""Behind a load balancer, each connection to the same endpoint may reach a different server."""
+"""The number of denials before access counts as denied, even if there is only one endpoint.
+
+Behind a load balancer, each connection to the same endpoint may reach a different server.
+"""
 
 
 class RetryBackoff:
@@ -115,7 +122,7 @@ class RetryPolicy:
         self._endpoint: Endpoint | None = None
         self._denied: set[Endpoint] = set()
         self._denials = 0
-        self._since = -inf
+        self._denials_since = -inf
         self._last_denial_at = -inf
         self._last_denial = ""
 
@@ -151,11 +158,10 @@ class RetryPolicy:
             self._runtime.signal().wait(delay)
 
     def is_final(self, endpoint: Endpoint, response: HttpResponse, *, can_repeat: bool = True) -> bool:
-        """Record the rejection ``response`` from ``endpoint``, and return whether the caller must stop
-        retrying.
+        """Record a rejection from ``endpoint``, and return whether the caller must stop retrying.
 
         Args:
-            can_repeat: False for a write without a session, which would be applied twice. The caller must
+            can_repeat: False for a write without a session, which a retry could apply twice. The caller must
                 have checked that the rejection comes from a server rather than a proxy.
         """
         if not response.is_denial:
@@ -171,7 +177,7 @@ class RetryPolicy:
         self._denied.add(endpoint)
         self._denials += 1
         all_denied = self._denied.issuperset(self._endpoints.all) and self._denials >= _MIN_DENIALS
-        if not all_denied and self._last_denial_at - self._since < _DENIAL_GRACE_SECONDS:
+        if not all_denied and self._last_denial_at - self._denials_since < _DENIAL_GRACE_SECONDS:
             return False
         self._reset_denials()
         return True
@@ -184,7 +190,7 @@ class RetryPolicy:
     def _reset_denials(self) -> None:
         self._denied.clear()
         self._denials = 0
-        self._since = self._now()
+        self._denials_since = self._now()
 
 
 def is_retryable(response: HttpResponse) -> bool:

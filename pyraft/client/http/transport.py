@@ -60,7 +60,11 @@ class HttpRequest:
     should_send: Callable[[], bool] = lambda: True
     """Checked just before the first byte is sent, because the caller may have timed out while connecting."""
     wants_receipt: bool = False
-    """Add a nonce, which a server repeats in an error response to prove that the error is its own."""
+    """Whether to add a nonce to the request.
+
+    A server echoes the nonce in an error response. This receipt proves that the error does not come from a
+    proxy.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,18 +75,18 @@ class HttpResponse:
     headers: Mapping[str, str]
     body: bytes
     has_receipt: bool = False
-    """The server itself sent this error in response to this request."""
+    """Whether this error echoes the request's nonce, which proves that the server itself sent it."""
     lacks_receipt: bool = False
-    """This error has no receipt although the server issues them, so a proxy may have sent it."""
+    """Whether this error has no receipt although the server issues them, so that a proxy may have sent it."""
 
     @property
     def details(self) -> dict[str, Any]:
         """The fields of a JSON object in the body; empty for any other body."""
         try:
-            found = json.loads(self.body)
+            fields = json.loads(self.body)
         except (ValueError, RecursionError):
             return {}
-        return found if isinstance(found, dict) else {}
+        return fields if isinstance(fields, dict) else {}
 
     @property
     def is_denial(self) -> bool:
@@ -279,8 +283,8 @@ class SocketTransport(HttpTransport):
             response = connection.getresponse()
             reply = self._receive(endpoint, response, nonce)
         except (OSError, HTTPException, ValueError) as error:
-            kind = TransportError if is_sent else NotDeliveredError
-            raise kind(str(_no_response(endpoint, error))) from error
+            error_type = TransportError if is_sent else NotDeliveredError
+            raise error_type(str(_no_response(endpoint, error))) from error
         finally:
             self._disconnect()
         if not is_sent and reply.status >= 300:
@@ -295,9 +299,9 @@ class SocketTransport(HttpTransport):
         return self._connection
 
     def interrupt(self) -> None:
-        connected = self._socket
-        if self._is_busy and connected is not None:
-            connected.interrupt()
+        sock = self._socket
+        if self._is_busy and sock is not None:
+            sock.interrupt()
 
     def close(self) -> None:
         # Set this first: a concurrent ``_connect`` stores its socket and then reads the flag.
@@ -401,10 +405,10 @@ class _DeadlineSocket:
 
     def arm(self) -> None:
         """Set the socket's timeout for the next operation."""
-        left = self.idle_timeout or self.deadline - self._now()
-        if left <= 0:
+        remaining = self.idle_timeout or self.deadline - self._now()
+        if remaining <= 0:
             raise TimeoutError("timed out")
-        self._sock.settimeout(left)
+        self._sock.settimeout(remaining)
 
     def sendall(self, data: bytes) -> None:
         self.arm()
@@ -414,8 +418,9 @@ class _DeadlineSocket:
         return BufferedReader(_DeadlineReader(self, self._sock.makefile("rb", buffering=0)), 1 << 16)
 
     def is_stale(self) -> bool:
-        """Return whether the server has closed the connection, which is the only reason for an idle one to be
-        readable.
+        """Return whether the server has closed this idle connection.
+
+        An idle socket becomes readable only in that case.
         """
         try:
             with selectors.DefaultSelector() as selector:

@@ -1,7 +1,10 @@
 """Track a client's pending and granted locks and queue items.
 
-A ticket identifies each request. If the caller cancels before the response arrives, the grant is released on
-arrival. A lagging server may report tickets that have ended; they are ignored.
+A grant is a lock permit or a queue item that the cluster has given to a session. The wire protocol and some
+parameter names call a grant a "loan", and the lock or queue a "shelf".
+
+The cluster identifies each request by a ticket number. If the caller cancels before the response arrives, the
+grant is released on arrival. A lagging server may report tickets that have ended; they are ignored.
 """
 
 from __future__ import annotations
@@ -81,8 +84,10 @@ class GrantRequest:
         on_timeout(error)
 
     def _drop_references(self) -> None:
-        """Break the reference cycle with the future, which releases an unclaimed grant once it is
-        unreferenced.
+        """Break the reference cycle between this request and its future.
+
+        The future's finalizer releases an unclaimed grant, and a cycle would delay that until the next
+        garbage collection.
         """
         del self.future, self.on_timeout
 
@@ -100,8 +105,10 @@ class GrantTracker:
         self._lock = context.runtime.lock()
         self._holds: dict[int, Hold] = {}
         self._waiting: dict[int, GrantRequest] = {}
+        # Grants that were announced before the response to their acquire command arrived.
         self._early: dict[int, GrantState] = {}
         self._last_ticket = 0
+        # Grants that are held back until a keepalive confirms that the session is alive.
         self._unconfirmed: list[tuple[GrantRequest, GrantState]] = []
         self._stream: GrantStream | None = None
         self._has_timer = False
@@ -166,10 +173,10 @@ class GrantTracker:
         until = -inf
         if done is not None:
             until = self.context.deadline()
-            late = OutcomeUnknownError(
+            timeout_error = OutcomeUnknownError(
                 "timed out waiting for a response; the client keeps retrying in the background"
             )
-            self.context.timers.call_at(until, partial(done, None, late))
+            self.context.timers.call_at(until, partial(done, None, timeout_error))
         try:
             self._session.send(Command(command, inf, on_result, flush_until=until, session=session))
         except NotAppliedError as error:  # The client is closed, and closing its session releases the grant.
@@ -206,14 +213,16 @@ class GrantTracker:
         grant: GrantState | None = GrantState(*value)
         assert grant is not None
         ticket = grant.ticket
-        # The item is granted but too large for the response, so allow time for it to arrive separately.
+        # The item was granted but is too large for the response, so allow time for it to arrive separately.
         if grant.attempt and not grant.token:
             until = max(until, self.context.deadline())
         with self._lock:
             self._last_ticket = ticket
             if not grant.token:
                 grant = self._early.pop(ticket, None)
-            self._early = {one: early for one, early in self._early.items() if one > ticket}
+            self._early = {
+                early_ticket: early for early_ticket, early in self._early.items() if early_ticket > ticket
+            }
             if grant is None and not request.is_settled:
                 request.ticket, request.session = ticket, self.session_path
                 self._waiting[ticket] = request
@@ -264,10 +273,14 @@ class GrantTracker:
         action()
 
     def _accept(self, request: GrantRequest, grant: GrantState) -> Callable[[], None]:
-        """Accept a grant while holding the lock, and return the action to run after releasing the lock."""
+        """Accept a grant, and return the action to run next.
+
+        The caller must hold ``self._lock``, and must run the action after releasing it.
+        """
         if (
             not self.is_session_confirmed
-        ):  # The session may have expired since the grant; the next keepalive settles that.
+            # The session may have expired since the grant. Hold it back until a keepalive confirms the session.
+        ):
             self._unconfirmed.append((request, grant))
             return _noop
         if request.is_settled:
@@ -297,8 +310,9 @@ class GrantTracker:
             self._poll_grants()
 
     def _poll_grants(self) -> None:
-        """Poll for grants, because the stream may be connected to a paused server and take a while to time
-        out.
+        """Poll for grants in addition to streaming them.
+
+        The stream may be connected to a paused server, and would take a while to time out.
         """
         now, interval = self.context.runtime.now(), self.context.ttl / _POLLS_PER_TTL
         if now < self._poll_at:
@@ -338,7 +352,7 @@ class GrantTracker:
                 request.finish(None, SessionEndedError(session))
 
     def _schedule_expiry_check(self) -> None:
-        """Schedule a check no later than the moment from which the session may have expired."""
+        """Schedule a check of the holds for no later than the earliest time at which the session can expire."""
         with self._lock:
             if self._has_timer or not self._holds:
                 return
@@ -403,28 +417,47 @@ class GrantState(NamedTuple):
 
     ticket: int
     token: int
-    """The fencing token. It is 0 while the ticket waits, or, with ``attempt`` set, if the granted item is too
-    large for the response.
+    """The fencing token, or 0 while the ticket is waiting.
+
+    It is also 0 if the granted item is too large for the response. In that case, ``attempt`` is not 0.
     """
     item: bytes
     attempt: int
 
 
 class Hold:
-    """A granted lock or queue item. Thread-safe.
+    """A granted lock or queue item, as returned by ``Lock.acquire`` or ``with lock``. Thread-safe.
+
+    A hold ends in one of two ways. It is *released* when this client gives it up. It is *lost* when the
+    client can no longer prove that its session is alive, so that another client may have acquired it.
+
+    - To give up the hold, call ``release``.
+    - To test the hold, call ``check``, which raises if it was released or lost, or read ``is_lost``, which is
+      true only if it was lost.
+    - To be notified, wait for the future ``lost``, which completes in both cases, or call ``when_lost``.
+
+    ``is_gone``, ``lose``, ``leave`` and ``forget`` are internal, and applications do not need them.
 
     A paused process can resume after its grant has expired. To be safe against this, pass ``token`` to the
     protected resource, which should reject any token lower than the highest it has seen.
 
     Attributes:
         token: The fencing token, which is greater than that of every earlier holder.
-        lost: A future that completes once another client may hold the grant, including after a release.
-        is_gone: Whether ``lost`` has completed or is about to. This is set first, because the thread that
-            completes ``lost`` may be paused before it does so.
+        lost: A future that completes when the hold ends. Despite its name, it also completes on a release.
+        is_gone: An internal flag that is set when the client records the end of the hold, just before
+            ``lost`` completes. Unlike ``check`` and ``is_lost``, it does not consult the clock, so it can
+            still be false after the session has expired.
     """
 
     def __init__(self, loans: GrantTracker, shelf: str, lent: GrantState, client: object) -> None:
-        """Create a hold. It keeps ``client`` from being garbage collected and thereby closed."""
+        """Create a hold. Use ``Lock.acquire`` or ``Queue.take`` instead of calling this directly.
+
+        Args:
+            loans: The tracker of the client's grants.
+            shelf: The name of the lock or queue.
+            lent: The grant, as the server reported it.
+            client: The client, which the hold keeps from being garbage collected and thereby closed.
+        """
         self._client = client
         self.token = lent.token
         self.lost: RaftFuture[None] = loans.context.new_future("lost")
@@ -447,16 +480,20 @@ class Hold:
             ForkedProcessError: The caller is a forked child of the holder.
         """
         if self._has_ended():
-            why = "it was released" if self._was_released else "the client's session may have expired"
-            raise LockLostError(f"another client may hold {self._name!r:.200} by now: {why}")
+            reason = "it was released" if self._was_released else "the client's session may have expired"
+            raise LockLostError(f"another client may hold {self._name!r:.200} by now: {reason}")
 
     @property
     def is_lost(self) -> bool:
-        """Whether another client may hold the grant although this client did not release it."""
+        """Whether the hold ended involuntarily, because the client's session expired or may have expired.
+
+        Closing the client also loses its holds. This stays false after a timely ``release``, whereas the
+        future ``lost`` completes in either case.
+        """
         return self._has_ended() and not self._was_released
 
     def _has_ended(self) -> bool:
-        """Return whether another client may hold the grant."""
+        """Return whether the hold was released or lost, and mark it as lost if the session may have expired."""
         self._tracker.context.check_process()  # A forked child's copy of the state is never updated.
         if self.is_gone:
             return True
@@ -481,22 +518,33 @@ class Hold:
         return self._end(commands.release(self._name, self._ticket), lambda _: None)
 
     def leave(self) -> RaftFuture[bool]:
-        """Release the grant at the end of a ``with`` block.
+        """Release the grant like ``release``, and report whether it had been lost unnoticed.
+
+        This method is internal: ``Lock`` calls it when a ``with`` block exits. Applications call ``release``.
 
         Returns:
-            A future of whether the grant was lost during the block without the client noticing.
+            A future that is true if the cluster had already revoked the grant although the client considered
+            it valid.
         """
         context, now = self._tracker.context, self._tracker.context.runtime.through_sleep
-        # After this time, the session may have expired since the block ended, which is harmless.
+        # A result that arrives after this time proves nothing: the session may have expired after the block
+        # ended, which is harmless.
         until = now() + self.remaining
 
-        def was_lost(was_ours: bool | None) -> bool:
-            return not was_ours and now() < until and not context.is_closed
+        def was_lost(was_held: bool | None) -> bool:
+            return not was_held and now() < until and not context.is_closed
 
         return self._end(commands.release(self._name, self._ticket), was_lost)
 
     def lose(self) -> bool:
-        """Mark the grant as lost and run the callbacks. Return False if it was already lost or released."""
+        """Record locally that the hold has ended: set ``is_gone``, complete ``lost`` and run the loss
+        callbacks.
+
+        This method is internal and sends nothing to the cluster. Applications call ``release``.
+
+        Returns:
+            False if the end of the hold was already recorded.
+        """
         if not self._tracker.mark_gone(self._ticket):
             return False
         # An exception must not keep the session's other holders from being notified.
@@ -508,21 +556,22 @@ class Hold:
     def forget(self) -> None:
         """Schedule the release of a grant that the application never claimed.
 
-        Lock-free, for use in finalizers.
+        This method is internal. It takes no lock, because a finalizer calls it.
         """
         self._tracker.context.timers.call_soon(lambda: self._tracker.release_unused(self))
 
     def when_lost(self, call: Callable[[], None]) -> None:
-        """Register ``call`` to run if the grant is lost rather than released.
+        """Register ``call`` to run if the hold is lost. A later ``release`` discards the callback.
 
-        The callback must not block, and may be called twice.
+        If the hold has already ended, the callback runs immediately. It must not block, and may be called
+        twice.
         """
         self._loss_callbacks.append(call)
         if self.lost.done():
             call()
 
     def _end(self, command: bytes, transform: Callable[[Any], T]) -> RaftFuture[T]:
-        # The grant belongs to the parent process, which may still rely on it.
+        # In a forked child, raise: the grant belongs to the parent process, which may still rely on it.
         self._tracker.context.check_process()
         future: ClientFuture[T] = self._tracker.context.new_future("release")
         self._loss_callbacks = []

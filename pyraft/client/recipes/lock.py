@@ -54,7 +54,10 @@ class Lock:
     def __init__(
         self, client: object, loans: GrantTracker, name: str, slots: int, note: bytes, timeout: float | None
     ) -> None:
-        """Create a lock handle. Use ``Client.lock`` instead of calling this directly."""
+        """Create a lock handle. Use ``Client.lock`` instead of calling this directly.
+
+        ``loans`` is the tracker of the client's grants.
+        """
         if type(slots) is not int or slots < 1:
             raise ConfigError(f"slots must be a positive integer, got {slots!r:.80}")
         self._command = commands.acquire(name, slots, note)
@@ -82,7 +85,7 @@ class Lock:
             max_age: The acceptable staleness in seconds, as for ``Client.get``.
         """
         future = self._tracker.context.new_future("holders")
-        finish = future.map_callback(lambda found: [Holder(*holder) for holder in found])
+        finish = future.map_callback(lambda rows: [Holder(*holder) for holder in rows])
         self._tracker.context.read(["holders", self._name], checked_max_age(max_age), finish)
         return future
 
@@ -90,8 +93,8 @@ class Lock:
         future = self._tracker.new_future(f"acquiring lock {self._name!r:.200}")
 
         def on_timeout(error: BaseException | None) -> None:
-            why = f"other holders kept it for the entire {timeout:g} s" if error is None else str(error)
-            future.finish(None, LockTimeoutError(f"failed to acquire lock {self._name!r:.200}: {why}"))
+            reason = f"other holders kept it for the entire {timeout:g} s" if error is None else str(error)
+            future.finish(None, LockTimeoutError(f"failed to acquire lock {self._name!r:.200}: {reason}"))
 
         future.request = GrantRequest(self._tracker, self._name, self._make_hold, future, on_timeout)
         self._tracker.acquire(future.request, self._command, timeout)
@@ -162,8 +165,9 @@ class Lock:
         _entered.set((*_entered.get(), block))
 
     def _pop_block(self) -> _Block:
-        """Remove and return this lock's innermost block, or its latest one if it was entered on another
-        thread.
+        """Remove and return the innermost ``with`` block of this lock.
+
+        If the block was entered on another thread or task, fall back to the most recently entered one.
         """
         entered = _entered.get()
         blocks = [other for other in entered if other.lock is self] or self._blocks

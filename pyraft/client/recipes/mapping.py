@@ -129,7 +129,7 @@ class ReplicatedDict(MutableMapping[str, Any]):
     def setdefault(self, key: str, default: Any = None) -> Any:
         """Return the value of ``key``, setting it to ``default`` if it is missing.
 
-        Only one client's default is stored.
+        If several clients call this concurrently, only one default is stored, and all of them receive it.
         """
         self._check_can_block()
         value = self._codec.encode(default)
@@ -148,18 +148,18 @@ class ReplicatedDict(MutableMapping[str, Any]):
     def pop(self, key: str, default: Any = _MISSING) -> Any:
         """Remove ``key`` and return its value, or ``default`` if it is missing.
 
-        Only one client receives the value.
+        If several clients pop the same key concurrently, only one of them receives the value.
 
         Raises:
             KeyError: The key is missing and no default was given.
         """
         self._check_can_block()
-        full = self._full_key(key)
-        while (entry := self._client.get(full).result()) is not None:
+        full_key = self._full_key(key)
+        while (entry := self._client.get(full_key).result()) is not None:
             value = self._codec.decode(entry.value)
             with suppress(ConflictError):  # Retry if another client changed the key.
                 self._cache.record_delete(
-                    full, self._client.write({}, [full], {full: entry.revision}).result()
+                    full_key, self._client.write({}, [full_key], {full_key: entry.revision}).result()
                 )
                 return value
         if default is _MISSING:
@@ -173,8 +173,8 @@ class ReplicatedDict(MutableMapping[str, Any]):
             KeyError: The mapping is empty.
         """
         self._check_can_block()
-        while found := self._client.list(self._prefix, limit=_POPITEM_CANDIDATES).result():
-            for key in [entry.key[len(self._prefix) :] for entry in found]:
+        while candidates := self._client.list(self._prefix, limit=_POPITEM_CANDIDATES).result():
+            for key in [entry.key[len(self._prefix) :] for entry in candidates]:
                 with suppress(KeyError):  # Another client removed the key first.
                     return key, self.pop(key)
         raise KeyError("popitem(): mapping is empty")
@@ -201,8 +201,10 @@ class ReplicatedDict(MutableMapping[str, Any]):
         Reading key by key could miss a key or see half of a write.
         """
         self._entries()
-        first = len(self._prefix)
-        return [(entry.key[first:], self._codec.decode(entry.value)) for entry in self._cache.snapshot()]
+        prefix_length = len(self._prefix)
+        return [
+            (entry.key[prefix_length:], self._codec.decode(entry.value)) for entry in self._cache.snapshot()
+        ]
 
     def _full_key(self, key: Any) -> str:
         if not isinstance(key, str):
@@ -240,7 +242,7 @@ class _Values(ValuesView[Any]):
         return iter([value for _, value in self._mapping._snapshot_items()])
 
     def __contains__(self, value: object) -> bool:
-        return any(found is value or found == value for found in self)
+        return any(stored is value or stored == value for stored in self)
 
 
 class MappingCache(ChangeStream):
@@ -273,8 +275,10 @@ class MappingCache(ChangeStream):
                     f"failed to load the mapping: no server sent its keys within {timeout:g} s"
                 ) from error
         if self._is_ended:
-            why = "the mapping is closed" if self._error is None else f"its watch failed: {self._error}"
-            raise NotAppliedError(f"the cached keys may be out of date because {why}. Create a new mapping")
+            reason = "the mapping is closed" if self._error is None else f"its watch failed: {self._error}"
+            raise NotAppliedError(
+                f"the cached keys may be out of date because {reason}. Create a new mapping"
+            )
         return self._entries
 
     def snapshot(self) -> list[Entry]:

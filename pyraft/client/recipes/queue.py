@@ -36,8 +36,8 @@ class Job(Hold):
             LockLostError: Through the future, if the job was lost first and may be delivered again.
         """
 
-        def check(was_ours: bool) -> None:
-            if not was_ours:
+        def check(was_held: bool) -> None:
+            if not was_held:
                 raise LockLostError(
                     f"an item of queue {self._name!r:.200} was acknowledged too late; another consumer may "
                     "process it again"
@@ -85,7 +85,10 @@ class Queue:
     """
 
     def __init__(self, client: object, loans: GrantTracker, name: str) -> None:
-        """Create a queue handle. Use ``Client.queue`` instead of calling this directly."""
+        """Create a queue handle. Use ``Client.queue`` instead of calling this directly.
+
+        ``loans`` is the tracker of the client's grants.
+        """
         self._make_job = partial(Job, client=client)
         self._command = commands.acquire(name)
         self._tracker = loans

@@ -115,7 +115,7 @@ class ChangeStream(EventStream):
             changes = _decode_changes(self._pieces)
             self._pieces = []
             self._last_event_id = id or str(changes.index)
-            if data.get("anew"):  # Older servers do not send this field.
+            if data.get("anew"):  # "anew" marks a reset. Older servers do not send this field.
                 self.on_reset()
             self.on_changes(changes)
 
@@ -141,7 +141,7 @@ class WatchStream(ChangeStream):
         self._lock = runtime.lock()
         self._new_future = new_future
         self._pending: Changes | None = None
-        self._cursor_of_pending = self._cursor_of_next = after
+        self._pending_cursor = self._next_cursor = after
         self._next: ClientFuture[Changes | None] | None = None
         self._is_ended = False
         self._error: RaftError | None = None
@@ -157,7 +157,7 @@ class WatchStream(ChangeStream):
                 future = self._next = self._new_future()
                 if self._pending is not None:
                     changes, self._pending = self._pending, None
-                    self._cursor_of_next = self._cursor_of_pending
+                    self._next_cursor = self._pending_cursor
                     future.finish(changes)
                 elif self._is_ended:
                     future.finish(None, self._error)
@@ -167,7 +167,7 @@ class WatchStream(ChangeStream):
         """Record that the application has received ``changes``, and advance the cursor."""
         with self._lock:
             self._next = None
-            self.cursor = self._cursor_of_next
+            self.cursor = self._next_cursor
         return changes
 
     def on_end(self, error: RaftError | None) -> None:
@@ -182,9 +182,9 @@ class WatchStream(ChangeStream):
     def on_changes(self, changes: Changes) -> None:
         with self._lock:
             if self._next is not None and not self._next.done():
-                future, self._cursor_of_next = self._next, self._last_event_id
+                future, self._next_cursor = self._next, self._last_event_id
             else:
-                self._cursor_of_pending = self._last_event_id
+                self._pending_cursor = self._last_event_id
                 self._pending = changes if self._pending is None else coalesce(self._pending, changes)
                 return
         future.finish(changes)
