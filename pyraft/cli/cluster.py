@@ -257,10 +257,8 @@ class ClusterClient:
         """
         try:
             response = self._new_transport().upload(endpoint, path, body, size, idle_timeout)
-        except (
-            StatusError
-            # A server never applies an incomplete body, so this is definite even if a proxy sent the rejection.
-        ) as rejection:
+        except StatusError as rejection:
+            # A server never applies an incomplete body, so even a proxy's rejection is definite.
             return rejection.response
         except NotDeliveredError as error:
             raise ExitError(NOT_APPLIED, f"{_explain(error)}. Nothing was changed") from error
@@ -437,9 +435,8 @@ def read_token(options: Namespace) -> str | None:
     # A token that was read from a file may have a byte order mark and a trailing newline.
     token: str = (options.token or "").strip("\ufeff \t\r\n")
     if not (token.isascii() and token.isprintable()):
-        raise ExitError(
-            USAGE, "the token must consist of printable ASCII characters"
-        )  # Do not quote a secret.
+        # The message omits the value, because it is a secret.
+        raise ExitError(USAGE, "the token must consist of printable ASCII characters")
     # An empty PYRAFT_TOKEN means no token, which leaves authentication to the certificate.
     return token or None
 

@@ -277,10 +277,8 @@ class GrantTracker:
 
         The caller must hold ``self._lock``, and must run the action after releasing it.
         """
-        if (
-            not self.is_session_confirmed
-            # The session may have expired since the grant. Hold it back until a keepalive confirms the session.
-        ):
+        if not self.is_session_confirmed:
+            # The session may have expired since the grant, so wait for a keepalive to confirm it.
             self._unconfirmed.append((request, grant))
             return _noop
         if request.is_settled:

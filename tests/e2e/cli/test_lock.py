@@ -53,6 +53,14 @@ def test_child_runs_without_a_shell_and_receives_the_fencing_token(server):
     assert int(first.split()[0]) > 0
 
 
+def test_child_receives_the_same_fencing_token_under_both_names(server):
+    program = "import os; print(os.environ['PYRAFT_FENCING_TOKEN'], os.environ['PYRAFT_TOKEN_OF_LOCK'])"
+    code, output, error = run(server, "both", "--", sys.executable, "-c", program)
+    assert (code, error) == (0, "")
+    token, older_name = map(int, output.split())
+    assert token == older_name > 0
+
+
 def test_child_gets_the_default_sigpipe_handler(server):
     """Python ignores SIGPIPE. A child that inherited this could write to a closed pipe forever."""
     assert run(server, "pipe", "--", "sh", "-c", "yes | head -n 1") == (0, "y\n", "")
