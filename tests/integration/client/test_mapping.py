@@ -104,7 +104,7 @@ def test_pop_returns_the_value_in_the_cluster_not_the_stale_copy(clients):
     ours, theirs = (client.mapping("popped/") for client in clients)
     ours.update(changed=1, taken=1)
     eventually(lambda: len(theirs) == 2, "the other client sees the change")
-    theirs._copy.stop()  # the local copy is stale from now on
+    theirs._cache.stop()  # the local copy is stale from now on
     assert ours.pop("taken") == 1
     ours["changed"] = 2
     assert theirs.pop("taken", "gone") == "gone"
@@ -117,7 +117,7 @@ def test_pop_returns_the_value_in_the_cluster_not_the_stale_copy(clients):
 def test_popitem_finds_an_item_that_the_local_copy_lacks(clients):
     ours, theirs = (client.mapping("any/") for client in clients)
     assert len(theirs) == 0
-    theirs._copy.stop()  # the local copy is stale from now on
+    theirs._cache.stop()  # the local copy is stale from now on
     ours["new"] = 1
     assert theirs.popitem() == ("new", 1)
 
