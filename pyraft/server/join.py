@@ -24,6 +24,7 @@ _log = logging.getLogger(__name__)
 
 _RETRY_SECONDS = 1.0
 _JOIN_TIMEOUT = 60.0
+_PROBE_TIMEOUT = 5.0
 _MAX_CLUSTER_CHECKS = 10
 _MISMATCHES_BEFORE_WARNING = 3
 """Consecutive mismatches required before warning. A member that was down learns of new members only some time
@@ -34,24 +35,24 @@ after it finds a leader.
 def join_cluster(
     raft: Raft, address: str, stopping: Signal, report: Callable[[str | None], None], tls: Tls | None = None
 ) -> None:
-    """Join the cluster of the member at ``where``, and block until this server is a member or is stopped.
+    """Join the cluster of the member at ``address``, and block until this server is a member or is stopped.
 
-    If this server is already a member, only check that ``where`` belongs to the same cluster.
+    If this server is already a member, only check that the member at ``address`` belongs to the same cluster.
 
     Args:
-        is_over: A signal that is set when the server stops.
-        tell: A callback that receives the current problem as text, and None once the server has joined.
+        stopping: A signal that is set when the server stops.
+        report: A callback that receives the current problem as text, and None once the server has joined.
     """
     status = raft.status()
     last_error = ""
-    port = _JoinTarget(address, tls)
+    target = _JoinTarget(address, tls)
     if _is_member(raft):
-        _check_same_cluster(raft, port, stopping, report)
+        _check_same_cluster(raft, target, stopping, report)
         return
     report(f"joining the cluster through {address}; this server becomes a member once it has caught up")
     while not _is_member(raft):
         try:
-            _request_join(raft, port, status.id, status.address)
+            _request_join(raft, target, status.id, status.address)
         except (RaftError, OSError, HTTPException, ValueError) as error:
             if str(error) != last_error:
                 last_error = str(error)
@@ -86,15 +87,15 @@ class _JoinTarget:
             self._is_client_port = self._speaks_http()
         return self._is_client_port
 
-    def connect(self, seconds: float) -> HTTPConnection:
+    def connect(self, timeout: float) -> HTTPConnection:
         """Return an unopened HTTP connection to the address, using this server's certificate if it has one."""
         host, port = split_address(self.address, "join")
         if self._tls is None:
-            return HTTPConnection(host, port, timeout=seconds)
+            return HTTPConnection(host, port, timeout=timeout)
         from ..transport.tls import build_context  # Imported here because only servers with TLS need it.
 
         context = build_context(self._tls.reloaded(), "connect")  # The certificates may have been rotated.
-        return HTTPSConnection(host, port, timeout=seconds, context=context)
+        return HTTPSConnection(host, port, timeout=timeout, context=context)
 
     def _speaks_http(self) -> bool:
         """Return whether the remote server responds to an HTTP request.
@@ -102,7 +103,7 @@ class _JoinTarget:
         Raises:
             OSError: If the connection is refused or times out.
         """
-        connection = self.connect(5.0)
+        connection = self.connect(_PROBE_TIMEOUT)
         try:
             connection.request("GET", "/v1/health")
             connection.getresponse()  # Any status counts, because the server may reject the Host header.
@@ -117,48 +118,48 @@ class _JoinTarget:
 
 
 def _check_same_cluster(
-    raft: Raft, port: _JoinTarget, stopping: Signal, report: Callable[[str | None], None]
+    raft: Raft, target: _JoinTarget, stopping: Signal, report: Callable[[str | None], None]
 ) -> None:
-    """Warn if the data directory belongs to a different cluster than the member at ``port``.
+    """Warn if the data directory belongs to a different cluster than the member at ``target``.
 
     Such a server keeps serving its old cluster, possibly alone, and nothing else would report the mismatch.
     """
-    where, mismatches = port.address, 0
+    address, mismatches = target.address, 0
     for _ in range(_MAX_CLUSTER_CHECKS):
         if stopping.wait(_RETRY_SECONDS):
             return
-        other = _fetch_member_id(raft, port)
-        if other is None or raft.leader_id is None:
+        target_id = _fetch_member_id(raft, target)
+        if target_id is None or raft.leader_id is None:
             continue
-        if raft.status().configuration.find(other) is not None:
+        if raft.status().configuration.find(target_id) is not None:
             return
         mismatches += 1
         if mismatches == _MISMATCHES_BEFORE_WARNING:
             text = (
-                f"is not joining {where}: according to its data directory, it is already a member of a "
-                f"cluster that does not include {other!r}. If the directory belongs to another cluster and "
-                "is no longer needed, move it away and restart the server"
+                f"is not joining {address}: according to its data directory, it is already a member of a "
+                f"cluster that does not include {target_id!r}. If the directory belongs to another cluster "
+                "and is no longer needed, move it away and restart the server"
             )
             report(f"this server {text}")
             _log.warning("%s %s", raft.status().id, text)
             return
 
 
-def _fetch_member_id(raft: Raft, port: _JoinTarget) -> str | None:
-    """Return the id of the member at ``port``, or None if it cannot be determined."""
+def _fetch_member_id(raft: Raft, target: _JoinTarget) -> str | None:
+    """Return the id of the member at ``target``, or None if it cannot be determined."""
     try:
-        if port.is_client_port():
-            description = _fetch_http_status(port)
+        if target.is_client_port():
+            description = _fetch_http_status(target)
         else:
-            description = unpack(raft.ask("", pack([VERSION, "who"]), address=port.address).result())
+            description = unpack(raft.ask("", pack([VERSION, "who"]), address=target.address).result())
     except (RaftError, OSError):
         return None
     return str(description["id"]) if isinstance(description, dict) and "id" in description else None
 
 
-def _fetch_http_status(port: _JoinTarget) -> object:
+def _fetch_http_status(target: _JoinTarget) -> object:
     """Return the member's status from its client port, or None if the request fails."""
-    connection = port.connect(5.0)
+    connection = target.connect(_PROBE_TIMEOUT)
     try:
         connection.request("GET", "/v1/status?alone")
         return json.loads(connection.getresponse().read())
@@ -173,27 +174,30 @@ def _is_member(raft: Raft) -> bool:
     return status.configuration.find(status.id) is not None
 
 
-def _request_join(raft: Raft, port: _JoinTarget, id: str, address: str) -> None:
-    if port.is_client_port():
-        _request_join_over_http(port, id, address)
+def _request_join(raft: Raft, target: _JoinTarget, id: str, address: str) -> None:
+    if target.is_client_port():
+        _request_join_over_http(target, id, address)
         return
     request = pack([VERSION, "join", id, address])
-    match unpack(raft.ask("", request, _JOIN_TIMEOUT, address=port.address).result()):
+    match unpack(raft.ask("", request, _JOIN_TIMEOUT, address=target.address).result()):
         case [int(kind), data, *_]:
             ProposalOutcome(kind, data).result()
         case _:  # The member is not a ``Server``, and its application has its own RPC handler.
             raise ConfigError("the member sent an unexpected response; check that it runs a pyraft Server")
 
 
-def _request_join_over_http(port: _JoinTarget, id: str, address: str) -> None:
+def _request_join_over_http(target: _JoinTarget, id: str, address: str) -> None:
     """Send the join request to a client port."""
-    connection = port.connect(_JOIN_TIMEOUT)
+    connection = target.connect(_JOIN_TIMEOUT)
     try:
         connection.request("POST", f"/v1/members/{quote(id, safe='')}/join", address.encode())
         response = connection.getresponse()
         if response.status in (401, 403):
             raise OSError("its client port requires the admin right; join through its member port instead")
         if response.status != 204:
-            raise OSError(f"{response.status}: {response.read(2000).decode(errors='replace').strip()}")
+            raise OSError(
+                f"its client port responded with status {response.status}: "
+                f"{response.read(2000).decode(errors='replace').strip()}"
+            )
     finally:
         connection.close()

@@ -98,7 +98,7 @@ class Server:
         """
         _check_extra()
         _check_security_types(tls, rights, insecure)
-        own_names = checked_hosts(hosts)
+        extra_hosts = checked_hosts(hosts)
         host, port = split_address(clients, "clients")
         _check_access_control(host, clients, tls, rights, insecure)
         if join is not None:
@@ -121,8 +121,8 @@ class Server:
         self._fork_guard = ForkGuard()
         self._socket = _listen(host, port, clients)
         register_listener(self._socket)
-        bound = self._socket.getsockname()[1]
-        self.clients = f"{clients.rpartition(':')[0]}:{bound}"
+        bound_port = self._socket.getsockname()[1]
+        self.clients = f"{clients.rpartition(':')[0]}:{bound_port}"
         try:
             self._reloader = CredentialReloader(self._runtime, rights, tls, self._review_trust)
             network_args: dict[str, Any] = {"address": address, "advertise": advertise, "tls": tls}
@@ -138,8 +138,9 @@ class Server:
         except BaseException:
             self._socket.close()
             raise
-        # With TLS, the certificate determines the host names that clients can use.
-        names = [host, self._advertised_host(), socket.gethostname(), *own_names] if tls is None else None
+        # With TLS, the Host header is not checked: the certificate already determines the host names that
+        # clients can use.
+        names = [host, self._advertised_host(), socket.gethostname(), *extra_hosts] if tls is None else None
         self._guard = Authorizer(names, rights)
         self._app: App | None = None
         self._lock = self._runtime.lock()  # Guards _clients.
@@ -148,9 +149,8 @@ class Server:
         self._task: Task | None = None
         self._joining: Task | None = None
         self._join_problem: str | None = None
-        self._run_id = os.urandom(
-            8
-        ).hex()  # Distinguishes members of different clusters that have the same id.
+        # Distinguishes members of different clusters that have the same id.
+        self._run_id = os.urandom(8).hex()
         self._stopping: Signal = self._runtime.signal()
 
     def start(self) -> None:
@@ -219,10 +219,10 @@ class Server:
         if app is None:
             raise NotStartedError("the server has not been started: call start(), or use it in a with block")
 
-        def new_wire() -> AsgiTransport:
+        def new_transport() -> AsgiTransport:
             return AsgiTransport(lambda: App(self.raft, self.fsm, gateway=app.gateway))
 
-        client = Client.over(new_wire, ClientRuntime(), ttl=ttl, timeout=timeout)
+        client = Client.over(new_transport, ClientRuntime(), ttl=ttl, timeout=timeout)
         with self._lock:
             self._clients.add(client)
         return client
@@ -285,30 +285,33 @@ class Server:
             "tokens": "" if self._rights is None else self._rights.mark,
             "joins": self._join_problem is not None,
             "problems": [*self._reloader.problems, *filter(None, [self._join_problem])],
-            # Not among the problems, which would mark a working cluster as degraded.
+            # Listed as a warning, because a problem would mark a working cluster as degraded.
             **({"warnings": [self._exposure]} if self._exposure else {}),
         }
 
     def _review_trust(self, tls: Tls | None) -> None:
-        """Keep known clients off the member port, and report what remains exposed."""
+        """Block known client certificates on the member port, and warn if clients can still bypass their
+        rights there.
+        """
         rights, caller_filter = self._rights, None
         if tls is not None and rights is not None and rights.limits_certificates and shares_ca(tls):
             caller_filter = MemberPortFilter(rights, tls, self._known_members)
         transport = cast("GrpcTransport", self.raft._transport)
         transport.caller_filter = caller_filter
-        before, self._exposure = self._exposure, exposure(tls, rights, transport.local_address)
-        if self._exposure not in (None, before):
+        previous, self._exposure = self._exposure, exposure(tls, rights, transport.local_address)
+        if self._exposure not in (None, previous):
             _log.warning("%s", self._exposure)
 
     def _known_members(self) -> list[tuple[str, str]]:
-        """Return the id and address of each member, taken from the arguments until the log has a
-        configuration.
+        """Return the id and address of each member.
+
+        Until the log has a configuration, the members are taken from the ``bootstrap`` or ``join`` argument.
         """
         members = self.raft.status().configuration.servers
         if members:
-            return [(one.id, one.address) for one in members]
+            return [(member.id, member.address) for member in members]
         if isinstance(self._bootstrap, Configuration):
-            return [(one.id, one.address) for one in self._bootstrap.servers]
+            return [(member.id, member.address) for member in self._bootstrap.servers]
         return [("", self._join)] if self._join else [*(self._bootstrap or {}).items()]
 
     def _serve(self) -> None:

@@ -1,7 +1,7 @@
 """Keep client credentials off the member port, and describe what a configuration leaves exposed.
 
-A separate client CA is the complete protection: the member port's TLS handshake then rejects every client.
-With a shared CA, a server can only reject the certificates that its token file identifies as clients.
+Only a separate client CA gives complete protection: the member port's TLS handshake then rejects every
+client. With a shared CA, a server can only reject the certificates that its token file identifies as clients.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ def shares_ca(tls: Tls) -> bool:
     """Return whether the member port's TLS handshake accepts client certificates."""
     if tls.client_ca is None:
         return True
-    members = identities(tls.ca)
-    keys, subjects = {one.public_key for one in members}, {one.subject for one in members}
+    member_cas = identities(tls.ca)
+    keys, subjects = {ca.public_key for ca in member_cas}, {ca.subject for ca in member_cas}
     # An intermediate of the member CA is not separate: a client can send it along with its own certificate.
     return any(
-        one.public_key in keys or (one.issuer != one.subject and one.issuer in subjects)
-        for one in identities(tls.client_ca)
+        ca.public_key in keys or (ca.issuer != ca.subject and ca.issuer in subjects)
+        for ca in identities(tls.client_ca)
     )
 
 
@@ -71,7 +71,9 @@ class MemberPortFilter:
         """Create a filter. ``members`` returns the id and address of each member."""
         self._rights = rights
         self._members = members
-        self._own_subject = {one.subject for one in identities(tls.certificate)[:1]} - {_EMPTY_SUBJECT}
+        self._own_subject = {identity.subject for identity in identities(tls.certificate)[:1]} - {
+            _EMPTY_SUBJECT
+        }
         self._logged: set[str] = set()
 
     def __call__(self, names: Sequence[str], certificate: bytes) -> str | None:
@@ -96,4 +98,4 @@ class MemberPortFilter:
             hosts = () if is_loopback(host) else (host, f"*.{host.partition('.')[2]}")
             if id in names or not lowercase.isdisjoint(hosts):
                 return True
-        return any(one.subject in self._own_subject for one in identities(certificate)[:1])
+        return any(identity.subject in self._own_subject for identity in identities(certificate)[:1])

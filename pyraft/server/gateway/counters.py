@@ -52,14 +52,14 @@ class RequestCounters:
     def families(self, server: str) -> Iterator[Any]:
         """Yield the counters as ``prometheus_client`` metric families."""
         with self._lock:
-            numbers = dict(self._counts)
+            totals = dict(self._counts)
             buckets = {route: buckets_of(histogram) for route, histogram in self._seconds.items()}
         counts = family(REQUESTS, ["server", "route", "code"])
-        for (route, code), count in numbers.items():
+        for (route, code), count in totals.items():
             counts.add_metric([server, route, str(code)], count)
         seconds = family(REQUEST_SECONDS, ["server", "route"])
-        for route, found in buckets.items():
-            seconds.add_metric([server, route], *found)
+        for route, route_buckets in buckets.items():
+            seconds.add_metric([server, route], *route_buckets)
         yield counts
         yield seconds
         yield single_value(WATCHERS, server, self.watchers)
@@ -68,6 +68,6 @@ class RequestCounters:
 
 def single_value(metric: Metric, server: str, value: int) -> Any:
     """Return a metric family with one sample, labeled with the server id."""
-    found = family(metric, ["server"])
-    found.add_metric([server], value)
-    return found
+    metric_family = family(metric, ["server"])
+    metric_family.add_metric([server], value)
+    return metric_family

@@ -47,8 +47,8 @@ class _Queue:
 
     __slots__ = ("in_flight", "max_batch", "waiting")
 
-    def __init__(self, most_together: int) -> None:
-        self.max_batch = most_together
+    def __init__(self, max_batch: int) -> None:
+        self.max_batch = max_batch
         self.waiting: list[PendingProposal] = []
         self.in_flight: list[list[PendingProposal]] = []
 
@@ -59,19 +59,19 @@ class _Queue:
     def next_batch(self) -> list[PendingProposal]:
         """Remove a batch of the oldest waiting proposals, mark it as in flight, and return it."""
         count, size = 0, 0
-        for job in self.waiting[: self.max_batch]:
-            size += job.size
+        for pending in self.waiting[: self.max_batch]:
+            size += pending.size
             if count and size > _MAX_BATCH_BYTES:
                 break
             count += 1
-        jobs, self.waiting = self.waiting[:count], self.waiting[count:]
-        self.in_flight.append(jobs)
-        return jobs
+        batch, self.waiting = self.waiting[:count], self.waiting[count:]
+        self.in_flight.append(batch)
+        return batch
 
 
 class _BatchCompleted(NamedTuple):
     queue: _Queue
-    jobs: list[PendingProposal]
+    batch: list[PendingProposal]
     response: RaftFuture[bytes]
 
 
@@ -93,8 +93,8 @@ class Forwarder:
         """Start the thread.
 
         Args:
-            do_here: A function that executes a proposal locally, and queues it again if this server is no
-                longer the leader.
+            execute_locally: A function that executes a proposal on this server, and queues it again if this
+                server is no longer the leader.
         """
         self._raft = raft
         self._runtime = runtime
@@ -106,20 +106,21 @@ class Forwarder:
         self._bytes = 0
         self._is_stopping = False
         self._not_before = 0.0
-        # The leader that is known to accept forwarded proposals. A hashicorp/raft server does not.
+        # The id of the leader that passed the probe, and so accepts forwarded proposals. A hashicorp/raft
+        # leader fails the probe.
         self._probed_leader = ""
         self._is_probing = False
         self._task: Task = runtime.spawn(name, self._run)
 
-    def put(self, job: PendingProposal) -> None:
+    def put(self, pending: PendingProposal) -> None:
         """Queue a proposal for the leader, or fail it if the queue is full."""
         with self._lock:
-            fits = self._bytes + job.size <= _MAX_QUEUED_BYTES
-            self._bytes += job.size if fits else 0
+            fits = self._bytes + pending.size <= _MAX_QUEUED_BYTES
+            self._bytes += pending.size if fits else 0
         if fits:
-            self._inbox.put(job)
+            self._inbox.put(pending)
         else:
-            job.future.try_set_exception(
+            pending.future.try_set_exception(
                 NotAppliedError(
                     "too many commands on this server are waiting for a leader. Nothing was changed; retry "
                     "later"
@@ -141,21 +142,24 @@ class Forwarder:
                 self._send()
         finally:
             self._inbox.close(self._dispose)
-            for job in self._all_waiting():
-                job.future.try_set_exception(_shutdown_error())
-            for job in self._all_in_flight():
-                job.future.try_set_exception(_timeout_error())
+            for pending in self._all_waiting():
+                pending.future.try_set_exception(_shutdown_error())
+            for pending in self._all_in_flight():
+                pending.future.try_set_exception(_timeout_error())
 
     def _all_waiting(self) -> list[PendingProposal]:
-        return [job for lane in self._queues for job in lane.waiting]
+        return [pending for queue in self._queues for pending in queue.waiting]
 
     def _all_in_flight(self) -> list[PendingProposal]:
-        return [job for lane in self._queues for jobs in lane.in_flight for job in jobs]
+        return [pending for queue in self._queues for batch in queue.in_flight for pending in batch]
 
     def _wake_at(self) -> float | None:
-        jobs = [*self._all_waiting(), *(job for job in self._all_in_flight() if not job.future.done())]
-        soonest = min((job.deadline for job in jobs), default=None)
-        may_send = any(lane.may_send for lane in self._queues) and not self._is_probing
+        unfinished = [
+            *self._all_waiting(),
+            *(pending for pending in self._all_in_flight() if not pending.future.done()),
+        ]
+        soonest = min((pending.deadline for pending in unfinished), default=None)
+        may_send = any(queue.may_send for queue in self._queues) and not self._is_probing
         if soonest is not None and may_send:
             soonest = min(soonest, max(self._not_before, self._runtime.now()))
         return soonest
@@ -166,8 +170,8 @@ class Forwarder:
         now = self._runtime.now()
         while event is not None:
             if isinstance(event, PendingProposal):
-                lane = self._changes if isinstance(event.proposal, ChangeMembers) else self._commands
-                lane.waiting.append(event)
+                queue = self._changes if isinstance(event.proposal, ChangeMembers) else self._commands
+                queue.waiting.append(event)
             elif isinstance(event, _BatchCompleted):
                 self._on_batch_completed(event)
             elif isinstance(event, _ProbeCompleted):
@@ -185,30 +189,32 @@ class Forwarder:
 
     def _expire(self) -> None:
         now = self._runtime.now()
-        late = [job for job in self._all_waiting() if job.deadline <= now]
-        if late:
-            why = "; ".join(self._raft.status().problems) or "retry the request"
-            for job in late:
-                self._release(job)
-                job.future.try_set_exception(
-                    NotAppliedError(f"no leader accepted the request in time, and nothing was changed: {why}")
+        expired = [pending for pending in self._all_waiting() if pending.deadline <= now]
+        if expired:
+            detail = "; ".join(self._raft.status().problems) or "retry the request"
+            for pending in expired:
+                self._release(pending)
+                pending.future.try_set_exception(
+                    NotAppliedError(
+                        f"no leader accepted the request in time, and nothing was changed: {detail}"
+                    )
                 )
-            for lane in self._queues:
-                lane.waiting = [job for job in lane.waiting if job.deadline > now]
-        for job in self._all_in_flight():
-            if job.deadline <= now:
-                job.future.try_set_exception(_timeout_error())
+            for queue in self._queues:
+                queue.waiting = [pending for pending in queue.waiting if pending.deadline > now]
+        for pending in self._all_in_flight():
+            if pending.deadline <= now:
+                pending.future.try_set_exception(_timeout_error())
 
-    def _release(self, job: PendingProposal) -> None:
+    def _release(self, pending: PendingProposal) -> None:
         with self._lock:
-            self._bytes -= job.size
+            self._bytes -= pending.size
 
     def _send(self) -> None:
         """Send one batch from each queue to the leader, if a leader is known."""
         if self._is_stopping or self._runtime.now() < self._not_before:
             return
-        lanes = [lane for lane in self._queues if lane.waiting]
-        if not lanes:
+        queues = [queue for queue in self._queues if queue.waiting]
+        if not queues:
             return
         leader = self._raft.leader_id
         if leader is None:
@@ -216,33 +222,33 @@ class Forwarder:
         elif leader == self._id:
             # Back off in case the proposals are queued again.
             self._not_before = self._runtime.now() + _BACKOFF_SECONDS
-            for job in self._drain_waiting():
-                self._execute_locally(job)
+            for pending in self._drain_waiting():
+                self._execute_locally(pending)
         elif leader != self._probed_leader:
             self._probe(leader)
         else:
-            for lane in lanes:
-                if lane.may_send:
-                    self._send_batch(leader, lane)
+            for queue in queues:
+                if queue.may_send:
+                    self._send_batch(leader, queue)
 
     def _drain_waiting(self) -> list[PendingProposal]:
-        jobs = self._all_waiting()
-        for lane in self._queues:
-            lane.waiting = []
-        for job in jobs:
-            self._release(job)
-        return jobs
+        drained = self._all_waiting()
+        for queue in self._queues:
+            queue.waiting = []
+        for pending in drained:
+            self._release(pending)
+        return drained
 
-    def _send_batch(self, leader: str, lane: _Queue) -> None:
-        jobs = lane.next_batch()
-        timeout = max(job.deadline for job in jobs) - self._runtime.now()
+    def _send_batch(self, leader: str, queue: _Queue) -> None:
+        batch = queue.next_batch()
+        timeout = max(pending.deadline for pending in batch) - self._runtime.now()
         try:
-            request = pack([VERSION, "do", [job.fields for job in jobs]])
+            request = pack([VERSION, "do", [pending.fields for pending in batch]])
             response = self._raft.ask(leader, request, max(timeout, 0.001))
         except RaftError as error:  # The server is shut down, or a proposal cannot be encoded or sent.
             response = RaftFuture(self._runtime)
             response.try_set_exception(error)
-        response.add_done_callback(lambda _: self._inbox.put(_BatchCompleted(lane, jobs, response)))
+        response.add_done_callback(lambda _: self._inbox.put(_BatchCompleted(queue, batch, response)))
 
     def _probe(self, leader: str) -> None:
         """Check that ``leader`` supports application RPCs before sending one that changes state."""
@@ -261,24 +267,24 @@ class Forwarder:
                 f"the leader {event.leader} does not accept client commands forwarded by other members: "
                 f"{error}"
             )
-            for job in self._drain_waiting():
-                job.future.try_set_exception(UnsupportedProtocolError(text))
+            for pending in self._drain_waiting():
+                pending.future.try_set_exception(UnsupportedProtocolError(text))
         else:
             self._not_before = self._runtime.now() + _BACKOFF_SECONDS
 
     def _on_batch_completed(self, event: _BatchCompleted) -> None:
-        lane = event.queue
-        lane.in_flight = [jobs for jobs in lane.in_flight if jobs is not event.jobs]
+        queue = event.queue
+        queue.in_flight = [batch for batch in queue.in_flight if batch is not event.batch]
         outcomes = self._outcomes(event)
         retries = []
-        for job, outcome in zip(event.jobs, outcomes, strict=True):
+        for pending, outcome in zip(event.batch, outcomes, strict=True):
             if outcome.kind == NOT_LEADER and not self._is_stopping:
-                retries.append(job)
+                retries.append(pending)
             else:
-                self._release(job)
-                job.finish(outcome)
+                self._release(pending)
+                pending.finish(outcome)
         if retries:
-            lane.waiting = retries + lane.waiting
+            queue.waiting = retries + queue.waiting
             self._not_before = self._runtime.now() + _BACKOFF_SECONDS
 
     def _outcomes(self, event: _BatchCompleted) -> list[ProposalOutcome]:
@@ -286,7 +292,7 @@ class Forwarder:
         error = event.response.exception()
         if error is not None:
             self._probed_leader = ""
-        count = len(event.jobs)
+        count = len(event.batch)
         if isinstance(error, NotDeliveredError):
             return [ProposalOutcome(NOT_LEADER, str(error))] * count
         if isinstance(error, TransportError | UnsupportedProtocolError):

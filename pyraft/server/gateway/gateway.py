@@ -111,7 +111,7 @@ class Gateway:
         self.tracing = None if tracer is None else Tracing(tracer, raft, self._runtime)
         # The start time and future of the latest ``who`` RPC to each member.
         self._describe_rpcs: dict[str, tuple[float, RaftFuture[dict[str, Any]]]] = {}
-        # The epoch and the time at which the latest successful read index was requested.
+        # The epoch and the request time of the latest successful read index.
         self._last_read_index_at = 0, -inf
         self._sessions = (
             SessionHandler(raft, fsm, self._runtime, self.index) if isinstance(fsm, Sessions) else None
@@ -199,7 +199,7 @@ class Gateway:
         """Like ``do``, but take the request as the client encoded it. An empty request is a keepalive."""
         self._check_sessions()
         return self._map_future(
-            self._propose(SessionBatch(session, request), timeout), lambda found: EncodedResults(*found)
+            self._propose(SessionBatch(session, request), timeout), lambda fields: EncodedResults(*fields)
         )
 
     def end_session(self, session: int, timeout: float = 10.0, ttl: float = 0.0) -> RaftFuture[None]:
@@ -223,16 +223,16 @@ class Gateway:
                 "this server's state machine does not support sessions: wrap it in pyraft.store.Sessions(...)"
             )
 
-    def _map_future(self, future: RaftFuture[Any], make: Callable[[Any], T]) -> RaftFuture[T]:
-        """Return a future for ``make(result)`` that fails if ``future`` fails."""
-        made: RaftFuture[T] = RaftFuture(self._runtime)
+    def _map_future(self, future: RaftFuture[Any], convert: Callable[[Any], T]) -> RaftFuture[T]:
+        """Return a future for ``convert(result)`` that fails if ``future`` fails."""
+        mapped: RaftFuture[T] = RaftFuture(self._runtime)
 
         def finish(_: object) -> None:
             error = future.exception()
-            made.try_set_exception(error) if error else made.try_set_result(make(future.result()))
+            mapped.try_set_exception(error) if error else mapped.try_set_result(convert(future.result()))
 
         future.add_done_callback(finish)
-        return made
+        return mapped
 
     def change(self, verb: str, id: str, address: str = "", timeout: float = 30.0) -> RaftFuture[Any]:
         """Change the membership or transfer leadership, and return a future for the outcome.
@@ -253,35 +253,35 @@ class Gateway:
             self._resolve_removal(future, id, self._runtime.now() + timeout) if verb == "remove" else future
         )
 
-    def _resolve_removal(self, removed: RaftFuture[Any], id: str, deadline: float) -> RaftFuture[Any]:
+    def _resolve_removal(self, removal: RaftFuture[Any], id: str, deadline: float) -> RaftFuture[Any]:
         """Return the outcome of a removal, resolving an unknown outcome from the committed configuration.
 
         A leader that removes itself shuts down, often before it has sent its response.
         """
         future: RaftFuture[Any] = RaftFuture(self._runtime)
 
-        def look(unknown: OutcomeUnknownError, confirmed: RaftFuture[None]) -> None:
+        def check_configuration(original_error: OutcomeUnknownError, confirmed: RaftFuture[None]) -> None:
             status = self.raft.status()
-            is_gone = (
+            is_removed = (
                 status.configuration.find(id) is None and status.configuration_index <= status.commit_index
             )
-            if confirmed.exception() is None and is_gone:
+            if confirmed.exception() is None and is_removed:
                 future.try_set_result(None)
             else:
-                future.try_set_exception(unknown)
+                future.try_set_exception(original_error)
 
         def finish(_: object) -> None:
-            error = removed.exception()
-            left = deadline - self._runtime.now()
-            if isinstance(error, OutcomeUnknownError) and left > 0:
-                confirmed = self.refresh(0.0, left)
-                confirmed.add_done_callback(lambda _: look(error, confirmed))
+            error = removal.exception()
+            remaining = deadline - self._runtime.now()
+            if isinstance(error, OutcomeUnknownError) and remaining > 0:
+                confirmed = self.refresh(0.0, remaining)
+                confirmed.add_done_callback(lambda _: check_configuration(error, confirmed))
             elif error is not None:
                 future.try_set_exception(error)
             else:
-                future.try_set_result(removed.result())
+                future.try_set_result(removal.result())
 
-        removed.add_done_callback(finish)
+        removal.add_done_callback(finish)
         return future
 
     def index(self) -> int:
@@ -313,13 +313,13 @@ class Gateway:
         """
         future: RaftFuture[None] = RaftFuture(self._runtime)
         now = self._runtime.through_sleep()  # The other members keep writing while this machine is suspended.
-        here = self.raft.applied_index if self.store is None else self.store.index
+        local_index = self.raft.applied_index if self.store is None else self.store.index
         epoch = self.epoch
-        if seen <= here and (max_age == inf or self._last_read_index_at >= (epoch, now - max_age)):
+        if seen <= local_index and (max_age == inf or self._last_read_index_at >= (epoch, now - max_age)):
             future.try_set_result(None)
             return future
 
-        def confirmed(done: Any) -> None:
+        def on_read_index(done: Any) -> None:
             error = done.exception()
             if error is None:
                 self._last_read_index_at = max(self._last_read_index_at, (epoch, now))
@@ -329,13 +329,15 @@ class Gateway:
                 future.try_set_exception(self._with_problems(error))
 
         # A client that accepts any staleness must get its response before its own timeout expires.
-        self.raft.read_index(timeout / 2 if max_age == inf else timeout).add_done_callback(confirmed)
+        self.raft.read_index(timeout / 2 if max_age == inf else timeout).add_done_callback(on_read_index)
         return future
 
     def _with_problems(self, error: BaseException) -> BaseException:
         """Return ``error``, with this server's known problems appended if it is a read timeout."""
-        why = "; ".join(self.raft.status().problems) if isinstance(error, ReadTimeoutError) else ""
-        return ReadTimeoutError(f"{str(error).rstrip('.')}. Known problems: {why}") if why else error
+        problems = "; ".join(self.raft.status().problems) if isinstance(error, ReadTimeoutError) else ""
+        return (
+            ReadTimeoutError(f"{str(error).rstrip('.')}. Known problems: {problems}") if problems else error
+        )
 
     def answer_reads(self, reads: Sequence[Any]) -> EncodedResults:
         """Run reads against the local state machine and return an encoded result for each.
@@ -345,12 +347,12 @@ class Gateway:
 
         Args:
             reads: Each read is ``["get", key]``, ``["list", prefix, after, limit]``, ``["query", query]``,
-                ``["holders", semaphore]``, ``["loans", session]`` or ``["loans", session, ttl, tickets]``.
+                ``["holders", semaphore]``, ``["loans", session]`` or ``["loans", session, ttl, tickets]``. A
+                "loans" read returns the locks and queue items that are granted to the session.
         """
-        answers = run_reads(self.fsm, reads)
-        return EncodedResults(
-            self.index(), answers
-        )  # Read the index last, so that no result is newer than it.
+        results = run_reads(self.fsm, reads)
+        # Read the index last, so that no result is newer than it.
+        return EncodedResults(self.index(), results)
 
     def who(self, id: str, timeout: float = 1.0) -> RaftFuture[dict[str, Any]]:
         """Return a future for the result of ``describe`` on the member ``id``.
@@ -368,30 +370,32 @@ class Gateway:
             return future
         self._describe_rpcs[id] = now, future
 
-        def answered(done: Any) -> None:
+        def on_response(done: Any) -> None:
             try:
-                found = unpack(done.result())
-                future.try_set_result(self.compared(found) if isinstance(found, dict) else {})
+                description = unpack(done.result())
+                future.try_set_result(self.compared(description) if isinstance(description, dict) else {})
             except Exception as error:
                 future.try_set_exception(error)
 
-        self.raft.ask(id, pack([VERSION, "who"]), timeout).add_done_callback(answered)
+        self.raft.ask(id, pack([VERSION, "who"]), timeout).add_done_callback(on_response)
         return future
 
     def compared(self, member: dict[str, Any]) -> dict[str, Any]:
-        """Compare a description just received from another member with this member, and return it.
+        """Compare a description just received from another member with this member, and return the
+        description.
 
-        The dictionary is modified in place: its internal fields are replaced by ``clock_ahead`` (the clock
-        offset in seconds) and ``same_tokens`` (whether both members have the same access list).
+        This method is internal. The dictionary is modified in place: its internal fields are replaced by
+        ``clock_ahead`` (the clock offset in seconds) and ``same_tokens`` (whether both members have the same
+        access list).
         """
         # Older versions send neither field.
         clock, tokens = member.pop("clock", None), member.pop("tokens", None)
         member.pop("joins", None)
         if isinstance(clock, float):
             member["clock_ahead"] = round(clock - self._runtime.wall_time_ns() / 1e9, 1)
-        own = self._about().get("tokens")
-        if None not in (tokens, own):
-            member["same_tokens"] = tokens == own
+        own_tokens = self._about().get("tokens")
+        if None not in (tokens, own_tokens):
+            member["same_tokens"] = tokens == own_tokens
         return member
 
     def members_index(self) -> int:
@@ -427,7 +431,11 @@ class Gateway:
             self._leader_clients = (None, 0), None  # The next call retries.
 
     def describe(self) -> dict[str, Any]:
-        """Return this member's current role, term, log indexes and problems as a JSON-compatible dictionary."""
+        """Return this member's current role, term, log indexes and problems as a JSON-compatible dictionary.
+
+        Three fields are in seconds: ``heard`` is the time since the last contact with the leader, ``write``
+        is the duration of the latest log write, and ``late`` is the scheduling delay of the main thread.
+        """
         status, metrics = self.raft.status(), self.raft.metrics()
         unreachable = self.raft._node.context.problems.unreachable()
         about = self._about()
@@ -498,12 +506,13 @@ class Gateway:
             return
         if self.tracing is not None:
             self.tracing.follow(fields, [future])
-        is_stored_answer = self._sessions is not None and isinstance(proposal, ApplyCommand)
-        future.add_done_callback(lambda _: done(to_outcome(future, is_stored_answer)))
+        is_encoded = self._sessions is not None and isinstance(proposal, ApplyCommand)
+        future.add_done_callback(lambda _: done(to_outcome(future, is_encoded)))
 
     def _apply_command(self, proposal: ApplyCommand) -> RaftFuture[Any]:
         command, ttl = proposal
-        check_command_limits(self.fsm, command)  # An older follower forwards it unchecked.
+        # A follower that runs an older version forwards commands unchecked.
+        check_command_limits(self.fsm, command)
         if self._sessions is not None:
             # Even without a TTL, the extension makes the state machine return an encoded result, as it does
             # for session commands.
@@ -516,15 +525,15 @@ class Gateway:
 
     def _handle_rpc(self, request: bytes) -> bytes | RaftFuture[bytes]:
         match unpack(request):
-            case [1, "who", *more]:
-                found = self.overview.describe() if more[:1] == ["closely"] else self.describe()
+            case [1, "who", *options]:
+                description = self.overview.describe() if options[:1] == ["closely"] else self.describe()
                 about = self._about()
                 for_members = {
                     "clock": self._runtime.wall_time_ns() / 1e9,
                     "tokens": about.get("tokens"),
                     "joins": about.get("joins", False),
                 }
-                return pack({**found, **for_members})
+                return pack({**description, **for_members})
             case [1, "do", list(proposals), *_]:
                 return self._handle_proposals(proposals)
             case [1, "trace", list(traced), *_]:
@@ -547,17 +556,17 @@ class Gateway:
         outcomes: dict[int, ProposalOutcome] = {}
         lock = self._runtime.lock()
 
-        def done(number: int, outcome: ProposalOutcome) -> None:
+        def done(position: int, outcome: ProposalOutcome) -> None:
             with lock:
-                outcomes[number] = outcome
+                outcomes[position] = outcome
                 is_last = len(outcomes) == len(proposals)
             if is_last:
-                response.try_set_result(pack_outcomes([outcomes[one] for one in range(len(proposals))]))
+                response.try_set_result(pack_outcomes([outcomes[i] for i in range(len(proposals))]))
 
         if not proposals:
             response.try_set_result(pack([]))
-        for number, fields in enumerate(proposals):
-            self._execute(fields, partial(done, number))
+        for position, fields in enumerate(proposals):
+            self._execute(fields, partial(done, position))
         return response
 
 

@@ -15,12 +15,12 @@ HEALTHY, DEGRADED, DOWN = "well", "ill", "down"
 """The health states: healthy, degraded but still accepting writes, and unable to accept writes."""
 
 _MAX_CLOCK_OFFSET = 5.0
-"""The clock offset in seconds that is reported. Responses time out after one second, which bounds the
+"""Clock offsets above this many seconds are reported. Responses time out after one second, which bounds the
 measurement error.
 """
 _MAX_LAG = 1000
-"""The lag in entries that is reported, unless two seconds of traffic is more. A healthy follower lags by a
-few batches.
+"""A member is reported as lagging if it is behind by more than this many entries and by more than two seconds
+of traffic. A healthy follower lags by a few batches.
 """
 
 _SLOW_SECONDS = 0.2
@@ -33,7 +33,16 @@ MemberReport = Mapping[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """The health summary of a cluster. The field names are JSON keys."""
+    """The health summary of a cluster. The field names are JSON keys.
+
+    Attributes:
+        state: ``HEALTHY``, ``DEGRADED`` or ``DOWN``.
+        headline: A one-line summary.
+        wrong: A description of each problem.
+        leader: The id of the leader, or None if the cluster is down.
+        term: The highest term that a member reports.
+        ill: The ids of the members that respond but have a problem that they do not report themselves.
+    """
 
     state: str
     headline: str
@@ -41,7 +50,6 @@ class Health:
     leader: str | None
     term: int
     ill: list[str]
-    """The members that respond but have a problem that they do not report themselves."""
 
     def as_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -55,7 +63,7 @@ class _Report(NamedTuple):
 
 
 def assess(
-    asked: str,
+    local_id: str,
     members: Sequence[MemberReport],
     own_problems: Sequence[str],
     rate: float = 0.0,
@@ -64,62 +72,66 @@ def assess(
     """Assess the health of the cluster as seen from one server.
 
     Args:
-        asked: The id of the server that collected the reports.
-        members: The latest report of each member. Its ``answers`` field is None if the member has not been
-            polled yet or does not support status reports, like a hashicorp/raft server.
-        own_problems: The problems of the server ``asked``, which may not be a member.
+        local_id: The id of the server that collected the reports. That server is not necessarily a member.
+        members: The latest report of each member. Its ``answers`` field says whether the member responded,
+            and is None if the member has not been polled yet or does not support status reports, like a
+            hashicorp/raft server.
+        own_problems: The problems that the collecting server reports.
         rate: The recent number of commands per second.
-        own_unreachable: The ``unreachable`` field of the server ``asked``.
+        own_unreachable: The ``unreachable`` field of the collecting server's description.
     """
-    responding = [one for one in members if one["answers"]]
-    voters = [one for one in members if one["suffrage"] == "voter"]
-    reachable, needed = sum(bool(one["answers"]) for one in voters), len(voters) // 2 + 1
-    unknown = sum(one["answers"] is None for one in voters)
+    responding = [member for member in members if member["answers"]]
+    voters = [member for member in members if member["suffrage"] == "voter"]
+    reachable, quorum = sum(bool(member["answers"]) for member in voters), len(voters) // 2 + 1
+    unknown = sum(member["answers"] is None for member in voters)
     leader = _leader(members, responding)
-    term = max((int(one.get("term", 0)) for one in responding), default=0)
-    is_member = any(one["id"] == asked for one in members)
-    own = {"id": asked, "problems": own_problems, "unreachable": own_unreachable or {}}
+    term = max((int(member.get("term", 0)) for member in responding), default=0)
+    is_member = any(member["id"] == local_id for member in members)
+    own_report = {"id": local_id, "problems": own_problems, "unreachable": own_unreachable or {}}
     reports = [
-        *_reported_problems(None, [] if is_member else [own], members),
+        *_reported_problems(None, [] if is_member else [own_report], members),
         *_reported_problems(leader, responding, members),
     ]
     unreachable = {report.unreachable for report in reports}
     max_lag = max(_MAX_LAG, 2 * rate)
-    about = {one["id"]: _derived_problems(one, leader, one["id"] in unreachable, max_lag) for one in members}
+    derived = {
+        member["id"]: _derived_problems(member, leader, member["id"] in unreachable, max_lag)
+        for member in members
+    }
     for id, text in _clock_warnings(responding):
-        about[id].append(text)
+        derived[id].append(text)
     # A member that responds but is too slow to keep up is not also listed as unreachable.
-    slow = {one["id"] for one in responding if about[one["id"]] and _why_slow(one)}
+    slow = {member["id"] for member in responding if derived[member["id"]] and _slowness_reason(member)}
     problems = [report.text for report in reports if report.unreachable not in slow]
-    problems += [text for texts in about.values() for text in texts]
-    degraded = [one["id"] for one in responding if about[one["id"]]]
-    problems += _token_warnings(asked, responding)
+    problems += [text for texts in derived.values() for text in texts]
+    degraded = [member["id"] for member in responding if derived[member["id"]]]
+    problems += _token_warnings(local_id, responding)
     problems += _loopback_warnings(members)
     is_only_upgrade = not problems
     problems += _version_warnings(responding)
     if not members:
         return Health(
-            DOWN, f"{display_name(asked)} is not part of a cluster yet", problems, None, term, degraded
+            DOWN, f"{display_name(local_id)} is not part of a cluster yet", problems, None, term, degraded
         )
-    if reachable + unknown < needed:
+    if reachable + unknown < quorum:
         headline = (
             f"No quorum: {reachable} of {_count(len(voters), 'voter')} {'is' if reachable == 1 else 'are'} "
-            f"reachable from {display_name(asked)}, and {needed} are required. Writes are unavailable"
+            f"reachable from {display_name(local_id)}, and {quorum} are required. Writes are unavailable"
         )
         advice = (
-            f"If another member reports a leader, only {display_name(asked)} is partitioned. Otherwise, restart or "
-            "reconnect the unreachable members"
+            f"If another member reports a leader, only {display_name(local_id)} is partitioned. "
+            "Otherwise, restart or reconnect the unreachable members"
         )
         return Health(DOWN, headline, [advice, *problems], None, term, degraded)
     if leader is None:
         return Health(DOWN, _no_leader_headline(responding), problems, None, term, degraded)
-    unresponsive = sum(one["answers"] is False for one in members)
+    unresponsive = sum(member["answers"] is False for member in members)
     headline = f"{display_name(leader['id'])} is the leader"
     if unresponsive:
         headline += f", and {unresponsive} of {len(members)} members {'is' if unresponsive == 1 else 'are'} unreachable"
     elif problems:
         headline += ", and an upgrade is in progress" if is_only_upgrade else ", and the cluster is degraded"
-    elif any(one["answers"] is None for one in members):
+    elif any(member["answers"] is None for member in members):
         headline += ", and no problems are reported"
     elif len(members) > 1:
         headline += f", and all {len(members)} members are healthy"
@@ -128,17 +140,22 @@ def assess(
     return Health(DEGRADED if problems else HEALTHY, headline, problems, str(leader["id"]), term, degraded)
 
 
-def _leader(members: Iterable[MemberReport], answering: Iterable[MemberReport]) -> MemberReport | None:
+def _leader(members: Iterable[MemberReport], responding: Iterable[MemberReport]) -> MemberReport | None:
     """Return the leader of the highest term. A partitioned former leader may still report itself as the
     leader.
     """
-    leaders = [one for one in answering if one.get("role") == "leader"]
+    leaders = [member for member in responding if member.get("role") == "leader"]
     latest = max(leaders, key=_term, default=None)
-    latest_report = max((one for one in answering if one.get("leader")), key=_term, default=None)
+    latest_report = max((member for member in responding if member.get("leader")), key=_term, default=None)
     if latest_report is None or (latest is not None and _term(latest) >= _term(latest_report)):
         return latest
     return next(
-        (one for one in members if one["id"] == latest_report["leader"] and one["answers"] is None), latest
+        (
+            member
+            for member in members
+            if member["id"] == latest_report["leader"] and member["answers"] is None
+        ),
+        latest,
     )
 
 
@@ -146,27 +163,27 @@ def _term(member: MemberReport) -> int:
     return int(member.get("term", 0))
 
 
-def _no_leader_headline(answering: Iterable[MemberReport]) -> str:
-    led = {str(one["leader"]) for one in answering if one.get("leader")}
-    if led:
+def _no_leader_headline(responding: Iterable[MemberReport]) -> str:
+    leader_ids = {str(member["leader"]) for member in responding if member.get("leader")}
+    if leader_ids:
         return (
-            f"The leader {display_name(min(led))} is unreachable: commands wait until the other members elect "
-            "a new leader"
+            f"The leader {display_name(min(leader_ids))} is unreachable: commands wait until the other "
+            "members elect a new leader"
         )
     return "No leader: commands wait until the election completes"
 
 
 def _reported_problems(
-    leader: MemberReport | None, answering: Sequence[MemberReport], members: Sequence[MemberReport]
+    leader: MemberReport | None, responding: Sequence[MemberReport], members: Sequence[MemberReport]
 ) -> list[_Report]:
     """Return the members' own problem reports, the leader's first, merging those that several members share."""
-    reporters = sorted(answering, key=lambda one: one is not leader)
-    found: dict[str, tuple[_Report, list[str]]] = {}
+    reporters = sorted(responding, key=lambda member: member is not leader)
+    merged: dict[str, tuple[_Report, list[str]]] = {}
     for reporter in reporters:
         for text in reporter.get("problems", ()):
             report = _Report(text, _unreachable_peer(reporter, text, members))
-            found.setdefault(_without_durations(text), (report, []))[1].append(display_name(reporter["id"]))
-    return [report._replace(text=f"{', '.join(ids)}: {report.text}") for report, ids in found.values()]
+            merged.setdefault(_without_durations(text), (report, []))[1].append(display_name(reporter["id"]))
+    return [report._replace(text=f"{', '.join(ids)}: {report.text}") for report, ids in merged.values()]
 
 
 def _without_durations(text: str) -> str:
@@ -181,9 +198,9 @@ def _unreachable_peer(reporter: MemberReport, text: str, members: Sequence[Membe
         ids = (id for id, entry in reporter["unreachable"].items() if _without_durations(entry) == problem)
     else:  # Older versions send only the text, with this phrase.
         ids = (
-            one["id"]
-            for one in members
-            if f"{display_name(one['id'])} at {display_name(one['address'])} is missing" in text
+            member["id"]
+            for member in members
+            if f"{display_name(member['id'])} at {display_name(member['address'])} is missing" in text
         )
     return next(ids, None)
 
@@ -192,35 +209,35 @@ def _derived_problems(
     member: MemberReport, leader: MemberReport | None, is_reported_unreachable: bool, max_lag: float
 ) -> list[str]:
     """Return the problems of a member that show only in comparison with the others, or in its metrics."""
-    id, place = display_name(member["id"]), _member_label(member)
+    id, label = display_name(member["id"]), _member_label(member)
     if member["answers"] is False:
-        why = describe_peer_error(member.get("error", ""), member["id"], member["address"])
-        return [] if is_reported_unreachable else [f"{place} is unreachable: {why}"]
+        error = describe_peer_error(member.get("error", ""), member["id"], member["address"])
+        return [] if is_reported_unreachable else [f"{label} is unreachable: {error}"]
     if not member["answers"] or "commit_index" not in member:
         return []
-    found = []
+    problems = []
     if member.get("failure"):
-        found.append(f"{id} shut down after a failure: {member['failure']}")
+        problems.append(f"{id} shut down after a failure: {member['failure']}")
     if leader is not None and "commit_index" in leader and member is not leader:
         behind = int(leader["commit_index"]) - int(member["last_index"])
         if behind > max_lag:
-            how = leader.get("peers", {}).get(member["id"], {}).get("state")
-            reason = "it is receiving a snapshot" if how == "snapshot" else _why_slow(member)
+            peer_state = leader.get("peers", {}).get(member["id"], {}).get("state")
+            reason = "it is receiving a snapshot" if peer_state == "snapshot" else _slowness_reason(member)
             reason = reason or "its network connection is slow, or it has just restarted or reconnected"
-            found.append(f"{id} is {behind:,} entries behind: {reason}")
-        elif is_reported_unreachable and (reason := _why_slow(member)):
-            found.append(f"{id} is reachable but cannot keep up: {reason}")
+            problems.append(f"{id} is {behind:,} entries behind: {reason}")
+        elif is_reported_unreachable and (reason := _slowness_reason(member)):
+            problems.append(f"{id} is reachable but cannot keep up: {reason}")
     unapplied = int(member["commit_index"]) - int(member["applied_index"])
     if unapplied > max_lag:
-        found.append(f"{id} has {unapplied:,} committed entries left to apply: its state machine is slow")
-    return found
+        problems.append(f"{id} has {unapplied:,} committed entries left to apply: its state machine is slow")
+    return problems
 
 
 def _member_label(member: MemberReport) -> str:
     return f"{display_name(member['id'])} ({display_name(member['address'])})"
 
 
-def _why_slow(member: MemberReport) -> str | None:
+def _slowness_reason(member: MemberReport) -> str | None:
     """Return the reason why the member is slow according to its own metrics, or None."""
     write, late = float(member.get("write") or 0.0), float(member.get("late") or 0.0)
     if write > _SLOW_SECONDS and write >= late:
@@ -230,18 +247,18 @@ def _why_slow(member: MemberReport) -> str | None:
     return None
 
 
-def _clock_warnings(answering: Iterable[MemberReport]) -> Iterator[tuple[str, str]]:
+def _clock_warnings(responding: Iterable[MemberReport]) -> Iterator[tuple[str, str]]:
     """Yield the id and a warning for each member whose clock differs from the median."""
-    ahead = {one["id"]: float(one["clock_ahead"]) for one in answering if "clock_ahead" in one}
-    usual = median_low(ahead.values()) if ahead else 0.0
-    for id, seconds in ahead.items():
-        off = seconds - usual
-        if abs(off) > _MAX_CLOCK_OFFSET:
-            how = f"{duration(abs(off))} {'ahead of' if off > 0 else 'behind'}"
+    offsets = {member["id"]: float(member["clock_ahead"]) for member in responding if "clock_ahead" in member}
+    median = median_low(offsets.values()) if offsets else 0.0
+    for id, seconds in offsets.items():
+        offset = seconds - median
+        if abs(offset) > _MAX_CLOCK_OFFSET:
+            difference = f"{duration(abs(offset))} {'ahead of' if offset > 0 else 'behind'}"
             yield (
                 id,
-                f"the clock of {display_name(id)} is {how} the other members' clocks. Correct it, because "
-                "certificate validation and log timestamps depend on it",
+                f"the clock of {display_name(id)} is {difference} the other members' clocks. Correct it, "
+                "because certificate validation and log timestamps depend on it",
             )
 
 
@@ -251,12 +268,12 @@ def _loopback_warnings(members: Sequence[MemberReport]) -> Iterator[str]:
     A cluster that started with one member may still have that member's default address. While that member is
     the leader, it opens all connections, so the mistake goes unnoticed until another member is elected.
     """
-    loopback = [one for one in members if is_loopback(str(one["address"]).rpartition(":")[0])]
-    for one in loopback if len(loopback) < len(members) else ():
+    loopback = [member for member in members if is_loopback(str(member["address"]).rpartition(":")[0])]
+    for member in loopback if len(loopback) < len(members) else ():
         yield (
-            f"{_member_label(one)} has a loopback address, so a leader on another machine cannot reach it. Restart "
-            "it with an address that all members can reach, and run `pyraft members move "
-            f"{display_name(one['id'])} HOST:PORT`"
+            f"{_member_label(member)} has a loopback address, so a leader on another machine cannot "
+            "reach it. Restart it with an address that all members can reach, and run `pyraft members move "
+            f"{display_name(member['id'])} HOST:PORT`"
         )
 
 
@@ -265,27 +282,33 @@ def is_loopback(host: str) -> bool:
     return host == "localhost" or host.startswith("127.") or host in ("::1", "[::1]")
 
 
-def _token_warnings(asked: str, answering: Iterable[MemberReport]) -> Iterator[str]:
-    others = [display_name(one["id"]) for one in answering if one.get("same_tokens") is False]
-    same = [display_name(one["id"]) for one in answering if one.get("same_tokens") or one["id"] == asked]
-    if others:
-        few, many = sorted((others, same), key=len)
+def _token_warnings(local_id: str, responding: Iterable[MemberReport]) -> Iterator[str]:
+    different = [display_name(member["id"]) for member in responding if member.get("same_tokens") is False]
+    same = [
+        display_name(member["id"])
+        for member in responding
+        if member.get("same_tokens") or member["id"] == local_id
+    ]
+    if different:
+        minority, majority = sorted((different, same), key=len)
         yield (
-            f"the tokens of {_join_ids(few)} differ from those of {_join_ids(many)}, so a client may be "
-            "accepted by one member and rejected by another. Copy the same token file to all members; they "
-            "reload it without a restart"
+            f"the tokens of {_join_ids(minority)} differ from those of {_join_ids(majority)}, so a client "
+            "may be accepted by one member and rejected by another. Copy the same token file to all "
+            "members; they reload it without a restart"
         )
 
 
-def _version_warnings(answering: Iterable[MemberReport]) -> Iterator[str]:
-    members: dict[str, list[str]] = {}
-    for one in answering:
-        if one.get("version"):
-            members.setdefault(one["version"], []).append(display_name(one["id"]))
-    if len(members) > 1:
-        runs = "; ".join(f"{_join_ids(ids)}: {version}" for version, ids in sorted(members.items()))
+def _version_warnings(responding: Iterable[MemberReport]) -> Iterator[str]:
+    ids_by_version: dict[str, list[str]] = {}
+    for member in responding:
+        if member.get("version"):
+            ids_by_version.setdefault(member["version"], []).append(display_name(member["id"]))
+    if len(ids_by_version) > 1:
+        versions = "; ".join(
+            f"{_join_ids(ids)}: {version}" for version, ids in sorted(ids_by_version.items())
+        )
         yield (
-            f"members run different versions ({runs}). The versions are compatible; upgrade the next "
+            f"members run different versions ({versions}). The versions are compatible; upgrade the next "
             "member once all are up"
         )
 
@@ -303,5 +326,5 @@ def duration(seconds: float) -> str:
     return f"{seconds:.0f} seconds"
 
 
-def _count(number: int, what: str) -> str:
-    return f"{number} {what}{'' if number == 1 else 's'}"
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}{'' if number == 1 else 's'}"

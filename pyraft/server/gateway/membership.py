@@ -51,10 +51,11 @@ class JoinHandler:
     """The leader's handler for join requests, which come from servers with an empty data directory.
 
     A member that has lost its disk has forgotten its votes, so it is removed and added again as a new member.
-    A server started with a duplicate id sends the same request, so the leader first contacts the existing
-    member. If that member is running at another address, the request is rejected, and it stays rejected even
-    while the member restarts. If the address was copied too, the server that responds there reports that it
-    is not joining.
+    A second server that was started with a member's id sends the same request, so the leader first contacts
+    the existing member. If that member is running at another address, the leader rejects the request and
+    remembers the rejection, so that the duplicate cannot take over while the member restarts. If the
+    duplicate also claims the member's address, the leader detects it because the server that responds at that
+    address reports that it is not joining.
     """
 
     def __init__(self, raft: Raft, runtime: Runtime) -> None:
@@ -124,7 +125,8 @@ class JoinHandler:
     def _on_old_address_probed(
         self, error: BaseException | None, member: Server, address: str, future: RaftFuture[Any]
     ) -> None:
-        # UnsupportedProtocolError comes from an older version, which is also a running member.
+        # A member that runs an older version responds with UnsupportedProtocolError, which also proves that
+        # it is running.
         if error is None or isinstance(error, UnsupportedProtocolError):
             self._reject_duplicate(member, address, future)
             return
@@ -159,10 +161,10 @@ class JoinHandler:
 def _is_not_joining(response: bytes) -> bool:
     """Return whether a ``who`` response states that its sender is not joining. Older versions omit the field."""
     try:
-        about = unpack(response)
+        description = unpack(response)
     except ConfigError:
         return False
-    return isinstance(about, dict) and about.get("joins") is False
+    return isinstance(description, dict) and description.get("joins") is False
 
 
 def _duplicate_server_error(member: Server) -> ConfigError:
@@ -175,15 +177,16 @@ def _duplicate_server_error(member: Server) -> ConfigError:
 def chain_changes(
     first: RaftFuture[Any], start_second: Callable[[], RaftFuture[Any]], both: RaftFuture[Any]
 ) -> None:
-    """Start a second change after ``first`` succeeds, and complete ``both`` with the first error or with
-    None.
+    """Start a second change after ``first`` succeeds.
+
+    The future ``both`` fails with the first error, or resolves to None once both changes have succeeded.
     """
 
     def finish(done: Future[Any]) -> None:
         error = done.exception()
         both.try_set_exception(error) if error else both.try_set_result(None)
 
-    def go_on(done: Future[Any]) -> None:
+    def on_first_done(done: Future[Any]) -> None:
         if done.exception():
             finish(done)
             return
@@ -192,7 +195,7 @@ def chain_changes(
         except RaftError as error:  # An exception raised in a callback would not reach the caller.
             both.try_set_exception(error)
 
-    first.add_done_callback(go_on)
+    first.add_done_callback(on_first_done)
 
 
 # Clients retry a rejected change until their timeout expires, so the last attempt has almost no time left. If

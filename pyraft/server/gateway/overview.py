@@ -92,7 +92,7 @@ class Overview:
     def describe(self) -> dict[str, Any]:
         """Return the detailed description of this member that dashboards request."""
         status = self._raft.status()
-        numbers = self._raft.metrics()
+        metrics = self._raft.metrics()
         return {
             **self._gateway.describe(),
             "first_index": status.first_index,
@@ -101,7 +101,7 @@ class Overview:
             "peers": {
                 peer.id: {"match": peer.match, "state": str(peer.state)} for peer in status.peers.values()
             },
-            "numbers": {name: value for name, value in numbers.items() if name.startswith(_HISTOGRAM)},
+            "numbers": {name: value for name, value in metrics.items() if name.startswith(_HISTOGRAM)},
         }
 
     @property
@@ -132,14 +132,14 @@ class Overview:
                 self._reports.clear()
                 self._commit_rates.clear()
             # Sample this member at the same time as the others, or some members would appear to lag.
-            me = self.describe()
+            local = self.describe()
             self._poll_members()
             with suppress(TimeoutError):
                 async with asyncio.timeout(_RESPONSE_WAIT if self._reports else _FIRST_RESPONSE_WAIT):
                     while self._in_flight:
                         await asyncio.sleep(_CHECK_INTERVAL)
             self._updated_at = self._runtime.now()
-            self._event = f"data: {json.dumps(self.draw(me))}\n\n".encode()
+            self._event = f"data: {json.dumps(self.draw(local))}\n\n".encode()
         finally:
             self._is_updating = False
         return self._event
@@ -162,10 +162,10 @@ class Overview:
     def _on_response(self, id: str, response: RaftFuture[bytes], _: object) -> None:
         """Record a member's response. This callback may run on any thread."""
         try:
-            found = unpack(response.result())
-            if not isinstance(found, dict):
+            description = unpack(response.result())
+            if not isinstance(description, dict):
                 raise ConfigError("the member sent an unexpected response")
-            self._reports[id] = {**self._gateway.compared(found), "answers": True}
+            self._reports[id] = {**self._gateway.compared(description), "answers": True}
         except Exception as error:
             self._record_failure(id, error)
         finally:
@@ -176,49 +176,50 @@ class Overview:
         answers = None if isinstance(error, UnsupportedProtocolError) else False
         self._reports[id] = {**self._reports.get(id, {}), "answers": answers, "error": str(error)}
 
-    def _members(self, me: dict[str, Any]) -> list[dict[str, Any]]:
-        found = []
+    def _members(self, local: dict[str, Any]) -> list[dict[str, Any]]:
+        members = []
         for member in self._raft.status().configuration.servers:
-            about = dict(self._reports.get(member.id, {"answers": None}))
+            report = dict(self._reports.get(member.id, {"answers": None}))
             if member.id == self._id:
-                about = {**me, "answers": True}
-            clients = about.pop("clients", None)
+                report = {**local, "answers": True}
+            clients = report.pop("clients", None)
             with suppress(ConfigError):
-                about["clients"] = client_address(str(clients), member.address)
-            found.append(
+                report["clients"] = client_address(str(clients), member.address)
+            members.append(
                 {
-                    **about,
+                    **report,
                     "id": member.id,
                     "address": member.address,
                     "suffrage": member.suffrage.name.lower(),
                 }
             )
-        return found
+        return members
 
     # -- overview --------------------------------------------------------------------------------------
 
-    def draw(self, me: dict[str, Any]) -> dict[str, Any]:
-        """Build the overview from the latest responses and from ``me``, this member's own description."""
-        members = self._members(me)
+    def draw(self, local: dict[str, Any]) -> dict[str, Any]:
+        """Build the overview from the latest responses and from ``local``, this member's own description."""
+        members = self._members(local)
         for member in members:
-            numbers = member.pop("numbers", None)
-            if numbers and member["answers"]:
-                self._commit_rates.setdefault(member["id"], CommitRate()).add(self._runtime.now(), numbers)
-        throughput = {id: pace.summary() for id, pace in self._commit_rates.items()}
-        rate = max((one["rate"] for one in throughput.values()), default=0.0)
-        health = assess(self._id, members, me["problems"], rate, me["unreachable"])
+            histogram = member.pop("numbers", None)
+            if histogram and member["answers"]:
+                self._commit_rates.setdefault(member["id"], CommitRate()).add(self._runtime.now(), histogram)
+        throughput = {id: commit_rate.summary() for id, commit_rate in self._commit_rates.items()}
+        rate = max((summary["rate"] for summary in throughput.values()), default=0.0)
+        health = assess(self._id, members, local["problems"], rate, local["unreachable"])
         self._period = PERIOD if health.leader else _ELECTION_PERIOD
-        leader = next((one for one in members if one["id"] == health.leader), None)
-        history = (leader or me).get("leaders") or me["leaders"]
-        followed = (leader or me).get("peers", {})
+        leader = next((member for member in members if member["id"] == health.leader), None)
+        history = (leader or local).get("leaders") or local["leaders"]
+        peers = (leader or local).get("peers", {})
         for member in members:
-            if "last_index" not in member and member["id"] in followed:
-                member["last_index"] = followed[member["id"]]["match"]  # A lower bound.
+            if "last_index" not in member and member["id"] in peers:
+                # The leader's match index is a lower bound on the member's last index.
+                member["last_index"] = peers[member["id"]]["match"]
             for name in ("leaders", "peers", "problems", "unreachable"):
                 member.pop(name, None)
         return {
             "asked": self._id,
-            "member": any(one["id"] == self._id for one in members),
+            "member": any(member["id"] == self._id for member in members),
             **health.as_dict(),
             "leaders": history[:_MAX_LIST_ITEMS],
             "members": members,
@@ -228,41 +229,48 @@ class Overview:
 
     def _state(self) -> dict[str, Any]:
         """Return the sessions, keys, locks and queues in the local state machine, if it has them."""
-        found: dict[str, Any] = {}
+        state: dict[str, Any] = {}
         store, fsm = self._gateway.store, self._gateway.fsm
         if isinstance(fsm, Sessions):
-            found["sessions"] = _sessions(fsm, store)
+            state["sessions"] = _sessions(fsm, store)
         if store is not None:
             sizes = store.sizes()
-            found["keys"] = {"count": sizes.keys, "bytes": sizes.bytes}
+            state["keys"] = {"count": sizes.keys, "bytes": sizes.bytes}
+            # In the JSON, "lent" is the number of grants and "line" is the wait queue.
             semaphores = [
                 {
-                    "name": display_text(one.shelf),
-                    "slots": one.slots,
-                    "free": one.free,
-                    "lent": one.lent,
-                    "waiting": one.waiting,
+                    "name": display_text(semaphore.shelf),
+                    "slots": semaphore.slots,
+                    "free": semaphore.free,
+                    "lent": semaphore.lent,
+                    "waiting": semaphore.waiting,
                     "holders": [
-                        {"session": who.session, "note": display_text(who.note)} for who in one.holders
+                        {"session": holder.session, "note": display_text(holder.note)}
+                        for holder in semaphore.holders
                     ],
-                    "line": [{"session": who.session, "note": display_text(who.note)} for who in one.line],
+                    "line": [
+                        {"session": waiter.session, "note": display_text(waiter.note)}
+                        for waiter in semaphore.line
+                    ],
                 }
-                for one in store.busiest(2 * _MAX_ROWS, _MAX_LIST_ITEMS)
+                for semaphore in store.busiest(2 * _MAX_ROWS, _MAX_LIST_ITEMS)
             ]
-            found["locks"] = [one for one in semaphores if one["slots"]][:_MAX_ROWS]
-            found["queues"] = [one for one in semaphores if not one["slots"]][:_MAX_ROWS]
-        return found
+            state["locks"] = [row for row in semaphores if row["slots"]][:_MAX_ROWS]
+            state["queues"] = [row for row in semaphores if not row["slots"]][:_MAX_ROWS]
+        return state
 
 
 def _sessions(fsm: Sessions, store: Store | None) -> dict[str, Any]:
     open_sessions = fsm.open
-    some = []
+    rows = []
     for id, ttl in islice(open_sessions.items(), _MAX_ROWS):
-        has = (
-            [] if store is None else [display_text(loan.shelf) for loan in store.grants(id)[:_MAX_LIST_ITEMS]]
+        held = (
+            []
+            if store is None
+            else [display_text(grant.shelf) for grant in store.grants(id)[:_MAX_LIST_ITEMS]]
         )
-        some.append({"id": id, "ttl": round(ttl, 3), "has": has})
-    return {"count": len(open_sessions), "some": some}
+        rows.append({"id": id, "ttl": round(ttl, 3), "has": held})
+    return {"count": len(open_sessions), "some": rows}
 
 
 def display_text(text: str | bytes) -> str:
@@ -278,13 +286,14 @@ class CommitRate:
     def __init__(self) -> None:
         self._samples: deque[tuple[float, HistogramSample]] = deque()
 
-    def add(self, now: float, numbers: HistogramSample) -> None:
-        """Add a sample of the member's histogram. A lower count means that the member restarted, and resets
-        the window.
+    def add(self, now: float, sample: HistogramSample) -> None:
+        """Add a sample of the member's histogram.
+
+        A count below the previous one means that the member has restarted, and resets the window.
         """
-        if self._samples and numbers[f"{_HISTOGRAM}_count"] < self._samples[-1][1][f"{_HISTOGRAM}_count"]:
+        if self._samples and sample[f"{_HISTOGRAM}_count"] < self._samples[-1][1][f"{_HISTOGRAM}_count"]:
             self._samples.clear()
-        self._samples.append((now, numbers))
+        self._samples.append((now, sample))
         while len(self._samples) > 2 and self._samples[1][0] <= now - _RATE_SECONDS:
             self._samples.popleft()
 
@@ -330,8 +339,8 @@ class LeaderHistory:
         """
         now = self._runtime.now()
         return [
-            {"ago": round(max(now - one.since, 0.0), 1), "leader": one.leader, "term": one.term}
-            for one in reversed(list(self._periods))
+            {"ago": round(max(now - period.since, 0.0), 1), "leader": period.leader, "term": period.term}
+            for period in reversed(list(self._periods))
         ]
 
     def _new_period(self, leader: str | None) -> LeaderPeriod:

@@ -210,16 +210,18 @@ def unknown_member_error(id: str) -> NotFoundError:
     return NotFoundError(f"{_NO_MEMBER}{id!r}")
 
 
-def to_outcome(done: RaftFuture[Any], is_encoded: bool = False) -> ProposalOutcome:
-    """Convert a completed future to an outcome. ``is_encoded`` means that its result is already
-    encoded.
+def to_outcome(future: RaftFuture[Any], is_encoded: bool = False) -> ProposalOutcome:
+    """Convert a completed future to an outcome.
+
+    Args:
+        is_encoded: Whether the future's result is already encoded.
     """
-    error = done.exception()
+    error = future.exception()
     if error is None and is_encoded:
-        return ProposalOutcome(OK, done.result())
+        return ProposalOutcome(OK, future.result())
     if error is None:
-        return ProposalOutcome(OK, pack_answer(done.result()))
-    if isinstance(done, ApplyFuture) and done.has_raised:
+        return ProposalOutcome(OK, pack_answer(future.result()))
+    if isinstance(future, ApplyFuture) and future.has_raised:
         return ProposalOutcome(OK, pack_refusal(error))
     return ProposalOutcome(classify_error(error), str(error) or type(error).__name__)
 
@@ -235,12 +237,8 @@ def pack_outcomes(outcomes: Sequence[ProposalOutcome]) -> bytes:
     for outcome in outcomes:
         length = len(outcome.data) if isinstance(outcome.data, bytes | str) else 0
         if size + length > MAX_RESPONSE_BYTES:
-            outcome, length = (
-                ProposalOutcome(
-                    UNKNOWN, "the command was applied, but its result is too large to forward from the leader"
-                ),
-                0,
-            )
+            text = "the command was applied, but its result is too large to forward from the leader"
+            outcome, length = ProposalOutcome(UNKNOWN, text), 0
         size += length
         fitting.append(outcome)
     return pack(fitting)

@@ -36,15 +36,15 @@ def check_reads(reads: Any) -> list[Any]:
 
 def run_reads(fsm: FSM, reads: Sequence[Any]) -> list[bytes]:
     """Return an encoded result or error for each read, omitting those beyond the size limit."""
-    answers: list[bytes] = []
+    results: list[bytes] = []
     size = 0
     for read in reads:
-        answer = _run_read(fsm, read)
-        size += len(answer)
-        if answers and size > _MAX_RESPONSE_BYTES:
+        result = _run_read(fsm, read)
+        size += len(result)
+        if results and size > _MAX_RESPONSE_BYTES:
             break
-        answers.append(answer)
-    return answers
+        results.append(result)
+    return results
 
 
 def is_query(read: Any) -> bool:
@@ -87,10 +87,10 @@ def _read_from_store(store: Store, read: Any) -> Any:
         case ["list", str(prefix), str(after), int(limit), *_] if 0 < limit <= _MAX_PAGE_KEYS:
             page = store.page(prefix, after, limit, _PAGE_BYTES)
             return [[[entry.key, entry.value, entry.revision] for entry in page.entries], page.more]
-        case ["holders", str(shelf), *_]:
-            return [list(holder) for holder in store.holders(shelf)]
+        case ["holders", str(semaphore), *_]:
+            return [list(holder) for holder in store.holders(semaphore)]
         case ["loans", int(session), _, list(tickets), *_]:
-            return [list(loan) for loan in store.grants(session) if loan.ticket in tickets]
+            return [list(grant) for grant in store.grants(session) if grant.ticket in tickets]
         case ["loans", int(session), *_]:
-            return [list(loan) for loan in store.grants(session)]
+            return [list(grant) for grant in store.grants(session)]
     raise ConfigError("this member does not recognize the read, or its arguments are invalid")

@@ -67,8 +67,9 @@ class _TrackedSession:
 
 
 class _StateConfirmed(NamedTuple):
-    """A completed read index. On success, an entry of ``term`` is applied and the state of ``epoch`` is
-    committed.
+    """A completed read index.
+
+    If it succeeded, an entry of ``term`` has been applied and the state of ``epoch`` is committed.
     """
 
     term: int
@@ -129,9 +130,9 @@ class SessionExpiry:
         if not self._sessions.is_open(session, answered_below=1):
             return  # No client keeps this session alive: a command owns it, or a restore closed it.
         with self._lock:
-            client = self._tracked.get(session)
-            if client is not None:
-                client.last_active = self._clock.now()
+            tracked = self._tracked.get(session)
+            if tracked is not None:
+                tracked.last_active = self._clock.now()
 
     def is_alive(self, session: int, answered_below: int = 0, ttl: float = 0.0) -> bool | None:
         """Return whether the session is open, as ``Sessions.is_open`` does, or None if this server cannot
@@ -221,8 +222,8 @@ class SessionExpiry:
             for id, ttl in open_sessions.items():
                 # A restore can replace a session with another one that has the same id.
                 if id not in self._tracked or self._tracked[id].ttl != ttl:
-                    client = self._tracked[id] = _TrackedSession(ttl, now)
-                    heappush(self._queue, (client.expires_at, id))
+                    tracked = self._tracked[id] = _TrackedSession(ttl, now)
+                    heappush(self._queue, (tracked.expires_at, id))
 
     def _pop_timed_out(self, now: float) -> list[int]:
         """Pop and return the sessions that have been inactive for their entire TTL."""
@@ -230,13 +231,13 @@ class SessionExpiry:
         with self._lock:
             while self._queue and self._queue[0][0] <= now:
                 _, id = heappop(self._queue)
-                client = self._tracked.get(id)
-                if client is None:
+                tracked = self._tracked.get(id)
+                if tracked is None:
                     continue
-                if client.expires_at <= now:
+                if tracked.expires_at <= now:
                     timed_out.append(id)
                 else:
-                    heappush(self._queue, (client.expires_at, id))
+                    heappush(self._queue, (tracked.expires_at, id))
         return timed_out
 
     def _confirm_leadership(self, timed_out: list[int]) -> None:
@@ -271,11 +272,11 @@ class SessionExpiry:
         """
         log = Log(extensions=extensions.end_session(id, self._term))
         with self._lock:
-            client = self._tracked.get(id)
-            if client is None:
+            tracked = self._tracked.get(id)
+            if tracked is None:
                 return None
-            if client.expires_at > self._clock.now():
-                heappush(self._queue, (client.expires_at, id))
+            if tracked.expires_at > self._clock.now():
+                heappush(self._queue, (tracked.expires_at, id))
                 return None
             self._expiring.add(id)
             try:
@@ -289,8 +290,8 @@ class SessionExpiry:
     def _on_expiry_completed(self, event: _ExpiryCompleted) -> None:
         """Resume tracking a session once its expiry has been applied or can no longer be applied.
 
-        Tracking resumes in both cases, because a backup restored in the meantime may have brought the session
-        back.
+        Tracking resumes even after a successful expiry, because a backup restored in the meantime may have
+        brought the session back.
         """
         error = event.future.exception()
         is_known = error is None or isinstance(error, NotAppliedError | AbortedByRestoreError)
@@ -305,7 +306,7 @@ class SessionExpiry:
     def _restart_ttl(self, id: int) -> None:
         """Restart the session's TTL, because this server may have been the cause of the inactivity."""
         with self._lock:
-            client = self._tracked.get(id)
-            if client is not None:
-                client.last_active = self._clock.now()
-                heappush(self._queue, (client.expires_at, id))
+            tracked = self._tracked.get(id)
+            if tracked is not None:
+                tracked.last_active = self._clock.now()
+                heappush(self._queue, (tracked.expires_at, id))

@@ -55,7 +55,10 @@ class EncodedResults:
 
 
 class _CommandBatch(NamedTuple):
-    """Commands numbered consecutively from ``number``, each with the TTL of its own session or 0 for none."""
+    """Commands numbered consecutively from ``number``, each with the TTL of its own session or 0 for none.
+
+    The client has received the results of all commands numbered below ``answered_below``.
+    """
 
     number: int
     answered_below: int
@@ -127,11 +130,11 @@ class SessionHandler:
         self._propose(extensions.open_session(ttl), done)
 
     def _close(self, session: int, done: OutcomeCallback) -> None:
-        def ended(outcome: ProposalOutcome) -> None:
+        def on_outcome(outcome: ProposalOutcome) -> None:
             was_open = outcome.kind != OK or outcome.data != pack_answer(False)
             done(outcome if was_open else _session_ended(session))
 
-        self._propose(extensions.end_session(session), ended)
+        self._propose(extensions.end_session(session), on_outcome)
 
     def _propose(self, extension: bytes, done: OutcomeCallback) -> None:
         future = self._raft.apply_log(Log(extensions=extension), 0)
@@ -143,13 +146,14 @@ class SessionHandler:
         if self._belongs_to_client(session, request.session_ttl):
             self._expiry.record_activity(session)
 
-        def answer(is_alive: bool) -> None:
+        def on_decided(is_alive: bool) -> None:
             done(
                 ProposalOutcome(OK, pack_answer([self._index(), []])) if is_alive else _session_ended(session)
             )
 
-        # At least 1, so that a session without a client is reported as ended even for an empty keepalive.
-        self._check_liveness(session, max(request.answered_below, 1), request.session_ttl, done, answer)
+        # Pass an answered_below of at least 1, so that a session that has no client (a command owns it, or a
+        # restore closed it) is reported as ended even for an empty keepalive.
+        self._check_liveness(session, max(request.answered_below, 1), request.session_ttl, done, on_decided)
 
     def _belongs_to_client(self, session: int, ttl: float) -> bool:
         """Return whether the session is open with this TTL, or True if the client sent no TTL."""
@@ -162,14 +166,14 @@ class SessionHandler:
         applied.
         """
 
-        def answer(is_alive: bool) -> None:
+        def on_decided(is_alive: bool) -> None:
             done(
                 ProposalOutcome(NOT_LEADER, "the session was not yet known on this server; retry the request")
                 if is_alive
                 else _session_ended(session)
             )
 
-        self._check_liveness(session, 0, ttl, done, answer)
+        self._check_liveness(session, 0, ttl, done, on_decided)
 
     def _check_liveness(
         self,
@@ -177,14 +181,15 @@ class SessionHandler:
         answered_below: int,
         ttl: float,
         done: OutcomeCallback,
-        answer: Callable[[bool], None],
+        on_decided: Callable[[bool], None],
     ) -> None:
-        """Confirm leadership and pass the session's liveness to ``answer``, or request a retry through
-        ``done``.
+        """Confirm leadership, and then call ``on_decided`` with whether the session is alive.
+
+        If this server cannot decide, call ``done`` instead, with an outcome that causes a retry.
         """
         confirmed = self._raft.verify_leader()
 
-        def judge(_: Any) -> None:
+        def on_confirmed(_: Any) -> None:
             error = confirmed.exception()
             if error is not None:  # Nothing was changed, so retrying on the next leader is always safe.
                 done(ProposalOutcome(NOT_LEADER, str(error)))
@@ -198,9 +203,9 @@ class SessionHandler:
                     )
                 )
             else:
-                answer(is_alive)
+                on_decided(is_alive)
 
-        confirmed.add_done_callback(judge)
+        confirmed.add_done_callback(on_confirmed)
 
     # -- commands --------------------------------------------------------------------------------
 
@@ -231,22 +236,23 @@ class SessionHandler:
         return futures
 
     def _outcome(self, futures: list[RaftFuture[bytes]]) -> ProposalOutcome:
-        """Return the results up to the first command without one, or the failure if that is the first
-        command.
+        """Return the results of the commands, stopping at the first command that has no result.
+
+        If not even the first command has a result, return the failure of the batch.
         """
-        answers: list[bytes] = []
+        results: list[bytes] = []
         size = 0
         for future in futures:
             outcome = to_outcome(future, is_encoded=True)
             if not _has_result(outcome):
-                if not answers:
+                if not results:
                     return _batch_failure(outcome, futures)
                 break
             size += len(outcome.data)
-            if answers and size > MAX_BATCH_BYTES:
+            if results and size > MAX_BATCH_BYTES:
                 break  # The remaining results are stored, and the client requests them again.
-            answers.append(outcome.data)
-        return ProposalOutcome(OK, pack_answer([self._index(), answers]))
+            results.append(outcome.data)
+        return ProposalOutcome(OK, pack_answer([self._index(), results]))
 
     def _find_invalid_command(self, session: int, request: _CommandBatch) -> ProposalOutcome | None:
         """Return the outcome for the first invalid command, or None if all are valid.
@@ -306,23 +312,26 @@ def _batch_failure(first: ProposalOutcome, futures: list[RaftFuture[bytes]]) -> 
     """
     if first.kind not in (NOT_LEADER, NOT_APPLIED):
         return first
-    others = [to_outcome(future, is_encoded=True) for future in futures[1:]]
-    if any(_has_result(other) or other.kind == UNKNOWN for other in others):
+    later = [to_outcome(future, is_encoded=True) for future in futures[1:]]
+    if any(_has_result(outcome) or outcome.kind == UNKNOWN for outcome in later):
         return ProposalOutcome(UNKNOWN, "some of the commands may have been applied; resend them")
     return first
 
 
-def _when_all_done(futures: list[RaftFuture[bytes]], call: Callable[[], None]) -> None:
-    """Call ``call`` once all futures are done. The last is checked first, as it nearly always finishes last."""
+def _when_all_done(futures: list[RaftFuture[bytes]], callback: Callable[[], None]) -> None:
+    """Call ``callback`` once all futures are done.
 
-    def look(_: Any = None) -> None:
+    The last future is checked first, because it nearly always finishes last.
+    """
+
+    def check(_: Any = None) -> None:
         for future in reversed(futures):
             if not future.done():
-                future.add_done_callback(look)
+                future.add_done_callback(check)
                 return
-        call()
+        callback()
 
-    look()
+    check()
 
 
 def _decode_batch(body: bytes) -> _CommandBatch:
@@ -334,16 +343,18 @@ def _decode_batch(body: bytes) -> _CommandBatch:
     """
     fields = unpack_request(body)
     match fields:
-        case [1, int(number), int(below), list(commands), *more] if 0 <= below <= number < 1 << 62:
-            ttl = more[0] if more and isinstance(more[0], float) else 0.0
+        case [1, int(number), int(answered_below), list(commands), *extra] if (
+            0 <= answered_below <= number < 1 << 62
+        ):
+            ttl = extra[0] if extra and isinstance(extra[0], float) else 0.0
         case _:
             raise ConfigError(
                 "the body must be [1, number, answered_below, [command, ...]] in msgpack, with "
                 "answered_below no greater than number"
             )
-    if commands and not below:
+    if commands and not answered_below:
         raise ConfigError("commands are numbered from 1, so answered_below must be at least 1")
-    request = _CommandBatch(number, below, [_decode_command(one) for one in commands], ttl)
+    request = _CommandBatch(number, answered_below, [_decode_command(command) for command in commands], ttl)
     if len(commands) > 1 and (len(commands) > MAX_BATCH_COMMANDS or request.size > MAX_BATCH_BYTES):
         raise CommandTooLargeError(
             f"a batch may contain at most {MAX_BATCH_COMMANDS} commands and {MAX_BATCH_BYTES} bytes, got "

@@ -98,12 +98,12 @@ class Tracing:
         from opentelemetry import trace
 
         parent = None
-        # Otherwise, middleware has already started a span.
+        # If a span is already active, middleware has started it, and it becomes the parent.
         if not trace.get_current_span().get_span_context().is_valid:
             parent = _parent_context(traceparent or "")
-        about = {"pyraft.server": self._id}
+        attributes = {"pyraft.server": self._id}
         span: AbstractContextManager[Any] = self._tracer.start_as_current_span(
-            name, parent, trace.SpanKind.SERVER, about
+            name, parent, trace.SpanKind.SERVER, attributes
         )
         return span
 
@@ -123,20 +123,20 @@ class Tracing:
         """Trace the commands that the leader submitted for a proposal. ``futures`` must be in log order."""
         if not futures or not isinstance(fields[-1], str):
             return
-        began = self._runtime.wall_time_ns()
+        started = self._runtime.wall_time_ns()
 
         def done(_: object) -> None:
             indexes = [_log_index(future) for future in futures]
             if all(indexes):
                 entries = _Traced(min(indexes), max(indexes), fields[-1])
-                self._inbox.put(_Applied(entries, began, self._runtime.wall_time_ns()))
+                self._inbox.put(_Applied(entries, started, self._runtime.wall_time_ns()))
 
         futures[-1].add_done_callback(done)
 
     def receive(self, traced: Sequence[Any]) -> None:
         """Queue the ``[first, last, traceparent]`` ranges received from the leader."""
-        for one in traced:
-            match one:
+        for fields in traced:
+            match fields:
                 case [int(first), int(last), str(parent), *_]:
                     self._inbox.put(_Traced(first, last, parent))
 
@@ -166,13 +166,13 @@ class Tracing:
             case _Notified():
                 self._notify(event.member, self._pending_notifications.pop(event.member, ()))
 
-    def _on_applied(self, done: _Applied) -> None:
+    def _on_applied(self, applied: _Applied) -> None:
         """Create the leader's commit span, and notify every member so that it adds its own spans."""
-        first, last, _ = done.entries
-        span = self._create_span("pyraft commit", done.entries, done.started, done.ended)
-        if span is None:
+        first, last, _ = applied.entries
+        traceparent = self._create_span("pyraft commit", applied.entries, applied.started, applied.ended)
+        if traceparent is None:
             return
-        traced = _Traced(first, last, span)
+        traced = _Traced(first, last, traceparent)
         self._on_traced(traced)
         for member in self._raft.status().configuration.servers:
             if member.id in self._pending_notifications:
@@ -186,7 +186,7 @@ class Tracing:
         Only one such RPC per member is in flight, because RPC capacity is limited and forwarded commands need
         it.
         """
-        entries = [list(one) for one in traced]
+        entries = [list(entry_range) for entry_range in traced]
         if not entries:
             return
         try:
@@ -202,15 +202,15 @@ class Tracing:
         future.add_done_callback(done)
 
     def _on_traced(self, entries: _Traced) -> None:
-        earlier = set()
+        earlier_steps = set()
         is_applied = False
         for step in reversed(self._steps):
             self._export_step(step, entries)
             is_applied |= step.name == "apply" and step.last >= entries.last
             if step.last < entries.first:
-                earlier.add(step.name)
+                earlier_steps.add(step.name)
                 # Both the write and the apply steps now precede the entries, so older steps cannot match.
-                if len(earlier) == 2:
+                if len(earlier_steps) == 2:
                     break
         if not is_applied:
             self._awaited.append(entries)  # This member has not applied the entries yet.
@@ -222,8 +222,8 @@ class Tracing:
         for entries in self._awaited:
             self._export_step(step, entries)
         if step.name == "apply":
-            left = [entries for entries in self._awaited if entries.last > step.last]
-            self._awaited = deque(left, _MAX_AWAITED)
+            remaining = [entries for entries in self._awaited if entries.last > step.last]
+            self._awaited = deque(remaining, _MAX_AWAITED)
 
     def _export_step(self, step: LogStep, entries: _Traced) -> None:
         if step.first <= entries.last and step.last >= entries.first:
@@ -233,10 +233,10 @@ class Tracing:
         context = _parent_context(entries.parent)
         if context is None:
             return None
-        about = {"pyraft.server": self._id, "pyraft.index": entries.first}
+        attributes = {"pyraft.server": self._id, "pyraft.index": entries.first}
         if entries.last > entries.first:
-            about["pyraft.last_index"] = entries.last
-        span = self._tracer.start_span(name, context, attributes=about, start_time=started)
+            attributes["pyraft.last_index"] = entries.last
+        span = self._tracer.start_span(name, context, attributes=attributes, start_time=started)
         span.end(ended)
         return trace_headers(span.get_span_context())["traceparent"]
 

@@ -137,12 +137,12 @@ class App:
             await write(send, response, request, self._budget)
         except ClientDisconnected:
             return
-        except HttpError as refusal:
+        except HttpError as error:
             # A 503 would tell the client to retry a change that has already been applied.
             unknown = OutcomeUnknownError(
-                f"the request may have been applied, but its response could not be sent: {refusal}"
+                f"the request may have been applied, but its response could not be sent: {error}"
             )
-            await write(send, _error_response(unknown if is_change else refusal, query), None, self._budget)
+            await write(send, _error_response(unknown if is_change else error, query), None, self._budget)
 
     async def _stream(self, request: Request, name: str, receive: Receive, send: Send) -> None:
         """Stream key changes, or the grants of a session if ``name`` is a session id."""
@@ -161,7 +161,9 @@ class App:
     def _add_cluster_headers(self, response: Response) -> None:
         """Add the headers that let clients send directly to the leader and notice membership changes."""
         response.headers["pyraft-members"] = str(self.gateway.members_index())
-        response.headers["pyraft-receipts"] = "1"  # Lets a client distrust later errors that have no receipt.
+        # Announces that this server's error responses carry a receipt (see receipt_for), so the client can
+        # attribute an error without one to a proxy.
+        response.headers["pyraft-receipts"] = "1"
         leader = self.gateway.leader_clients()
         if leader is not None and leader.isascii() and leader.isprintable():
             response.headers["pyraft-leader"] = leader
@@ -205,13 +207,13 @@ def _error_response(error: Exception, query: bytes = b"") -> Response:
         _log.error(
             "failed to handle a request: %r", error, exc_info=None if isinstance(error, RaftError) else error
         )
-    more: dict[str, Any] = {"found": error.found} if isinstance(error, ConflictError) else {}
+    fields: dict[str, Any] = {"found": error.found} if isinstance(error, ConflictError) else {}
     if isinstance(error, InvalidCommandError):
-        status, more = 413 if error.is_too_large else 400, {"number": error.number}
+        status, fields = 413 if error.is_too_large else 400, {"number": error.number}
     headers = {"retry-after": "1"} if status == 503 else {}
     # These errors contain the client's keys or the state machine's own text, which must not be rewritten.
     is_user_text = isinstance(error, ConflictError | CommandFailedError)
     text = str(error) if is_user_text else to_cli_advice(str(error))
     return json_response(
-        status, {"error": text or type(error).__name__, **more, **receipt_for(query, status)}, headers
+        status, {"error": text or type(error).__name__, **fields, **receipt_for(query, status)}, headers
     )

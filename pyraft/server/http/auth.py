@@ -21,8 +21,8 @@ from .messages import ClientDisconnected, HttpError, Request, Send
 READ, WRITE, ADMIN = LEVELS = ("read", "write", "admin")
 """The rights in ascending order. Each includes the previous ones."""
 _LINE_ENDS = (b"\r\n", b"\n", b"")
-"""Line endings that may have been hashed along with a token, as `echo` does. The exact match is last and
-takes precedence.
+"""Line endings that may have been hashed along with a token, as happens with ``echo TOKEN | sha256sum``. The
+empty ending is last, so that an exact match takes precedence.
 """
 CERTIFICATE = "certificate"
 """The word that replaces the token hash for a client that authenticates with a certificate."""
@@ -76,25 +76,25 @@ class Authorizer:
             raise HttpError(403, f"cross-origin requests from {origin!r:.200} may not change data")
         if self._rights is None or right is None:
             return
-        kind, _, token = (request.header("authorization") or "").partition(" ")
+        scheme, _, token = (request.header("authorization") or "").partition(" ")
         token = _decode_utf8(token.strip(" \t"))
-        if kind:
-            level = self._rights.level_of(token) if kind.lower() == "bearer" else None
+        if scheme:
+            level = self._rights.level_of(token) if scheme.lower() == "bearer" else None
         else:
             level = self._rights.level_of_names(request.names)
         if level is None:
-            known = (
+            hint = (
                 f" (the certificate of {request.names[0]!r:.200} is not in the access list)"
                 if request.names
                 else ""
             )
             text = (
                 "a token is required: send Authorization: Bearer TOKEN, or set PYRAFT_TOKEN for "
-                f"`pyraft`{known}"
+                f"`pyraft`{hint}"
             )
-            if kind.lower() == "bearer" and not token:
+            if scheme.lower() == "bearer" and not token:
                 text = "the token is empty; check that the variable that holds it is set"
-            elif kind.lower() == "bearer":
+            elif scheme.lower() == "bearer":
                 text = (
                     "this member does not recognize the token; it may have been replaced, or this member "
                     "may have a different token file"
@@ -105,7 +105,9 @@ class Authorizer:
                 {"www-authenticate": 'Bearer realm="pyraft"'},
             )
         if level < LEVELS.index(right):
-            raise HttpError(403, f"the {'token' if kind else 'certificate'} does not grant the {right} right")
+            raise HttpError(
+                403, f"the {'token' if scheme else 'certificate'} does not grant the {right} right"
+            )
 
     def while_allowed(self, request: Request, right: str | None, send: Send) -> Send:
         """Wrap the ASGI ``send`` function of an event stream so that the stream ends if the client loses
@@ -125,9 +127,9 @@ class Authorizer:
                 version = rights.version
                 try:
                     self.check(request, right)
-                except HttpError as refusal:
+                except HttpError as error:
                     await send({"type": "http.response.body", "body": b"", "more_body": False})
-                    raise ClientDisconnected from refusal
+                    raise ClientDisconnected from error
             await send(message)
 
         return send_if_allowed
@@ -194,7 +196,7 @@ class AccessList:
         self.version = 0
         self._stamp: Stamp = None
         self._seen: Stamp = None
-        self._tokens = [_parse_entry(f"client {number}", *one) for number, one in enumerate(tokens, 1)]
+        self._tokens = [_parse_entry(f"client {number}", *entry) for number, entry in enumerate(tokens, 1)]
 
     @classmethod
     def load(cls, path: str | os.PathLike[str]) -> AccessList:
@@ -243,17 +245,17 @@ class AccessList:
             raise ConfigError(f"failed to read the token file {str(path)!r}: {error}") from error
         tokens = []
         for number, line in enumerate(text.splitlines(), 1):
-            words = line.partition("#")[0].split()
-            if words[3:] == ["-"]:  # sha256sum prints "-" after the hash.
-                words.pop()
-            if words and len(words) != 3:
+            fields = line.partition("#")[0].split()
+            if fields[3:] == ["-"]:  # sha256sum prints "-" after the hash.
+                fields.pop()
+            if fields and len(fields) != 3:
                 raise ConfigError(
                     f"{str(path)!r}, line {number}: expected three space-separated fields, 'name rights "
                     "sha256'"
                 )
-            if words:
-                _parse_entry(f"{str(path)!r}, line {number}", *words)
-                tokens.append((words[0], words[1], words[2]))
+            if fields:
+                _parse_entry(f"{str(path)!r}, line {number}", *fields)
+                tokens.append((fields[0], fields[1], fields[2]))
         if not tokens:
             raise ConfigError(
                 f"the token file {str(path)!r} has no 'name rights sha256' line, so no client could "
@@ -272,16 +274,20 @@ class AccessList:
     @property
     def needs_certificates(self) -> bool:
         """Whether every entry is a certificate, so that no client can authenticate without TLS."""
-        return all(known == CERTIFICATE for _, _, known in self._tokens)
+        return all(credential == CERTIFICATE for _, _, credential in self._tokens)
 
     @property
     def limits_certificates(self) -> bool:
         """Whether any certificate is listed with less than the admin right."""
-        return any(known == CERTIFICATE and LEVELS[level] != ADMIN for _, level, known in self._tokens)
+        return any(
+            credential == CERTIFICATE and LEVELS[level] != ADMIN for _, level, credential in self._tokens
+        )
 
     def level_of_names(self, names: Sequence[str]) -> int | None:
         """Like ``level_of``, but return the highest level granted to a certificate with any of these names."""
-        levels = [level for name, level, known in self._tokens if known == CERTIFICATE and name in names]
+        levels = [
+            level for name, level, credential in self._tokens if credential == CERTIFICATE and name in names
+        ]
         return max(levels, default=None)
 
     def level_of(self, token: str) -> int | None:
@@ -290,15 +296,15 @@ class AccessList:
 
         The comparison takes constant time, whichever entry matches.
         """
-        found = None
+        matched_level = None
         if not token:  # The file may contain the hash of the empty string, generated from an unset variable.
             return None
-        for end in _LINE_ENDS:
-            digest = hashlib.sha256(token.encode("utf-8", "surrogateescape") + end).hexdigest()
-            for _, level, known in self._tokens:
-                if hmac.compare_digest(digest, known):
-                    found = level
-        return found
+        for line_end in _LINE_ENDS:
+            digest = hashlib.sha256(token.encode("utf-8", "surrogateescape") + line_end).hexdigest()
+            for _, level, credential in self._tokens:
+                if hmac.compare_digest(digest, credential):
+                    matched_level = level
+        return matched_level
 
 
 Guard = Authorizer
@@ -307,26 +313,29 @@ Rights = AccessList
 """Alias of ``AccessList``."""
 
 
-def _is_triple(token: object) -> bool:
-    return isinstance(token, list | tuple) and len(token) == 3 and all(isinstance(one, str) for one in token)
+def _is_triple(entry: object) -> bool:
+    return (
+        isinstance(entry, list | tuple) and len(entry) == 3 and all(isinstance(field, str) for field in entry)
+    )
 
 
-def _parse_entry(where: str, name: str, rights: str, sha256: str) -> tuple[str, int, str]:
+def _parse_entry(location: str, name: str, rights: str, sha256: str) -> tuple[str, int, str]:
     """Validate an entry, and return its name, level and hash.
 
     Raises:
-        ConfigError: If the entry is invalid. The message contains ``where`` but no field, because any field
+        ConfigError: If the entry is invalid. The message contains ``location`` but no field, because any field
             might be a plaintext token.
     """
-    words = rights.split(",")
-    if not set(words).issubset(LEVELS):
-        raise ConfigError(f"{where}: the second field (the rights) must be read, write or admin")
-    level = max(map(LEVELS.index, words))
+    granted = rights.split(",")
+    if not set(granted).issubset(LEVELS):
+        raise ConfigError(f"{location}: the second field (the rights) must be read, write or admin")
+    level = max(map(LEVELS.index, granted))
     if sha256 == CERTIFICATE:
         return name, level, sha256
     digest = sha256.lower()
     if len(digest) != 64 or set(digest) - set("0123456789abcdef"):
         raise ConfigError(
-            f"{where}: the third field (the token's hash) must be 64 hex digits: printf %s TOKEN | sha256sum"
+            f"{location}: the third field (the token's hash) must be 64 hex digits: "
+            "printf %s TOKEN | sha256sum"
         )
     return name, level, digest

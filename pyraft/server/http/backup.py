@@ -54,11 +54,11 @@ class BackupStreams:
 
     async def snapshot(self, gateway: Gateway, request: Request) -> Response:
         """Take a snapshot, and respond with its index, term and size."""
-        taken = gateway.raft.snapshot()
-        meta = await _await_snapshot(taken)
+        future = gateway.raft.snapshot()
+        meta = await _await_snapshot(future)
         return json_response(200, {"index": meta.index, "term": meta.term, "bytes": meta.size})
 
-    async def send(self, gateway: Gateway, request: Request) -> Response:
+    async def download(self, gateway: Gateway, request: Request) -> Response:
         """Respond with a backup that contains every write acknowledged at least ``max_age`` seconds ago."""
         if request.method == "HEAD":
             raise HttpError(
@@ -68,9 +68,9 @@ class BackupStreams:
             )
         self._check_capacity()
         await gateway.refresh(request.seconds("max_age", 0.0, inf), request.timeout)
-        taken = gateway.raft.snapshot()
-        meta = await _await_snapshot(taken)
-        state = await asyncio.to_thread(taken.open)
+        future = gateway.raft.snapshot()
+        meta = await _await_snapshot(future)
+        state = await asyncio.to_thread(future.open)
         name = f"pyraft-{meta.term}-{meta.index}.backup"
         headers = {
             "content-type": "application/octet-stream",
@@ -84,13 +84,13 @@ class BackupStreams:
             self._check_capacity()  # Other transfers may have started since the first check.
             self._count += 1
             try:
-                pieces = backup_pieces(meta, state)
-                while piece := await asyncio.to_thread(next, pieces, b""):
-                    yield piece
+                chunks = backup_pieces(meta, state)
+                while chunk := await asyncio.to_thread(next, chunks, b""):
+                    yield chunk
             finally:
                 self._count -= 1
 
-    async def take(self, gateway: Gateway, request: Request) -> Response:
+    async def restore(self, gateway: Gateway, request: Request) -> Response:
         """Replace the cluster's state with the backup in the request body. A follower redirects to the
         leader.
         """
@@ -135,25 +135,26 @@ class BackupStreams:
             raise _spool_error(error) from error
 
     async def _receive(self, request: Request, file: BinaryIO) -> None:
-        """Write the body to ``file``, checking that the disk can hold it twice: in the file and as a
-        snapshot.
-        """
-        announced = request.header("content-length") or "0"
-        size = int(announced) if announced.isdecimal() and len(announced) < 20 else 0
-        await asyncio.to_thread(self._check_disk, 2 * size)
-        gathered, written = bytearray(), 0
-        while not request.is_complete:
-            gathered += await request.next_chunk()
-            if len(gathered) >= _CHUNK_BYTES or request.is_complete:
-                written += len(gathered)
-                await asyncio.to_thread(self._check_disk, len(gathered) + written)
-                await asyncio.to_thread(_write, file, bytes(gathered))
-                gathered.clear()
+        """Write the request body to ``file``.
 
-    def _check_disk(self, wanted: int) -> None:
+        The disk must have space for the backup twice: once in ``file`` and once as a snapshot.
+        """
+        content_length = request.header("content-length") or "0"
+        size = int(content_length) if content_length.isdecimal() and len(content_length) < 20 else 0
+        await asyncio.to_thread(self._check_disk, 2 * size)
+        buffer, written = bytearray(), 0
+        while not request.is_complete:
+            buffer += await request.next_chunk()
+            if len(buffer) >= _CHUNK_BYTES or request.is_complete:
+                written += len(buffer)
+                await asyncio.to_thread(self._check_disk, len(buffer) + written)
+                await asyncio.to_thread(_write, file, bytes(buffer))
+                buffer.clear()
+
+    def _check_disk(self, needed_bytes: int) -> None:
         with suppress(FileNotFoundError):  # A missing directory is reported when the file is written.
             free = shutil.disk_usage(self._directory or gettempdir()).free
-            if free < wanted + self._spare_bytes:
+            if free < needed_bytes + self._spare_bytes:
                 raise HttpError(
                     507,
                     f"not enough disk space for this backup and the log ({free} bytes free). Nothing was "
@@ -205,13 +206,13 @@ async def _require_leader(gateway: Gateway, request: Request) -> None:
         )
     headers, address = {"connection": "close"}, None
     with suppress(RaftError, KeyError):
-        about = await gateway.who(status.leader_id)
-        address = client_address(about["clients"], status.leader_address or "")
+        description = await gateway.who(status.leader_id)
+        address = client_address(description["clients"], status.leader_address or "")
         headers["location"] = f"{request.scheme}://{quote(address, safe=':[]')}/v1/backup"
-    where = "" if address is None else f" (client address {address})"
+    hint = "" if address is None else f" (client address {address})"
     raise HttpError(
         307 if address else 503,
-        f"the leader is {status.leader_id}{where}: send the backup there. Nothing was changed",
+        f"the leader is {status.leader_id}{hint}: send the backup there. Nothing was changed",
         headers,
         leader=status.leader_id,
     )

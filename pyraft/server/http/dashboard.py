@@ -40,11 +40,11 @@ def _page() -> tuple[bytes, str]:
     """Return the page and a content security policy that allows only its own script, style and origin."""
     text = Path(__file__).with_name("dashboard.html").read_text(encoding="utf-8")
     hashes = {
-        kind: " ".join(
-            f"'sha256-{b64encode(sha256(inside.encode()).digest()).decode()}'"
-            for inside in re.findall(f"<{kind}>(.*?)</{kind}>", text, re.DOTALL)
+        tag: " ".join(
+            f"'sha256-{b64encode(sha256(content.encode()).digest()).decode()}'"
+            for content in re.findall(f"<{tag}>(.*?)</{tag}>", text, re.DOTALL)
         )
-        for kind in ("script", "style")
+        for tag in ("script", "style")
     }
     policy = (
         f"default-src 'self'; script-src {hashes['script']}; style-src {hashes['style']}; img-src data:; "

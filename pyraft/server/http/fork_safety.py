@@ -34,8 +34,8 @@ def unregister_connection(descriptor: int) -> None:
 
 
 def _close_in_child() -> None:
-    for one in list(_listening):
-        one.close()
+    for listener in list(_listening):
+        listener.close()
     for descriptor in _accepted:
         with suppress(OSError):
             os.close(descriptor)

@@ -40,9 +40,10 @@ _RECEIPT = re.compile(rb"(?:^|[?&])receipt=([0-9a-f]{16,64})")
 def receipt_for(target: bytes, status: int) -> dict[str, str]:
     """Return the ``receipt`` field of an error body, or an empty dictionary if ``target`` has no nonce.
 
-    A proxy that loses the response to an applied write can return any status and body, but not this field.
-    Clients that send no nonce must not get the field, because they treat a body with additional keys as
-    coming from a proxy.
+    A receipt proves that an error came from this server: it repeats the nonce in the request's ``receipt``
+    query parameter, followed by the status. A proxy that loses the response to an applied write can return
+    any status and body, but not this field. Clients that send no nonce must not get the field, because they
+    treat a body with additional keys as coming from a proxy.
     """
     nonce = _RECEIPT.search(target)
     return {} if nonce is None else {"receipt": f"{nonce[1].decode()} {status}"}
@@ -51,11 +52,13 @@ def receipt_for(target: bytes, status: int) -> dict[str, str]:
 class HttpError(Exception):
     """An error response that ends the handling of a request."""
 
-    def __init__(self, status: int, text: str, headers: Mapping[str, str] | None = None, **more: Any) -> None:
+    def __init__(
+        self, status: int, text: str, headers: Mapping[str, str] | None = None, **fields: Any
+    ) -> None:
         super().__init__(text)
         self.status = status
         self.headers = dict(headers or {})
-        self.fields = more
+        self.fields = fields
 
 
 class ClientDisconnected(Exception):
@@ -178,8 +181,8 @@ class Request:
             HttpError: If the body is too large, times out, or was dropped by the web server.
             ClientDisconnected: If the client disconnected.
         """
-        announced = self.headers.get(b"content-length", b"0")
-        if not announced.isdigit() or int(announced) > MAX_BODY_BYTES:
+        content_length = self.headers.get(b"content-length", b"0")
+        if not content_length.isdigit() or int(content_length) > MAX_BODY_BYTES:
             raise _body_too_large()
         chunks: list[bytes] = []
         size = 0
@@ -191,7 +194,7 @@ class Request:
             self._budget.reserve(len(chunk))
             self._reserved += len(chunk)
             chunks.append(chunk)
-        if not size and self._was_body_dropped(int(announced)):
+        if not size and self._was_body_dropped(int(content_length)):
             raise HttpError(
                 400,
                 "the request body was dropped, which some web servers do when a request offers a protocol "
@@ -199,9 +202,9 @@ class Request:
             )
         return b"".join(chunks)
 
-    def _was_body_dropped(self, announced: int) -> bool:
+    def _was_body_dropped(self, content_length: int) -> bool:
         """Return whether a body that arrived empty was sent with content. A chunked body declares no length."""
-        return announced > 0 or (b"upgrade" in self.headers and b"transfer-encoding" in self.headers)
+        return content_length > 0 or (b"upgrade" in self.headers and b"transfer-encoding" in self.headers)
 
     async def next_chunk(self) -> bytes:
         """Return the next chunk of the body. Nothing is read from the client between calls.
@@ -222,8 +225,8 @@ class Request:
         if message["type"] == "http.disconnect":
             raise ClientDisconnected
         self.is_complete = not message.get("more_body", False)
-        piece: bytes = message.get("body", b"")
-        return piece
+        chunk: bytes = message.get("body", b"")
+        return chunk
 
     async def wait_for_disconnect(self) -> None:
         """Wait until the client disconnects. Any unread part of the body is discarded."""
@@ -267,23 +270,27 @@ async def write(send: Send, response: Response, request: Request | None, budget:
         return
     body = response.body
     # Small responses are exempt, so that the acknowledgment of a write is never rejected.
-    counted = len(body) if len(body) > _CHUNK_BYTES else 0
-    budget.reserve(counted)
+    reserved = len(body) if len(body) > _CHUNK_BYTES else 0
+    budget.reserve(reserved)
     try:
         await _send_head(send, response, None if response.status in (204, 304) else len(body))
-        last = max(len(body) - 1, 0) // _CHUNK_BYTES * _CHUNK_BYTES
-        for at in range(0, last, _CHUNK_BYTES):
+        last_offset = max(len(body) - 1, 0) // _CHUNK_BYTES * _CHUNK_BYTES
+        for offset in range(0, last_offset, _CHUNK_BYTES):
             await send(
-                {"type": "http.response.body", "body": body[at : at + _CHUNK_BYTES], "more_body": True}
+                {
+                    "type": "http.response.body",
+                    "body": body[offset : offset + _CHUNK_BYTES],
+                    "more_body": True,
+                }
             )
-        body = body[last:]
+        body = body[last_offset:]
         if response.headers.get("connection") == "close" and request is not None:
             await send({"type": "http.response.body", "body": body, "more_body": True})
             await request.drain()
             body = b""
         await send({"type": "http.response.body", "body": body, "more_body": False})
     finally:
-        budget.release(counted)
+        budget.release(reserved)
 
 
 async def await_result(future: RaftFuture[T], request: Request, seconds: float | None = None) -> T:

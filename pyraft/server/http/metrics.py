@@ -65,8 +65,8 @@ class _ServerCollector:
                 yield single_value(metric, server, value)
         if isinstance(gateway.fsm, Sessions):
             ended = family(SESSIONS_ENDED, ["server", "why"])
-            for why, count in gateway.fsm.ended.items():
-                ended.add_metric([server, why], count)
+            for reason, count in gateway.fsm.ended.items():
+                ended.add_metric([server, reason], count)
             yield ended
 
 
@@ -75,8 +75,8 @@ def _state_values(gateway: Gateway) -> tuple[int | None, ...]:
     store, sessions = gateway.store, gateway.fsm
     store_values: tuple[int | None, ...] = (None,) * 5
     if store is not None:
-        sizes, lent = store.sizes(), store.granted()
-        store_values = (*sizes, lent, max(sizes.tickets - lent, 0))
+        sizes, granted = store.sizes(), store.granted()
+        store_values = (*sizes, granted, max(sizes.tickets - granted, 0))
     if not isinstance(sessions, Sessions):
         return (*store_values, None, None)
     return (*store_values, len(sessions.open), sessions.repeated)

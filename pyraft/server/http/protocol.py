@@ -27,7 +27,9 @@ from .messages import CERTIFICATE_NAMES, receipt_for
 
 MAX_CONNECTIONS = 2048
 _MAX_HEAD_BYTES = 64 * 1024
-"""Also limits the data between and after the chunks of a body, such as trailers."""
+"""Limit on the size of a request line with its headers. It also applies to the data between and after the
+chunks of a body, such as trailers.
+"""
 _SPARE_FILES = 32
 """File descriptors reserved for snapshots and for connections to other members."""
 _HEAD_SECONDS = 30.0
@@ -48,7 +50,7 @@ class HttpProtocol(HttpToolsProtocol):
         self._is_rejected = False
         self._names: tuple[str, ...] = ()
         self._made_progress = False
-        self._is_between_requests = True  # Whether the parser is between two requests.
+        self._is_between_requests = True
         self._idle_bytes = 0  # Bytes received since the parser last completed a head or delivered body data.
         self._head_timer: asyncio.TimerHandle | None = None
         self._stalled_timer: asyncio.TimerHandle | None = None
@@ -83,8 +85,9 @@ class HttpProtocol(HttpToolsProtocol):
             super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        """Parse the data, and reject a head or trailer that exceeds the limit, because the parser buffers all
-        of it.
+        """Parse the data, and reject a head or trailer that exceeds the size limit.
+
+        The limit is necessary because the parser buffers a head or trailer completely.
         """
         if self._is_rejected:
             self._reject(
@@ -108,8 +111,10 @@ class HttpProtocol(HttpToolsProtocol):
 
     @property
     def _has_pending_response(self) -> bool:
-        """Whether a response is pending. The client would mistake an error for it, although its request may
-        have been applied.
+        """Whether the client is waiting for the response to an earlier request.
+
+        If so, no error may be sent: the client would take it for that response, although the earlier request
+        may have been applied.
         """
         cycle = self.cycle
         if cycle is None or cycle.response_complete:
@@ -130,9 +135,9 @@ class HttpProtocol(HttpToolsProtocol):
         if not self.transport.is_closing():
             receipt = receipt_for(request.partition(b"\n")[0], int(status[:3]))
             body = json.dumps({"error": text.decode(), **receipt}).encode() + b"\n"
-            again = b"retry-after: 1\r\n" if status.startswith(b"503") else b""
+            retry_after = b"retry-after: 1\r\n" if status.startswith(b"503") else b""
             head = (
-                b"HTTP/1.1 %b\r\n" + again + b"connection: close\r\ncontent-type: application/json\r\n"
+                b"HTTP/1.1 %b\r\n" + retry_after + b"connection: close\r\ncontent-type: application/json\r\n"
                 b"content-length: %d\r\n\r\n"
             )
             self.transport.write(head % (status, len(body)) + body)
@@ -185,8 +190,9 @@ class HttpProtocol(HttpToolsProtocol):
 
 
 def _descriptor_limit() -> int:
-    """Return the lowest file descriptor that clients may not use. The OS always assigns the lowest free
-    number.
+    """Return the lowest file descriptor that client connections may not use.
+
+    The OS always assigns the lowest free number, so a high descriptor means that few are left.
     """
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return 1 << 31 if limit == resource.RLIM_INFINITY else limit - min(_SPARE_FILES, limit // 2)
@@ -225,8 +231,9 @@ class UpgradeIgnoringParser:
 
     @property
     def is_at_upgrade(self) -> bool:
-        """Whether the current request offers an upgrade and will be parsed again. This excludes CONNECT,
-        which is unsupported.
+        """Whether the current request offers an upgrade and will be parsed again.
+
+        This is false for CONNECT, which is unsupported.
         """
         return bool(self._parser.should_upgrade()) and self._parser.get_method() != b"CONNECT"
 
@@ -242,10 +249,10 @@ class UpgradeIgnoringParser:
             try:
                 self._parser.feed_data(rest)
                 return
-            except HttpParserUpgrade as offer:
+            except HttpParserUpgrade as upgrade:
                 if not self.is_at_upgrade:
                     raise
-                rest = memoryview(rest)[offer.args[0] :]
+                rest = memoryview(rest)[upgrade.args[0] :]
             self._parser.feed_data(self._head())
 
     def _head(self) -> bytes:
@@ -264,4 +271,4 @@ def encode_request_line(data: bytes) -> bytes:
     line = data if end < 0 else data[:end]
     if line.isascii():
         return data
-    return _NON_ASCII.sub(lambda letter: b"%%%02X" % letter[0][0], line) + data[len(line) :]
+    return _NON_ASCII.sub(lambda match: b"%%%02X" % match[0][0], line) + data[len(line) :]

@@ -28,9 +28,9 @@ async def read_fresh(
     while True:
         epoch = gateway.epoch
         await gateway.refresh(max_age, timeout, seen)
-        found = await read()
+        result = await read()
         if gateway.epoch == epoch:
-            return found
+            return result
         timeout = deadline - now()
         if timeout <= 0:
             raise ReadTimeoutError(

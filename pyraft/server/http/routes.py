@@ -30,7 +30,7 @@ from .watch import as_json
 T = TypeVar("T")
 
 _PREFIX = "/v1/"
-_AT_ROOT = ("/metrics", "/status", "/health", "/ready")
+_ROOT_PATHS = ("/metrics", "/status", "/health", "/ready")
 """Routes that are also served without the prefix, where Prometheus and load balancers expect them."""
 _READY_SECONDS = 5.0
 _MAX_CHECKED_PARAMETERS = 10
@@ -45,8 +45,8 @@ class Route(NamedTuple):
     Attributes:
         serve: The handler, or None for a stream of key changes or grants.
         right: The required right, or None if the route is public.
-        takes: The query parameters to check for typos, on routes where a typo would do harm. Other unknown
-            parameters are ignored.
+        parameters: The query parameters to check for typos, on routes where a typo would do harm. Other
+            unknown parameters are ignored.
     """
 
     serve: Callable[[Gateway, Request, str], Awaitable[Response]] | None
@@ -63,11 +63,11 @@ class Route(NamedTuple):
         expire.
         """
         for name in islice(request.query, _MAX_CHECKED_PARAMETERS):
-            meant = (
+            suggestions = (
                 [] if name in self.parameters else get_close_matches(name[:80].lower(), self.parameters, 1)
             )
-            if meant:
-                raise HttpError(400, f"unknown parameter {name!r:.80}: did you mean {meant[0]!r}?")
+            if suggestions:
+                raise HttpError(400, f"unknown parameter {name!r:.80}: did you mean {suggestions[0]!r}?")
 
 
 def find_route(request: Request) -> tuple[Route, str]:
@@ -78,15 +78,15 @@ def find_route(request: Request) -> tuple[Route, str]:
     """
     if request.path in ("", "/"):
         return _route({"GET": Route(serve_page, None)}, request), ""
-    path = f"/v1{request.path}" if request.path in _AT_ROOT else request.path
+    path = f"/v1{request.path}" if request.path in _ROOT_PATHS else request.path
     if not path.startswith(_PREFIX):
         raise HttpError(404, f"unknown path {request.path!r:.200}: API paths start with {_PREFIX}")
     resource, _, name = path.removeprefix(_PREFIX).partition("/")
-    if name and resource in _NAMED:
+    if name and resource in _NAMED_RESOURCES:
         resource = f"{resource}/"
         id, _, verb = name.rpartition("/")
-        # An id may itself end with such a suffix, but only DELETE interprets it that way. A PUT sent by
-        # mistake instead of a POST must not add a member named "n4/join".
+        # An id may itself end with an action such as "/join", but only DELETE treats that suffix as part of
+        # the id. A PUT sent by mistake instead of a POST must not add a member named "n4/join".
         if id and f"{resource}/{verb}" in _ROUTES and request.method != "DELETE":
             resource, name = f"{resource}/{verb}", id
     elif name or resource not in _ROUTES:
@@ -116,10 +116,10 @@ async def _read_store(gateway: Gateway, request: Request, read: Callable[[Store]
     """Call ``read`` on the key-value store once it is as recent as the request's ``max_age`` requires."""
     store = _store(gateway)
 
-    async def at_once() -> T:
+    async def read_now() -> T:
         return read(store)
 
-    return await read_fresh(gateway, at_once, request.seconds("max_age", 0.0, inf), request.timeout)
+    return await read_fresh(gateway, read_now, request.seconds("max_age", 0.0, inf), request.timeout)
 
 
 async def _get_key(gateway: Gateway, request: Request, key: str) -> Response:
@@ -190,10 +190,10 @@ async def _list_keys(gateway: Gateway, request: Request, name: str) -> Response:
     prefix, after = request.query.get("prefix", ""), request.query.get("after", "")
     limit = request.number("limit", 1000, 1, 10_000)
     page = await _read_store(gateway, request, lambda store: store.page(prefix, after, limit, 1 << 20))
-    found: dict[str, Any] = {"keys": [as_json(entry) for entry in page.entries], "index": page.index}
+    body: dict[str, Any] = {"keys": [as_json(entry) for entry in page.entries], "index": page.index}
     if page.more:
-        found["after"] = page.entries[-1].key
-    return json_response(200, found)
+        body["after"] = page.entries[-1].key
+    return json_response(200, body)
 
 
 async def _apply(gateway: Gateway, request: Request, name: str) -> Response:
@@ -219,9 +219,9 @@ def _to_json_value(value: Any) -> Any:
             except UnicodeDecodeError:
                 return {"base64": b64encode(value).decode()}
         case list():
-            return [_to_json_value(one) for one in value]
+            return [_to_json_value(item) for item in value]
         case dict():
-            return {_to_json_key(key): _to_json_value(one) for key, one in value.items()}
+            return {_to_json_key(key): _to_json_value(item) for key, item in value.items()}
     return value
 
 
@@ -230,7 +230,7 @@ def _to_json_key(key: Any) -> Any:
 
 
 async def _members(gateway: Gateway, request: Request, name: str) -> Response:
-    # Without a confirmation, respond with the local configuration.
+    # If no leader confirms the read in time, respond with the local configuration.
     with suppress(ReadTimeoutError, UnsupportedProtocolError):
         await gateway.refresh(0.0, min(request.timeout, _MEMBERS_SECONDS))
     return json_response(200, {"members": await _describe_members(gateway)})
@@ -239,20 +239,21 @@ async def _members(gateway: Gateway, request: Request, name: str) -> Response:
 async def _describe_members(gateway: Gateway) -> list[dict[str, Any]]:
     """Return all members, including each one's description of itself if it responds."""
     members = gateway.raft.get_configuration().configuration.servers
-    answers = await asyncio.gather(*(_describe_member(gateway, member.id) for member in members))
+    descriptions = await asyncio.gather(*(_describe_member(gateway, member.id) for member in members))
     peers = gateway.raft.status().peers
-    found = []
-    for member, answer in zip(members, answers, strict=True):
-        about: dict[str, Any] = {
+    rows = []
+    for member, description in zip(members, descriptions, strict=True):
+        row: dict[str, Any] = {
             "id": member.id,
             "address": member.address,
             "suffrage": member.suffrage.name.lower(),
         }
         peer = peers.get(member.id)
         if peer is not None:
-            about["unheard"] = round(peer.last_contact, 3)
-        found.append({**answer, **about})
-    return found
+            # Seconds since the leader last received a response from this member.
+            row["unheard"] = round(peer.last_contact, 3)
+        rows.append({**description, **row})
+    return rows
 
 
 async def _describe_member(gateway: Gateway, id: str) -> dict[str, Any]:
@@ -300,18 +301,18 @@ async def _transfer_leadership(gateway: Gateway, request: Request, id: str) -> R
 
 async def _status(gateway: Gateway, request: Request, name: str) -> Response:
     """Return the status of the cluster, or only of this member if the query contains ``alone``."""
-    me = gateway.describe()
+    local = gateway.describe()
     if "alone" in request.query:
-        return json_response(200, me)
+        return json_response(200, local)
     members = await _describe_members(gateway)
-    health = assess(me["id"], members, me["problems"], own_unreachable=me["unreachable"])
+    health = assess(local["id"], members, local["problems"], own_unreachable=local["unreachable"])
     return json_response(
         200,
         {
             "leader": health.leader,
-            "term": health.term or me["term"],
+            "term": health.term or local["term"],
             "healthy": health.state != DOWN,
-            "asked": me["id"],
+            "asked": local["id"],
             "headline": health.headline,
             "wrong": health.wrong,
             "members": members,
@@ -345,14 +346,14 @@ async def _snapshot(gateway: Gateway, request: Request, name: str) -> Response:
 
 
 async def _backup(gateway: Gateway, request: Request, name: str) -> Response:
-    return await _backups(gateway).send(gateway, request)
+    return await _backups(gateway).download(gateway, request)
 
 
 async def _restore(gateway: Gateway, request: Request, name: str) -> Response:
-    return await _backups(gateway).take(gateway, request)
+    return await _backups(gateway).restore(gateway, request)
 
 
-_NAMED = ("keys", "members", "sessions")
+_NAMED_RESOURCES = ("keys", "members", "sessions")
 _ROUTES: dict[str, dict[str, Route]] = {
     "keys/": {
         "GET": Route(_get_key, READ),
@@ -383,13 +384,15 @@ _ROUTES: dict[str, dict[str, Route]] = {
     "health": {"GET": Route(_health, None)},
     "ready": {"GET": Route(_ready, None)},
 }
-"""Routes by resource and method. A slash after the resource stands for a name, and may be followed by
-"/action".
+"""Routes by resource and method.
+
+A trailing slash stands for a key or id, and so does the gap in a double slash: "members/" matches
+/v1/members/ID, and "members//lead" matches /v1/members/ID/lead. The "news" route streams a session's grants.
 """
 
 _LABELS = {
-    route: _PREFIX + place.replace("//", "/*/") + "*" * place.endswith("/")
-    for place, methods in _ROUTES.items()
+    route: _PREFIX + resource.replace("//", "/*/") + "*" * resource.endswith("/")
+    for resource, methods in _ROUTES.items()
     for route in methods.values()
 }
 

@@ -34,8 +34,8 @@ async def open_session(gateway: Gateway, request: Request, name: str) -> Respons
     opened = await await_result(gateway.open_session(ttl, request.timeout), request)
     max_bytes = min(opened.most_command_bytes, MAX_BODY_BYTES - _ENVELOPE_BYTES)
     # This header tells the client not to send key-value store commands.
-    kind = {} if gateway.store is not None else {"pyraft-state": "other"}
-    return Response(200, pack([VERSION, opened.id, max_bytes]), _MSGPACK | kind)
+    state_header = {} if gateway.store is not None else {"pyraft-state": "other"}
+    return Response(200, pack([VERSION, opened.id, max_bytes]), _MSGPACK | state_header)
 
 
 async def apply_batch(gateway: Gateway, request: Request, name: str) -> Response:
@@ -57,12 +57,12 @@ async def read(gateway: Gateway, request: Request, name: str) -> Response:
         case _:
             raise ConfigError("the body must be [1, max_age, seen, [read, ...]] in msgpack")
 
-    async def look() -> EncodedResults:
+    async def run_reads() -> EncodedResults:
         if any(map(is_query, reads)):
             return await asyncio.to_thread(gateway.answer_reads, reads)
         return gateway.answer_reads(reads)
 
-    return _packed(await read_fresh(gateway, look, max_age, request.timeout, seen))
+    return _packed(await read_fresh(gateway, run_reads, max_age, request.timeout, seen))
 
 
 def session_id(text: str) -> int:
@@ -81,9 +81,9 @@ def session_ttl(request: Request) -> float:
     return request.seconds("ttl", 0.0, MAX_TTL)
 
 
-def _packed(found: EncodedResults) -> Response:
+def _packed(results: EncodedResults) -> Response:
     # Copy the headers, because the caller adds to them.
-    return Response(200, pack([VERSION, found.index, found.answers]), {**_MSGPACK})
+    return Response(200, pack([VERSION, results.index, results.answers]), {**_MSGPACK})
 
 
 async def serve_grants(
@@ -116,26 +116,30 @@ async def _follow(
         if not sessions.is_open(session, ttl=ttl):
             await send(_event({"ended": True}))
             return
-        fresh = grants if sent is None else [loan for loan in grants if loan.ticket not in sent]
-        if fresh or sent is None:
-            for piece in _grant_events(fresh, is_full=sent is None):
-                await send(piece)
-        sent = {loan.ticket for loan in grants}
+        unsent = grants if sent is None else [grant for grant in grants if grant.ticket not in sent]
+        if unsent or sent is None:
+            for event in _grant_events(unsent, is_full=sent is None):
+                await send(event)
+        sent = {grant.ticket for grant in grants}
         if not await watches.wait_for_change(changed, send):
             return
 
 
 def _grant_events(grants: Iterable[Grant], is_full: bool) -> Iterator[dict[str, object]]:
-    """Yield the grants as one event, or as several if they are large."""
-    shown: list[dict[str, object]] = []
+    """Yield the grants as one event, or as several if they are large.
+
+    In an event, ``loans`` lists the grants, and ``whole`` is true if the client must first discard the grants
+    that it has received so far.
+    """
+    batch: list[dict[str, object]] = []
     size = 0
     for grant in grants:
-        if shown and size > _EVENT_BYTES:
-            yield _event({"whole": is_full, "loans": shown})
-            shown, size, is_full = [], 0, False
-        shown.append({**grant._asdict(), "item": b64encode(grant.item).decode()})
+        if batch and size > _EVENT_BYTES:
+            yield _event({"whole": is_full, "loans": batch})
+            batch, size, is_full = [], 0, False
+        batch.append({**grant._asdict(), "item": b64encode(grant.item).decode()})
         size += len(grant.item) + len(grant.shelf) + 100
-    yield _event({"whole": is_full, "loans": shown})
+    yield _event({"whole": is_full, "loans": batch})
 
 
 def _event(data: dict[str, object]) -> dict[str, object]:

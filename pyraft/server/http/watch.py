@@ -56,7 +56,7 @@ _HEADERS = [
 
 _MAX_ID_DIGITS = 19
 _HISTORY_PREFIX = "0"
-"""The prefix of an id that includes a history. No plain index other than 0 starts with it."""
+"""The prefix of an event id that includes a history checksum. No plain index other than 0 starts with it."""
 _INDEX_DIGITS = 12
 _HISTORY_DIGITS = _MAX_ID_DIGITS - _INDEX_DIGITS - len(_HISTORY_PREFIX)
 _HISTORIES = 10**_HISTORY_DIGITS - 1
@@ -68,14 +68,14 @@ _CONTACT_VALID_SECONDS = 15.0
 
 def as_json(entry: Entry) -> dict[str, Any]:
     """Return an entry as a JSON object, with its value as text, or as base64 if it is not valid UTF-8."""
-    found: dict[str, Any] = {"key": entry.key, "revision": entry.revision}
+    fields: dict[str, Any] = {"key": entry.key, "revision": entry.revision}
     try:
-        found["value"] = entry.value.decode()
+        fields["value"] = entry.value.decode()
     except UnicodeDecodeError:
         from base64 import b64encode
 
-        found["value_base64"] = b64encode(entry.value).decode()
-    return found
+        fields["value_base64"] = b64encode(entry.value).decode()
+    return fields
 
 
 class _FullSnapshot:
@@ -98,23 +98,23 @@ class _FullSnapshot:
         if not self._is_small:
             yield from _events(self.changes, head, is_reset)
             return
-        new = _with_terminator(_events(self.changes, head, is_reset))
-        made, more = self._encoded.setdefault((head, is_reset), ([], new))
-        for at in count():
-            if at == len(made):
-                made.append(next(more))
-            if not made[at]:
+        encoder = _with_terminator(_events(self.changes, head, is_reset))
+        cached, remaining = self._encoded.setdefault((head, is_reset), ([], encoder))
+        for position in count():
+            if position == len(cached):
+                cached.append(next(remaining))
+            if not cached[position]:
                 return
-            yield made[at]
+            yield cached[position]
 
 
 class Watches:
     """All watches on one event loop.
 
     Attributes:
-        news: An event that is set, and then replaced, at the next change. Read this attribute before reading
-            the store, or a change may be missed.
-        is_over: Whether the server is shutting down, which ends all streams.
+        changed: An event that is set, and then replaced, at the next change. Read this attribute before
+            reading the store, or a change may be missed.
+        is_closed: Whether the server is shutting down, which ends all streams.
     """
 
     def __init__(self, gateway: Gateway, store: Store) -> None:
@@ -157,13 +157,12 @@ class Watches:
             self._wake()
 
     def _wake(self) -> None:
-        self._is_wake_scheduled = (
-            False  # Clear the flag first, so that any later change schedules another wake-up.
-        )
+        # Clear the flag first, so that any later change schedules another wake-up.
+        self._is_wake_scheduled = False
         self._cached_events.clear()
         self._not_before = self._loop.time() + self._count * _DELAY_PER_WATCH
-        news, self.changed = self.changed, asyncio.Event()
-        news.set()
+        changed, self.changed = self.changed, asyncio.Event()
+        changed.set()
 
     async def serve(self, request: Request, receive: Receive, send: Send) -> None:
         """Stream key changes to a client until it disconnects."""
@@ -189,11 +188,11 @@ class Watches:
         assert task is not None
         is_following, cancelling = True, task.cancelling()
 
-        def hang_up(_: object) -> None:
+        def on_disconnect(_: object) -> None:
             if is_following:  # A late cancellation would interrupt whatever this task does next.
                 task.cancel()
 
-        disconnected.add_done_callback(hang_up)
+        disconnected.add_done_callback(on_disconnect)
         try:
             await send({"type": "http.response.start", "status": 200, "headers": _HEADERS})
             await follow(send)
@@ -213,9 +212,8 @@ class Watches:
         epoch = self._store.epoch  # A restored state may have the same index as the state that it replaces.
         is_reset = False
         while not self.is_closed:
-            changed = (
-                self.changed
-            )  # Read this first, so that any change after the store is read sets the event.
+            # Read this first, so that any change after the store is read sets the event.
+            changed = self.changed
             # Catch up before sending the initial state, which the client takes to be current. Also catch up
             # if the cursor is ahead of the store: either this member lags, or the cluster was restored and
             # the cursor belongs to a discarded history.
@@ -239,18 +237,20 @@ class Watches:
                 return
             changes = self._store.changes(cursor, prefix) if snapshot is None else snapshot.changes
             if self._store.epoch != (epoch if snapshot is None else snapshot.epoch):
-                # The state was replaced during the read, and either version may be a backup that is rolled
-                # back.
+                # The state was replaced during the read. Read it again, because either the old or the new
+                # state may be a backup that is never committed.
                 continue
             epoch = epoch if snapshot is None else snapshot.epoch
             if changes is None:
                 if not await self.wait_for_change(changed, send):
                     return
                 continue
-            before, cursor = cursor, changes.index
-            self._gateway.requests.watches_restarted += changes.is_full and (before is not None or is_reset)
+            previous_cursor, cursor = cursor, changes.index
+            self._gateway.requests.watches_restarted += changes.is_full and (
+                previous_cursor is not None or is_reset
+            )
             # An empty full snapshot must still be sent, because the client has to discard its keys.
-            if before is not None and not (changes.is_full or changes.puts or changes.deletes):
+            if previous_cursor is not None and not (changes.is_full or changes.puts or changes.deletes):
                 continue
             event_count = 0
             next_id = encode_cursor(Cursor(cursor, self._history_at(cursor)))
@@ -266,8 +266,12 @@ class Watches:
             is_small = event_count == 1 and len(event) <= _EVENT_BYTES
             # Do not cache an update that leaves the cursor unchanged, as a restored backup can: watches would
             # replay it forever.
-            if before not in (None, cursor) and is_small and len(self._cached_events) < _MAX_CACHED_EVENTS:
-                self._cached_events[prefix, before, epoch] = event, cursor
+            if (
+                previous_cursor not in (None, cursor)
+                and is_small
+                and len(self._cached_events) < _MAX_CACHED_EVENTS
+            ):
+                self._cached_events[prefix, previous_cursor, epoch] = event, cursor
 
     async def _full_snapshot(self, prefix: str) -> _FullSnapshot:
         """Return a copy of the keys under ``prefix`` that is at least as recent as this call.
@@ -302,8 +306,9 @@ class Watches:
         return True
 
     def _is_diverged(self, index: int, history: int) -> bool:
-        """Return whether a cursor belongs to another cluster or to lost entries. This member must have caught
-        up.
+        """Return whether a cursor belongs to another cluster or to lost entries.
+
+        Call this method only after this member has caught up with the leader.
         """
         return index > self._store.index or (history != 0 and history != self._history_at(index))
 
@@ -361,10 +366,13 @@ def _with_terminator(events: Iterator[bytes]) -> Iterator[bytes]:
 def _events(changes: Changes, head: str, is_reset: bool) -> Iterator[bytes]:
     """Encode ``changes`` as one or more events.
 
+    In an event, ``whole`` marks the start of a full snapshot, ``more`` means that further events of the same
+    update follow, and ``anew`` is set if ``is_reset`` is true.
+
     Args:
         head: The lines with the event id and other fields. Only the last event has them, so that a client
             cannot resume from a partial update.
-        is_anew: Whether the client's cursor belongs to a history that this cluster does not have.
+        is_reset: Whether the client's cursor belongs to a history that this cluster does not have.
     """
     entries = iter(changes.puts.values())
     is_first = True
