@@ -1,8 +1,9 @@
 """The ``Fault`` base class and helpers shared by all faults.
 
-A fault is injected (``strike``), stays active for a while, and is then healed (``relent``). The interval
-between injections and their duration are exponentially distributed, with means given in virtual seconds. Each
-injection has its own random stream, so omitting one does not change the random choices of the others.
+A fault is set up once per run (``begin``). It is then injected (``strike``), stays active for a while, and is
+healed (``relent``). The interval between injections and their duration are exponentially distributed, with
+means given in virtual seconds. Each injection has its own random stream, so omitting one injection does not
+change the random choices of the others.
 """
 
 from __future__ import annotations

@@ -38,8 +38,8 @@ class Crowd(Reads):
         self._slow: list[tuple[str, str]] = []
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
-        leader, seconds = any_server(cluster, rng), rng.choice([0.01, 0.05])
-        self._slow = [(leader.address, other.address) for other in _others(cluster, leader)]
+        server, seconds = any_server(cluster, rng), rng.choice([0.01, 0.05])
+        self._slow = [(server.address, other.address) for other in _others(cluster, server)]
         for src, dst in self._slow:
             cluster.network.slow(src, dst, seconds)
         super().strike(cluster, rng)
@@ -79,7 +79,7 @@ class CrashAfterSnapshot(TargetedFault):
         if script.wait(lambda: peer.disk.closing, 1.0, min_wait=1e-5):
             script.wait(lambda: not peer.disk.closing, 1.0, min_wait=1e-5)
             script.sleep(rng.choice([0.0, 0.0005, 0.001]))
-            script.record("dies behind a snapshot", peer.id)
+            script.record("crashes after receiving a snapshot", peer.id)
             script.crash(peer, power_loss=rng.random() < 0.5)
         script.release()
         script.sleep(rng.choice([0.05, 0.5]))
@@ -103,7 +103,7 @@ class CrashBetweenSteps(TargetedFault):
         victim = script.wait(lambda: self._find_server_between_writes(cluster, is_eager), 1.0)
         if victim is None:
             return
-        script.record("dies between two steps", victim.id)
+        script.record("crashes between two writes", victim.id)
         script.crash(victim, power_loss=rng.random() < 0.5)
         script.sleep(rng.choice([0.0, 0.05, 0.5]))
         script.revive(victim)
@@ -143,7 +143,7 @@ class LateOrders(LateEntries):
                 cluster.network.deliver_again(src, dst, request, rng.expovariate(1.0) * 0.05)
         script.sleep(rng.choice([0.05, 0.5]))
         senders = [src for src, _, request in self._sent]
-        former_leaders = [one for one in _others(cluster, leader) if one.address in senders]
+        former_leaders = [server for server in _others(cluster, leader) if server.address in senders]
         target = rng.choice(former_leaders or _others(cluster, leader))
         call: ApiCall = lambda raft: raft.leadership_transfer(target.id)  # noqa: E731
         call_api(cluster, leader, ApiCallKind.TRANSFER, call, _TRANSFER_TIMEOUT, target.id)

@@ -31,8 +31,8 @@ class SlowDisk(Fault):
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
         for server in cluster.servers.values():
-            fresh = type(server.disk.conditions)()
-            server.disk.conditions.commit_time = fresh.commit_time
+            defaults = type(server.disk.conditions)()
+            server.disk.conditions.commit_time = defaults.commit_time
             server.disk.conditions.stall = 0.0
             server.disk.conditions.late_return = 0.0
 
@@ -75,20 +75,20 @@ class LostDisk(Fault):
         if not _can_lose_disk(cluster):
             return
         server = rng.choice(list(cluster.servers.values()))
-        damage = rng.choice(["bit flip", "misdirected write", "lost write", "truncation", "wipe", "wipe"])
-        if damage == "wipe":
+        corruption = rng.choice(["bit flip", "misdirected write", "lost write", "truncation", "wipe", "wipe"])
+        if corruption == "wipe":
             cluster.wipe(server)
             return
         disk = server.disk
-        if damage == "bit flip":
+        if corruption == "bit flip":
             index = disk.flip_bit()
-        elif damage == "misdirected write":
+        elif corruption == "misdirected write":
             index = disk.misdirect_write()
-        elif damage == "lost write":
+        elif corruption == "lost write":
             index = disk.lose_write()
         else:
             index, disk.is_truncated = 0, True
-        cluster.scheduler.record(damage, server.id, index)
+        cluster.scheduler.record(corruption, server.id, index)
         cluster.checker.disk_corrupted(server.id)
         cluster.crash(server)
 
@@ -105,9 +105,9 @@ class DamagedSnapshot(Fault):
         if not _can_lose_disk(cluster):
             return
         server = rng.choice(list(cluster.servers.values()))
-        damaged = server.disk.corrupt_snapshot()
-        if damaged:
-            cluster.scheduler.record("damaged snapshot", server.id, damaged)
+        corrupted = server.disk.corrupt_snapshot()
+        if corrupted:
+            cluster.scheduler.record("damaged snapshot", server.id, corrupted)
             cluster.checker.disk_corrupted(server.id)
             cluster.checker.coverage_observer.reached("snapshot damaged")
             cluster.crash(server)

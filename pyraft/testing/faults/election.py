@@ -38,12 +38,14 @@ class LateVotes(TargetedFault):
         term = _term(former)
         others = _others(cluster, former)
         script.cut_off(former)
-        found = script.wait(lambda: next((one for one in others if _is_campaigning(one, term)), None), 6.0)
-        if found is None:
+        campaigner = script.wait(
+            lambda: next((server for server in others if _is_campaigning(server, term)), None), 6.0
+        )
+        if campaigner is None:
             return
-        candidate, group, campaign_term = found, found.group, _term(found)
+        candidate, group, campaign_term = campaigner, campaigner.group, _term(campaigner)
         held = [task for task in cluster.scheduler.tasks(group) if "-vote-" in task.name]
-        script.record("holds the votes for", candidate.id, campaign_term, len(held))
+        script.record("delays the votes for", candidate.id, campaign_term, len(held))
         script.hold(lambda task: task in held)
         script.let_win(candidate, others)
         if script.wait(lambda: _is_campaigning(candidate, campaign_term), 4.0, min_wait=1e-4):
@@ -64,27 +66,29 @@ def _is_campaigning(server: SimServer, after_term: int) -> bool:
 
 
 class AskNewLeader(TargetedFault):
-    """The leader crashes before its followers learn the commit index, and its successor gets reads."""
+    """The leader crashes before its followers learn the commit index, and its successor receives reads."""
 
     name = "ask new leader"
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
-        cluster, old = script.cluster, _wait_for_leader(script)
-        others, term = _others(cluster, old), _term(old)
-        if not script.wait(lambda: leads(old) and _has_highest_commit_index(old, others), 1.0, min_wait=1e-4):
+        cluster, old_leader = script.cluster, _wait_for_leader(script)
+        others, term = _others(cluster, old_leader), _term(old_leader)
+        if not script.wait(
+            lambda: leads(old_leader) and _has_highest_commit_index(old_leader, others), 1.0, min_wait=1e-4
+        ):
             return
-        script.crash(old, power_loss=rng.random() < 0.3)
-        for one in others:  # delays entries but not heartbeats
-            cluster.slow_disk(one, rng.choice([0.0, 0.005, 0.02]))
-        new = script.wait(lambda: _leader_after(others, term), 8.0, min_wait=1e-4)
-        if new is not None:
-            cluster.slow_disk(new, 0.0)
-            self.await_moment(script, new)
-            script.record("asks who leads now", new.id)
-            _spawn_reads(cluster, new, self.name, rng.choice([1, 3]))
+        script.crash(old_leader, power_loss=rng.random() < 0.3)
+        for server in others:  # A slow disk delays entries but not heartbeats.
+            cluster.slow_disk(server, rng.choice([0.0, 0.005, 0.02]))
+        new_leader = script.wait(lambda: _leader_after(others, term), 8.0, min_wait=1e-4)
+        if new_leader is not None:
+            cluster.slow_disk(new_leader, 0.0)
+            self.await_moment(script, new_leader)
+            script.record("sends reads to the new leader", new_leader.id)
+            _spawn_reads(cluster, new_leader, self.name, rng.choice([1, 3]))
             script.sleep(0.05)
         self.repair(cluster)
-        script.revive(old)
+        script.revive(old_leader)
         script.sleep(rng.choice([0.1, 0.5]))
 
     def await_moment(self, script: FaultScript, new: SimServer) -> None:
@@ -98,29 +102,33 @@ class AskNewLeader(TargetedFault):
 def _has_highest_commit_index(leader: SimServer, others: list[SimServer]) -> bool:
     """Return whether the leader's commit index is higher than that of every other server."""
     commit = leader.raft.commit_index if leader.raft is not None else 0
-    return all(one.raft is None or one.raft.commit_index < commit for one in others)
+    return all(server.raft is None or server.raft.commit_index < commit for server in others)
 
 
 class AskFormerLeader(TargetedFault):
-    """A leader is partitioned during a leadership transfer and gets reads after its successor has committed."""
+    """A leader is partitioned during a leadership transfer, and receives reads after its successor has
+    committed an entry.
+    """
 
     name = "ask former leader"
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
-        cluster, old = script.cluster, _wait_for_leader(script)
-        term, target = _term(old), rng.choice(_others(cluster, old))
-        others = _others(cluster, old)
+        cluster, old_leader = script.cluster, _wait_for_leader(script)
+        term, target = _term(old_leader), rng.choice(_others(cluster, old_leader))
+        others = _others(cluster, old_leader)
         call: ApiCall = partial(_transfer_leadership, target=target.id)
-        work = partial(call_api, cluster, old, ApiCallKind.TRANSFER, call, _RESPONSE_TIMEOUT, target.id)
+        work = partial(
+            call_api, cluster, old_leader, ApiCallKind.TRANSFER, call, _RESPONSE_TIMEOUT, target.id
+        )
         cluster.askers.append(cluster.scheduler.spawn(f"{self.name}-hands-over", lambda: _discard(work())))
         if not script.wait(lambda: _is_candidate(target, term), 1.0, min_wait=1e-5):
             script.sleep(0.5)
             return
-        script.cut_off(old)
-        script.wait(lambda: any([_has_committed_as_leader(one, term) for one in others]), 2.0)
-        if leads(old):
-            script.record("asks who has handed over", old.id)
-            _spawn_reads(cluster, old, self.name, rng.choice([1, 3]))
+        script.cut_off(old_leader)
+        script.wait(lambda: any([_has_committed_as_leader(server, term) for server in others]), 2.0)
+        if leads(old_leader):
+            script.record("sends reads to the former leader", old_leader.id)
+            _spawn_reads(cluster, old_leader, self.name, rng.choice([1, 3]))
         script.sleep(rng.choice([0.05, 0.5]))
         script.reconnect()
         script.sleep(rng.choice([0.1, 0.5]))

@@ -23,7 +23,10 @@ _RESPONSE_TIMEOUT = 4.0  # virtual seconds that an operator waits for a response
 
 
 class _ForeignLog(Fault):
-    """A new server starts with a foreign log, is rejected when added, and finally gets an empty disk."""
+    """A new server starts with a foreign log, and is rejected when an operator adds it.
+
+    Healing the fault gives the server an empty disk.
+    """
 
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
         self._foreign_server: SimServer | None = None
@@ -57,12 +60,12 @@ class _ForeignLog(Fault):
     def _add(self, cluster: SimCluster, rng: random.Random) -> None:
         server = self._foreign_server
         assert server is not None
-        add = rng.choice(["add_voter", "add_nonvoter"])
+        method_name = rng.choice(["add_voter", "add_nonvoter"])
         call_api(
             cluster,
             _any_target(cluster, rng),
             ApiCallKind.CHANGE,
-            lambda raft: getattr(raft, add)(server.id, server.address, timeout=_RESPONSE_TIMEOUT / 2),
+            lambda raft: getattr(raft, method_name)(server.id, server.address, timeout=_RESPONSE_TIMEOUT / 2),
             _RESPONSE_TIMEOUT,
         )
         self._pending_adds -= 1
@@ -98,11 +101,18 @@ class DifferingEntry(_ForeignLog):
         commands = [log for log in committed[:end] if log.type is LogType.COMMAND and log.data]
         if not commands:
             return None
-        old = rng.choice(commands)
-        data = bytearray(old.data)
+        original = rng.choice(commands)
+        data = bytearray(original.data)
         data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
-        flipped = Log(old.index, old.term, old.type, bytes(data), old.extensions, old.appended_at)
-        return [flipped if log is old else log for log in committed]
+        flipped = Log(
+            original.index,
+            original.term,
+            original.type,
+            bytes(data),
+            original.extensions,
+            original.appended_at,
+        )
+        return [flipped if log is original else log for log in committed]
 
 
 def _barrier(log: Log) -> Log:

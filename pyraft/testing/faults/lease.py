@@ -1,4 +1,5 @@
-"""Targeted faults for lease reads: a new leader is elected as early as possible, and the old one gets reads.
+"""Targeted faults for lease reads: a new leader is elected as early as possible, and the old leader receives
+reads.
 
 Each fault tries a different way to bypass the voters' lease grants: a restart, a suspended machine, a forced
 campaign, or a delayed TimeoutNow request.
@@ -39,7 +40,7 @@ class LeaseFault(TargetedFault):
         term = _term(old)
         script.record("waits for another leader", self.name, old.id)
         script.wait(
-            lambda: any([_has_committed_as_leader(one, term) for one in others]), seconds, min_wait=1e-4
+            lambda: any([_has_committed_as_leader(server, term) for server in others]), seconds, min_wait=1e-4
         )
         if leads(old):
             _spawn_reads(script.cluster, old, self.name, 2)
@@ -52,15 +53,15 @@ class RestartedVoters(LeaseFault):
     name = "restarted voters"
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
-        cluster, old = script.cluster, _wait_for_leader(script)
-        others = _others(cluster, old)
-        script.cut_off(old)
+        cluster, old_leader = script.cluster, _wait_for_leader(script)
+        others = _others(cluster, old_leader)
+        script.cut_off(old_leader)
         for voter in others:
             script.crash(voter)
         script.revive(*others)
         script.wait(lambda: all([voter.is_serving for voter in others]), 0.5, min_wait=1e-4)
-        _spawn_campaign(cluster, max(others, key=lambda one: one.disk.last_index), self.name)
-        self.read_once_replaced(script, old, others, cluster.config.heartbeat_timeout)
+        _spawn_campaign(cluster, max(others, key=lambda server: server.disk.last_index), self.name)
+        self.read_once_replaced(script, old_leader, others, cluster.config.heartbeat_timeout)
         script.reconnect()
         script.sleep(rng.choice([0.1, 1.0]))
 
@@ -71,13 +72,13 @@ class StandsByItself(LeaseFault):
     name = "stands by itself"
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
-        cluster, old = script.cluster, _wait_for_leader(script)
-        others = rng.sample(_others(cluster, old), len(cluster.servers) - 1)
-        _disconnect_from_leader(script, old, *others[: len(others) // 2])
-        if leads(old):
-            script.cut_off(old)
+        cluster, old_leader = script.cluster, _wait_for_leader(script)
+        others = rng.sample(_others(cluster, old_leader), len(cluster.servers) - 1)
+        _disconnect_from_leader(script, old_leader, *others[: len(others) // 2])
+        if leads(old_leader):
+            script.cut_off(old_leader)
             _spawn_campaign(cluster, others[-1], self.name)
-            self.read_once_replaced(script, old, others, cluster.config.heartbeat_timeout)
+            self.read_once_replaced(script, old_leader, others, cluster.config.heartbeat_timeout)
         script.reconnect()
         script.sleep(rng.choice([0.1, 1.0]))
 
@@ -91,48 +92,48 @@ class SleepingLeader(LeaseFault):
     name = "sleeping leader"
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
-        cluster, old = script.cluster, _wait_for_leader(script)
-        if old.is_frozen or not leads(old):
+        cluster, old_leader = script.cluster, _wait_for_leader(script)
+        if old_leader.is_frozen or not leads(old_leader):
             return
-        term, others = _term(old), _others(cluster, old)
-        cluster.freeze(old)
-        script.wait(lambda: any([_has_committed_as_leader(one, term) for one in others]), 10.0)
-        script.record("waits for another leader", self.name, old.id)
-        _spawn_reads(cluster, old, self.name, 2)
+        term, others = _term(old_leader), _others(cluster, old_leader)
+        cluster.freeze(old_leader)
+        script.wait(lambda: any([_has_committed_as_leader(server, term) for server in others]), 10.0)
+        script.record("waits for another leader", self.name, old_leader.id)
+        _spawn_reads(cluster, old_leader, self.name, 2)
         script.sleep(0.001)
-        if old.is_frozen:
+        if old_leader.is_frozen:
             # Use the clock value saved when the server froze, because another fault may have thawed it
             # briefly.
-            old.clock.sleep(old.frozen_clock)
-            cluster.thaw(old)
+            old_leader.clock.sleep(old_leader.frozen_clock)
+            cluster.thaw(old_leader)
         script.sleep(rng.choice([0.05, 0.5]))
 
 
 class StuckLeader(LeaseFault):
-    """The leader keeps getting reads while its main thread is blocked and it can reach only a minority."""
+    """The leader receives reads while its main thread is blocked and it can reach only a minority."""
 
     name = "stuck leader"
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
-        cluster, old = script.cluster, _wait_for_leader(script)
-        others = rng.sample(_others(cluster, old), len(cluster.servers) - 1)
+        cluster, old_leader = script.cluster, _wait_for_leader(script)
+        others = rng.sample(_others(cluster, old_leader), len(cluster.servers) - 1)
         ally_count = (len(others) - 1) // 2
-        script.cut_off(old, *others[:ally_count])
-        script.hold(lambda task: task.group is old.group and task.name.endswith("-main"))
-        self.read_once_replaced(script, old, others[ally_count:], 5 * cluster.config.election_timeout)
+        script.cut_off(old_leader, *others[:ally_count])
+        script.hold(lambda task: task.group is old_leader.group and task.name.endswith("-main"))
+        self.read_once_replaced(script, old_leader, others[ally_count:], 5 * cluster.config.election_timeout)
         script.release()
         script.reconnect()
         script.sleep(rng.choice([0.1, 1.0]))
 
 
 class AskPromisedLeader(AskNewLeader):
-    """A new leader gets reads once it has a lease grant, possibly before it has applied earlier commits."""
+    """A new leader receives reads once it has a lease grant, possibly before it has applied earlier commits."""
 
     name = "ask promised leader"
 
     def await_moment(self, script: FaultScript, new: SimServer) -> None:
         script.wait(
-            lambda: any([one.lease_granted_until > 0 for one in new.sessions.values()]), 0.1, min_wait=1e-5
+            lambda: any([peer.lease_granted_until > 0 for peer in new.sessions.values()]), 0.1, min_wait=1e-5
         )
 
 
@@ -162,23 +163,27 @@ class LateTransfer(LeaseFault):
     name = "late transfer"
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
-        cluster, old = script.cluster, _wait_for_leader(script)
-        others, group = _others(cluster, old), old.group
+        cluster, old_leader = script.cluster, _wait_for_leader(script)
+        others, group = _others(cluster, old_leader), old_leader.group
         target = rng.choice(others)
         call = partial(_transfer_leadership, target=target.id)
-        asked = partial(call_api, cluster, old, ApiCallKind.TRANSFER, call, _RESPONSE_TIMEOUT, target.id)
-        cluster.askers.append(cluster.scheduler.spawn(f"{self.name}-hands-over", lambda: _discard(asked())))
+        transfer = partial(
+            call_api, cluster, old_leader, ApiCallKind.TRANSFER, call, _RESPONSE_TIMEOUT, target.id
+        )
+        cluster.askers.append(
+            cluster.scheduler.spawn(f"{self.name}-hands-over", lambda: _discard(transfer()))
+        )
         transfer_task = script.wait(
-            lambda: _find_task(cluster, old, f"-transfer-{target.id}"), 1.0, min_wait=1e-5
+            lambda: _find_task(cluster, old_leader, f"-transfer-{target.id}"), 1.0, min_wait=1e-5
         )
         if transfer_task is not None:
             script.hold(lambda task: task is transfer_task)
             script.sleep(cluster.config.election_timeout * rng.choice([0.0, 1.5, 2.5]))
             script.release()
             script.wait(lambda: _is_candidate(target), 0.5, min_wait=1e-5)
-            if leads(old) and old.group is group:
-                script.cut_off(old)
-                self.read_once_replaced(script, old, others, cluster.config.heartbeat_timeout)
+            if leads(old_leader) and old_leader.group is group:
+                script.cut_off(old_leader)
+                self.read_once_replaced(script, old_leader, others, cluster.config.heartbeat_timeout)
         script.reconnect()
         script.sleep(rng.choice([0.1, 1.0]))
 

@@ -56,9 +56,9 @@ class RequestFault(Fault):
         for _ in range(rng.randint(1, self.max_threads)):
             self._count += 1
             name = f"{self.name}-{self._count}"
-            pace, stream = rng.choice(self.intervals), random.Random(rng.random())
+            interval, thread_rng = rng.choice(self.intervals), random.Random(rng.random())
             cluster.askers.append(
-                cluster.scheduler.spawn(name, partial(self._work, injection, name, pace, stream))
+                cluster.scheduler.spawn(name, partial(self._work, injection, name, interval, thread_rng))
             )
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
@@ -101,9 +101,8 @@ class Churn(RequestFault):
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
         super().begin(cluster, rng)
         self._max_servers = len(cluster.servers) + _MAX_EXTRA_SERVERS
-        self._pending_changes: dict[
-            str, int
-        ] = {}  # server ID -> number of changes that may still be in flight
+        # The number of changes that may still be in flight, by server id.
+        self._pending_changes: dict[str, int] = {}
         self._read_indexes = [0]  # indexes of the configurations that operators have read
 
     def send_request(self, cluster: SimCluster, name: str, rng: random.Random) -> None:
@@ -117,9 +116,8 @@ class Churn(RequestFault):
             (2, self._move),
             (1, self._request_invalid_change),
         ]
-        rng.choices([action for _, action in actions], [weight for weight, _ in actions])[0](
-            cluster, members, rng
-        )
+        action = rng.choices([action for _, action in actions], [weight for weight, _ in actions])[0]
+        action(cluster, members, rng)
 
     # Operator actions
 
@@ -146,32 +144,57 @@ class Churn(RequestFault):
     def _add(self, cluster: SimCluster, server: SimServer, rng: random.Random) -> None:
         id, address = server.id, server.address
         if rng.random() < 0.7:
-            self._change(cluster, rng, id, lambda raft, prev, s: raft.add_voter(id, address, prev, s))
+            self._change(
+                cluster,
+                rng,
+                id,
+                lambda raft, prev_index, timeout: raft.add_voter(id, address, prev_index, timeout),
+            )
         else:
-            self._change(cluster, rng, id, lambda raft, prev, s: raft.add_nonvoter(id, address, prev, s))
+            self._change(
+                cluster,
+                rng,
+                id,
+                lambda raft, prev_index, timeout: raft.add_nonvoter(id, address, prev_index, timeout),
+            )
 
     def _promote(self, cluster: SimCluster, members: Configuration, rng: random.Random) -> None:
-        others = [one for one in members.servers if one.suffrage is not Suffrage.VOTER]
-        if others:
-            chosen = rng.choice(others)
+        nonvoters = [member for member in members.servers if member.suffrage is not Suffrage.VOTER]
+        if nonvoters:
+            chosen = rng.choice(nonvoters)
             id, address = chosen.id, chosen.address
-            self._change(cluster, rng, id, lambda raft, prev, s: raft.add_voter(id, address, prev, s))
+            self._change(
+                cluster,
+                rng,
+                id,
+                lambda raft, prev_index, timeout: raft.add_voter(id, address, prev_index, timeout),
+            )
 
     def _demote(self, cluster: SimCluster, members: Configuration, rng: random.Random) -> None:
         id = self._any_voter(cluster, members, rng)
         force = forces_change(cluster)
-        self._change(cluster, rng, id, lambda raft, prev, s: raft.demote_voter(id, prev, s, force=force))
+        self._change(
+            cluster,
+            rng,
+            id,
+            lambda raft, prev_index, timeout: raft.demote_voter(id, prev_index, timeout, force=force),
+        )
 
     def _remove(self, cluster: SimCluster, members: Configuration, rng: random.Random) -> None:
-        others = [one.id for one in members.servers if one.suffrage is not Suffrage.VOTER]
-        if len(members.voters) > 2 and (not others or rng.random() < 0.7):
+        nonvoters = [member.id for member in members.servers if member.suffrage is not Suffrage.VOTER]
+        if len(members.voters) > 2 and (not nonvoters or rng.random() < 0.7):
             id = self._any_voter(cluster, members, rng)
-        elif others:
-            id = rng.choice(others)
+        elif nonvoters:
+            id = rng.choice(nonvoters)
         else:
             return
         force = forces_change(cluster)
-        self._change(cluster, rng, id, lambda raft, prev, s: raft.remove_server(id, prev, s, force=force))
+        self._change(
+            cluster,
+            rng,
+            id,
+            lambda raft, prev_index, timeout: raft.remove_server(id, prev_index, timeout, force=force),
+        )
 
     def _any_voter(self, cluster: SimCluster, members: Configuration, rng: random.Random) -> str:
         leader = cluster.current_leader()
@@ -191,7 +214,10 @@ class Churn(RequestFault):
         id, address = server.id, server.address
         for _ in range(5):  # retry, because the member is unreachable until the change succeeds
             reply = self._change(
-                cluster, rng, id, lambda raft, prev, s: raft.add_nonvoter(id, address, prev, s)
+                cluster,
+                rng,
+                id,
+                lambda raft, prev_index, timeout: raft.add_nonvoter(id, address, prev_index, timeout),
             )
             if reply.error is None:
                 return
@@ -202,10 +228,15 @@ class Churn(RequestFault):
         chosen = rng.choice(members.servers)
         stale = rng.choice([1, 1 << 40])
         changes: list[tuple[Callable[[Raft, int, float], Any], int | None]] = [
-            (lambda raft, prev, s: raft.remove_server("nobody", prev, s), None),
-            (lambda raft, prev, s: raft.demote_voter("nobody", prev, s), None),
-            (lambda raft, prev, s: _add_duplicate_address(raft, chosen.id, s), None),
-            (lambda raft, prev, s: raft.remove_server(members.servers[0].id, prev, s), stale),
+            (lambda raft, prev_index, timeout: raft.remove_server("nobody", prev_index, timeout), None),
+            (lambda raft, prev_index, timeout: raft.demote_voter("nobody", prev_index, timeout), None),
+            (lambda raft, prev_index, timeout: _add_duplicate_address(raft, chosen.id, timeout), None),
+            (
+                lambda raft, prev_index, timeout: raft.remove_server(
+                    members.servers[0].id, prev_index, timeout
+                ),
+                stale,
+            ),
         ]
         change, expected_index = rng.choice(changes)
         self._change(cluster, rng, "nobody", change, expected_index)
@@ -239,26 +270,25 @@ class Churn(RequestFault):
 
         self._pending_changes[id] = self._pending_changes.get(id, 0) + 1
         reply = call_api(cluster, _any_target(cluster, rng), ApiCallKind.CHANGE, call, _RESPONSE_TIMEOUT)
+        # After a timeout, the change may still be appended, so it stays counted.
         if type(reply.error) is not TimeoutError:
-            self._pending_changes[id] -= (
-                1  # after a timeout the change may still be appended, so it stays counted
-            )
+            self._pending_changes[id] -= 1
         if reply.error is None and expected_index:
             cluster.checker.check_prev_index(reply.future.index, expected_index)
         return reply
 
 
-def _add_duplicate_address(raft: Raft, of: str, seconds: float) -> Any:
+def _add_duplicate_address(raft: Raft, member_id: str, seconds: float) -> Any:
     """Try to add a server at an address that is already in use.
 
     The request is conditional on the current configuration, because the address may be freed in the meantime.
     """
-    found = raft.get_configuration()
-    servers = found.configuration.servers
+    current = raft.get_configuration()
+    servers = current.configuration.servers
     if not servers:
         raise TransportError("cannot pick an address that is in use: this server has an empty configuration")
-    taken = next((server for server in servers if server.id == of), servers[0])
-    return raft.add_nonvoter("twin", taken.address, found.index, seconds)
+    owner = next((server for server in servers if server.id == member_id), servers[0])
+    return raft.add_nonvoter("twin", owner.address, current.index, seconds)
 
 
 class Transfers(RequestFault):
@@ -302,7 +332,7 @@ class Reads(RequestFault):
         seconds = rng.choice([0.1, 1.0, 3.0])
         fsm, key = server.fsm, rng.choice(["k0", "k1", "k2", "b0", "b1"])
 
-        def look() -> str | None:
+        def read_key() -> str | None:
             return fsm.data.get(key) if isinstance(fsm, KvFsm) else None
 
         if cluster.scheduler.fresh_random(self.name).random() < 0.3:  # read on the FSM thread
@@ -310,7 +340,7 @@ class Reads(RequestFault):
                 cluster,
                 server,
                 ApiCallKind.READ_STATE,
-                lambda raft: raft.read(look, seconds),
+                lambda raft: raft.read(read_key, seconds),
                 _RESPONSE_TIMEOUT,
             )
             reply.observed = reply.value
@@ -321,7 +351,7 @@ class Reads(RequestFault):
                 ApiCallKind.READ,
                 lambda raft: raft.read_index(seconds),
                 _RESPONSE_TIMEOUT,
-                observe=look,
+                observe=read_key,
             )
             if reply.raced_with_restore:
                 return  # The server cannot know when the caller reads. See docs/how-to/read-consistently.md.
@@ -336,33 +366,36 @@ def _verify(raft: Raft) -> Any:
 
 
 class AskAtThaw(ThawAtCommit):
-    """The leader freezes until a new leader has committed an entry, and its readers are the first to resume."""
+    """The leader freezes until a new leader has committed an entry, and receives reads just before it
+    resumes.
+    """
 
     name = "ask at thaw"
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
-        cluster, old = script.cluster, _wait_for_leader(script)
-        raft = old.raft
-        if old.is_frozen or raft is None or not leads(old):
+        cluster, old_leader = script.cluster, _wait_for_leader(script)
+        raft = old_leader.raft
+        if old_leader.is_frozen or raft is None or not leads(old_leader):
             return
         term = raft.term
-        # The responses in flight during the freeze confirm this request only, not later ones.
-        self._spawn(cluster, old, [(ApiCallKind.VERIFY, _verify)])
+        # Responses that are in flight during the freeze may confirm this request, but must not confirm later
+        # ones.
+        self._spawn(cluster, old_leader, [(ApiCallKind.VERIFY, _verify)])
         script.sleep(rng.choice([0.0, 0.001, 0.002]))
-        cluster.freeze(old)
-        others = _others(cluster, old)
-        script.wait(lambda: any([self._has_taken_over(one, term, False) for one in others]), 10.0)
-        self._spawn(cluster, old, self.requests(cluster, old, rng))
+        cluster.freeze(old_leader)
+        others = _others(cluster, old_leader)
+        script.wait(lambda: any([self._has_taken_over(server, term, False) for server in others]), 10.0)
+        self._spawn(cluster, old_leader, self.requests(cluster, old_leader, rng))
         script.sleep(0.001)
-        cluster.thaw(old)
+        cluster.thaw(old_leader)
         script.sleep(rng.choice([0.05, 0.5]))
 
     def _spawn(
-        self, cluster: SimCluster, old: SimServer, questions: list[tuple[ApiCallKind, ApiCall]]
+        self, cluster: SimCluster, server: SimServer, requests: list[tuple[ApiCallKind, ApiCall]]
     ) -> None:
-        for kind, call in questions:
+        for kind, call in requests:
             cluster.askers.append(
-                cluster.scheduler.spawn(self.name, partial(_call, cluster, old, kind, call))
+                cluster.scheduler.spawn(self.name, partial(_call, cluster, server, kind, call))
             )
 
     def requests(
@@ -427,13 +460,13 @@ class CutWithNonvoters(CutWithChange):
         members = cluster.checker.members
         others = rng.sample(_others(cluster, leader), len(cluster.servers) - 1)
         nonvoters = others[: len(others) // 2 + len(others) % 2]
-        for one in nonvoters:
-            if cluster.checker.members.is_voter(one.id):
-                self._change(script, leader, one)
-                script.wait(lambda: not cluster.checker.members.is_voter(one.id), 0.5)  # noqa: B023
+        for server in nonvoters:
+            if cluster.checker.members.is_voter(server.id):
+                self._change(script, leader, server)
+                script.wait(lambda: not cluster.checker.members.is_voter(server.id), 0.5)  # noqa: B023
         if leads(leader) and members is not cluster.checker.members:
             script.cut_off(leader, *nonvoters)
-            script.record("left with nonvoters", leader.id, [one.id for one in nonvoters])
+            script.record("partitioned with non-voters", leader.id, [server.id for server in nonvoters])
             script.sleep(cluster.config.leader_lease_timeout * rng.choice([0.5, 2.5]))
             self._read(cluster, script)
             script.sleep(2 * cluster.config.leader_lease_timeout + 0.5)

@@ -18,7 +18,7 @@ def links_between(
 ) -> list[tuple[str, str]]:
     """Return the directed links from ``sources`` to ``targets``, in the form that ``SimNetwork.cut`` accepts."""
     targets = list(targets)
-    return [(a.address, b.address) for a in sources for b in targets if a is not b]
+    return [(src.address, dst.address) for src in sources for dst in targets if src is not dst]
 
 
 class BadNetwork(Fault):
@@ -71,8 +71,8 @@ class FlappingPartition(Fault):
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         server = any_server(cluster, rng)
         others = [other for other in cluster.servers.values() if other is not server]
-        ways = [(server,), others] if rng.random() < 0.7 else [(server,), [rng.choice(others or [server])]]
-        links = links_between(cluster, *ways) + links_between(cluster, *reversed(ways))
+        sides = [(server,), others] if rng.random() < 0.7 else [(server,), [rng.choice(others or [server])]]
+        links = links_between(cluster, *sides) + links_between(cluster, *reversed(sides))
         mean = rng.choice([0.02, 0.1, 0.4])
         self._flaps = flaps = _RunFlag()
         cluster.scheduler.record("flapping", server.id, mean)
@@ -125,10 +125,10 @@ class HalfDeafLeader(Fault):
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         leader = cluster.current_leader() or any_server(cluster, rng)
         others = cluster.servers.values()
-        is_deaf = rng.random() < 0.5
-        cluster.scheduler.record("deaf" if is_deaf else "mute", leader.id)
-        ways = (others, [leader]) if is_deaf else ([leader], others)
-        cluster.network.cut(self, links_between(cluster, *ways))
+        drops_incoming = rng.random() < 0.5
+        cluster.scheduler.record("deaf" if drops_incoming else "mute", leader.id)
+        sides = (others, [leader]) if drops_incoming else ([leader], others)
+        cluster.network.cut(self, links_between(cluster, *sides))
 
     def relent(self, cluster: SimCluster, rng: random.Random) -> None:
         cluster.network.remove_cut(self)
@@ -148,10 +148,10 @@ class SlowLinks(Fault):
             return
         if kind < 0.4:
             server, seconds = any_server(cluster, rng), rng.choice([0.01, 0.1, 0.7])
-            inwards = rng.random() < 0.5
+            is_incoming = rng.random() < 0.5
             for other in cluster.servers.values():
-                ways = (other, server) if inwards else (server, other)
-                cluster.network.slow(ways[0].address, ways[1].address, seconds)
+                src, dst = (other, server) if is_incoming else (server, other)
+                cluster.network.slow(src.address, dst.address, seconds)
             return
         for src in cluster.servers.values():
             for dst in cluster.servers.values():

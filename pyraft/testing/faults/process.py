@@ -204,13 +204,13 @@ class SlowCallers(Fault):
     name = "slow callers"
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
-        share, lost = rng.choice([0.3, 0.9, 1.0]), rng.choice([0.0, 0.1, 1.0])
+        delay_probability, never_probability = rng.choice([0.3, 0.9, 1.0]), rng.choice([0.0, 0.1, 1.0])
         mean = rng.choice([0.0, 0.001, 0.02, 0.2])
 
         def draw() -> float | None:
-            if rng.random() >= share:
+            if rng.random() >= delay_probability:
                 return None
-            return inf if rng.random() < lost else rng.expovariate(1.0) * mean
+            return inf if rng.random() < never_probability else rng.expovariate(1.0) * mean
 
         cluster.scheduler.draw_caller_delay = draw
 
@@ -258,13 +258,13 @@ class RaisingFsm(Fault):
     def begin(self, cluster: SimCluster, rng: random.Random) -> None:
         salt, one_in = rng.randrange(1 << 32), rng.choice([5, 20])
 
-        def refusal(command: bytes) -> CommandRefused | None:
-            number = zlib.crc32(command, salt)
-            if number % one_in:
+        def rejection(command: bytes) -> CommandRefused | None:
+            checksum = zlib.crc32(command, salt)
+            if checksum % one_in:
                 return None
-            return CommandRefused(command, has_applied=number // one_in % 2 == 1)
+            return CommandRefused(command, has_applied=checksum // one_in % 2 == 1)
 
-        cluster.refusal = refusal
+        cluster.refusal = rejection
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         pass

@@ -11,14 +11,7 @@ import random
 from typing import NamedTuple
 
 from ...errors import ConfigError
-from .. import faults as f
-from . import election as e
-from . import membership as m
-from . import membership as mt
-from . import replication as a
-from . import restore as r
-from . import snapshot as st
-from . import threads as t
+from . import disk, election, membership, network, process, replication, restore, snapshot, threads
 from .base import Fault
 from .corner_cases import CORNER_CASES, CrashBetweenSteps, LateOrders
 from .episodes import Episodes
@@ -27,54 +20,54 @@ from .lease import LEASE_FAULTS
 from .recovering import LostMajority
 
 KINDS: tuple[type[Fault], ...] = (
-    f.BadNetwork,
-    f.Partition,
-    f.FlappingPartition,
-    f.BridgePartition,
-    f.HalfDeafLeader,
-    f.SlowLinks,
-    f.Crash,
-    f.CrashAll,
-    f.RestartStorm,
-    f.SlowRestart,
-    f.Stop,
-    f.Freeze,
-    f.FreezeAll,
-    f.StarveThreads,
-    f.SlowDisk,
-    f.FailingDisk,
-    f.LostDisk,
-    f.DamagedSnapshot,
-    f.AskForSnapshot,
-    f.BadClocks,
-    f.HeldAfterClockRead,
-    f.SlowFsm,
-    f.FailingFsm,
-    f.RaisingFsm,
-    m.Churn,
-    m.Transfers,
-    m.Reads,
-    m.AskAtThaw,
-    *a.REPLICATION_FAULTS,
-    *t.THREAD_FAULTS,
-    *e.ELECTION_FAULTS,
-    *mt.MEMBERSHIP_FAULTS,
-    *st.SNAPSHOT_FAULTS,
+    network.BadNetwork,
+    network.Partition,
+    network.FlappingPartition,
+    network.BridgePartition,
+    network.HalfDeafLeader,
+    network.SlowLinks,
+    process.Crash,
+    process.CrashAll,
+    process.RestartStorm,
+    process.SlowRestart,
+    process.Stop,
+    process.Freeze,
+    process.FreezeAll,
+    process.StarveThreads,
+    disk.SlowDisk,
+    disk.FailingDisk,
+    disk.LostDisk,
+    disk.DamagedSnapshot,
+    disk.AskForSnapshot,
+    process.BadClocks,
+    process.HeldAfterClockRead,
+    process.SlowFsm,
+    process.FailingFsm,
+    process.RaisingFsm,
+    membership.Churn,
+    membership.Transfers,
+    membership.Reads,
+    membership.AskAtThaw,
+    *replication.REPLICATION_FAULTS,
+    *threads.THREAD_FAULTS,
+    *election.ELECTION_FAULTS,
+    *membership.MEMBERSHIP_FAULTS,
+    *snapshot.SNAPSHOT_FAULTS,
 )
 """The fault classes that profiles draw from."""
 
-EXPERIMENTS: tuple[type[Fault], ...] = (f.NoMetaSync, f.NoSync)
+EXPERIMENTS: tuple[type[Fault], ...] = (disk.NoMetaSync, disk.NoSync)
 """Fault classes that no Raft cluster can survive. The checkers must report a violation."""
 
 STANDALONE: tuple[type[Fault], ...] = (
-    r.Restores,
+    restore.Restores,
     LostMajority,
-    f.SlowCallers,
+    process.SlowCallers,
     OtherClustersDisk,
     DifferingEntry,
     *LEASE_FAULTS,
     *CORNER_CASES,
-    m.ChangeAtThaw,
+    membership.ChangeAtThaw,
     CrashBetweenSteps,
     LateOrders,
     Episodes,
@@ -117,86 +110,124 @@ class Profile(NamedTuple):
 
 PROFILES: dict[str, Profile] = {
     "crashes": Profile(
-        (f.Crash, f.RestartStorm, f.SlowRestart, f.Stop, a.CrashWithUncommitted, a.CrashBeforeAck),
+        (
+            process.Crash,
+            process.RestartStorm,
+            process.SlowRestart,
+            process.Stop,
+            replication.CrashWithUncommitted,
+            replication.CrashBeforeAck,
+        ),
         every=(2.0, 4.0),
         lasting=(0.1, 0.5, 1.5),
     ),
     "partitions": Profile(
         (
-            f.Partition,
-            f.FlappingPartition,
-            f.BridgePartition,
-            f.HalfDeafLeader,
-            f.SlowLinks,
-            f.SlowFsm,
-            a.CutNewLeader,
+            network.Partition,
+            network.FlappingPartition,
+            network.BridgePartition,
+            network.HalfDeafLeader,
+            network.SlowLinks,
+            process.SlowFsm,
+            replication.CutNewLeader,
         ),
         every=(2.0, 4.0),
         lasting=(0.5, 1.5, 3.0),
     ),
     "two logs": Profile(
-        (a.TwoLogs, a.TwoLogs, a.CutNewLeader, a.CrashWithUncommitted),
+        (
+            replication.TwoLogs,
+            replication.TwoLogs,
+            replication.CutNewLeader,
+            replication.CrashWithUncommitted,
+        ),
         every=(0.5, 1.0),
         lasting=(3.0, 8.0),
         share=0.5,
         weight=2,
     ),
     "clocks and freezes": Profile(
-        (f.BadClocks, f.HeldAfterClockRead, f.Freeze, f.FreezeAll, a.ThawAtCommit),
+        (
+            process.BadClocks,
+            process.HeldAfterClockRead,
+            process.Freeze,
+            process.FreezeAll,
+            replication.ThawAtCommit,
+        ),
         every=(2.0, 4.0),
         lasting=(0.5, 1.5, 3.0),
     ),
     "disks": Profile(
-        (f.SlowDisk, f.FailingDisk, f.LostDisk, f.SlowRestart, a.CrashBeforeAck, f.CrashAll),
+        (
+            disk.SlowDisk,
+            disk.FailingDisk,
+            disk.LostDisk,
+            process.SlowRestart,
+            replication.CrashBeforeAck,
+            process.CrashAll,
+        ),
         every=(2.0, 5.0),
         lasting=(0.3, 1.0),
     ),
     "snapshots": Profile(
         (
-            f.AskForSnapshot,
-            st.NeedlessSnapshot,
-            a.CrashInSnapshot,
-            f.SlowFsm,
-            f.DamagedSnapshot,
-            f.Crash,
-            f.Freeze,
-            f.Partition,
-            f.SlowDisk,
-            f.LostDisk,
+            disk.AskForSnapshot,
+            snapshot.NeedlessSnapshot,
+            replication.CrashInSnapshot,
+            process.SlowFsm,
+            disk.DamagedSnapshot,
+            process.Crash,
+            process.Freeze,
+            network.Partition,
+            disk.SlowDisk,
+            disk.LostDisk,
         ),
         every=(1.0, 2.0),
         lasting=(0.3, 1.0, 2.0),
     ),
     "snapshots sent": Profile(
         (
-            st.NeedlessSnapshot,
-            st.ContradictingSnapshot,
-            st.SnapshotInTheMiddle,
-            a.CrashInSnapshot,
-            m.Churn,
+            snapshot.NeedlessSnapshot,
+            snapshot.ContradictingSnapshot,
+            snapshot.SnapshotInTheMiddle,
+            replication.CrashInSnapshot,
+            membership.Churn,
         ),
         every=(0.5, 1.0),
         lasting=(3.0, 8.0),
         share=0.5,
     ),
     "threads": Profile(
-        (f.StarveThreads, a.StarveAtQueue, a.OldSessionReplies, f.RaisingFsm, t.HeldReplicator),
+        (
+            process.StarveThreads,
+            replication.StarveAtQueue,
+            replication.OldSessionReplies,
+            process.RaisingFsm,
+            threads.HeldReplicator,
+        ),
         every=(1.0, 3.0),
         lasting=(0.5, 2.0),
     ),
     "ends": Profile(
-        (f.Stop, a.StopUnderLoad, t.StopBeforeCommands, t.StopWithBacklog, f.FailingFsm, f.RaisingFsm),
+        (
+            process.Stop,
+            replication.StopUnderLoad,
+            threads.StopBeforeCommands,
+            threads.StopWithBacklog,
+            process.FailingFsm,
+            process.RaisingFsm,
+        ),
         every=(1.0, 3.0),
         lasting=(0.5, 2.0),
     ),
     "old sessions": Profile(
         (
-            a.OldSessionReplies,
-            a.OldSessionReplies,
-            t.OldStreamReplies,
-            t.HeldReplicator,
-            a.LateEntries,
-            f.StarveThreads,
+            replication.OldSessionReplies,
+            replication.OldSessionReplies,
+            threads.OldStreamReplies,
+            threads.HeldReplicator,
+            replication.LateEntries,
+            process.StarveThreads,
         ),
         every=(0.5, 1.0),
         lasting=(3.0, 8.0),
@@ -204,25 +235,31 @@ PROFILES: dict[str, Profile] = {
         weight=2,
     ),
     "network": Profile(
-        (f.BadNetwork, f.SlowLinks, f.FlappingPartition, a.LateEntries, a.CutNewLeader),
+        (
+            network.BadNetwork,
+            network.SlowLinks,
+            network.FlappingPartition,
+            replication.LateEntries,
+            replication.CutNewLeader,
+        ),
         every=(1.0, 3.0),
         lasting=(1.0, 3.0),
     ),
     "members": Profile(
         (
-            m.Churn,
-            m.Churn,
-            m.Transfers,
-            m.Reads,
-            t.CutWithChange,
-            t.CutWithChange,
-            mt.CutWithNonvoters,
-            mt.DemotesItself,
-            f.Crash,
-            f.Partition,
-            f.Freeze,
-            f.SlowDisk,
-            f.AskForSnapshot,
+            membership.Churn,
+            membership.Churn,
+            membership.Transfers,
+            membership.Reads,
+            threads.CutWithChange,
+            threads.CutWithChange,
+            membership.CutWithNonvoters,
+            membership.DemotesItself,
+            process.Crash,
+            network.Partition,
+            process.Freeze,
+            disk.SlowDisk,
+            disk.AskForSnapshot,
         ),
         every=(1.0, 2.0),
         lasting=(1.0, 3.0),
@@ -230,7 +267,13 @@ PROFILES: dict[str, Profile] = {
         weight=2,
     ),
     "elections": Profile(
-        (e.LateVotes, e.AskNewLeader, e.AskFormerLeader, a.CutNewLeader, m.Transfers),
+        (
+            election.LateVotes,
+            election.AskNewLeader,
+            election.AskFormerLeader,
+            replication.CutNewLeader,
+            membership.Transfers,
+        ),
         every=(0.5, 1.0),
         lasting=(3.0, 8.0),
         share=0.5,
@@ -238,16 +281,16 @@ PROFILES: dict[str, Profile] = {
     ),
     "reads": Profile(
         (
-            m.Reads,
-            m.AskAtThaw,
-            m.AskAtThaw,
-            e.AskNewLeader,
-            e.AskFormerLeader,
-            m.Transfers,
-            f.Freeze,
-            f.Partition,
-            f.HeldAfterClockRead,
-            f.Crash,
+            membership.Reads,
+            membership.AskAtThaw,
+            membership.AskAtThaw,
+            election.AskNewLeader,
+            election.AskFormerLeader,
+            membership.Transfers,
+            process.Freeze,
+            network.Partition,
+            process.HeldAfterClockRead,
+            process.Crash,
         ),
         every=(1.0, 2.0),
         lasting=(1.0, 3.0),
@@ -268,20 +311,20 @@ _EXTRA_DRAW_PROBABILITY = 0.2  # probability of each fault in draw_extra_faults 
 _SLOW_CALLERS_PROBABILITY = 0.25  # probability that leaders wait for slow callers
 
 _CHANGE_MEMBERS: tuple[type[Fault], ...] = (
-    m.Churn,
-    t.CutWithChange,
-    st.ContradictingSnapshot,
-    *mt.MEMBERSHIP_FAULTS,
+    membership.Churn,
+    threads.CutWithChange,
+    snapshot.ContradictingSnapshot,
+    *membership.MEMBERSHIP_FAULTS,
 )
-_LOSE_DISKS: tuple[type[Fault], ...] = (f.LostDisk, f.DamagedSnapshot)
+_LOSE_DISKS: tuple[type[Fault], ...] = (disk.LostDisk, disk.DamagedSnapshot)
 """Faults that are never combined with membership changes, for three reasons.
 
 First, a cluster that has shrunk to two voters needs both. Second, a wiped server (see
 docs/design/elections-and-empty-disks.md) queries the voters in its initial configuration and in the
-configurations that they report. While a change is uncommitted, the leader may be a new voter that none of
-them knows, so no peer reports what the wiped server had acknowledged to it. Third, a wiped server waits
-indefinitely for a peer that was removed permanently, until the operator corrects its initial configuration.
-Operators therefore must not replace a disk during a membership change.
+configurations that those voters report. While a change is uncommitted, the leader may be a new voter that
+none of those voters knows, so no peer reports what the wiped server had acknowledged to that leader. Third, a
+wiped server waits indefinitely for a peer that was removed permanently, until the operator corrects its
+initial configuration. Operators therefore must not replace a disk during a membership change.
 """
 
 
@@ -298,7 +341,7 @@ def draw_faults(rng: random.Random, profile: str | None = None) -> list[Fault]:
     if not isinstance(rng, random.Random):
         raise ConfigError(f"rng must be a random.Random, such as random.Random(7), got {rng!r}")
     if profile is None:
-        weights = [each.weight for each in PROFILES.values()]
+        weights = [mix.weight for mix in PROFILES.values()]
         profile = rng.choices(list(PROFILES), weights)[0]
     if profile not in PROFILES:
         raise ConfigError(f"unknown profile {profile!r}; choose from {', '.join(PROFILES)}")
@@ -317,22 +360,26 @@ def draw_faults(rng: random.Random, profile: str | None = None) -> list[Fault]:
 def draw_standalone_faults(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
     """Draw standalone faults to add to ``chosen``. This is a separate draw, so it does not affect ``chosen``.
 
-    Faults that replace state or disks are not combined with other faults that do so, or with membership
-    changes. A user restore counts as one of them: a server whose restore was never committed has diverged and
-    needs a new disk.
+    Faults that replace state or disks are not combined with each other or with membership changes. A user
+    restore counts as replacing a disk: a server whose restore was never committed has diverged and needs a
+    new disk.
     """
     every, lasting = rng.choice([1.0, 3.0]), rng.choice([1.0, 3.0])
-    drawn = rng.random()
-    callers: list[Fault] = [f.SlowCallers(1.0, 5.0)] if rng.random() < _SLOW_CALLERS_PROBABILITY else []
+    roll = rng.random()
+    callers: list[Fault] = [process.SlowCallers(1.0, 5.0)] if rng.random() < _SLOW_CALLERS_PROBABILITY else []
     if _has(chosen, *_CHANGE_MEMBERS, *_LOSE_DISKS):
         return callers
-    if drawn < _RESTORE_PROBABILITY:
-        # Readers could observe a restored state before it is committed.
-        readers: list[Fault] = [m.Reads(1.0, 3.0)]
-        return [r.Restores(every, lasting), *(readers if not _has(chosen, m.Reads) else []), *callers]
-    if drawn < _RESTORE_PROBABILITY + _FOREIGN_LOG_PROBABILITY:
+    if roll < _RESTORE_PROBABILITY:
+        # Add readers, to check that none of them observes a restored state before it is committed.
+        readers: list[Fault] = [membership.Reads(1.0, 3.0)]
+        return [
+            restore.Restores(every, lasting),
+            *(readers if not _has(chosen, membership.Reads) else []),
+            *callers,
+        ]
+    if roll < _RESTORE_PROBABILITY + _FOREIGN_LOG_PROBABILITY:
         return [OtherClustersDisk(every, lasting), DifferingEntry(every, lasting), *callers]
-    if drawn > 1.0 - _QUORUM_LOSS_PROBABILITY:
+    if roll > 1.0 - _QUORUM_LOSS_PROBABILITY:
         return [LostMajority(4 * every, lasting), *callers]
     return callers
 
@@ -343,13 +390,15 @@ def draw_lease_faults(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
         return []
     drawn = [kind for kind in LEASE_FAULTS if rng.random() < 0.5] or [rng.choice(LEASE_FAULTS)]
     every, lasting = rng.choice([0.5, 1.0, 3.0]), rng.choice([3.0, 8.0])
-    readers: list[Fault] = [] if _has(chosen, m.Reads) else [m.Reads(1.0, 3.0)]
+    readers: list[Fault] = [] if _has(chosen, membership.Reads) else [membership.Reads(1.0, 3.0)]
     return [*(kind(every, lasting) for kind in drawn), *readers]
 
 
 def draw_corner_case(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
     """Draw at most one corner-case fault to add to ``chosen``."""
-    if rng.random() > _CORNER_CASE_PROBABILITY or _has(chosen, LostMajority, r.Restores, OtherClustersDisk):
+    if rng.random() > _CORNER_CASE_PROBABILITY or _has(
+        chosen, LostMajority, restore.Restores, OtherClustersDisk
+    ):
         return []
     return [rng.choice(CORNER_CASES)(rng.choice([1.0, 3.0]), rng.choice([0.5, 2.0]))]
 
@@ -357,12 +406,12 @@ def draw_corner_case(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
 def draw_extra_faults(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
     """Draw each of the remaining faults independently, so that the other draws for a seed are unaffected."""
     every, lasting = rng.choice([0.5, 2.0]), rng.choice([2.0, 5.0])
-    thaws, crashes = rng.random() < _EXTRA_DRAW_PROBABILITY, rng.random() < _EXTRA_DRAW_PROBABILITY
-    has_standalone = _has(chosen, LostMajority, r.Restores, OtherClustersDisk, DifferingEntry)
+    adds_thaw, adds_crash = rng.random() < _EXTRA_DRAW_PROBABILITY, rng.random() < _EXTRA_DRAW_PROBABILITY
+    has_standalone = _has(chosen, LostMajority, restore.Restores, OtherClustersDisk, DifferingEntry)
     drawn: list[Fault] = []
-    if thaws and not has_standalone and not _has(chosen, *_LOSE_DISKS):
-        drawn.append(m.ChangeAtThaw(every, lasting))
-    if crashes and not has_standalone:
+    if adds_thaw and not has_standalone and not _has(chosen, *_LOSE_DISKS):
+        drawn.append(membership.ChangeAtThaw(every, lasting))
+    if adds_crash and not has_standalone:
         drawn.append(CrashBetweenSteps(every, lasting))
     if rng.random() < _EXTRA_DRAW_PROBABILITY / 2 and not has_standalone:
         drawn.append(LateOrders(every, lasting))
@@ -375,6 +424,9 @@ def _has(faults: list[Fault], *kinds: type[Fault]) -> bool:
 
 def _draw(rng: random.Random, kind: type[Fault], mix: Profile) -> Fault:
     every, lasting = rng.choice(mix.every), rng.choice(mix.lasting)
-    if kind in (f.CrashAll, f.FreezeAll):  # inject these rarely, or the cluster would never make progress
+    if kind in (
+        process.CrashAll,
+        process.FreezeAll,
+    ):  # inject these rarely, or the cluster would never make progress
         every, lasting = 4 * every, min(lasting, 1.0)
     return kind(every, lasting)

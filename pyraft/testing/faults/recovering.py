@@ -55,7 +55,8 @@ def recover(cluster: SimCluster, cut_off_after: Sequence[float] = ()) -> SimServ
         if not intact:
             return None
         survivor = max(
-            intact, key=lambda one: (checker.seen(one.id).logs[-1].term, len(checker.seen(one.id).logs))
+            intact,
+            key=lambda server: (checker.seen(server.id).logs[-1].term, len(checker.seen(server.id).logs)),
         )
         cluster.scheduler.record("recover", survivor.id)
         checker.recovering(survivor, Configuration.of_voters({survivor.id: survivor.address}))
@@ -128,8 +129,8 @@ class LostMajority(Fault):
     name = "lost majority"
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
-        cuts = [rng.expovariate(1.0) * 0.002 for _ in range(rng.choice([0, 0, 1, 2]))]
-        survivor = recover(cluster, cuts)
+        power_loss_delays = [rng.expovariate(1.0) * 0.002 for _ in range(rng.choice([0, 0, 1, 2]))]
+        survivor = recover(cluster, power_loss_delays)
         if survivor is None:
             return
         cluster.checker.coverage_observer.reached("majority lost and recovered")

@@ -58,12 +58,12 @@ class CrashBeforeAck(TargetedFault):
     name = "crash before ack"
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
-        victim = rng.choice([one for one in script.cluster.servers.values() if not leads(one)])
+        victim = rng.choice([server for server in script.cluster.servers.values() if not leads(server)])
         disk = victim.disk
         disk.conditions.late_return = rng.choice([0.002, 0.02, 0.1])
         commits = disk.counts["commits"] + rng.randrange(20)
         if script.wait(lambda: disk.counts["commits"] > commits, 5.0):
-            script.record("dies before its answer", victim.id)
+            script.record("crashes before responding", victim.id)
             script.crash(victim, power_loss=rng.random() < 0.7)
         disk.conditions.late_return = 0.0
         script.sleep(rng.choice([0.05, 1.0]))
@@ -87,7 +87,7 @@ class CrashInSnapshot(TargetedFault):
         victim = script.wait(lambda: self._find_server_closing_snapshot(script.cluster), 1.0)
         if victim is None:
             return
-        script.record("dies in a snapshot", victim.id)
+        script.record("crashes while finalizing a snapshot", victim.id)
         script.crash(victim, power_loss=rng.random() < 0.5)
         script.sleep(rng.choice([0.05, 1.0]))
         script.revive(victim)
@@ -95,7 +95,9 @@ class CrashInSnapshot(TargetedFault):
 
     @staticmethod
     def _find_server_closing_snapshot(cluster: SimCluster) -> SimServer | None:
-        return next((one for one in cluster.servers.values() if one.is_up and one.disk.closing), None)
+        return next(
+            (server for server in cluster.servers.values() if server.is_up and server.disk.closing), None
+        )
 
 
 class CutNewLeader(TargetedFault):
@@ -113,7 +115,7 @@ class CutNewLeader(TargetedFault):
         if leader is None:
             return
         script.cut_off(leader)
-        script.record("cut off when elected", leader.id, term)
+        script.record("partitioned when elected", leader.id, term)
         script.wait(lambda: _has_uncommitted(leader), 1.0)
         script.sleep(rng.choice([0.0, 0.1, 1.0]))
         script.reconnect()
@@ -126,15 +128,17 @@ class ThawAtCommit(TargetedFault):
     name = "thaw at commit"
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
-        cluster, old = script.cluster, _wait_for_leader(script)
-        if old.is_frozen or not script.wait(lambda: leads(old) and _has_uncommitted(old), 0.5):
+        cluster, old_leader = script.cluster, _wait_for_leader(script)
+        if old_leader.is_frozen or not script.wait(
+            lambda: leads(old_leader) and _has_uncommitted(old_leader), 0.5
+        ):
             return
-        term = _term(old)
-        cluster.freeze(old)
-        others = _others(cluster, old)
+        term = _term(old_leader)
+        cluster.freeze(old_leader)
+        others = _others(cluster, old_leader)
         early = rng.random() < 0.3
-        script.wait(lambda: any([self._has_taken_over(one, term, early) for one in others]), 10.0)
-        cluster.thaw(old)
+        script.wait(lambda: any([self._has_taken_over(server, term, early) for server in others]), 10.0)
+        cluster.thaw(old_leader)
         script.sleep(rng.choice([0.05, 0.5]))
 
     @staticmethod
@@ -163,28 +167,28 @@ class TwoLogs(TargetedFault):
     name = "two logs"
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
-        self._one_round(script, rng, _wait_for_leader(script))
+        self._run_figure_8(script, rng, _wait_for_leader(script))
         script.reconnect()
         self.repair(script.cluster)
         script.revive(*script.cluster.servers.values())
         script.sleep(0.05)
 
-    def _one_round(self, script: FaultScript, rng: random.Random, first: SimServer) -> None:
+    def _run_figure_8(self, script: FaultScript, rng: random.Random, first: SimServer) -> None:
         cluster = script.cluster
         others = rng.sample(_others(cluster, first), len(cluster.servers) - 1)
-        ally_count = (len(cluster.servers) - 1) // 2 - 1  # still a minority together with the first leader
-        helpers, rest = others[:ally_count], others[ally_count:]
+        ally_count = (len(cluster.servers) - 1) // 2 - 1  # The leader and its allies must remain a minority.
+        allies, rest = others[:ally_count], others[ally_count:]
         # (a) The first leader's entries reach only a minority.
-        script.cut_off(first, *helpers)
+        script.cut_off(first, *allies)
         if not script.wait(lambda: leads(first) and _is_ahead_of(first, rest), 1.0):
             return
         script.sleep(rng.choice([0.0, 0.0, 0.2]))  # accumulate more entries than fit in one request
         if not cluster.checker.can_lose_disk():
             return
         index, term = _first_uncommitted(first), _term(first)
-        script.wait(lambda: all(_term_at(one, index) == term for one in helpers), 0.2)
+        script.wait(lambda: all(_term_at(server, index) == term for server in allies), 0.2)
         script.record(
-            "(a)", first.id, "has entry", index, "of term", term, "with", [one.id for one in helpers]
+            "(a)", first.id, "has entry", index, "of term", term, "with", [server.id for server in allies]
         )
         script.crash(first)
         # (b) The remaining servers elect a second leader, which crashes before replicating its first entry.
@@ -195,39 +199,41 @@ class TwoLogs(TargetedFault):
         script.wait(lambda: _last_term(second) > term, 0.5)
         script.record("(b)", second.id, "has entry", second.disk.last_index, "of its own")
         script.crash(second)
-        # (c) The first leader or one of its helpers is elected and replicates the old entries.
+        # (c) The first leader or one of its allies is elected and replicates the old entries.
         alive = _others(cluster, second)
         script.reconnect()
         script.revive(first)
         third = script.wait(lambda: _leader_after(alive, term), 8.0)
         if third is None:
             return
-        holders = [one for one in (first, *helpers) if one is not third]
-        self._spread(script, rng, third, holders, index)
+        holders = [server for server in (first, *allies) if server is not third]
+        self._replicate_old_entries(script, rng, third, holders, index)
         # (d) That leader crashes and the second returns, with a last term higher than that of the old
         # entries. Servers that stored the third leader's own entry are partitioned, and those about to store
         # it lose power.
-        script.record("(d)", third.id, "dies and", second.id, "comes back")
+        script.record("(d)", third.id, "crashes and", second.id, "restarts")
         script.crash(third, power_loss=rng.random() < 0.5)
         for holder in holders:
             script.crash(holder, power_loss=True)
         self.repair(cluster)
         script.let_win(
-            second, [one for one in cluster.servers.values() if _last_term(one) <= _last_term(second)]
+            second,
+            [server for server in cluster.servers.values() if _last_term(server) <= _last_term(second)],
         )
         script.revive(second, *holders)
         script.wait(lambda: leads(second, term), 6.0)
         script.sleep(0.2)
 
-    def _spread(
+    def _replicate_old_entries(
         self, script: FaultScript, rng: random.Random, leader: SimServer, holders: list[SimServer], index: int
     ) -> None:
         """Let the old entries reach a majority while the entry from the leader's own term does not."""
         cluster = script.cluster
-        for holder in holders:  # they acknowledge the old entries but are too slow to store newer ones
+        # These servers acknowledge the old entries but are too slow to store newer ones.
+        for holder in holders:
             cluster.slow_disk(holder, 1.0, lasting=2.0)
-        lacking = [one for one in _others(cluster, leader, *holders) if one.is_up] or [leader]
-        if not holders:  # the window is then only the time between two requests, so widen it
+        lacking = [server for server in _others(cluster, leader, *holders) if server.is_up] or [leader]
+        if not holders:  # Without holders, the window is only the time between two requests, so widen it.
             cluster.slow_disk(lacking[0], 0.02, lasting=2.0)
         needed = (len(cluster.servers) + 1) // 2 - len(holders) - 1
         if len(lacking) > needed and rng.random() < 0.8:
@@ -235,12 +241,12 @@ class TwoLogs(TargetedFault):
         voters = _others(cluster)
 
         def is_on_majority() -> bool:
-            old = _term_at(leader, index)
-            return 2 * sum(1 for one in voters if _term_at(one, index) == old) > len(voters)
+            old_term = _term_at(leader, index)
+            return 2 * sum(1 for server in voters if _term_at(server, index) == old_term) > len(voters)
 
         script.wait(is_on_majority, 1.0)
         script.sleep(rng.choice([0.0, 0.005, 0.05]))  # let the responses arrive
-        script.record("(c)", leader.id, "has spread entry", index)
+        script.record("(c)", leader.id, "has replicated entry", index)
 
     def repair(self, cluster: SimCluster) -> None:
         for server in cluster.servers.values():
@@ -269,10 +275,10 @@ class LateEntries(TargetedFault):
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
         servers = script.cluster.servers.values()
-        term, old = max(map(_term, servers)), list(self._sent)
+        term, recorded = max(map(_term, servers)), list(self._sent)
         if rng.random() < 0.7:
             script.wait(lambda: _leader_after(servers, term), 10.0)
-        for src, dst, request in rng.sample(old, min(len(old), 10)):
+        for src, dst, request in rng.sample(recorded, min(len(recorded), 10)):
             script.cluster.network.deliver_again(src, dst, request, rng.expovariate(1.0) * 0.05)
         script.sleep(rng.choice([0.05, 0.5]))
 
@@ -302,9 +308,10 @@ class OldSessionReplies(TargetedFault):
         cluster, leader = script.cluster, _wait_for_leader(script)
         servers = cluster.servers.values()
         peers = rng.sample(_others(cluster, leader), len(servers) - 1)
-        allies = peers[: (len(servers) - 1) // 2 - 1]  # still a minority together with the leader
+        allies = peers[: (len(servers) - 1) // 2 - 1]  # The leader and its allies must remain a minority.
         term = _term(leader)
-        count = rng.choice([1, 10, 20])  # more entries than the next leader will write in their place
+        # Wait for more entries than the next leader will write in their place.
+        count = rng.choice([1, 10, 20])
         script.wait(lambda: leads(leader) and _uncommitted(leader) >= count, 1.5)
         if allies:
             script.cut_off(leader, *allies)
@@ -344,9 +351,9 @@ class OldSessionReplies(TargetedFault):
                 return None
             if script.wait(find, 0.005, min_wait=2e-6):  # the thread runs for only three scheduler steps
                 script.wait(lambda: None, rng.random() * 4e-6, min_wait=1e-6)
-                found = find()
-                if found is not None:
-                    return found
+                response_task = find()
+                if response_task is not None:
+                    return response_task
         return None
 
 
@@ -361,7 +368,7 @@ class StarveAtQueue(TargetedFault):
         if server is None:
             return
         group, kind = server.group, rng.choice(["-main", "-fsm", "-repl-", "-notify", "net-", "user-"])
-        script.record("starves with commands waiting", server.id, kind)
+        script.record("starved with proposals queued", server.id, kind)
         script.hold(lambda task: task.group is group and kind in task.name)
         script.sleep(rng.expovariate(1.0) * rng.choice([0.001, 0.01, 0.05]))
         script.release()

@@ -68,8 +68,8 @@ def restore(
         and not isinstance(reply.error, _NOT_APPLIED_ERRORS)
         and state.endswith(b"}")
     ):
-        ended = reply.observed_at if reply.error is None else float("inf")
-        cluster.restores.append(Restored(json.loads(state), reply.called_at, ended))
+        completed_at = reply.observed_at if reply.error is None else float("inf")
+        cluster.restores.append(Restored(json.loads(state), reply.called_at, completed_at))
     return reply
 
 
@@ -83,8 +83,8 @@ def draw_state(cluster: SimCluster, server: SimServer, rng: random.Random, value
         keys = [f"{letter}{number}" for letter in "kb" for number in range(3) if rng.random() < 0.5]
         data = json.dumps(dict.fromkeys(keys, value)).encode()
         return data if rng.random() < 0.8 else data[:-1]  # truncated JSON, which the FSM cannot restore
-    kept = [stored for other in cluster.servers.values() for stored in other.disk.snapshots]
-    return rng.choice(kept).data if kept else None
+    snapshots = [stored for other in cluster.servers.values() for stored in other.disk.snapshots]
+    return rng.choice(snapshots).data if snapshots else None
 
 
 class _SlowReader(io.BytesIO):

@@ -59,9 +59,9 @@ class ContradictingSnapshot(TargetedFault):
             script.wait(lambda: cluster.checker.members is not members, 0.5)
             script.sleep(0.01)
         if raft is not None and leader.is_serving:
-            script.record("sends a snapshot that contradicts", leader.id, peer.id)
-            sent = spawn_sender(script.cluster, leader, peer)
-            script.wait(lambda: sent.is_ready, 1.0, min_wait=1e-5)
+            script.record("sends a conflicting snapshot", leader.id, peer.id)
+            snapshot_sender = spawn_sender(script.cluster, leader, peer)
+            script.wait(lambda: snapshot_sender.is_ready, 1.0, min_wait=1e-5)
         script.reconnect()
         script.sleep(0.05)
         script.release()
@@ -78,8 +78,8 @@ class SnapshotInTheMiddle(TargetedFault):
     def act(self, script: FaultScript, rng: random.Random) -> None:
         cluster, leader = script.cluster, _wait_for_leader(script)
         peer, raft = rng.choice(_others(cluster, leader)), leader.raft
-        for one in _others(cluster, leader, peer):
-            cluster.slow_disk(one, rng.choice([0.01, 0.05]))
+        for server in _others(cluster, leader, peer):
+            cluster.slow_disk(server, rng.choice([0.01, 0.05]))
         response_task, sender = f"net-{leader.address}-stream-{peer.address}", f"-repl-{peer.id}"
         script.hold(lambda task: task.group is leader.group and task.name == response_task)
         in_time = raft is not None and script.wait(lambda: self._is_between(leader, peer), 1.0, min_wait=1e-4)
@@ -92,8 +92,8 @@ class SnapshotInTheMiddle(TargetedFault):
             lambda task: task.group is leader.group and (task.name.startswith("net-") or sender in task.name)
         )
         script.record("takes a snapshot in the middle", leader.id, peer.id)
-        taken = spawn_sender(script.cluster, leader, peer)
-        script.wait(lambda: taken.is_ready, 0.5, min_wait=1e-4)
+        snapshot_sender = spawn_sender(script.cluster, leader, peer)
+        script.wait(lambda: snapshot_sender.is_ready, 0.5, min_wait=1e-4)
         script.hold(lambda task: task.group is leader.group and sender in task.name)
         script.sleep(0.1)
         self.repair(cluster)
@@ -102,11 +102,11 @@ class SnapshotInTheMiddle(TargetedFault):
 
     @staticmethod
     def _is_between(leader: SimServer, peer: SimServer) -> bool:
-        leading, following = leader.raft, peer.raft
-        if leading is None or following is None or not leads(leader):
+        leader_raft, peer_raft = leader.raft, peer.raft
+        if leader_raft is None or peer_raft is None or not leads(leader):
             return False
-        applied, last = leading.applied_index, peer.disk.last_index
-        return following.commit_index < applied < last and _term_at(peer, last) == _term(leader)
+        applied, last = leader_raft.applied_index, peer.disk.last_index
+        return peer_raft.commit_index < applied < last and _term_at(peer, last) == _term(leader)
 
     def repair(self, cluster: SimCluster) -> None:
         for server in cluster.servers.values():

@@ -90,7 +90,9 @@ class FaultScript:
         self.cluster.network.cut(self._owner, links)
 
     def let_win(self, favorite: SimServer, voters: Iterable[SimServer]) -> None:
-        """Keep only the links between ``favorite`` and ``voters``, so that no other server can win."""
+        """Keep only the links between ``favorite`` and ``voters``, so that no other server can win an
+        election.
+        """
         self._raise_if_healed()
         voters = list(voters)
         servers = self.cluster.servers.values()
@@ -114,9 +116,9 @@ class FaultScript:
         self._raise_if_healed()
         self.cluster.scheduler.unhold(self._owner)
 
-    def record(self, *what: object) -> None:
+    def record(self, *event: object) -> None:
         """Record an event in the scheduler's trace."""
-        self.cluster.scheduler.record(*what)
+        self.cluster.scheduler.record(*event)
 
     def _raise_if_healed(self) -> None:
         if self.healed:
@@ -202,8 +204,10 @@ def _last_term(server: SimServer) -> int:
     return _term_at(server, server.disk.last_index)
 
 
-def _is_ahead_of(first: SimServer, rest: list[SimServer]) -> bool:
-    return _has_uncommitted(first) and all(one.disk.last_index < first.disk.last_index for one in rest)
+def _is_ahead_of(server: SimServer, others: list[SimServer]) -> bool:
+    return _has_uncommitted(server) and all(
+        other.disk.last_index < server.disk.last_index for other in others
+    )
 
 
 def _wait_for_leader(script: FaultScript) -> SimServer:

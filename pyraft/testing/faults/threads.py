@@ -50,8 +50,8 @@ class OldStreamReplies(OldSessionReplies):
 
     @staticmethod
     def _has_requests_in_flight(leader: SimServer, peer: SimServer) -> bool:
-        session = leader.sessions.get(peer.id)
-        return session is not None and session.state == "replicate" and session.in_flight > 0
+        replication = leader.sessions.get(peer.id)
+        return replication is not None and replication.state == "replicate" and replication.in_flight > 0
 
 
 class HeldReplicator(TargetedFault):
@@ -60,18 +60,18 @@ class HeldReplicator(TargetedFault):
     name = "held replicator"
 
     def act(self, script: FaultScript, rng: random.Random) -> None:
-        cluster, old = script.cluster, _wait_for_leader(script)
-        term = _term(old)
-        held = self._catch_sender(script, rng, old)
+        cluster, old_leader = script.cluster, _wait_for_leader(script)
+        term = _term(old_leader)
+        held = self._catch_sender(script, rng, old_leader)
         if held is None:
             return
         script.record("holds", held.name)
         script.hold(lambda task: task is held)
-        end = old.disk.last_index
-        script.cut_off(old)
-        script.wait(lambda: _leader_after(_others(cluster, old), term), 6.0)
+        last_index = old_leader.disk.last_index
+        script.cut_off(old_leader)
+        script.wait(lambda: _leader_after(_others(cluster, old_leader), term), 6.0)
         script.reconnect()
-        script.wait(lambda: _last_term(old) > term and old.disk.last_index > end, 2.0)
+        script.wait(lambda: _last_term(old_leader) > term and old_leader.disk.last_index > last_index, 2.0)
         script.sleep(rng.choice([0.0, 0.02]))
         script.release()
         script.sleep(rng.choice([0.05, 0.5]))
@@ -88,13 +88,13 @@ class HeldReplicator(TargetedFault):
             if not script.wait(find, 0.5, min_wait=1e-5):
                 return None
             script.wait(lambda: None, rng.random() * 2e-5, min_wait=5e-6)
-            found = find()
+            sender = find()
             if (
-                found is not None
+                sender is not None
                 and leads(leader)
-                and (rng.random() < 0.2 or _has_entries_to_send(leader, found))
+                and (rng.random() < 0.2 or _has_entries_to_send(leader, sender))
             ):
-                return found
+                return sender
         return None
 
 
@@ -104,9 +104,11 @@ def _has_entries_to_send(leader: SimServer, task: SimTask) -> bool:
     Inspecting the thread's stack would be more precise, but compiled code has no Python frames.
     """
     peer = task.name.partition("-repl-")[2]
-    session = leader.sessions.get(peer)
+    replication = leader.sessions.get(peer)
     return (
-        session is not None and session.state == "replicate" and session.next_index <= leader.disk.last_index
+        replication is not None
+        and replication.state == "replicate"
+        and replication.next_index <= leader.disk.last_index
     )
 
 
@@ -180,9 +182,9 @@ class CutWithChange(TargetedFault):
         others = rng.sample(_others(cluster, leader), len(cluster.servers) - 1)
         if raft is None or len(others) < 2:
             return
-        allies = others[: (len(others) - 1) // 2]  # still a minority together with the leader
-        # Do not demote a voter on the other side: that side could not elect a leader, and this leader could
-        # commit without it.
+        allies = others[: (len(others) - 1) // 2]  # The leader and its allies must remain a minority.
+        # Do not demote a voter on the other side of the partition: that side could then not elect a leader,
+        # and this leader could commit without it.
         first = allies[0] if allies else others[-1]
         if rng.random() < 0.7 and (allies or not cluster.checker.members.is_voter(first.id)):
             self._change(script, leader, first)
@@ -192,13 +194,13 @@ class CutWithChange(TargetedFault):
         self._change(script, leader, others[-2])
         if rng.random() < 0.5:
             self._change(script, leader, first)  # queued behind the previous change, which never commits
-        found = script.wait(lambda: _leader_after(others[len(allies) :], term), 8.0)
-        if found is not None and rng.random() < 0.4:
-            self._change(script, found, leader)  # before the new leader has committed an entry
+        new_leader = script.wait(lambda: _leader_after(others[len(allies) :], term), 8.0)
+        if new_leader is not None and rng.random() < 0.4:
+            self._change(script, new_leader, leader)  # before the new leader has committed an entry
         script.sleep(rng.choice([0.02, 0.3]))
-        if rng.random() < 0.4:  # a restart makes them reload the configuration from disk
-            for one in (leader, *allies):
-                script.crash(one)
+        if rng.random() < 0.4:  # A restart makes these servers reload the configuration from disk.
+            for server in (leader, *allies):
+                script.crash(server)
             script.revive(leader, *allies)
         script.reconnect()
         script.wait(lambda: _last_term(leader) > term, 2.0)
@@ -215,16 +217,18 @@ class CutWithChange(TargetedFault):
         if raft is None or not leader.is_serving:
             return
 
-        def ask() -> None:
+        def request_change() -> None:
             with suppress(RaftError, TimeoutError):
                 if raft.get_configuration().result(1.0).is_voter(other.id):
                     raft.demote_voter(other.id, timeout=2.0, force=True).result(3.0)
                 else:
                     raft.add_voter(other.id, other.address, timeout=2.0).result(3.0)
 
-        script.record("asks for a change", leader.id, other.id)
+        script.record("requests a membership change", leader.id, other.id)
         cluster = script.cluster
-        cluster.askers.append(cluster.scheduler.spawn(f"user-{leader.id}-changes", ask, leader.group))
+        cluster.askers.append(
+            cluster.scheduler.spawn(f"user-{leader.id}-changes", request_change, leader.group)
+        )
         script.sleep(0.02)
 
 

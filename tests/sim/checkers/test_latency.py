@@ -212,12 +212,12 @@ def test_readmission_check_is_skipped_if_the_leader_has_a_corrupt_record(seed, i
 @pytest.mark.parametrize(
     ("kind", "moment"),
     [
-        (LateVotes, "holds the votes for"),
-        (AskNewLeader, "asks who leads now"),
-        (AskFormerLeader, "asks who has handed over"),
-        (CutWithNonvoters, "left with nonvoters"),
+        (LateVotes, "delays the votes for"),
+        (AskNewLeader, "sends reads to the new leader"),
+        (AskFormerLeader, "sends reads to the former leader"),
+        (CutWithNonvoters, "partitioned with non-voters"),
         (DemotesItself, "demotes itself"),
-        (ContradictingSnapshot, "sends a snapshot that contradicts"),
+        (ContradictingSnapshot, "sends a conflicting snapshot"),
         (SnapshotInTheMiddle, "takes a snapshot in the middle"),
     ],
 )

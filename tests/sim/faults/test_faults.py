@@ -329,12 +329,12 @@ def test_fsm_error_reaches_the_client_and_the_servers_keep_running(start, fsm):
     ("kind", "servers", "word"),
     [
         (CrashWithUncommitted, 3, "crashed with uncommitted entries"),
-        (CrashBeforeAck, 3, "dies before its answer"),
-        (CrashInSnapshot, 3, "dies in a snapshot"),
-        (CutNewLeader, 3, "cut off when elected"),
+        (CrashBeforeAck, 3, "crashes before responding"),
+        (CrashInSnapshot, 3, "crashes while finalizing a snapshot"),
+        (CutNewLeader, 3, "partitioned when elected"),
         (ThawAtCommit, 3, "thaw"),
         (OldSessionReplies, 3, "holds net-"),
-        (StarveAtQueue, 3, "starves with commands waiting"),
+        (StarveAtQueue, 3, "starved with proposals queued"),
         (StopUnderLoad, 3, "stops under load"),
     ],
 )

@@ -20,7 +20,7 @@ Action = Callable[[Stage, "SimServer", Random], "SimServer"]
 
 _ADD_PROBABILITY = {1: 1.0, 2: 0.8, 3: 0.55, 4: 0.25}  # number of voters -> probability of adding one
 _MAX_SERVERS = 7
-_TIMEOUTS = 3  # request timeout, in election timeouts
+_REQUEST_TIMEOUT_FACTOR = 3  # request timeout, in election timeouts
 
 
 def change_members(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
@@ -33,7 +33,7 @@ def change_members(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
 
 def _add(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
     cluster, members = stage.cluster, stage.cluster.checker.members
-    others = [one for one in cluster.servers.values() if not members.is_voter(one.id)]
+    others = [other for other in cluster.servers.values() if not members.is_voter(other.id)]
     server = empty_server(stage) if not others or rng.random() < 0.3 else None
     server = server or rng.choice(others or stage.voters())
     if not server.is_serving:
@@ -47,7 +47,10 @@ def _add(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
 
 
 def add_voter(stage: Stage, leader: SimServer, server: SimServer, seconds: float | None = None) -> None:
-    """Add ``server`` as a voter, allowing it ``seconds`` to catch up. None means as long as it responds."""
+    """Add ``server`` as a voter, allowing it ``seconds`` to catch up.
+
+    If ``seconds`` is None, the leader waits for as long as the server keeps responding.
+    """
     stage.call(
         leader, ApiCallKind.CHANGE, lambda raft: raft.add_voter(server.id, server.address, timeout=seconds)
     )
@@ -125,11 +128,11 @@ def request_noop_change(stage: Stage, server: SimServer, rng: Random) -> None:
     """Request a no-op change: add a voter that is already a voter in the server's own configuration."""
     voters = stage.cluster.checker.seen(server.id).disk.members.voters
     if voters:
-        one = rng.choice(voters)
+        voter = rng.choice(voters)
         stage.call(
             server,
             ApiCallKind.CHANGE,
-            lambda raft: raft.add_voter(one.id, one.address, timeout=_request_timeout(stage)),
+            lambda raft: raft.add_voter(voter.id, voter.address, timeout=_request_timeout(stage)),
         )
 
 
@@ -138,7 +141,7 @@ def _any_member(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
 
 
 def _request_timeout(stage: Stage) -> float:
-    return _TIMEOUTS * stage.cluster.config.election_timeout
+    return _REQUEST_TIMEOUT_FACTOR * stage.cluster.config.election_timeout
 
 
 _WEIGHTS: dict[Action, int] = {

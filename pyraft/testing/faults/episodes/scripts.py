@@ -40,7 +40,7 @@ Script = Callable[[Stage, "SimServer", Random], None]
 """A function that runs one episode, given the stage, the current leader and a random stream."""
 
 
-_ELECTIONS = 6  # election timeouts to wait for a leader; the checker decides whether one is required
+_LEADER_WAIT = 6  # election timeouts to wait for a leader; the checker decides whether one is required
 _OUTAGES = (*Outage, Outage.WITHOUT_POWER, Outage.DEAF)
 _TOTAL_OUTAGES = (Outage.KILLED, Outage.WITHOUT_POWER, Outage.FROZEN, Outage.CUT_OFF)
 
@@ -68,13 +68,15 @@ def bootstrap(stage: Stage, rng: Random) -> None:
         cluster.renew(server)
     server = rng.choice(stage.voters())
 
-    def ask(raft: Raft) -> None:
+    def run_bootstrap(raft: Raft) -> None:
         with suppress(CantBootstrapError):  # the first attempt had already stored its state
             raft.bootstrap_cluster(cluster.configuration).result()
 
-    cluster.scheduler.spawn(f"user-{server.id}-bootstrap", partial(ask, server.raft), server.group)
+    cluster.scheduler.spawn(f"user-{server.id}-bootstrap", partial(run_bootstrap, server.raft), server.group)
     stage.interrupt(server, rng.randint(0, 1))
-    cluster.scheduler.spawn(f"user-{server.id}-bootstrap", partial(ask, server.raft), server.group).join()
+    cluster.scheduler.spawn(
+        f"user-{server.id}-bootstrap", partial(run_bootstrap, server.raft), server.group
+    ).join()
 
 
 def arrival(stage: Stage, rng: Random) -> None:
@@ -85,8 +87,8 @@ def arrival(stage: Stage, rng: Random) -> None:
         cluster.wipe(server)
     step = rng.randint(0, 1)
     tasks = [
-        cluster.scheduler.spawn("fault-arrival", partial(_start_and_interrupt, stage, one, step))
-        for one in stage.voters()
+        cluster.scheduler.spawn("fault-arrival", partial(_start_and_interrupt, stage, voter, step))
+        for voter in stage.voters()
     ]
     for task in tasks:
         task.join()
@@ -101,9 +103,9 @@ def crowd(stage: Stage, leader: SimServer, rng: Random) -> None:
     """Send reads with various timeouts to a member that receives or applies entries late, under write load."""
     cluster, server = stage.cluster, rng.choice([leader, rng.choice(stage.followers(leader) or [leader])])
     server.fsm_delay = rng.choice([0.0, 0.01, 0.02])
-    late = rng.choice([0.0, 0.1, 0.2, 0.3]) * cluster.config.leader_lease_timeout
+    delay = rng.choice([0.0, 0.1, 0.2, 0.3]) * cluster.config.leader_lease_timeout
     for follower in stage.followers(leader) if server is leader else [server]:
-        cluster.network.slow(leader.address, follower.address, late)
+        cluster.network.slow(leader.address, follower.address, delay)
     stage.delay_thread(server, ["main", "read", "call", "fsm"], rng)
     if server is not leader and rng.random() < 0.5:
         # The follower then learns read indexes before it has the entries.
@@ -131,12 +133,12 @@ def backlog(stage: Stage, leader: SimServer, rng: Random) -> None:
         cluster.restart(slow)  # after a restart, the server reads its backlog from the log store
     stage.command(leader, rng.choice([0, 20]))
     for _ in range(rng.randint(3, 6)):
-        now = cluster.current_leader()
-        if now is not None:
-            stage.command(now, rng.choice([2, 8]))
+        current_leader = cluster.current_leader()
+        if current_leader is not None:
+            stage.command(current_leader, rng.choice([2, 8]))
             stage.sleep(0.005)
-            target = rng.choice(stage.voters()) if now is slow else slow
-            stage.call(now, ApiCallKind.TRANSFER, partial(_transfer, target.id), target.id)
+            target = rng.choice(stage.voters()) if current_leader is slow else slow
+            stage.call(current_leader, ApiCallKind.TRANSFER, partial(_transfer, target.id), target.id)
         if rng.random() < 0.4:
             request_snapshot(stage, slow)
         stage.sleep(rng.uniform(0.01, 0.03))
@@ -151,11 +153,11 @@ def slow_followers(stage: Stage, leader: SimServer, rng: Random) -> None:
     cluster, seconds = stage.cluster, 1.2 * stage.cluster.config.leader_lease_timeout
 
     def disturb() -> None:
-        now = cluster.current_leader()
-        if now is not None:
-            for follower in stage.followers(now):
+        current_leader = cluster.current_leader()
+        if current_leader is not None:
+            for follower in stage.followers(current_leader):
                 cluster.slow_disk(follower, seconds, lasting=2 * cluster.config.election_timeout)
-            stage.command(now, 10, interval=0.02)
+            stage.command(current_leader, 10, interval=0.02)
 
     cluster.clients_wait = True
     stage.checks.check_stable_leader(
@@ -181,8 +183,8 @@ def restoration(stage: Stage, leader: SimServer, rng: Random) -> None:
     for follower in stage.followers(leader):
         # Stay well below leader_lease_timeout: a leader that steps down before its restore commits needs a
         # new disk.
-        late = rng.choice([0.05, 0.1, 0.1]) * cluster.config.leader_lease_timeout
-        cluster.network.slow(follower.address, leader.address, late)
+        delay = rng.choice([0.05, 0.1, 0.1]) * cluster.config.leader_lease_timeout
+        cluster.network.slow(follower.address, leader.address, delay)
     stage.command(leader, 10, interval=0.002)
     stage.sleep(rng.random() * 0.01)
     _read_with_lagging_fsm(stage, leader, cluster.scheduler.fresh_random("readers at a restore"))
@@ -208,21 +210,24 @@ def _read_with_lagging_fsm(stage: Stage, leader: SimServer, rng: Random) -> None
 def cut_short(stage: Stage, leader: SimServer, rng: Random) -> None:
     """Let a request to the leader reach only some followers, then take servers down."""
     action, raft = draw_action(rng), leader.raft
-    members = raft._state.configurations.latest_index
+    configuration_index = raft._state.configurations.latest_index
     if rng.random() < 0.2:
         stage.delay_thread(leader, ["main", "fsm", "notify"], rng)
     subject = action(stage, leader, rng)
-    # otherwise, interrupt while a new voter is still catching up
+    # Usually wait until the change is appended. Otherwise, the outage starts while a new voter is still
+    # catching up.
     if action is change_members and rng.random() < 0.8:
-        stage.wait(lambda: raft._state.configurations.latest_index != members, 4 * REQUEST_SECONDS)
+        stage.wait(
+            lambda: raft._state.configurations.latest_index != configuration_index, 4 * REQUEST_SECONDS
+        )
     if action is transfer_leadership and rng.random() < 0.7:
         watched = rng.choice([leader, subject])
-        seen = stage.cluster.checker.seen(watched.id)
-        stage.wait(partial(lambda role: seen.role is not role, seen.role), REQUEST_SECONDS)
+        observed = stage.cluster.checker.seen(watched.id)
+        stage.wait(partial(lambda role: observed.role is not role, observed.role), REQUEST_SECONDS)
     elif rng.random() < 0.8:
-        unreached = [one for one in stage.cluster.servers.values() if rng.random() < 0.5]
+        unreached = [server for server in stage.cluster.servers.values() if rng.random() < 0.5]
         if rng.random() < 0.35:
-            unreached = [one for one in stage.cluster.servers.values() if one is not subject]
+            unreached = [server for server in stage.cluster.servers.values() if server is not subject]
         stage.isolate_from(leader, unreached, allow_responses=rng.random() < 0.5)
     if rng.random() < 0.3:
         stage.command(leader, 3)
@@ -240,14 +245,14 @@ def _reduce_to_quorum(stage: Stage, rng: Random) -> None:
     """Take servers down until the rest can only just elect a leader, so that every remaining vote is needed."""
     healthy, checker = stage.healthy(), stage.cluster.checker
     for server in rng.sample(healthy, len(healthy)):
-        if can_elect({one.id: checker.seen(one.id) for one in stage.healthy() if one is not server}):
+        if can_elect({other.id: checker.seen(other.id) for other in stage.healthy() if other is not server}):
             stage.take_down(server, rng.choice(_TOTAL_OUTAGES))
 
 
 def _take_down_next_leader(stage: Stage, rng: Random) -> None:
     """Take the next leader down as soon as it is elected, or shortly afterward."""
     cluster, term = stage.cluster, stage.cluster.checker.last_term
-    if stage.wait(lambda: cluster.checker.last_term > term, _ELECTIONS * cluster.config.election_timeout):
+    if stage.wait(lambda: cluster.checker.last_term > term, _LEADER_WAIT * cluster.config.election_timeout):
         stage.sleep(rng.choice([0.0, 0.002, 0.008]))
         stage.take_down(
             cluster.servers[cluster.checker.observed.leaders[cluster.checker.last_term]], rng.choice(_OUTAGES)
@@ -261,12 +266,12 @@ def _continue_without(stage: Stage, former: SimServer, rng: Random) -> None:
         stage.command(former, 30, interval=stage.cluster.config.leader_lease_timeout / 3)
     leader = stage.checks.check_leader(stage.healthy)
     stage.checks.check_calls_complete()
-    then = rng.random()
-    if then < 0.25:
+    roll = rng.random()
+    if roll < 0.25:
         stage.checks.check_stable_leader(stage.healthy, partial(stage.redeliver_stale_requests, rng))
-    elif then < 0.4:
+    elif roll < 0.4:
         stage.checks.check_quiescence(stage.healthy)
-    elif then < 0.55 and leader is not None:
+    elif roll < 0.55 and leader is not None:
         change_members(stage, leader, rng)
         stage.sleep(REQUEST_SECONDS)
     if former.is_frozen:
@@ -277,63 +282,64 @@ def _continue_without(stage: Stage, former: SimServer, rng: Random) -> None:
 def grown_apart(stage: Stage, leader: SimServer, rng: Random) -> None:
     """Give one follower the latest entries and the other servers the latest term.
 
-    That follower returns when as many servers as possible are down, so the election depends on it.
+    That follower is taken down, and returns when as many other servers as possible are down, so that no
+    election can succeed without it.
     """
-    cluster, others = stage.cluster, [one for one in stage.voters() if one is not leader]
+    cluster, others = stage.cluster, [voter for voter in stage.voters() if voter is not leader]
     if len(others) < 2:
         return
-    away = rng.choice(others)
-    stage.hold_entries(except_to=away)
-    stage.isolate_from(leader, [one for one in others if one is not away], allow_responses=True)
+    absent = rng.choice(others)
+    stage.hold_entries(except_to=absent)
+    stage.isolate_from(leader, [voter for voter in others if voter is not absent], allow_responses=True)
     stage.command(leader, 3)
     stage.sleep(0.01)
-    stage.take_down(away, rng.choice(_TOTAL_OUTAGES))
+    stage.take_down(absent, rng.choice(_TOTAL_OUTAGES))
     stage.release()
     stage.hold_entries()
     for _ in range(rng.randint(1, 3)):
         term = cluster.checker.last_term
         cluster.crash(leader)
         cluster.revive(leader)
-        stage.wait(lambda: cluster.checker.last_term > term, _ELECTIONS * cluster.config.election_timeout)  # noqa: B023
-    others.remove(away)
+        stage.wait(lambda: cluster.checker.last_term > term, _LEADER_WAIT * cluster.config.election_timeout)  # noqa: B023
+    others.remove(absent)
     for server in [leader, *rng.sample(others, len(others) // 2 - 1 if len(others) > 2 else 0)]:
         stage.take_down(server, rng.choice(_OUTAGES))
     stage.release()
-    stage.bring_back(away)
+    stage.bring_back(absent)
     _continue_without(stage, leader, rng)
 
 
 def absence(stage: Stage, leader: SimServer, rng: Random) -> None:
     """Take a follower down while the cluster makes progress and possibly compacts the entries that it missed."""
-    away = rng.choice(stage.followers(leader) or [leader])
+    absent = rng.choice(stage.followers(leader) or [leader])
     if rng.random() < 0.3:
         stage.command(leader, 3)
         stage.sleep(0.001)
-    away.fsm_delay = rng.choice([0.0, 0.01])
-    stage.take_down(away, rng.choice(_OUTAGES))
+    absent.fsm_delay = rng.choice([0.0, 0.01])
+    stage.take_down(absent, rng.choice(_OUTAGES))
     rng.choice([submit, submit, transfer_leadership])(stage, leader, rng)
     stage.sleep(REQUEST_SECONDS)
-    _continue_without(stage, away, rng)
+    _continue_without(stage, absent, rng)
     if rng.random() < 0.6:
         for server in stage.healthy():
             request_snapshot(stage, server)
         stage.sleep(2 * REQUEST_SECONDS)
-    then = rng.random()
-    if then < 0.25:
-        _return_to_unreadable_snapshots(stage, away)
-    elif then < 0.65:
-        stage.bring_back(away)
-        stage.interrupt_repeatedly(away, rng)
+    roll = rng.random()
+    if roll < 0.25:
+        _return_to_unreadable_snapshots(stage, absent)
+    elif roll < 0.65:
+        stage.bring_back(absent)
+        stage.interrupt_repeatedly(absent, rng)
 
 
-def _return_to_unreadable_snapshots(stage: Stage, away: SimServer) -> None:
-    """Bring ``away`` back while all snapshots are unreadable, so that the leader must take a new one to send.
+def _return_to_unreadable_snapshots(stage: Stage, absent: SimServer) -> None:
+    """Bring ``absent`` back while all snapshots are unreadable, so that the leader must take a new one to send.
 
     The snapshots are repaired before any server restarts from them.
     """
     stage.checks.check_calls_complete()
     disks = [server.disk for server in stage.healthy()]
-    stage.bring_back(away)
+    stage.bring_back(absent)
     for disk in disks:
         disk.snapshots = [replace(stored, is_damaged=True) for stored in disk.snapshots]
     stage.checks.check_quiescence(stage.healthy)

@@ -43,10 +43,10 @@ class Outage(Enum):
 
     KILLED = "is killed"
     WITHOUT_POWER = "loses power"
-    FROZEN = "stands still"
-    CUT_OFF = "is cut off"
-    DEAF = "speaks and hears nobody"
-    MUTE = "hears and reaches nobody"
+    FROZEN = "is paused"
+    CUT_OFF = "is partitioned"
+    DEAF = "can send but not receive"
+    MUTE = "can receive but not send"
 
 
 class Stage:
@@ -68,7 +68,11 @@ class Stage:
 
     def healthy(self) -> list[SimServer]:
         """Return the servers that are running and can reach each other."""
-        return [one for one in self.cluster.servers.values() if one.is_serving and one not in self._outages]
+        return [
+            server
+            for server in self.cluster.servers.values()
+            if server.is_serving and server not in self._outages
+        ]
 
     def voters(self) -> list[SimServer]:
         """Return the voters of the committed configuration."""
@@ -76,7 +80,7 @@ class Stage:
 
     def followers(self, leader: SimServer) -> list[SimServer]:
         """Return all members other than ``leader``, including non-voters."""
-        return [one for one in self.cluster.checker.voter_sets.member_servers() if one is not leader]
+        return [server for server in self.cluster.checker.voter_sets.member_servers() if server is not leader]
 
     def wait(self, condition: Callable[[], object], seconds: float) -> bool:
         """Wait up to ``seconds`` for ``condition`` to become true, and return whether it did."""
@@ -92,12 +96,12 @@ class Stage:
         """Make an API call from an application thread on ``server``. The checker validates the result."""
         raft, call_checker = server.raft, self.cluster.checker.api_calls
 
-        def ask() -> None:
-            asked = call_checker.prepare(server, kind, target)
-            call_checker.track(asked, call(raft))
+        def make_call() -> None:
+            prepared = call_checker.prepare(server, kind, target)
+            call_checker.track(prepared, call(raft))
 
         if server.is_serving:
-            self.cluster.scheduler.spawn(f"user-{server.id}-{kind.value}", ask, server.group)
+            self.cluster.scheduler.spawn(f"user-{server.id}-{kind.value}", make_call, server.group)
 
     def command(self, server: SimServer, count: int = 1, interval: float = 0.0) -> None:
         """Submit ``count`` read-only commands from an application thread, ``interval`` seconds apart."""
@@ -111,9 +115,9 @@ class Stage:
             try:
                 if isinstance(server.fsm, KvFsm):
                     command = encode_command(f"{server.id}.{number}", ("get",))
-                    led_in = leader_term(server)
+                    term = leader_term(server)
                     self.cluster.checker.command_submitted(
-                        server, group, command, raft.apply(command, 0.0), led_in
+                        server, group, command, raft.apply(command, 0.0), term
                     )
                 else:
                     raft.barrier(0.0)
@@ -146,13 +150,13 @@ class Stage:
     def _cut_links(self) -> None:
         cluster, servers = self.cluster, self.cluster.servers.values()
         for server, outage in self._outages.items():
-            inwards = (
+            incoming = (
                 links_between(cluster, servers, [server]) if outage in (Outage.CUT_OFF, Outage.DEAF) else []
             )
-            outwards = (
+            outgoing = (
                 links_between(cluster, [server], servers) if outage in (Outage.CUT_OFF, Outage.MUTE) else []
             )
-            cluster.network.cut(server, inwards + outwards)
+            cluster.network.cut(server, incoming + outgoing)
 
     def bring_back(self, server: SimServer) -> None:
         """Make the server available again, regardless of how it was taken down."""
@@ -188,7 +192,8 @@ class Stage:
             if checker.restores.has_diverged(checker.seen(server.id).disk, checker.committed)
         ]
         self._sync_initial_configurations()
-        # Wipe them together, because each waits for a response from every other voter.
+        # Wipe these servers at the same time, because a wiped server waits for a response from every other
+        # voter.
         for server in diverged:
             cluster.wipe(server)
             cluster.revive(server)
@@ -213,10 +218,10 @@ class Stage:
     def _delay_task(self, task: SimTask, rng: Random) -> None:
         scheduler = self.cluster.scheduler
         for _ in range(_THREAD_DELAYS):
-            turns = task.times_scheduled + rng.randint(1, 3)
-            if not self.wait(lambda: task.times_scheduled >= turns, _WRITE_TIMEOUT):  # noqa: B023
+            target_count = task.times_scheduled + rng.randint(1, 3)
+            if not self.wait(lambda: task.times_scheduled >= target_count, _WRITE_TIMEOUT):  # noqa: B023
                 return
-            scheduler.hold(rng, lambda one: one is task)
+            scheduler.hold(rng, lambda other: other is task)
             self.sleep(rng.random() * _MAX_THREAD_DELAY)
             scheduler.unhold(rng)
 
@@ -226,19 +231,22 @@ class Stage:
         Returns:
             Whether that write happened. If it does not happen in time, the server is killed anyway.
         """
-        cluster, disk, seen = self.cluster, server.disk, self.cluster.checker.seen(server.id)
-        target_step = seen.steps + step
+        cluster, disk, observed = self.cluster, server.disk, self.cluster.checker.seen(server.id)
+        target_step = observed.steps + step
         # If the server lags, the leader may still be waiting for an earlier response.
-        lags = len(seen.logs) < len(cluster.checker.committed)
+        lags = len(observed.logs) < len(cluster.checker.committed)
         seconds = _WRITE_TIMEOUT + (2 * cluster.config.election_timeout if lags else 0.0)
-        in_time = self.wait(lambda: seen.steps >= target_step and (disk.in_flight or disk.closing), seconds)
+        in_time = self.wait(
+            lambda: observed.steps >= target_step and (disk.in_flight or disk.closing), seconds
+        )
         if server in self._outages or not server.is_serving:
             return False
         self.take_down(server, Outage.CUT_OFF)
-        # If the write survived, this would equal a crash in the next write.
-        lands, disk.survival_probability = disk.survival_probability, 0.0
+        # Discard the write in flight. If it survived, the result would be the same as a crash during the next
+        # write.
+        survival_probability, disk.survival_probability = disk.survival_probability, 0.0
         cluster.crash(server)
-        disk.survival_probability = lands
+        disk.survival_probability = survival_probability
         cluster.revive(server)
         self.checks.check_start(server)
         self.bring_back(server)
@@ -253,16 +261,19 @@ class Stage:
             step = rng.choice([0, 1, 1, 1, 2])
 
     def isolate_from(self, leader: SimServer, unreached: Iterable[SimServer], allow_responses: bool) -> None:
-        """Drop the leader's messages to ``unreached``, and its incoming ones unless ``allow_responses``."""
+        """Drop the leader's messages to ``unreached``.
+
+        Unless ``allow_responses`` is true, also drop all messages to the leader.
+        """
         cluster = self.cluster
-        back = [] if allow_responses else links_between(cluster, cluster.servers.values(), [leader])
-        cluster.network.cut(self, links_between(cluster, [leader], list(unreached)) + back)
+        incoming = [] if allow_responses else links_between(cluster, cluster.servers.values(), [leader])
+        cluster.network.cut(self, links_between(cluster, [leader], list(unreached)) + incoming)
 
     def hold_entries(self, except_to: SimServer | None = None) -> None:
         """Suspend the replicators, so that leaders send heartbeats but no entries, except to ``except_to``."""
-        spared = "" if except_to is None else f"-repl-{except_to.id}"
+        exempt = "" if except_to is None else f"-repl-{except_to.id}"
         self.cluster.scheduler.hold(
-            self, lambda task: "-repl-" in task.name and not (spared and task.name.endswith(spared))
+            self, lambda task: "-repl-" in task.name and not (exempt and task.name.endswith(exempt))
         )
 
     def release(self) -> None:
@@ -275,12 +286,12 @@ class Stage:
     def redeliver_stale_requests(self, rng: Random) -> None:
         """Redeliver requests whose term is lower than the receiver's current term."""
         checker = self.cluster.checker
-        old = [
+        stale = [
             (src, dst, request)
             for (src, dst, _, _), request in self._last_requests.items()
             if request.term < checker.seen(dst.split(":")[0]).hard_state.term
         ]
-        for src, dst, request in rng.sample(old, min(len(old), _MAX_REDELIVERIES)):
+        for src, dst, request in rng.sample(stale, min(len(stale), _MAX_REDELIVERIES)):
             self.cluster.network.deliver_again(src, dst, request, rng.random() * 0.01)
 
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
