@@ -43,6 +43,8 @@ PUBLIC_MODULES = [
     "pyraft.testing.sim_kv",
 ]
 MAX_SIGNATURE_WIDTH = 90
+CREATED_BY_CLIENT = {"Hold", "Job", "Lock", "Queue", "ReplicatedDict", "Watch"}
+"""The classes of `pyraft.client` that only a `Client` instantiates, so their constructors are not shown."""
 
 # Reading the source
 
@@ -181,6 +183,10 @@ def table(head: list[str], rows: list[list[str]]) -> str:
     return "\n".join("| " + " | ".join(cell.replace("|", "\\|") for cell in line) + " |" for line in lines)
 
 
+def quote_names(names: re.Match[str]) -> str:
+    return ", ".join(f"`{name}`" for name in names[0].split(", "))
+
+
 def description(obj: griffe.Object) -> Iterator[str]:
     docstring = docstring_of(obj)
     if docstring is None:
@@ -193,7 +199,7 @@ def description(obj: griffe.Object) -> Iterator[str]:
         yield f"**{'Arguments' if title == 'Args' else title}**"
         if title in ("Args", "Raises", "Attributes"):
             items = [" ".join(item.split()) for item in re.split(r"\n(?= {4}\S)", body)]
-            yield "\n".join("- " + inline(re.sub(r"^([\w*., ]+):", r"`\1`:", item)) for item in items)
+            yield "\n".join("- " + inline(re.sub(r"^[\w*., ]+(?=:)", quote_names, item)) for item in items)
         else:
             yield body.rstrip() if title.startswith("Example") else inline(body)
         yield prose(after)
@@ -225,14 +231,20 @@ def entry(name: str, obj: griffe.Object, level: int = 2) -> Iterator[str]:
     """Describe one object, and its members if it is a class."""
     yield f"{'#' * level} `{name}`"
     short = name.rpartition(".")[2]
+    if summary(obj).startswith("Alias of `"):
+        yield from description(obj)
+        return
+    shows_constructor = homes().get(obj.path) not in {("pyraft.client", one) for one in CREATED_BY_CLIENT}
     if obj.is_function:
         yield from (signature(short, one) for one in obj.overloads or [obj])
     elif obj.is_class:
         init = next((one.members["__init__"] for one in [obj, *obj.mro()] if "__init__" in one.members), None)
-        if init is not None and init.is_function:
+        if shows_constructor and init is not None and init.is_function:
             yield signature(short, init, constructor=True)
-        if obj.bases:
-            yield "Bases: " + ", ".join(f"`{base}`" for base in obj.bases)
+        # The members of an internal base class are listed as the class's own.
+        internal = {base.name for base in obj.mro() if base.path not in homes()}
+        if bases := [f"`{base}`" for base in obj.bases if str(base) not in internal]:
+            yield "Bases: " + ", ".join(bases)
     elif obj.is_attribute and obj.annotation:
         yield f"Type: `{obj.annotation}`"
     elif obj.is_attribute and obj.value and len(str(obj.value)) <= MAX_SIGNATURE_WIDTH:
@@ -240,8 +252,9 @@ def entry(name: str, obj: griffe.Object, level: int = 2) -> Iterator[str]:
     yield from description(obj)
     if not obj.is_class:
         return
-    if "__init__" in obj.members and obj.members["__init__"].docstring:
-        yield from description(obj.members["__init__"])
+    if shows_constructor and "__init__" in obj.members and obj.members["__init__"].docstring:
+        first, *rest = description(obj.members["__init__"])
+        yield from [f"**Constructor.** {first}", *rest]
     members = public_members(obj)
     fields = [
         f"- `{key}`"
@@ -263,27 +276,32 @@ def entry(name: str, obj: griffe.Object, level: int = 2) -> Iterator[str]:
 def api_index() -> Iterator[str]:
     yield "# Python API"
     yield "Import public names from these modules. All other modules are internal and may change."
-    yield table(
-        ["Module", "Contents"], [[f"[`{path}`]({path}.md)", summary(module(path))] for path in PUBLIC_MODULES]
-    )
+    for path in PUBLIC_MODULES:
+        yield from [f"## [`{path}`]({path}.md)", summary(module(path))]
+        yield ",\n".join(link(path, name, obj, "index") for name, obj in sorted_exports(path))
+
+
+def sorted_exports(path: str) -> list[tuple[str, griffe.Object]]:
+    return sorted(exports(path).items(), key=lambda item: (item[0].lower(), item[0]))
+
+
+def link(path: str, name: str, obj: griffe.Object, from_page: str) -> str:
+    """Return a link to the full description of an object that the module `path` exports as `name`."""
+    if obj.is_module:
+        return f"[`{name}`]({path}.{name}.md)"
+    page, title = homes()[obj.path]
+    file = {from_page: "", "errors": "../errors.md"}.get(page, f"{page}.md")
+    return f"[`{name}`]({file}#{title.lower()})"
 
 
 def api_page(path: str) -> Iterator[str]:
     yield f"# `{path}`"
     yield from description(module(path))
-    rows, local = [], {}
-    for name, obj in sorted(exports(path).items(), key=lambda item: (item[0].lower(), item[0])):
-        page, title = homes()[obj.path]
-        if obj.is_module:
-            link = f"{path}.{name}.md"
-        else:
-            link = {path: "", "errors": "../errors.md"}.get(page, f"{page}.md") + f"#{title.lower()}"
-            if (page, title) == (path, name):
-                local[name] = obj
-        rows.append([f"[`{name}`]({link})", summary(obj)])
-    yield table(["Name", "Summary"], rows)
-    for name, obj in local.items():
-        yield from entry(name, obj)
+    names = sorted_exports(path)
+    yield table(["Name", "Summary"], [[link(path, name, obj, path), summary(obj)] for name, obj in names])
+    for name, obj in names:
+        if not obj.is_module and homes()[obj.path] == (path, name):
+            yield from entry(name, obj)
 
 
 def errors_page() -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Faults that can be injected into a simulated cluster. ``fault_mix`` draws a random selection of them."""
+"""Faults that can be injected into a simulated cluster. ``draw_faults`` picks a random selection."""
 
 from __future__ import annotations
 
