@@ -20,7 +20,7 @@ from fastapi import FastAPI
 from fastapi.responses import JSONResponse
 
 from pyraft import ConfigError, NotAppliedError, OutcomeUnknownError, Raft, RaftError, Sessions, Store
-from pyraft.server import App, Guard
+from pyraft.server import App, Authorizer
 from pyraft.store import commands
 
 # The status tells the client what to do next: fix the request (400), retry it (503), or check whether it was
@@ -34,7 +34,7 @@ def make_app(data_dir: str, id: str, members: dict[str, str]) -> FastAPI:
     raft = Raft.open(data_dir, id=id, address=members[id], fsm=fsm, bootstrap=members)
     # With an empty list, the guard only rejects cross-origin requests from browsers. Authentication is left
     # to the application.
-    store_app = App(raft, fsm, guard=Guard([]))
+    store_app = App(raft, fsm, guard=Authorizer([]))
 
     @asynccontextmanager
     async def lifespan(_: FastAPI):
@@ -72,7 +72,7 @@ def main() -> None:
         "--port",
         type=int,
         default=8001,
-        help="HTTP port of n1; n2 and n3 use the next two, and the Raft ports are 10 higher",
+        help="client port of n1; n2 and n3 use the next two, and the member ports are 10 higher",
     )
     parser.add_argument("--data", default="data", help="parent of the members' data directories")
     options = parser.parse_args()

@@ -99,7 +99,7 @@ def main():
         "--port",
         type=int,
         default=7001,
-        help="Raft port of n1; n2 and n3 use the next two, and the client ports are 10 higher",
+        help="member port of n1; n2 and n3 use the next two, and the client ports are 10 higher",
     )
     parser.add_argument("--data", default="data", help="parent of the servers' data directories")
     options = parser.parse_args()

@@ -35,7 +35,7 @@ spec:
   selector:
     matchLabels: {app: pyraft}
 ---
-# Access to the Raft port gives full control of the cluster, so restrict it to the members.
+# Access to the member port gives full control of the cluster, so restrict it to the members.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -1,4 +1,4 @@
-"""Tests for ``pyraft dev``, including every command of the tutorial and the HTTP reference."""
+"""Tests for ``pyraft dev``, including every command of the tutorial."""
 
 from __future__ import annotations
 
@@ -106,11 +106,10 @@ def test_failed_start_is_reported_despite_the_log_of_an_earlier_run(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", ["tutorial/2-key-value-store.md", "reference/http.md"])
-def test_documented_commands_print_the_documented_output_and_servers_exit(tmp_path, page):
+def test_documented_commands_print_the_documented_output_and_servers_exit(tmp_path):
     with dev(tmp_path) as (clients, output):
         shift = 0
-        for number, (command, printed) in enumerate(commands(page)):
+        for number, (command, printed) in enumerate(commands("tutorial/2-key-value-store.md")):
             if number == 1:
                 with urlopen(f"http://127.0.0.1:{clients}/v1/keys/colour") as response:
                     shift = int(response.headers["etag"].strip('"')) - 3

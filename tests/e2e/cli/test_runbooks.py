@@ -37,6 +37,22 @@ CRASHES = ("recover-from-quorum-loss.md", "replace-a-disk.md")
 """Pages whose servers run as processes, so that they can be killed."""
 
 
+def matches(shown, printed):
+    """Return whether the output is the one shown, ignoring column widths.
+
+    ``...`` stands for part of one line or, on a line of its own, for any number of lines.
+    """
+    shown, printed = (
+        [" ".join(line.split()) + "\n" for line in text.splitlines()] for text in (shown, printed)
+    )
+    lines = [r"(.*\n)*" if line == "...\n" else re.escape(line).replace(r"\.\.\.", ".*") for line in shown]
+    return re.fullmatch("".join(lines), "".join(printed)) is not None
+
+
+def blocks(page):
+    return blocks_of((PROJECT / "docs" / "operations" / page).read_text(encoding="utf-8"), page)
+
+
 class ProcessRunner:
     def __init__(self, folder, stops):
         self.stops = stops
@@ -80,11 +96,11 @@ class ProcessRunner:
             assert (done.returncode, done.stdout) == (0, printed), done.stderr
             return
         assert name == "pyraft"
+        assert printed.strip() != "...", f"show the output of {command}"
         code = main(arguments)
         output = capsys.readouterr()
-        expected = re.escape(self.localize(printed).strip()).replace(r"\.\.\.", ".*")
         assert code == 0, f"{command}\n{output}"
-        assert re.fullmatch(expected, (output.err + output.out).strip(), re.DOTALL), f"{command}\n{output}"
+        assert matches(self.localize(printed), output.err + output.out), f"{command}\n{output}"
 
 
 class InProcessRunner(ProcessRunner):
@@ -112,8 +128,9 @@ def test_runbook_commands_print_the_documented_output(page, tmp_path, monkeypatc
     runner = (ProcessRunner if page in CRASHES else InProcessRunner)(tmp_path, PAGES[page])
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYRAFT_SERVERS", ",".join(list(runner.ports.values())[:6]))
+    (practice_cluster,) = [block for block in blocks("deploy.md") if "pyraft serve data/n1" in block.code]
     try:
-        for block in blocks_of((PROJECT / "docs" / "operations" / page).read_text(encoding="utf-8"), page):
+        for block in [practice_cluster, *blocks(page)]:
             if block.language == "sh":
                 runner.start(block.code.splitlines())
             elif block.language == "console":
