@@ -85,7 +85,7 @@ def test_restore_warns_during_a_rolling_upgrade(leader, follower, tmp_path, caps
     assert "different versions" not in pyraft("restore", file, "--yes", server=leader, capsys=capsys).err
     gateway = follower._app.gateway
     about = gateway._about
-    monkeypatch.setattr(gateway, "_derived_problems", lambda: {**about(), "version": "0.0.9"})
+    monkeypatch.setattr(gateway, "_about", lambda: {**about(), "version": "0.0.9"})
     monkeypatch.setattr("sys.stdin", io.StringIO("no\n"))
     message = pyraft("restore", file, server=leader, capsys=capsys, code=1).err
     assert "different versions (0.0.9, " in message

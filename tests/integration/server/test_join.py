@@ -187,7 +187,7 @@ def test_join_is_retried_after_an_unexpected_response(tmp_path):
             eventually(
                 lambda: "sent an unexpected response" in str(second._join_problem), "the problem is reported"
             )
-            first.raft.answer_with(first._app.gateway._answer)
+            first.raft.answer_with(first._app.gateway._handle_rpc)
             eventually(lambda: second.raft.status().configuration.is_voter("n2"), "the server is a voter")
 
 
