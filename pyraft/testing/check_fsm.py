@@ -34,7 +34,7 @@ from .conformance.fsm import (
     shifted_clock_and_random,
 )
 
-_MAX_CUTS = 12  # maximum number of points in the command sequence at which to take a snapshot
+_MAX_CUTS = 12  # The maximum number of points in the command sequence at which to take a snapshot.
 
 
 def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
@@ -147,13 +147,14 @@ class _FsmFixture:
         count = len(self.commands)
         return sorted({round(step * count / (limit - 1)) for step in range(limit)})
 
-    def compare(self, found: Sequence[str], wanted: Sequence[str], start: int, where: str) -> None:
+    def compare(self, actual: Sequence[str], expected: Sequence[str], start: int, where: str) -> None:
         """Check that two lists of outcomes are equal. Both start at command number ``start``."""
-        for number, (one, other) in enumerate(zip(found, wanted, strict=True), start):
-            if one != other:
+        for number, (outcome, original) in enumerate(zip(actual, expected, strict=True), start):
+            if outcome != original:
                 command = short(repr(self.commands[number]))
                 raise _ContractViolation(
-                    f"{where}, command {number} ({command}) {short(one)}, but originally it {short(other)}"
+                    f"{where}, command {number} ({command}) {short(outcome)}, "
+                    f"but originally it {short(original)}"
                 )
 
 
@@ -185,16 +186,16 @@ def _restore(fsm: FSM, data: bytes) -> FSM:
     return fsm
 
 
-def _describe_difference(found: bytes, wanted: bytes) -> str:
+def _describe_difference(actual: bytes, expected: bytes) -> str:
     """Describe the first difference between two snapshots, with the surrounding bytes."""
     offset = next(
-        (i for i, (a, b) in enumerate(zip(found, wanted, strict=False)) if a != b),
-        min(len(found), len(wanted)),
+        (i for i, (a, b) in enumerate(zip(actual, expected, strict=False)) if a != b),
+        min(len(actual), len(expected)),
     )
     start = max(offset - 20, 0)
     return (
-        f"the snapshots differ at byte {offset}: got {found[start : offset + 40]!r}, expected "
-        f"{wanted[start : offset + 40]!r}"
+        f"the snapshots differ at byte {offset}: got {actual[start : offset + 40]!r}, expected "
+        f"{expected[start : offset + 40]!r}"
     )
 
 
@@ -230,9 +231,9 @@ def apply_does_not_modify_entries(fixture: _FsmFixture) -> None:
     The object is shared with other threads, which may be sending it to a follower or writing it to disk. Copy
     any data that you need to change.
     """
-    given, as_given = fixture.logs(), fixture.logs()
-    _feed(fixture.make(), given)
-    for number, (log, before) in enumerate(zip(given, as_given, strict=True)):
+    entries, originals = fixture.logs(), fixture.logs()
+    _feed(fixture.make(), entries)
+    for number, (log, before) in enumerate(zip(entries, originals, strict=True)):
         if log != before or log.encoded != before.encoded:
             raise _ContractViolation(
                 f"after command {number}, its entry changed to {log!r} data={short(repr(log.data))}"
@@ -250,8 +251,8 @@ def apply_is_deterministic(fixture: _FsmFixture) -> None:
     for label in ("a second instance", "a third instance"):
         fsm = fixture.make()
         with shifted_clock_and_random(_defining_modules(fsm)):
-            found = _feed(fsm, fixture.logs())
-        fixture.compare(found, outcomes, 0, f"in {label} with a different clock and random seed")
+            actual = _feed(fsm, fixture.logs())
+        fixture.compare(actual, outcomes, 0, f"in {label} with a different clock and random seed")
         state = _persisted(fsm.snapshot())
         if state != snapshot:
             raise _ContractViolation(
@@ -295,12 +296,12 @@ def batching_is_equivalent(fixture: _FsmFixture) -> None:
     outcomes, snapshot = fixture.expected()
     for size in (len(outcomes), 2, 3, 64):
         fsm = cast(BatchingFSM, fixture.make())
-        logs, found = fixture.logs(), []
+        logs, actual = fixture.logs(), []
         for start in range(0, len(logs), size):
             batch = logs[start : start + size]
             for log, result in zip(batch, _batch(fsm, batch), strict=True):
-                found.append(_outcome(*_classify_result(fsm, log, result)))
-        fixture.compare(found, outcomes, 0, f"in batches of {size}")
+                actual.append(_outcome(*_classify_result(fsm, log, result)))
+        fixture.compare(actual, outcomes, 0, f"in batches of {size}")
         state = _persisted(fsm.snapshot())
         if state != snapshot:
             raise _ContractViolation(
@@ -317,15 +318,15 @@ def snapshot_has_no_side_effects(fixture: _FsmFixture) -> None:
     """
     outcomes, snapshot = fixture.expected()
     fsm = fixture.make()
-    found = []
+    actual = []
     for number, log in enumerate(fixture.logs()):
         captured = fsm.snapshot()
         if number % 2 and isinstance(captured, FSMSnapshot):
             captured.release()
         else:
             _persisted(captured)
-        found.append(_outcome(*_apply(fsm, log)))
-    fixture.compare(found, outcomes, 0, "with a snapshot before each command")
+        actual.append(_outcome(*_apply(fsm, log)))
+    fixture.compare(actual, outcomes, 0, "with a snapshot before each command")
     for when in ("first", "second"):
         state = _persisted(fsm.snapshot())
         if state != snapshot:
@@ -343,15 +344,15 @@ def snapshot_is_point_in_time(fixture: _FsmFixture) -> None:
     (hashicorp/raft, FSM.Snapshot). Copy the state, or share only data that is never modified in place.
     """
     for cut in fixture.cuts():
-        wanted = _persisted(fixture.make_with_commands(cut).snapshot())
+        expected = _persisted(fixture.make_with_commands(cut).snapshot())
         fsm = fixture.make_with_commands(cut)
         captured = fsm.snapshot()
         _feed(fsm, fixture.logs()[cut:])
-        found = _persisted(captured)
-        if found != wanted:
+        actual = _persisted(captured)
+        if actual != expected:
             raise _ContractViolation(
                 f"a snapshot taken after {cut} commands had changed when it was persisted after "
-                f"{len(fixture.commands)}: {_describe_difference(found, wanted)}"
+                f"{len(fixture.commands)}: {_describe_difference(actual, expected)}"
             )
 
 
@@ -388,18 +389,18 @@ def restore_discards_previous_state(fixture: _FsmFixture) -> None:
 
 
 def _expect_same(
-    fixture: _FsmFixture, restored: FSM, cut: int, wanted: tuple[list[str], bytes], label: str, taken: bytes
+    fixture: _FsmFixture, restored: FSM, cut: int, expected: tuple[list[str], bytes], label: str, taken: bytes
 ) -> None:
-    """Check that ``restored`` has the state after ``cut`` commands and then produces the ``wanted`` outcomes."""
+    """Check that ``restored`` has the state after ``cut`` commands and continues as ``expected``."""
     where = f"{label}, restored from a snapshot after {cut} commands"
     state = _persisted(restored.snapshot())
     if state != taken:
         raise _ContractViolation(f"{where}, has a different state: {_describe_difference(state, taken)}")
-    fixture.compare(_feed(restored, fixture.logs()[cut:]), wanted[0][cut:], cut, f"in {where}")
+    fixture.compare(_feed(restored, fixture.logs()[cut:]), expected[0][cut:], cut, f"in {where}")
     state = _persisted(restored.snapshot())
-    if state != wanted[1]:
+    if state != expected[1]:
         raise _ContractViolation(
-            f"{where}, ended in a different state: {_describe_difference(state, wanted[1])}"
+            f"{where}, ended in a different state: {_describe_difference(state, expected[1])}"
         )
 
 
@@ -414,7 +415,7 @@ def restore_handles_short_reads(fixture: _FsmFixture) -> None:
         fsm = fixture.make_with_commands(len(fixture.commands) // 2)
         try:
             fsm.restore(cast(BinaryIO, _Pipe(taken, chunk_size)))
-        except Exception:  # noqa: S112  (it has noticed)
+        except Exception:  # noqa: S112  (raising is allowed)
             continue
         state = _persisted(fsm.snapshot())
         if state != taken:
@@ -434,10 +435,10 @@ def deterministic_across_processes(fixture: _FsmFixture) -> None:
     for hash_seed in (1, 2):
         where = f"in a process with PYTHONHASHSEED={hash_seed} and a different clock and time zone"
         try:
-            found, state = replay_in_subprocess(fixture.factory, [*map(_parts, fixture.commands)], hash_seed)
+            actual, state = replay_in_subprocess(fixture.factory, [*map(_parts, fixture.commands)], hash_seed)
         except NotImportableError:
             return
-        fixture.compare(found, outcomes, 0, where)
+        fixture.compare(actual, outcomes, 0, where)
         if state != snapshot:
             raise _ContractViolation(
                 f"{where}, the final state differs: {_describe_difference(state, snapshot)}"

@@ -66,7 +66,7 @@ def check_log_store(
                 contract(fixture)
                 fixture.close()
             except Exception:
-                with suppress(Exception):  # report the first failure, not a later one from close()
+                with suppress(Exception):  # Report the first failure, not a later one from close().
                     fixture.close()
                 raise
 
@@ -151,7 +151,7 @@ def what_was_stored_survives_a_kill(fixture: _LogStoreFixture) -> None:
     home = fixture.home / "killed"
     home.mkdir()
     try:
-        is_stable = call_in_subprocess(_write_and_die, fixture.open_store, str(home))
+        is_stable = call_in_subprocess(_write_without_closing, fixture.open_store, str(home))
     except NotImportableError:
         return
     fixture.close()
@@ -161,7 +161,7 @@ def what_was_stored_survives_a_kill(fixture: _LogStoreFixture) -> None:
         _expect(fixture.store.get(b"vote"), b"n1", "get() of a value set right before the process was killed")
 
 
-def _write_and_die(load: Callable[[], Any], home: str) -> bool:
+def _write_without_closing(load: Callable[[], Any], home: str) -> bool:
     """Write to the store in the subprocess, which then exits without closing it."""
     store = load()(Path(home))
     store.store_logs(logs(1, 40))
@@ -174,6 +174,7 @@ def _write_and_die(load: Callable[[], Any], home: str) -> bool:
     return is_stable
 
 
+# Keeps the store alive, so that garbage collection cannot close it before the subprocess exits.
 _kept_open: list[Any] = []
 
 
@@ -189,8 +190,8 @@ def lists_are_not_shared_with_caller(fixture: _LogStoreFixture) -> None:
     ):
         write(batch)
         batch.clear()
-    found = fixture.store.get_logs(1, 12, NO_LIMIT)
-    found.clear()
+    entries = fixture.store.get_logs(1, 12, NO_LIMIT)
+    entries.clear()
     fixture.expect_log(
         [*logs(1, 7), *logs(8, 12, term=2)], "clearing the lists that were passed in and returned"
     )
@@ -233,11 +234,11 @@ def missing_entry_raises_log_not_found(fixture: _LogStoreFixture) -> None:
     _expect_missing(fixture.store, [5, 6])
     for first, last in ((1, 8), (6, 7), (7, 9), (9, 12), (8, 7)):
         try:
-            found = fixture.store.get_logs(first, last, NO_LIMIT)
+            entries = fixture.store.get_logs(first, last, NO_LIMIT)
         except LogNotFoundError:
             continue
         raise _ContractViolation(
-            f"get_logs({first}, {last}) on a log with entries 7 and 8 returned {found} instead of raising "
+            f"get_logs({first}, {last}) on a log with entries 7 and 8 returned {entries} instead of raising "
             "LogNotFoundError"
         )
 

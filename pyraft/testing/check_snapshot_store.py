@@ -91,13 +91,13 @@ class _SnapshotStoreFixture:
             data: bytes = reader.read()
         return data
 
-    def expect_newest(self, id: str, wanted: bytes, after: str) -> None:
+    def expect_newest(self, id: str, expected: bytes, after: str) -> None:
         """Check the ID, size and contents of the newest snapshot, both now and after reopening the store."""
         for when in (after, f"{after} and reopening the store"):
             listed = self.store.list()
             _expect(listed[0].id if listed else None, id, f"list()[0].id after {when}")
-            _expect(listed[0].size, len(wanted), f"list()[0].size after {when}")
-            _expect(self.read(id), wanted, f"the contents of the newest snapshot after {when}")
+            _expect(listed[0].size, len(expected), f"list()[0].size after {when}")
+            _expect(self.read(id), expected, f"the contents of the newest snapshot after {when}")
             self.reopen()
 
 
@@ -138,9 +138,9 @@ def newest_is_listed_first(fixture: _SnapshotStoreFixture) -> None:
         id = fixture.write_snapshot(index, term)
         newest = max(newest, (term, index))
         for _ in range(2):
-            found = fixture.positions()
-            _expect(found, sorted(found, reverse=True), "the order of list()")
-            _expect(found[:1], [newest], f"list()[:1] after closing {id}")
+            positions = fixture.positions()
+            _expect(positions, sorted(positions, reverse=True), "the order of list()")
+            _expect(positions[:1], [newest], f"list()[:1] after closing {id}")
             fixture.reopen()
 
 
@@ -172,12 +172,12 @@ def all_fields_round_trip(fixture: _SnapshotStoreFixture) -> None:
         sink = fixture.store.create(1, index, term, members, members_index, fixture.transport)
         sink.write(state(index, term))
         sink.close()
-        wanted = SnapshotMeta(sink.id, index, term, members, members_index, len(state(index, term)), 1)
+        expected = SnapshotMeta(sink.id, index, term, members, members_index, len(state(index, term)), 1)
         for _ in range(2):
-            _expect(fixture.store.list()[0], wanted, "list()[0]")
+            _expect(fixture.store.list()[0], expected, "list()[0]")
             meta, reader = fixture.store.open(sink.id)
             reader.close()
-            _expect(meta, wanted, "the metadata returned by open()")
+            _expect(meta, expected, "the metadata returned by open()")
             fixture.reopen()
 
 
@@ -272,9 +272,11 @@ def snapshot_ids_are_unique(fixture: _SnapshotStoreFixture) -> None:
     for number, sink in enumerate(sinks):
         sink.close()
         for meta in fixture.store.list():
-            wanted = b"number %d" % next(i for i, other in enumerate(sinks) if other.id == meta.id)
+            expected = b"number %d" % next(i for i, other in enumerate(sinks) if other.id == meta.id)
             _expect(
-                fixture.read(meta.id), wanted, f"the contents of {meta.id} after snapshot {number} was closed"
+                fixture.read(meta.id),
+                expected,
+                f"the contents of {meta.id} after snapshot {number} was closed",
             )
 
 
@@ -381,17 +383,17 @@ CONTRACTS: tuple[Callable[[_SnapshotStoreFixture], None], ...] = (
 # Assertions
 
 
-def _expect(found: object, wanted: object, what: str) -> None:
-    if found != wanted:
-        raise _ContractViolation(f"{what}: expected {_short(wanted)}, got {_short(found)}")
+def _expect(actual: object, expected: object, description: str) -> None:
+    if actual != expected:
+        raise _ContractViolation(f"{description}: expected {_short(expected)}, got {_short(actual)}")
 
 
-def _expect_error(call: Callable[[], object], what: str) -> None:
+def _expect_error(call: Callable[[], object], description: str) -> None:
     try:
         call()
     except Exception:
         return
-    raise _ContractViolation(f"{what} did not raise an exception")
+    raise _ContractViolation(f"{description} did not raise an exception")
 
 
 def _short(value: object) -> str:

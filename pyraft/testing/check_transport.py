@@ -109,7 +109,7 @@ def _check_arguments(make_pair: Any) -> None:
     if pair[0] is pair[1]:
         raise ConfigError(f"make_pair={make_pair!r} returned the same transport twice; it must create two")
     for transport in pair:
-        with suppress(Exception, AssertionError):  # separate contracts check close()
+        with suppress(Exception, AssertionError):  # Separate contracts check close().
             _call_with_timeout(transport.close)
 
 
@@ -165,8 +165,8 @@ def messages_arrive_intact(pair: _Pair) -> None:
     responses = [response for _, response in exchanges]
     handler = pair.serve(lambda request: responses.pop(0))
     for request, response in exchanges:
-        got = _call_with_timeout(lambda request=request: pair.a.call(pair.peer, request, _EVENT_TIMEOUT))  # type: ignore[misc]
-        assert got == response, f"the response {response} arrived as {got}"
+        actual = _call_with_timeout(lambda request=request: pair.a.call(pair.peer, request, _EVENT_TIMEOUT))  # type: ignore[misc]
+        assert actual == response, f"the response {response} arrived as {actual}"
         received = handler.next(f"{request}").request
         assert _same(received, request), f"the request {request} arrived as {received}"
 
@@ -344,13 +344,13 @@ def pipeline_preserves_all_fields(pair: _Pair) -> None:
         AppendEntriesResponse(pair.reply_header, 8, 5, False, True),
         AppendEntriesResponse(pair.reply_header, 2**40, 2**41, False, False),
     ]
-    left = list(responses)
-    handler = pair.serve(lambda request: left.pop(0))
+    unsent = list(responses)
+    handler = pair.serve(lambda request: unsent.pop(0))
     stream = _RecordedPipeline(pair)
     for request, response in zip(requests, responses, strict=True):
         stream.send(request)
-        got = stream.next(f"the response to {request}")
-        assert got == response, f"the response {response} arrived as {got}"
+        actual = stream.next(f"the response to {request}")
+        assert actual == response, f"the response {response} arrived as {actual}"
         received = handler.next(f"{request}").request
         assert _same(received, request), f"the request {request} arrived as {received}"
 
@@ -378,7 +378,7 @@ def error_response_fails_pipeline(pair: _Pair) -> None:
         )
     )
     stream = _RecordedPipeline(pair)
-    with suppress(TransportError):  # the pipeline may fail before the last request is sent
+    with suppress(TransportError):  # The pipeline may fail before the last request is sent.
         for number in range(1, 6):
             stream.send(pair.append(number))
     for number in (1, 2):

@@ -1,8 +1,8 @@
 """Checks that a healthy quorum elects a leader and commits entries, even while other servers are faulty.
 
-The simulation knows what makes a quorum unhealthy: links that are cut or slow, servers that are paused,
-starved, slow or have lost their state, and other servers that are faulty but can still send to it. The timer
-restarts whenever the set of healthy servers changes, and it stops while a required thread is delayed.
+The check applies only to an undisturbed quorum. The links between its servers are neither cut nor slow, none
+of its servers is paused, starved or slow or has lost its state, and no faulty server can send to it. The
+timer restarts whenever the set of healthy servers changes, and it stops while a required thread is delayed.
 
 ``can_elect`` decides from the contents of their disks whether a set of servers can elect a leader. A majority
 of the committed configuration is neither necessary nor sufficient, because each candidate uses the latest
@@ -26,7 +26,7 @@ from .state import ClusterView, Observations, ObservedServer
 
 _ELECTIONS = 15
 """Election timeouts allowed for electing a leader. Split votes are rare, and each costs two timeouts."""
-_SLACK = 1.0  # Virtual seconds.
+_SLACK = 1.0  # Virtual seconds allowed in addition to the election timeouts.
 _MAX_HEALTHY_JITTER = 0.002  # Virtual seconds.
 _HEALTHY_DISK = DiskConditions()
 
@@ -39,7 +39,7 @@ class _Checkers(Observations, Protocol):
 
 
 class AvailabilityChecker:
-    """Measures how long a healthy quorum has gone without progress (I14)."""
+    """Measures how long a healthy quorum has gone without progress (I14, availability)."""
 
     def __init__(
         self, checker: _Checkers, cluster: ClusterView, on_violation: Callable[[str, str], None]
@@ -62,12 +62,12 @@ class AvailabilityChecker:
         healthy = self._healthy_quorum()
         if healthy != self._healthy:
             self._healthy, self._idle = healthy, 0.0
-        held = max((excused.get(id, 0.0) - self._excused.get(id, 0.0) for id in healthy), default=0.0)
+        delayed_for = max((excused.get(id, 0.0) - self._excused.get(id, 0.0) for id in healthy), default=0.0)
         self._excused = dict(excused)
         if not healthy or self._has_progressed(healthy):
             self._idle = 0.0
             return
-        self._idle += max(passed - held, 0.0)
+        self._idle += max(passed - delayed_for, 0.0)
         if self._idle > _SLACK + _ELECTIONS * self._cluster.config.election_timeout:
             self._on_violation(
                 "I14",
@@ -76,7 +76,11 @@ class AvailabilityChecker:
             )
 
     def _has_progressed(self, healthy: frozenset[str]) -> bool:
-        """Return whether a healthy server leads and has committed the log that it had at the last progress."""
+        """Return whether a healthy leader has committed up to ``_target``, and if so, set the next target.
+
+        The target is the end of the leader's log at the time when progress was last seen. The election of a
+        new leader sets a target but does not count as progress.
+        """
         checker = self._checker
         for id in healthy:
             seen = checker.seen(id)
@@ -137,7 +141,7 @@ class AvailabilityChecker:
         """Return whether no message from ``other`` can reach any of the healthy servers."""
         if not other.is_serving or other.is_frozen:
             return True
-        return not any(self._cluster.network.reachable(other.address, one.address) for one in healthy)
+        return not any(self._cluster.network.reachable(other.address, server.address) for server in healthy)
 
 
 def _is_majority(configuration: Configuration, servers: list[SimServer]) -> bool:
@@ -166,20 +170,25 @@ def _would_win(candidate: str, servers: Mapping[str, ObservedServer]) -> bool:
     seen = servers[candidate]
     voters, is_voter = seen.disk.members.voters, seen.disk.members.is_voter(candidate)
     votes = sum(
-        _would_vote(servers[one.id], _last_position(seen), is_voter) for one in voters if one.id in servers
+        _would_vote(servers[voter.id], _last_position(seen), is_voter)
+        for voter in voters
+        if voter.id in servers
     )
     return 2 * votes > len(voters)
 
 
-def _would_vote(voter: ObservedServer, candidates_end: LogPosition, is_voter: bool) -> bool:
-    """Return whether ``voter`` would grant its vote.
+def _would_vote(voter: ObservedServer, candidate_last: LogPosition, is_candidate_voter: bool) -> bool:
+    """Return whether ``voter`` would grant its vote to a candidate whose log ends at ``candidate_last``.
 
-    With an equal log, the voter knows whether the candidate is a voter. With a shorter log, it cannot know.
+    If the two logs are equal, so are the configurations, and the voter rejects a candidate that is not a
+    voter. A voter with an older log cannot know the candidate's configuration, so it grants the vote.
     """
     catch_up = voter.hard_state.catch_up
-    if catch_up is not None and not catch_up.may_vote_for(candidates_end):
+    if catch_up is not None and not catch_up.may_vote_for(candidate_last):
         return False
-    return _last_position(voter) < candidates_end or (_last_position(voter) == candidates_end and is_voter)
+    return _last_position(voter) < candidate_last or (
+        _last_position(voter) == candidate_last and is_candidate_voter
+    )
 
 
 def _last_position(seen: ObservedServer) -> LogPosition:

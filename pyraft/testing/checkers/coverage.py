@@ -3,6 +3,9 @@
 A simulation proves nothing about a situation that it never reaches. Long runs list the situations that were
 never reached, so that the fault mix can be tuned until that list is empty. This module checks no invariants.
 ``InvariantChecker`` and its checkers pass events to it.
+
+The situation names are the keys of the public ``RunResult.coverage``, so their spelling is fixed.
+``SITUATIONS`` explains each of them.
 """
 
 from __future__ import annotations
@@ -47,13 +50,17 @@ from .state import WINDOWS, ClusterView, Observations, ObservedServer, current_c
 SITUATIONS: dict[str, str] = {
     # Elections
     "leader elected": "a server won an election",
-    "leader elected with an uncommitted suffix": "the new leader's log ended with uncommitted entries from older terms",
+    "leader elected with an uncommitted suffix": (
+        "the new leader's log ended with uncommitted entries from older terms"
+    ),
     "two leaders at once": "a server was elected while another was still the leader of an older term",
     "split vote": "two candidates received votes in the same term",
     "candidate became follower": "a candidate discovered a leader or a higher term",
     "pre-vote refused": "a voter rejected a pre-vote request",
     "vote refused: older log": "the candidate's log was less up to date than the voter's",
-    "vote refused: leader heard": "the voter had recent contact with a leader and did not adopt the candidate's term",
+    "vote refused: leader heard": (
+        "the voter had recent contact with a leader and did not adopt the candidate's term"
+    ),
     "vote refused: given to another": "the voter had already voted for another candidate in that term",
     "newborn refused to vote": "a server that lost its disk rejected a vote because it had not caught up",
     "wiped server grew up": "a server that lost its disk caught up and may vote again",
@@ -63,15 +70,21 @@ SITUATIONS: dict[str, str] = {
     "leader stepped down: slow write": "a write to the leader's disk took longer than the election timeout",
     "leader crashed": "the leader's process or machine crashed",
     "leader frozen past its lease": "a leader resumed after being paused for longer than its lease",
-    "leader lost for good": "a leader failed permanently after the faults ended, and the others had to continue",
+    "leader lost for good": (
+        "a leader failed permanently after the faults ended, and the others had to continue"
+    ),
     "leader shut down in good order": "shutdown() was called on a leader",
-    "answer for an ended leadership": "a follower accepted a request from a leader that had since stepped down",
+    "answer for an ended leadership": (
+        "a follower accepted a request from a leader that had since stepped down"
+    ),
     "commit ahead of the leader's disk": "a quorum of followers stored an entry before the leader did",
     "commit with a voter missing": "an entry was committed before every voter had it",
     "Figure 8": "entries from an older term were stored on a majority but not committed",
     # Replication
     "uncommitted suffix replaced": "a follower truncated entries that conflicted with the leader's log",
-    "stale entry stored at a committed index": "a follower stored an entry that conflicts with a committed one",
+    "stale entry stored at a committed index": (
+        "a follower stored an entry that conflicts with a committed one"
+    ),
     "follower log longer than the leader's": "a follower had more entries than the leader that contacted it",
     "probe went back twice": "the leader needed more than one rejection to find where two logs match",
     "stale term refused": "a follower rejected a request from the leader of an older term",
@@ -95,14 +108,20 @@ SITUATIONS: dict[str, str] = {
     "snapshot damaged": "a bit was flipped in a server's newest snapshot",
     "state restored from outside": "a user restore replaced the state of the cluster",
     "backup written": "a server wrote a backup while faults were active",
-    "backup taken back": "a staged user restore was rolled back, and the state machine returned to its old state",
+    "backup taken back": (
+        "a staged user restore was rolled back, and the state machine returned to its old state"
+    ),
     "restore refused: not leader": "a user restore was requested on a server that was not the leader",
-    "restore lost with its leader": "the leader stepped down during a user restore, so the outcome was unknown",
+    "restore lost with its leader": (
+        "the leader stepped down during a user restore, so the outcome was unknown"
+    ),
     "commands aborted by a restore": "a user restore aborted uncommitted commands",
-    "stopped by a snapshot from outside": "a server stopped because the cluster had continued without its user restore",
+    "stopped by a snapshot from outside": (
+        "a server stopped because the cluster had continued without its user restore"
+    ),
     "majority lost and recovered": "an operator recovered the cluster from its only surviving server",
     # Membership
-    "configuration changed": "a leader committed a configuration other than the initial one",
+    "configuration changed": "a leader committed a configuration other than the bootstrap configuration",
     "configuration rolled back": "a server truncated an uncommitted configuration",
     "server added": "a committed change added a server",
     "removed server added again": "a committed change added a former member",
@@ -118,11 +137,17 @@ SITUATIONS: dict[str, str] = {
     "one voter left": "a committed change left a single voter",
     "new voter had got a snapshot": "a new voter had caught up from a snapshot",
     "removed server knocked": "a non-member requested votes",
-    "candidate with an uncommitted configuration": "a candidate campaigned under an uncommitted configuration",
-    "vote asked of one who does not know the candidate's": "the recipient did not know the candidate as a voter",
+    "candidate with an uncommitted configuration": (
+        "a candidate campaigned under an uncommitted configuration"
+    ),
+    "vote asked of one who does not know the candidate's": (
+        "a candidate requested a vote from a server whose configuration did not list it as a voter"
+    ),
     "two changes at once": "a membership change was requested while another was pending on the same server",
     "change succeeded": "a membership change was reported as successful",
-    "change refused: illegal": "an unknown server, the last voter, an address in use or a stale prev_index",
+    "change refused: illegal": (
+        "a change was rejected for an unknown server, the last voter, a used address or a stale prev_index"
+    ),
     "change refused: handing over": "a change was rejected during a leadership transfer",
     "change gave up in time": "a change timed out in the queue or while a new voter was catching up",
     "change lost with its leader": "the leader stepped down before a change was committed",
@@ -131,7 +156,9 @@ SITUATIONS: dict[str, str] = {
     "transfer failed": "the target did not catch up, did not respond or was not elected",
     "transfer refused: another goes on": "another leadership transfer was in progress",
     "transfer refused: no voter": "the target was a non-voter",
-    "transfer refused: no target": "the target was a non-member or the leader itself, or there was no other voter",
+    "transfer refused: no target": (
+        "the target was a non-member or the leader itself, or there was no other voter"
+    ),
     "candidate told to stand": "a candidate requested votes as the target of a leadership transfer",
     "refused: handing over": "a command was rejected during a leadership transfer",
     "campaign asked for": "campaign() was called on a server",
@@ -154,9 +181,15 @@ SITUATIONS: dict[str, str] = {
     "commit in flight landed old": "a write that was in flight was lost in the crash",
     "vote lost in a crash": "a vote or term that was being written was lost in the crash",
     "crash between append and ack": "a follower crashed after storing entries but before acknowledging them",
-    "crash between a leader's snapshot and the end of the old log": "only the received snapshot was durable",
-    "crash between a snapshot and its compaction": "a local snapshot was durable, but the log was not yet compacted",
-    "crash between two steps of a compaction": "only some of the entries that a snapshot covers had been deleted",
+    "crash between a leader's snapshot and the end of the old log": (
+        "a process crashed after storing a received snapshot but before deleting its old log"
+    ),
+    "crash between a snapshot and its compaction": (
+        "a local snapshot was durable, but the log was not yet compacted"
+    ),
+    "crash between two steps of a compaction": (
+        "a process crashed after deleting only some of the entries that a snapshot covers"
+    ),
     "all servers down": "no server was running",
     "disk wiped": "a server lost its disk",
     "stopped by a full disk": "a server stopped itself because its disk was full",
@@ -178,7 +211,7 @@ SITUATIONS: dict[str, str] = {
 
 _FAR_BEHIND = 100  # Entries.
 _BIG_BATCH = 50  # Entries.
-_FAILURES: dict[str, list[tuple[type[RaftError], str]]] = {
+_SITUATIONS_BY_ERROR: dict[str, list[tuple[type[RaftError], str]]] = {
     "read": [(ReadTimeoutError, "read timed out")],
     "verify": [(NotLeaderError, "leadership not confirmed")],
     "change": [
@@ -256,17 +289,25 @@ class CoverageObserver:
 
     # -- roles -----------------------------------------------------------------------------------
 
-    def role_changed(self, server: SimServer, seen: ObservedServer, after: RaftState, silence: float) -> None:
-        """Record a role change. ``silence`` is the time in seconds since a leader last had quorum contact."""
+    def role_changed(
+        self, server: SimServer, seen: ObservedServer, after: RaftState, seconds_without_quorum: float
+    ) -> None:
+        """Record a role change.
+
+        Args:
+            seconds_without_quorum: For a leader, the time since it last had responses from a quorum.
+        """
         if seen.role is RaftState.LEADER and after is RaftState.FOLLOWER:
             config = self._cluster.config
             if seen.published_hard_state.term > seen.last_led_term:
                 self.reached("leader stepped down: higher term")
             elif seen.last_write_seconds >= config.election_timeout * 0.9:
                 self.reached("leader stepped down: slow write")
-            elif silence > config.leader_lease_timeout * 0.8:
+            elif seconds_without_quorum > config.leader_lease_timeout * 0.8:
                 self.reached("leader stepped down: lease")
-            else:  # The higher term is in a request that the leader deferred to its next role.
+            # A request with a higher term made the leader step down, and it adopts that term only as a
+            # follower.
+            else:
                 self.reached("leader stepped down: higher term")
         elif seen.role is RaftState.CANDIDATE and after is RaftState.FOLLOWER:
             self.reached("candidate became follower")
@@ -309,7 +350,10 @@ class CoverageObserver:
                 self._detect_figure_8(leader, voters, uncommitted)
 
     def _detect_figure_8(self, leader: ObservedServer, voters: list[ObservedServer], index: int) -> None:
-        """Count "Figure 8" if the leader's first uncommitted entry is from an older term and on a majority."""
+        """Count "Figure 8" if the leader's first uncommitted entry is from an older term and on a majority.
+
+        Figure 8 of the Raft paper shows that such an entry can still be overwritten.
+        """
         term, entry = leader.last_led_term, leader.logs[index]
         if entry.term == term or term in self._in_figure_8:
             return
@@ -353,9 +397,8 @@ class CoverageObserver:
         checker = self._checker
         if checker.members.find(src.split(":")[0]) is None:
             self.reached("removed server knocked")
-        if seen.disk.members_index >= max(
-            len(checker.committed), 2
-        ):  # Index 1 is the bootstrap configuration.
+        # Index 1 is the bootstrap configuration.
+        if seen.disk.members_index >= max(len(checker.committed), 2):
             self.reached("candidate with an uncommitted configuration")
         if isinstance(request, RequestVoteRequest) and request.leadership_transfer:
             self.reached("candidate told to stand")
@@ -370,8 +413,8 @@ class CoverageObserver:
             if response.term > request.term:
                 self.reached("stale term refused")
             elif request.is_heartbeat:
-                fast = self._cluster.scheduler.current.name.startswith("net-")
-                self.reached("heartbeat on the fast path" if fast else "heartbeat on the main thread")
+                is_fast_path = self._cluster.scheduler.current.name.startswith("net-")
+                self.reached("heartbeat on the fast path" if is_fast_path else "heartbeat on the main thread")
             else:
                 self._on_append_response(dst, src, seen, request, response)
         elif isinstance(response, RequestVoteResponse) and isinstance(request, RequestVoteRequest):
@@ -456,19 +499,21 @@ class CoverageObserver:
         newest, raft = seen.disk.snapshot, server.raft
         if newest is None or raft is None or server.disk.in_flight is not None:
             return
-        position, first = raft._node.context.state.log.snapshot.index, server.disk.first_index
-        if newest.index > max(position, seen.commit):
+        snapshot_index, first = raft._node.context.state.log.snapshot.index, server.disk.first_index
+        if newest.index > max(snapshot_index, seen.commit):
             self.reached("crash between a leader's snapshot and the end of the old log")
-        elif newest.index > position:
+        elif newest.index > snapshot_index:
             self.reached("crash between a snapshot and its compaction")
-        elif first and first <= position - self._cluster.config.trailing_logs:
+        elif first and first <= snapshot_index - self._cluster.config.trailing_logs:
             self.reached("crash between two steps of a compaction")
 
     def crashed(self, transaction: Transaction | None, landed: bool) -> None:
         """Record a crash, and whether the in-flight ``transaction`` survived it."""
-        dying, self._crashing = self._crashing, None
-        if dying is not None and dying[0].steps == dying[1]:
-            self.reached(dying[2])
+        crashing, self._crashing = self._crashing, None
+        if crashing is not None:
+            seen, steps, window = crashing
+            if seen.steps == steps:  # The second step of the window was lost.
+                self.reached(window)
         if transaction is None:
             return
         self.reached("commit in flight landed new" if landed else "commit in flight landed old")
@@ -476,7 +521,11 @@ class CoverageObserver:
             self.reached("vote lost in a crash")
 
     def stopped_by_itself(self, failure: RaftError, has_diverged: bool) -> None:
-        """Record that a server stopped itself. The flag is set if the cluster discarded its user restore."""
+        """Record that a server stopped itself.
+
+        Args:
+            has_diverged: Whether the cluster committed other entries in place of the server's user restore.
+        """
         if isinstance(failure, FSMFailedError):
             self.reached("stopped by its FSM")
         elif isinstance(failure, StoreFullError):
@@ -519,8 +568,8 @@ class CoverageObserver:
 
     def api_call_failed(self, kind: str, error: BaseException) -> None:
         """Record the failure of an API call other than a command."""
-        for failures, situation in _FAILURES.get(kind, ()):
-            if isinstance(error, failures):
+        for error_type, situation in _SITUATIONS_BY_ERROR.get(kind, ()):
+            if isinstance(error, error_type):
                 self.reached(situation)
                 return
 

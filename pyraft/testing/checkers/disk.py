@@ -44,7 +44,7 @@ class _Checkers(Observations, Protocol):
 
 
 class DiskChecker:
-    """Checks every durable change to a server's disk (I2 to I9)."""
+    """Checks every durable change to a server's log, snapshots and hard state."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class DiskChecker:
         self._on_violation = on_violation
 
     def changed(self, server: str, transaction: Transaction) -> None:
-        """Check a durable change to a server's log or hard state (I2, I3, I7, I9)."""
+        """Check that a durable change keeps the log consistent, and that the term and vote stay valid."""
         owner, seen = self._cluster.servers[server], self._observed.seen(server)
         seen.latest_step = classify_step(transaction, seen.latest_step)
         seen.steps += 1
@@ -82,7 +82,7 @@ class DiskChecker:
             self._checker.coverage_observer.stored(seen, voter_states, len(self._observed.committed))
 
     def snapshot_kept(self, server: str, stored: StoredSnapshot) -> None:
-        """Check a snapshot that has become durable (I5, I9)."""
+        """Check that a snapshot which has become durable contains committed state or a user restore."""
         seen, meta = self._observed.seen(server), stored.meta
         seen.latest_step = snapshot_step(stored, seen)
         seen.steps += 1
@@ -121,7 +121,7 @@ class DiskChecker:
             self._checker.coverage_observer.reached("log replaced by a snapshot")
 
     def _replaced(self, server: SimServer, disk: DiskLog, snapshot_log: list[Log]) -> None:
-        """Check that a snapshot which replaces the log covers every committed entry in that log (I4)."""
+        """Check that a snapshot which replaces the log covers every committed entry in that log."""
         logs, committed = disk.logs, self._observed.committed
         for index in range(min(len(logs), len(committed)) - 1, 0, -1):
             if logs[index].term == committed[index].term:
@@ -166,8 +166,9 @@ class DiskChecker:
             first < len(self._observed.committed)
             and seen.logs[first].term == self._observed.committed[first].term
         )
-        # A leader of an older term may lack the entry, and can still overwrite it on servers that were not
-        # part of the quorum that committed it.
+        # Truncating is legal if the entry was committed in a term later than the server's own. The leader of
+        # the server's older term may lack the entry and overwrite it, but only on servers outside the quorum
+        # that committed it.
         if is_committed and self._observed.committed_in[first] <= seen.hard_state.term:
             self._on_violation("I4", f"{server.id} truncated committed entry {first}")
         term, last = seen.acked
@@ -189,10 +190,11 @@ class DiskChecker:
             return
         if index < len(seen.logs):
             self._suffix_dropped(server, seen, index)
-        before = seen.logs[-1].term
-        if term < before:
+        previous_term = seen.logs[-1].term
+        if term < previous_term:
             self._on_violation(
-                "I3", f"{server.id} stored entry {index} of term {term} after an entry of term {before}"
+                "I3",
+                f"{server.id} stored entry {index} of term {term} after an entry of term {previous_term}",
             )
         if term > seen.hard_state.term:
             self._on_violation(
@@ -209,53 +211,56 @@ class DiskChecker:
                 "I2",
                 f"{server.id} is the leader of term {seen.last_led_term} but appended an entry of term {term}",
             )
-        if before < term and index > 1 and log.type is not LogType.NOOP:
+        if previous_term < term and index > 1 and log.type is not LogType.NOOP:
             self._on_violation(
                 "I6", f"{server.id} stored {log!r} as the first entry of its term, which must be a no-op (§8)"
             )
         is_configuration, joined = log.type is LogType.CONFIGURATION, []
         if is_configuration:
             joined = self._checker.membership.stored(server.id, seen, log, self._observed.committed)
-        self.check_log_matching(server, log, before)
+        self.check_log_matching(server, log, previous_term)
         seen.disk.append(log)
         if is_configuration:
             self._checker.timing.voters_changed(server.id)
         if any(self._observed.seen(voter.id).got_snapshot for voter in joined):
             self._checker.coverage_observer.reached("new voter had got a snapshot")
         if index < len(self._observed.committed) and self._observed.committed[index].term != term:
-            # This is not a violation: the server cannot win an election, and the commit checks cover the
-            # rest.
+            # This is not a violation. The server cannot win an election with this log, and
+            # ``ElectionChecker`` reports it if the server commits the entry.
             self._checker.coverage_observer.reached("stale entry stored at a committed index")
 
-    def check_log_matching(self, server: SimServer, log: Log, before: int) -> None:
-        """Check that the index and term determine the entry and, by induction, the log before it (I3)."""
+    def check_log_matching(self, server: SimServer, log: Log, previous_term: int) -> None:
+        """Check that the index and term determine the entry and, by induction, the log before it.
+
+        This is Raft's Log Matching property (I3).
+        """
         known = self._observed.logs.get((log.index, log.term))
         if known is None:
-            self._observed.logs[log.index, log.term] = (log.encoded, before)
-        elif known[1] != before or known[0] != log.encoded:
+            self._observed.logs[log.index, log.term] = (log.encoded, previous_term)
+        elif known[1] != previous_term or known[0] != log.encoded:
             self._on_violation(
                 "I3",
                 f"the log of {server.id} differs from another log up to entry {log.index} of term {log.term}",
             )
 
     def _hard_state_saved(self, server: str, seen: ObservedServer, hard_state: HardState) -> None:
-        before = seen.hard_state
-        if hard_state.term < before.term:
-            self._on_violation("I7", f"{server} decreased its term from {before.term} to {hard_state.term}")
-        if hard_state.term == before.term and before.voted_for not in (None, hard_state.voted_for):
+        previous = seen.hard_state
+        if hard_state.term < previous.term:
+            self._on_violation("I7", f"{server} decreased its term from {previous.term} to {hard_state.term}")
+        if hard_state.term == previous.term and previous.voted_for not in (None, hard_state.voted_for):
             self._on_violation(
                 "I7",
-                f"{server} changed its vote in term {hard_state.term} after voting for {before.voted_for}",
+                f"{server} changed its vote in term {hard_state.term} after voting for {previous.voted_for}",
             )
         if hard_state.voted_for is not None:
             self._observed.votes.setdefault((hard_state.term, hard_state.voted_for), {})[server] = None
         if self._cluster.is_recovering:
             self._checker.votes.recovering(server, hard_state)
         is_campaigning = seen.role is RaftState.CANDIDATE and hard_state.voted_for == server
-        if is_campaigning and hard_state.term > before.term and self._uses_pre_votes(server):
+        if is_campaigning and hard_state.term > previous.term and self._uses_pre_votes(server):
             self._checker.candidacies.check_pre_vote_quorum(server, seen, hard_state.term)
         self._checker.votes.saved(server, seen, hard_state, self._observed.committed)
-        self._checker.coverage_observer.voted(hard_state, before)
+        self._checker.coverage_observer.voted(hard_state, previous)
         seen.hard_state = hard_state
 
     def _uses_pre_votes(self, server: str) -> bool:

@@ -41,7 +41,7 @@ class _Checkers(Observations, Protocol):
 
 
 class ElectionChecker:
-    """Checks the role, hard state and commit index that a server publishes (I1, I4 to I9)."""
+    """Checks the role, hard state and commit index that a server publishes to its other threads."""
 
     def __init__(
         self,
@@ -87,15 +87,17 @@ class ElectionChecker:
             self._check_commit(server, seen, raft, commit)
 
     def elected(self, server: SimServer, seen: ObservedServer, term: int) -> None:
-        first = self._observed.leaders.setdefault(term, server.id)
-        if first != server.id:
-            self._on_violation("I1", f"{first} and {server.id} were both elected leader of term {term}")
+        first_leader = self._observed.leaders.setdefault(term, server.id)
+        if first_leader != server.id:
+            self._on_violation(
+                "I1", f"{first_leader} and {server.id} were both elected leader of term {term}"
+            )
         elif term in self._observed.terms:
             self._on_violation("I1", f"{server.id} was elected in term {term} twice")
-        # A non-voter may lead while it cannot rule out that it is needed to commit the configuration
-        # (§4.2.2).
-        is_open = seen.disk.members_index > seen.commit
-        if not seen.disk.members.is_voter(server.id) and not is_open:
+        # A demoted or removed voter may be elected until it knows that the change is committed, because the
+        # cluster may need it to commit that change (dissertation §4.2.2).
+        is_configuration_uncommitted = seen.disk.members_index > seen.commit
+        if not seen.disk.members.is_voter(server.id) and not is_configuration_uncommitted:
             self._on_violation(
                 "I1", f"{server.id} was elected in term {term} but is not a voter in its own configuration"
             )
@@ -152,7 +154,7 @@ class ElectionChecker:
         seen.commit = commit
 
     def _check_leader_commit(self, server: SimServer, seen: ObservedServer, commit: int) -> None:
-        """Check that a leader commits only an entry of its own term that is durable on a quorum (I6)."""
+        """Check that a leader commits only an entry of its own term that is durable on a quorum."""
         entry, term = seen.logs[commit], seen.last_led_term
         if entry.term != term:
             self._on_violation(
@@ -166,12 +168,12 @@ class ElectionChecker:
             self._on_violation(
                 "I6", f"{server.id} committed entry {commit}, which is durable on only {holders} voters"
             )
-        later = self._observed.terms[self._observed.last_term]
-        if later.term > term and not later.holds(commit, entry.term):
+        latest = self._observed.terms[self._observed.last_term]
+        if latest.term > term and not latest.holds(commit, entry.term):
             self._on_violation(
                 "I4",
-                f"{server.id} committed entry {commit} in term {term}, but {later.leader}, the leader of "
-                f"term {later.term}, does not have it",
+                f"{server.id} committed entry {commit} in term {term}, but {latest.leader}, the leader of "
+                f"term {latest.term}, does not have it",
             )
         for index in range(len(self._observed.committed), commit + 1):
             self.record_committed(server.id, seen.logs[index], term)
@@ -189,21 +191,19 @@ class ElectionChecker:
 
 
 class VoteChecker:
-    """Checks which terms a server enters and which candidates it votes for (I7, I8)."""
+    """Checks which terms a server enters and which candidates it votes for."""
 
     def __init__(self, on_violation: Callable[[str, str], None]) -> None:
         self._on_violation = on_violation
-        self._first_candidates = {
-            0: "",
-            1: "",
-        }  # The first candidate of each term. Term 1 belongs to the bootstrap.
+        # The first candidate of each term. Term 1 belongs to the bootstrap.
+        self._first_candidates = {0: "", 1: ""}
 
     def recovering(self, server: str, hard_state: HardState) -> None:
         """Record the term that a disaster recovery assigns to the surviving server before it campaigns."""
         self._first_candidates.setdefault(hard_state.term, server)
 
     def saved(self, server: str, seen: ObservedServer, hard_state: HardState, committed: list[Log]) -> None:
-        """Check a hard state that is about to replace the server's durable one (I7).
+        """Check a hard state that is about to replace the server's durable one.
 
         A term starts with a candidate's vote for itself, which is durable before any other server learns of
         the term. Pre-votes change no state. A server that lost its disk must not vote for another server
@@ -232,14 +232,15 @@ class VoteChecker:
             )
 
     def check_campaign(self, server: str, seen: ObservedServer) -> None:
-        """Check that a server which rejoined with an empty disk does not campaign under an old configuration
-        (I7).
+        """Check that a server which rejoined with an empty disk has caught up before it campaigns.
+
+        Until then, its log may end with an outdated configuration that lists it as a voter.
         """
         if len(seen.logs) <= seen.renewed_at_index:
             self._on_violation(
                 "I7",
-                f"{server} campaigned with {len(seen.logs) - 1} entries, but {seen.renewed_at_index} were committed "
-                "when it received an empty disk",
+                f"{server} campaigned with {len(seen.logs) - 1} entries, "
+                f"but {seen.renewed_at_index} were committed when it received an empty disk",
             )
 
     def granted(
@@ -247,16 +248,16 @@ class VoteChecker:
         server: str,
         seen: ObservedServer,
         request: RequestVoteRequest | RequestPreVoteRequest,
-        is_over: bool,
+        is_election_over: bool,
     ) -> None:
-        """Check a granted vote or pre-vote (I8).
+        """Check a granted vote or pre-vote.
 
         A server that is catching up after losing its disk never grants one. A newly joined server grants one
         only if the candidate's log holds everything that was committed when the server joined.
 
         Args:
-            is_over: Whether the election is already over, so that the voter's log may have grown since it
-                voted.
+            is_election_over: Whether the election has already ended, so that the voter's log may have grown
+                since it voted.
         """
         candidate, catch_up = request.header.id, seen.hard_state.catch_up
         if catch_up is not None and not catch_up.is_joining:
@@ -269,15 +270,15 @@ class VoteChecker:
             self._on_violation(
                 "I8",
                 f"{server} granted {candidate} a vote in term {request.term}, but the candidate's log ends "
-                f"at {request.last_log_index} and {seen.renewed_at_index} entries were committed when the voter "
-                "received an empty disk",
+                f"at {request.last_log_index} and {seen.renewed_at_index} entries were committed "
+                "when the voter received an empty disk",
             )
-        own = (seen.logs[-1].term, len(seen.logs) - 1)
-        if not is_over and (request.last_log_term, request.last_log_index) < own:
+        voter_last = (seen.logs[-1].term, len(seen.logs) - 1)
+        if not is_election_over and (request.last_log_term, request.last_log_index) < voter_last:
             self._on_violation(
                 "I8",
                 f"{server} granted {candidate} a vote in term {request.term}, but its own log ends at "
-                f"(term, index) {own} and the candidate's at "
+                f"(term, index) {voter_last} and the candidate's at "
                 f"{(request.last_log_term, request.last_log_index)}",
             )
 
@@ -303,15 +304,15 @@ class CandidacyChecker:
 
     def check_pre_vote_quorum(self, server: str, seen: ObservedServer, term: int) -> None:
         """Check that the candidate won the pre-vote or is the target of a leadership transfer (§9.6)."""
-        would = self._pre_votes.get((server, term), set()) | {server}
+        pre_votes = self._pre_votes.get((server, term), set()) | {server}
         voters = [voter.id for voter in seen.disk.members.voters]
-        if (server, term) not in self._transfer_targets and 2 * len(would.intersection(voters)) <= len(
+        if (server, term) not in self._transfer_targets and 2 * len(pre_votes.intersection(voters)) <= len(
             voters
         ):
             self._on_violation(
                 "office",
                 f"{server} started term {term} without a pre-vote quorum (voters: {voters}; pre-votes: "
-                f"{sorted(would)})",
+                f"{sorted(pre_votes)})",
             )
 
     def check_request(self, server: str, request: RequestVoteRequest) -> None:
@@ -348,13 +349,13 @@ class VoteResponseLog:
     ) -> None:
         """Record a voter's response to a vote or pre-vote request."""
         kind = "vote" if isinstance(request, RequestVoteRequest) else "pre-vote"
-        verdict = "granted"
+        decision = "granted"
         if not response.granted:
-            why = _reason_on_disk(seen, request, response.term) or self._describe_unexplained(
+            reason = _reason_on_disk(seen, request, response.term) or self._describe_unexplained(
                 now, voter, seen
             )
-            verdict = f"rejected: {why}"
-        self._latest[request.header.id, voter] = now, f"{kind} of term {request.term} {verdict}"
+            decision = f"rejected: {reason}"
+        self._latest[request.header.id, voter] = now, f"{kind} of term {request.term} {decision}"
 
     def lines(self, candidates: list[str]) -> list[str]:
         """Return one line for each voter's latest response to each of ``candidates``."""
@@ -382,21 +383,21 @@ def _reason_on_disk(
     seen: ObservedServer, request: RequestVoteRequest | RequestPreVoteRequest, response_term: int
 ) -> str | None:
     candidate, hard_state, last = request.header.id, seen.hard_state, seen.logs[-1]
-    ours, theirs = (
+    voter_last, candidate_last = (
         LogPosition(last.term, last.index),
         LogPosition(request.last_log_term, request.last_log_index),
     )
     if response_term > request.term:
         return f"it is in term {response_term}"
-    if hard_state.catch_up is not None and not hard_state.catch_up.may_vote_for(theirs):
+    if hard_state.catch_up is not None and not hard_state.catch_up.may_vote_for(candidate_last):
         return "it started with an empty disk and has not caught up"
     # A more up-to-date log may contain the configuration that makes the candidate a voter.
-    if theirs <= ours and not seen.disk.members.is_voter(candidate):
+    if candidate_last <= voter_last and not seen.disk.members.is_voter(candidate):
         return f"{candidate} is not a voter in its configuration {seen.disk.members_index}"
-    if ours > theirs:
+    if voter_last > candidate_last:
         return (
-            f"its log ends at entry {ours.index} of term {ours.term}, the candidate's at entry "
-            f"{theirs.index} of term {theirs.term}"
+            f"its log ends at entry {voter_last.index} of term {voter_last.term}, the candidate's at entry "
+            f"{candidate_last.index} of term {candidate_last.term}"
         )
     has_voted = hard_state.term == request.term and hard_state.voted_for not in (None, candidate)
     if has_voted and isinstance(request, RequestVoteRequest):

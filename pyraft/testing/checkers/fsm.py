@@ -26,10 +26,10 @@ _PLACEHOLDER = b"a snapshot from outside"
 
 
 @lru_cache(maxsize=256)
-def _encode_timestamp(instant: int) -> bytes:
+def _encode_timestamp(timestamp: int) -> bytes:
     """Return the encoded timestamp field that ends an entry, or ``b""`` if it decodes to another value."""
-    field = timestamp_field(instant)
-    return field if Log(appended_at=None, encoded=field).appended_at == instant else b""
+    field = timestamp_field(timestamp)
+    return field if Log(appended_at=None, encoded=field).appended_at == timestamp else b""
 
 
 def _timestamp_matches_encoding(log: Log) -> bool:
@@ -47,7 +47,7 @@ class _Checkers(Observations, Protocol):
 
 
 class FsmChecker:
-    """Checks how state machines apply commands and restore snapshots (I5, I9)."""
+    """Checks how state machines apply commands and restore snapshots."""
 
     def __init__(
         self,
@@ -62,12 +62,12 @@ class FsmChecker:
         self._on_violation = on_violation
 
     def applying(self, server: SimServer, log: Log) -> None:
-        """Check that ``log`` is not reported as applied before the FSM receives it (I9)."""
+        """Check that ``log`` is not reported as applied before the FSM receives it."""
         if server.raft is not None and server.raft.applied_index >= log.index:
             self._on_violation("I9", f"{server.id} reported entry {log.index} as applied before applying it")
 
     def applied(self, server: SimServer, log: Log, result: Any) -> None:
-        """Check that the FSM was allowed to apply ``log`` and that ``result`` matches other servers (I5)."""
+        """Check that the FSM was allowed to apply ``log`` and that other servers returned the same result."""
         seen, index, committed = self._observed.seen(server.id), log.index, self._observed.committed
         if index <= seen.applied:
             self._on_violation("I5", f"{server.id} applied entry {index} after entry {seen.applied}")
@@ -103,25 +103,25 @@ class FsmChecker:
         self._compare_result(server.id, log, describe(result))
         self._checker.coverage_observer.applying(seen.commit, index)
 
-    def _compare_result(self, server: str, log: Log, answer: str) -> None:
-        """Check that every server returns the same result for an entry (I5).
+    def _compare_result(self, server: str, log: Log, result: str) -> None:
+        """Check that every server returns the same result for an entry.
 
         This detects a snapshot that omits part of the state, which comparing snapshots cannot do.
         """
         position = log.index, log.term
-        first, value = self._observed.results.setdefault(position, (server, answer))
-        if answer != value:
+        first_server, first_result = self._observed.results.setdefault(position, (server, result))
+        if result != first_result:
             self._on_violation(
                 "I5",
-                f"{first} and {server} returned different results for entry {log.index}: {short(value)} and "
-                f"{short(answer)}. Check that the snapshot contains all state that apply() uses, and that "
-                "apply() is deterministic.",
+                f"{first_server} and {server} returned different results for entry {log.index}: "
+                f"{short(first_result)} and {short(result)}. Check that the snapshot contains all state "
+                "that apply() uses, and that apply() is deterministic.",
             )
         if len(self._observed.results) > _MAX_RESULTS:
             del self._observed.results[next(iter(self._observed.results))]
 
     def restoring(self, server: SimServer, meta: SnapshotMeta) -> None:
-        """Check that a snapshot is not reported as applied before the FSM restores it (I9)."""
+        """Check that a snapshot is not reported as applied before the FSM restores it."""
         if server.raft is not None and server.raft.applied_index >= meta.index:
             self._on_violation(
                 "I9",
@@ -130,7 +130,7 @@ class FsmChecker:
             )
 
     def restored(self, server: SimServer, meta: SnapshotMeta) -> None:
-        """Check that a restored snapshot moves the FSM forward (I5)."""
+        """Check that a restored snapshot moves the FSM forward."""
         seen = self._observed.seen(server.id)
         if meta.index <= seen.applied:
             self._on_violation(
@@ -198,16 +198,16 @@ class RestoreChecker:
         return index
 
     def check_stored(self, server: str, stored: StoredSnapshot) -> None:
-        """Check that a snapshot at the index of a user restore contains the restored state (I5).
+        """Check that a snapshot at the index of a user restore contains the restored state.
 
         The server either received the snapshot or took its own after restoring it.
         """
         meta = stored.meta
-        forms = self._states[meta.index, meta.term]
-        if stored.data not in forms and len(forms) == 1:
+        serializations = self._states[meta.index, meta.term]
+        if stored.data not in serializations and len(serializations) == 1:
             with suppress(Exception):  # The user's FSM failed, so there is no second serialization.
-                forms.append(self._reserialize(forms[0]))
-        if stored.data not in forms:
+                serializations.append(self._reserialize(serializations[0]))
+        if stored.data not in serializations:
             self._on_violation(
                 "I5",
                 f"{server} stored a snapshot at entry {meta.index} that differs from the user restore at "

@@ -1,7 +1,10 @@
 """Checks that every future returned to a simulated application completes once, with a correct result.
 
 ``FutureChecker`` covers commands. ``ApiCallChecker`` covers the other calls, such as reads, membership
-changes and leadership transfers.
+changes and leadership transfers. Futures are tracked per incarnation, which is one run of a server's process
+and is identified by its ``TaskGroup``.
+
+The strings passed to ``reached`` are coverage keys, which ``SITUATIONS`` in coverage.py explains.
 """
 
 from __future__ import annotations
@@ -82,7 +85,7 @@ class _TrackedFuture:
     __slots__ = ("command", "error", "future", "is_done", "leader_term", "value")
 
     def __init__(self, command: bytes, future: ApplyFuture, leader_term: int) -> None:
-        """Track ``future``. The last argument is the term that its server leads, or 0 on a non-leader."""
+        """Track ``future``. ``leader_term`` is the term that its server leads, or 0 on a non-leader."""
         self.command = command
         self.leader_term = leader_term
         self.future = future
@@ -92,7 +95,7 @@ class _TrackedFuture:
 
 
 class FutureChecker:
-    """Checks the command futures of every running incarnation (I11)."""
+    """Checks the command futures of every running incarnation (I11, futures complete correctly)."""
 
     def __init__(
         self, checker: _Checkers, cluster: ClusterView, on_violation: Callable[[str, str], None]
@@ -137,7 +140,7 @@ class FutureChecker:
         scheduler = self._cluster.scheduler
         if group.dead:
             return
-        before, scheduler.preemption_suspended = scheduler.preemption_suspended, True
+        was_suspended, scheduler.preemption_suspended = scheduler.preemption_suspended, True
         if tracked.is_done:
             self._on_violation("I11", f"the future of {tracked.command!r} called its callbacks twice")
         tracked.is_done = True
@@ -146,7 +149,7 @@ class FutureChecker:
             self._check_success(server, tracked)
         else:
             self._check_error(server, group, tracked)
-        scheduler.preemption_suspended = before
+        scheduler.preemption_suspended = was_suspended
 
     def _check_success(self, server: SimServer, tracked: _TrackedFuture) -> None:
         checker = self._checker
@@ -235,7 +238,11 @@ def _outcome(future: ApplyFuture) -> tuple[BaseException | None, Any]:
 
 
 class ApiCallKind(Enum):
-    """The kinds of API calls other than commands."""
+    """The kinds of API calls other than commands.
+
+    The values are part of the names of simulated threads, so changing one changes the digest of a run.
+    Messages use ``label`` instead.
+    """
 
     READ = "read"
     READ_STATE = "look at the state"
@@ -246,8 +253,22 @@ class ApiCallKind(Enum):
     RESTORE = "restore"
     SNAPSHOT = "snapshot"
 
+    @property
+    def label(self) -> str:
+        """The name of the call in messages, as in "a read_index call on n1"."""
+        return _CALL_LABELS.get(self, self.value)
 
-_EXPECTED_RPC_ERRORS: dict[ApiCallKind, tuple[type[RaftError], ...]] = {
+
+_CALL_LABELS = {
+    ApiCallKind.READ: "read_index",
+    ApiCallKind.READ_STATE: "read",
+    ApiCallKind.VERIFY: "verify_leader",
+    ApiCallKind.CHANGE: "membership change",
+    ApiCallKind.TRANSFER: "leadership_transfer",
+}
+
+
+_EXPECTED_CALL_ERRORS: dict[ApiCallKind, tuple[type[RaftError], ...]] = {
     ApiCallKind.READ: (ReadTimeoutError,),
     ApiCallKind.READ_STATE: (ReadTimeoutError,),
     ApiCallKind.VERIFY: (NotLeaderError,),
@@ -324,7 +345,7 @@ class TrackedCall:
 
 
 class ApiCallChecker:
-    """Checks the API calls of every running incarnation (I11, I13)."""
+    """Checks the API calls of every running incarnation (I11, futures; I13, linearizable reads)."""
 
     def __init__(
         self, checker: _Checkers, cluster: ClusterView, on_violation: Callable[[str, str], None]
@@ -333,14 +354,13 @@ class ApiCallChecker:
         self._cluster = cluster
         self._on_violation = on_violation
         self._calls: dict[TaskGroup, list[TrackedCall]] = {}
-        self._pending: dict[ApiCallKind, list[TrackedCall]] = {
-            kind: [] for kind in ApiCallKind
-        }  # Calls that have not completed.
+        # Calls that have not completed.
+        self._pending: dict[ApiCallKind, list[TrackedCall]] = {kind: [] for kind in ApiCallKind}
 
     def prepare(self, server: SimServer, kind: ApiCallKind, target: str | None = None) -> TrackedCall:
         """Capture the state of the cluster just before an application calls ``server``."""
         call = TrackedCall(self._checker, self._cluster, server, kind, target)
-        if kind is ApiCallKind.CHANGE and any(one.group is call.group for one in self._pending[kind]):
+        if kind is ApiCallKind.CHANGE and any(other.group is call.group for other in self._pending[kind]):
             self._checker.coverage_observer.reached("two changes at once")
         return call
 
@@ -357,12 +377,12 @@ class ApiCallChecker:
 
     def pending(self, group: TaskGroup) -> int:
         """Return the number of incomplete futures of an incarnation."""
-        return sum(one.future is not None and not one.future.done() for one in self._calls.get(group, ()))
+        return sum(call.future is not None and not call.future.done() for call in self._calls.get(group, ()))
 
     def pending_kinds(self, group: TaskGroup) -> list[str]:
-        """Return the kind of each pending call of an incarnation."""
-        call = self._calls.get(group, ())
-        return [one.kind.value for one in call if one.future is not None and not one.is_done]
+        """Return the label of each pending call of an incarnation."""
+        calls = self._calls.get(group, ())
+        return [call.kind.label for call in calls if call.future is not None and not call.is_done]
 
     def is_pending(self, kind: ApiCallKind) -> bool:
         """Return whether a call of this kind is pending on any server."""
@@ -372,7 +392,7 @@ class ApiCallChecker:
         """Stop tracking the calls of a terminated incarnation."""
         self._calls.pop(group, None)
         self._pending = {
-            kind: [one for one in some if one.group is not group] for kind, some in self._pending.items()
+            kind: [call for call in calls if call.group is not group] for kind, calls in self._pending.items()
         }
 
     def _done(self, call: TrackedCall, future: Future[Any]) -> None:
@@ -380,8 +400,8 @@ class ApiCallChecker:
         scheduler = self._cluster.scheduler
         if call.group.dead:
             return
-        before, scheduler.preemption_suspended = scheduler.preemption_suspended, True
-        description = f"{call.kind.value} call on {call.server.id}"
+        was_suspended, scheduler.preemption_suspended = scheduler.preemption_suspended, True
+        description = f"{call.kind.label} call on {call.server.id}"
         if call.is_done:
             self._on_violation("I11", f"the future of a {description} called its callbacks twice")
         call.is_done = True
@@ -391,7 +411,7 @@ class ApiCallChecker:
         checker = self._checker
         call.restores = checker.seen(call.server.id).restores
         if error is not None:
-            if not isinstance(error, (*_EXPECTED_RPC_ERRORS[call.kind], RaftShutdownError)):
+            if not isinstance(error, (*_EXPECTED_CALL_ERRORS[call.kind], RaftShutdownError)):
                 self._on_violation("I11", f"a {description} failed with an unexpected error: {error!r}")
             if (
                 isinstance(error, RaftShutdownError)
@@ -405,20 +425,19 @@ class ApiCallChecker:
             checker.coverage_observer.api_call_failed(call.kind.value, error)
         else:
             self._check_success(checker, call, future.result(0))
-        scheduler.preemption_suspended = before
+        scheduler.preemption_suspended = was_suspended
 
     def _check_reason(self, checker: _Checkers, call: TrackedCall, error: BaseException) -> None:
-        """Check that the error does not contradict the server's own state (I11)."""
-        id, description = call.server.id, f"{call.kind.value} call on {call.server.id}"
-        if (
-            isinstance(error, NotLeaderError) and call.kind is not ApiCallKind.RESTORE
-        ):  # A restore can fail this way before the leader steps down.
+        """Check that the error does not contradict the server's own state."""
+        id, description = call.server.id, f"{call.kind.label} call on {call.server.id}"
+        # A restore is exempt, because it can fail with NotLeaderError before the leader steps down.
+        if isinstance(error, NotLeaderError) and call.kind is not ApiCallKind.RESTORE:
             term = call.leader_term
             if term and leader_term(call.server) == term:
                 self._on_violation(
                     "I11",
-                    f"a {description} failed with NotLeaderError, but the server was the leader of term {term} "
-                    "throughout",
+                    f"a {description} failed with NotLeaderError, "
+                    f"but the server was the leader of term {term} throughout",
                 )
         index = getattr(call.future, "_index", 0)
         if call.kind is ApiCallKind.CHANGE and index and isinstance(error, NotAppliedError | ConfigError):
@@ -437,16 +456,15 @@ class ApiCallChecker:
             case ApiCallKind.READ:
                 self._check_read(checker, call, value)
             case ApiCallKind.READ_STATE:
-                checker.coverage_observer.reached(
-                    "state read between two commands"
-                )  # The linearizability check verifies the result.
+                # The linearizability check verifies the result.
+                checker.coverage_observer.reached("state read between two commands")
             case ApiCallKind.VERIFY:
                 self._check_verified(checker, call)
             case ApiCallKind.TRANSFER:
                 self._check_transfer(checker, call)
             case ApiCallKind.CHANGE:
                 checker.check_change(call.server.id, call.future)
-                # No new entry proves that the server is the leader.
+                # The change appended no entry, so no commit proves that the server was still the leader.
                 if getattr(call.future, "index", 0) <= call.committed:
                     self._check_verified(checker, call)
                 checker.coverage_observer.reached("change succeeded")
@@ -460,13 +478,13 @@ class ApiCallChecker:
                 ):
                     self._on_violation(
                         "I11",
-                        f"a {call.kind.value} call on {call.server.id} succeeded, but the restore is not "
+                        f"a {call.kind.label} call on {call.server.id} succeeded, but the restore is not "
                         "committed",
                     )
                 checker.coverage_observer.reached("state restored from outside")
 
     def _check_read(self, checker: _Checkers, call: TrackedCall, index: int) -> None:
-        """Check that the read index covers all entries committed before the call and has been applied (I13)."""
+        """Check that the read index covers all entries committed before the call and has been applied."""
         id, seen = call.server.id, checker.seen(call.server.id)
         if index < call.committed:
             self._on_violation(
@@ -479,7 +497,8 @@ class ApiCallChecker:
         applied = 0 if raft is None else raft.applied_index  # The FSM may not have restored the snapshot yet.
         if checker.restores.has_uncommitted_restore(seen.disk, checker.committed, applied):
             self._on_violation("I13", f"{id} allowed a read from a user restore that is not committed")
-        # On any other thread, the read may have been decided before the FSM's latest command.
+        # Check this only on the FSM thread. Another thread may have allowed the read before the FSM applied
+        # its latest command, which is when these two attributes were recorded.
         is_fsm = self._cluster.scheduler.current.name.endswith("-fsm")
         if is_fsm and (seen.restore_was_staged or seen.pending_snapshot_index > applied):
             self._on_violation(
@@ -501,51 +520,56 @@ class ApiCallChecker:
             checker.coverage_observer.reached("read through an election")
 
     def _check_verified(self, checker: _Checkers, call: TrackedCall) -> None:
-        """Check that a quorum had not moved past the leader's term at some point after the call (I13).
+        """Check that a quorum was still in the leader's term, or an earlier one, when the call was made.
 
-        Terms only increase, so it is enough to check the time of the call.
+        A confirmation claims that this was true at some point after the call. Terms only increase, so it must
+        then have been true at the time of the call too.
         """
         seen = checker.seen(call.server.id)
         term = seen.last_led_term
-        now = [voter.id for voter in seen.disk.members.voters]
-        for voters in (call.voters, now):
+        current_voters = [voter.id for voter in seen.disk.members.voters]
+        for voters in (call.voters, current_voters):
             if 2 * sum(call.terms.get(voter, 0) <= term for voter in voters) > len(voters):
                 checker.coverage_observer.reached("leadership verified")
                 return
         self._on_violation(
             "I13",
-            f"{call.server.id} was confirmed as the leader of term {term}, but no majority of {now} was "
-            f"still in that term at the time of the call: {call.terms}",
+            f"{call.server.id} was confirmed as the leader of term {term}, but no majority of "
+            f"{current_voters} was still in that term at the time of the call: {call.terms}",
         )
 
     def _check_transfer(self, checker: _Checkers, call: TrackedCall) -> None:
         """Check that the target of a successful transfer became the leader of a later term."""
         id = call.server.id
-        later = [
+        later_leaders = [
             checker.leader_in_term(term) for term in range(call.last_led_term + 1, checker.last_term + 1)
         ]
         if not any(
-            leader is not None and leader in (call.target or leader,) and leader != id for leader in later
+            leader is not None and leader == (call.target or leader) and leader != id
+            for leader in later_leaders
         ):
             self._on_violation(
                 "transfer",
                 f"{id} reported a successful leadership transfer to {call.target or 'another server'}, but "
-                f"the later leaders were {later}",
+                f"the later leaders were {later_leaders}",
             )
         checker.coverage_observer.reached("transfer succeeded")
 
 
 class CommandOutcome:
-    """The outcome of one command.
+    """The outcome of one command, as returned by ``SimCluster.submit``. Times are in virtual seconds.
 
     Attributes:
+        command: The command that was submitted.
+        value: The state machine's result, if the command succeeded.
         error: None if the command succeeded, or ``TimeoutError`` while there is no result.
         index: The log index of a successful command.
-        certain: False if the command may still be applied despite the error.
-        asked_at: The time at which ``apply`` was called.
-        answered_at: The time at which the future completed.
+        certain: Whether the outcome is known. If False, the command may still be applied despite the error.
+        asked_at: The submission time, at which ``apply`` was called.
+        answered_at: The completion time of the future.
         gave_up: Whether the caller stopped waiting before the future completed.
-        in_haste: Whether the caller's timeout was shorter than a healthy cluster may need.
+        in_haste: Whether the caller used a timeout that is too short even for a healthy cluster. If so, a
+            timeout is not reported as a violation.
         has_raised: Whether ``error`` was raised by the state machine.
     """
 

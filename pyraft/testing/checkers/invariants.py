@@ -88,23 +88,23 @@ def _atomic(
     untraced_method = untraced(method)
 
     @wraps(method)
-    def call(checker: InvariantChecker, whom: T, /, *args: *Args) -> None:
+    def call(checker: InvariantChecker, subject: T, /, *args: *Args) -> None:
         if (
             checker.foreign_logs.shared_prefix
             and not applies_to_foreign
-            and checker.foreign_logs.is_foreign(_server_id(whom))
+            and checker.foreign_logs.is_foreign(_server_id(subject))
         ):
-            checker.foreign_logs.check_event(method.__name__, (whom, *args), checker.observed.logs)
+            checker.foreign_logs.check_event(method.__name__, (subject, *args), checker.observed.logs)
             return
         scheduler = checker._cluster.scheduler
-        before, scheduler.preemption_suspended = scheduler.preemption_suspended, True
+        was_suspended, scheduler.preemption_suspended = scheduler.preemption_suspended, True
         try:
             if scheduler.lines is None:
-                method(checker, whom, *args)
+                method(checker, subject, *args)
             else:
-                untraced_method(checker, whom, *args)
+                untraced_method(checker, subject, *args)
         finally:
-            scheduler.preemption_suspended = before
+            scheduler.preemption_suspended = was_suspended
 
     return call
 
@@ -188,7 +188,7 @@ class InvariantChecker:
         return self.observed.leaders.get(term)
 
     def check_change(self, server: str, future: Any) -> None:
-        """Check that the configuration of a successful membership change is committed (I11)."""
+        """Check that the configuration of a successful membership change is committed."""
         if future.index not in self.membership.previous_index:
             self.violate(
                 "I11",
@@ -196,17 +196,17 @@ class InvariantChecker:
             )
 
     def check_prev_index(self, change: int, prev_index: int) -> None:
-        """Check that the conditional change at index ``change`` directly follows its ``prev_index`` (I10)."""
-        before = self.membership.previous_index[change]
-        if before != prev_index:
+        """Check that the conditional change at index ``change`` directly follows its ``prev_index``."""
+        actual_prev_index = self.membership.previous_index[change]
+        if actual_prev_index != prev_index:
             self.violate(
                 "I10",
-                f"membership change {change} required configuration {prev_index}, but configuration {before} "
-                "was in effect",
+                f"membership change {change} required configuration {prev_index}, "
+                f"but configuration {actual_prev_index} was in effect",
             )
 
     def check_snapshot(self, raft: Raft, applied: int, index: int) -> None:
-        """Check that a requested snapshot covers everything applied before the request (I5)."""
+        """Check that a requested snapshot covers everything applied before the request."""
         if index < applied:
             self.violate(
                 "I5",
@@ -234,13 +234,13 @@ class InvariantChecker:
         hard_state: HardState | None = None
         commit = 0
 
-        def look() -> None:
+        def check_published() -> None:
             nonlocal role, hard_state, commit
             if state.commit_index != commit or state.role is not role or state.hard_state is not hard_state:
                 commit, role, hard_state = state.commit_index, state.role, state.hard_state
                 self._published(server, raft, role, hard_state, commit)
 
-        group.watch = look
+        group.watch = check_published
 
     @_atomic
     def _published(
@@ -332,32 +332,32 @@ class InvariantChecker:
 
     @_atomic
     def disk_changed(self, server: str, transaction: Transaction) -> None:
-        """Check a durable change to a server's log or hard state (I2, I3, I7, I9)."""
+        """Check that a durable change keeps the log consistent, and that the term and vote stay valid."""
         self.disks.changed(server, transaction)
 
     @_atomic
     def snapshot_kept(self, server: str, stored: StoredSnapshot) -> None:
-        """Check a snapshot that has become durable (I5, I9)."""
+        """Check that a snapshot which has become durable contains committed state or a user restore."""
         self.disks.snapshot_kept(server, stored)
 
     @_atomic
     def applying(self, server: SimServer, log: Log) -> None:
-        """Check that ``log`` is not reported as applied before the FSM receives it (I9)."""
+        """Check that ``log`` is not reported as applied before the FSM receives it."""
         self.fsms.applying(server, log)
 
     @_atomic
     def applied(self, server: SimServer, log: Log, result: Any) -> None:
-        """Check that the FSM was allowed to apply ``log`` and that ``result`` matches other servers (I5)."""
+        """Check that the FSM was allowed to apply ``log`` and that other servers returned the same result."""
         self.fsms.applied(server, log, result)
 
     @_atomic
     def restoring(self, server: SimServer, meta: SnapshotMeta) -> None:
-        """Check that a snapshot is not reported as applied before the FSM restores it (I9)."""
+        """Check that a snapshot is not reported as applied before the FSM restores it."""
         self.fsms.restoring(server, meta)
 
     @_atomic
     def restored(self, server: SimServer, meta: SnapshotMeta) -> None:
-        """Check a snapshot that the FSM has restored (I5)."""
+        """Check that a restored snapshot moves the FSM forward."""
         self.fsms.restored(server, meta)
 
     @_atomic
@@ -367,12 +367,12 @@ class InvariantChecker:
 
     @_atomic
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
-        """Check an outgoing request (I1, I2, I3, I6, I8)."""
+        """Check that an outgoing request agrees with its sender's role, log and durable state."""
         self.messages.request_sent(src, dst, request)
 
     @_atomic
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
-        """Check that everything a response acknowledges is durable (I8)."""
+        """Check that everything a response acknowledges is durable."""
         self.messages.response_sent(src, dst, request, response)
 
     # -- callers -----------------------------------------------------------------------------------
@@ -396,7 +396,7 @@ class InvariantChecker:
 
     @_atomic
     def woken(self, server: SimServer, outcome: CommandOutcome, waited_since: float) -> None:
-        """Check that a waiting caller was woken promptly after its future completed (I11)."""
+        """Check that a waiting caller was woken promptly after its future completed."""
         done_at = outcome.answered_at
         if not done_at:
             return
@@ -409,7 +409,7 @@ class InvariantChecker:
 
     @_atomic
     def answered(self, outcome: CommandOutcome) -> None:
-        """Check that a client's command did not time out on a healthy cluster (I14)."""
+        """Check that a command did not time out on a healthy cluster, unless its timeout was very short."""
         if outcome.in_haste or outcome.asked_at < self.healthy_since:
             return
         if type(outcome.error) in (TimeoutError, EnqueueTimeoutError):

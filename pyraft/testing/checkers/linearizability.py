@@ -89,11 +89,11 @@ def check_linearizable(
         ConfigError: If an argument is invalid.
         Undecided: If a key needs more than ``budget`` steps.
     """
-    operations_seen = _checked_history(history)
+    all_operations = _checked_history(history)
     _check_model(model)
     check_count("budget", budget, 2_000_000)
     by_key: dict[Hashable, list[Operation]] = {}
-    for operation in operations_seen:
+    for operation in all_operations:
         by_key.setdefault(operation.key, []).append(operation)
     for key, operations in by_key.items():
         if not _Search(operations, model, budget).succeeds():
@@ -146,13 +146,13 @@ class _Search:
 
     def _link(self) -> None:
         """Link all calls and returns in time order. At equal times, calls come first."""
-        moments: list[tuple[float, int, int]] = []
+        events: list[tuple[float, int, int]] = []
         for number, operation in enumerate(self._operations):
-            moments.append((operation.call, 0, number))
-            moments.append((operation.returned, 1, number))
+            events.append((operation.call, 0, number))
+            events.append((operation.returned, 1, number))
         calls: dict[int, _Node] = {}
         tail = self._head
-        for _, is_return, number in sorted(moments):
+        for _, is_return, number in sorted(events):
             node = _Node(number)
             if is_return:
                 calls[number].match = node
@@ -169,11 +169,11 @@ class _Search:
         """
         state: Any = self._model.initial()
         done = 0  # A bit mask of the linearized operations.
-        answered_left = self._must_return
+        returned_left = self._must_return
         tried: set[tuple[int, Any]] = set()
         chosen: list[tuple[_Node, Any]] = []
         entry = self._head.next
-        while answered_left:
+        while returned_left:
             self._budget -= 1
             if self._budget < 0:
                 raise Undecided(
@@ -182,14 +182,14 @@ class _Search:
             if entry is not None and entry.match is not None:
                 operation = self._operations[entry.number]
                 next_state, output = self._model.step(state, operation.input)
-                answered = operation.returned != inf
-                if not answered or _is_same(output, operation.output):
-                    after = done | 1 << entry.number
-                    if (after, next_state) not in tried:
-                        tried.add((after, next_state))
+                has_returned = operation.returned != inf
+                if not has_returned or _is_same(output, operation.output):
+                    next_done = done | 1 << entry.number
+                    if (next_done, next_state) not in tried:
+                        tried.add((next_done, next_state))
                         chosen.append((entry, state))
-                        state, done = next_state, after
-                        answered_left -= answered
+                        state, done = next_state, next_done
+                        returned_left -= has_returned
                         _lift(entry)
                         entry = self._head.next
                         continue
@@ -199,17 +199,17 @@ class _Search:
                 return False
             entry, state = chosen.pop()
             done &= ~(1 << entry.number)
-            answered_left += self._operations[entry.number].returned != inf
+            returned_left += self._operations[entry.number].returned != inf
             _unlift(entry)
             entry = entry.next
         return True
 
 
-def _is_same(expected: Any, seen: Any) -> bool:
+def _is_same(expected: Any, actual: Any) -> bool:
     """Return whether the outputs match. Exceptions match if their types and arguments are equal."""
-    if expected == seen:
+    if expected == actual:
         return True
-    return isinstance(seen, Exception) and type(expected) is type(seen) and expected.args == seen.args
+    return isinstance(actual, Exception) and type(expected) is type(actual) and expected.args == actual.args
 
 
 def _lift(call: _Node) -> None:
@@ -242,9 +242,9 @@ def check_histories(history: Sequence[Operation], restores: Sequence[Restored]) 
     for operation in history:
         by_key.setdefault(operation.key, []).append(operation)
     for key, operations in by_key.items():
-        found = _check_prefix([*operations, *(one.operation(str(key)) for one in restores)])
-        if found is not None:
-            raise Violation("linearizability", str(found))
+        failure = _check_prefix([*operations, *(restore.operation(str(key)) for restore in restores)])
+        if failure is not None:
+            raise Violation("linearizability", str(failure))
 
 
 def _check_prefix(operations: list[Operation]) -> NotLinearizable | None:
@@ -253,12 +253,12 @@ def _check_prefix(operations: list[Operation]) -> NotLinearizable | None:
     except Undecided:
         # Retry with the operations invoked before the median call time, which also form a valid history.
         # Writes that were still in flight at that time may take effect at any later time.
-        until = sorted(operation.call for operation in operations)[len(operations) // 2]
-        begun = [operation for operation in operations if operation.call < until]
-        ended = [operation for operation in begun if operation.returned <= until]
-        writes = [op for op in begun if op.returned > until and op.input[0] != "get"]
+        cutoff = sorted(operation.call for operation in operations)[len(operations) // 2]
+        invoked = [operation for operation in operations if operation.call < cutoff]
+        completed = [operation for operation in invoked if operation.returned <= cutoff]
+        writes = [op for op in invoked if op.returned > cutoff and op.input[0] != "get"]
         unknown = [replace(op, output=None, returned=inf) for op in writes]
-        return _check_prefix([*ended, *unknown])
+        return _check_prefix([*completed, *unknown])
 
 
 class Restored(NamedTuple):

@@ -1,6 +1,8 @@
 """Checks membership changes and the isolation of servers with foreign logs.
 
-``VoterSets`` also tells faults and liveness checks which configurations still include a server.
+A foreign log is one that was written by a different cluster, although it may share a prefix with this
+cluster's log. The module also defines ``VoterSets``, which faults and liveness checks use to find out which
+configurations still include a server.
 """
 
 from __future__ import annotations
@@ -29,12 +31,13 @@ from .state import ClusterView, ObservedServer
 
 
 class MembershipChecker:
-    """Tracks the committed configuration and checks every membership change (I10).
+    """Tracks the committed configuration and checks every change to it (I10, one voter at a time).
 
     Attributes:
         members: The latest committed configuration.
         index: The log index of that configuration, or 0 until the bootstrap configuration is committed.
-        previous_index: The index of the preceding configuration, by index of each committed configuration.
+        previous_index: A map from the index of each committed configuration to the index of the one before
+            it.
     """
 
     def __init__(
@@ -69,12 +72,12 @@ class MembershipChecker:
         try:
             after = decode_configuration(log.data)
         except CorruptStoreError:
-            return []  # The server itself must report this.
+            return []  # The entry is corrupt. Reporting that is the server's job.
         before = seen.disk.members
         joined = [voter for voter in after.voters if not before.is_voter(voter.id)]
-        left = [voter for voter in before.voters if not after.is_voter(voter.id)]
-        if before.servers and len(joined) + len(left) > 1:
-            changed = ", ".join(voter.id for voter in (*joined, *left))
+        departed = [voter for voter in before.voters if not after.is_voter(voter.id)]
+        if before.servers and len(joined) + len(departed) > 1:
+            changed = ", ".join(voter.id for voter in (*joined, *departed))
             self._on_violation(
                 "I10",
                 f"{server} stored configuration {log.index}, which changes several voters at once: {changed}",
@@ -82,7 +85,7 @@ class MembershipChecker:
         return joined
 
     def check_campaign(self, server: str, seen: ObservedServer, configuration: Configuration) -> None:
-        """Check that a new candidate or leader uses the latest configuration in its log (I10)."""
+        """Check that a new candidate or leader uses the latest configuration in its log."""
         if configuration != seen.disk.members:
             self._on_violation(
                 "I10",
@@ -117,15 +120,15 @@ class MembershipChecker:
     def _count_change(self, leader: str, before: Configuration, after: Configuration) -> None:
         """Count the kind of membership change for coverage."""
         for server in before.servers:
-            now = after.find(server.id)
-            if now is None:
+            updated = after.find(server.id)
+            if updated is None:
                 self._removed[server.id] = None
                 self._reached("leader removed itself" if server.id == leader else "server removed")
-            elif now.address != server.address:
+            elif updated.address != server.address:
                 self._reached("address changed")
-            elif server.suffrage is Suffrage.VOTER and now.suffrage is not Suffrage.VOTER:
+            elif server.suffrage is Suffrage.VOTER and updated.suffrage is not Suffrage.VOTER:
                 self._reached("leader demoted itself" if server.id == leader else "voter demoted")
-            elif now.suffrage is Suffrage.VOTER and server.suffrage is not Suffrage.VOTER:
+            elif updated.suffrage is Suffrage.VOTER and server.suffrage is not Suffrage.VOTER:
                 self._reached("nonvoter promoted")
         for server in after.servers:
             if before.find(server.id) is None:
@@ -140,7 +143,7 @@ class MembershipChecker:
 
 
 class ForeignLogChecker:
-    """Checks that a server with a foreign log never exchanges entries or votes with the cluster (I15).
+    """Checks that a server with a foreign log never exchanges entries or votes with the cluster.
 
     Attributes:
         shared_prefix: For each server with a foreign log, the last index that it shares with the cluster.
@@ -154,9 +157,9 @@ class ForeignLogChecker:
         """The (follower, leader, term) triples for which an entry in the shared prefix was accepted."""
         self._has_seen_foreign_log = False
 
-    def add(self, server: str, same: int = 0) -> None:
-        """Record that ``server`` now has a foreign log, whose first ``same`` entries match the cluster's."""
-        self.shared_prefix[server] = same
+    def add(self, server: str, shared_index: int = 0) -> None:
+        """Record that ``server`` now has a foreign log that matches the cluster's up to ``shared_index``."""
+        self.shared_prefix[server] = shared_index
         self._has_seen_foreign_log = True
 
     def remove(self, server: str) -> None:
@@ -171,14 +174,18 @@ class ForeignLogChecker:
         return self._has_seen_foreign_log and FOREIGN_LOG_ADVICE in error
 
     def check_event(
-        self, description: str, args: tuple[Any, ...], known: Mapping[tuple[int, int], tuple[bytes, int]]
+        self, event: str, args: tuple[Any, ...], known: Mapping[tuple[int, int], tuple[bytes, int]]
     ) -> None:
-        """Check an event from a server with a foreign log, identified by its ``InvariantChecker`` method
-        name.
+        """Check an event from a server with a foreign log.
+
+        Args:
+            event: The name of the ``InvariantChecker`` method that received the event.
+            args: The arguments of that method.
+            known: The entries of the cluster's own log (``ObservedCluster.logs``).
         """
-        if description == "disk_changed":
+        if event == "disk_changed":
             self._disk_changed(args[0], args[1], known)
-        elif description == "response_sent":
+        elif event == "response_sent":
             self.response_sent(*args)
 
     def _disk_changed(
@@ -209,44 +216,48 @@ class ForeignLogChecker:
             self._on_violation("I15", f"{src} voted for {dst}, although their logs are foreign to each other")
 
     def _may_agree(self, src: str, dst: str, request: AnyRequest) -> bool:
-        """Return whether ``request`` refers only to the shared prefix, so its receiver cannot detect a
-        mismatch.
-        """
+        """Return whether ``request`` refers only to the shared prefix, where no mismatch is detectable."""
         if not isinstance(request, AppendEntriesRequest):
             return False
-        pair = (src, dst, request.term)
-        same = max(self.shared_prefix.get(src, 0), self.shared_prefix.get(dst, 0))
+        link = (src, dst, request.term)
+        shared_index = max(self.shared_prefix.get(src, 0), self.shared_prefix.get(dst, 0))
         if request.is_heartbeat:
-            return pair in self._agreed or 0 < _last_checkpoint(request) <= same
-        if request.prev_log_entry + len(request.entries) > same:
+            return link in self._agreed or 0 < _last_checkpoint(request) <= shared_index
+        if request.prev_log_entry + len(request.entries) > shared_index:
             return False
-        self._agreed.add(pair)
+        self._agreed.add(link)
         return True
 
 
 def _last_checkpoint(heartbeat: AppendEntriesRequest) -> int:
     """Return the highest index among a heartbeat's log checkpoints, or 0 if it has none.
 
-    The checkpoints describe the leader's log at the time of its first heartbeat.
+    The ``checksums`` field carries these checkpoints, which are checksums of the leader's log at the time of
+    its first heartbeat.
     """
-    lineage = decode_checksums(heartbeat.lineage)
-    return 0 if lineage is None else max((mark.entry for mark in lineage.checkpoints), default=0)
+    checksums = decode_checksums(heartbeat.lineage)
+    return (
+        0 if checksums is None else max((checkpoint.entry for checkpoint in checksums.checkpoints), default=0)
+    )
 
 
 def _is_known(log: Log, known: Mapping[tuple[int, int], tuple[bytes, int]]) -> bool:
-    found = known.get((log.index, log.term))
-    return found is not None and found[0] == log.encoded
+    entry = known.get((log.index, log.term))
+    return entry is not None and entry[0] == log.encoded
 
 
 class VoterSets:
     """Queries over the committed configuration and the configurations in every server's log."""
 
     def __init__(
-        self, cluster: ClusterView, seen: Mapping[str, ObservedServer], watch: Callable[[], MembershipChecker]
+        self,
+        cluster: ClusterView,
+        seen: Mapping[str, ObservedServer],
+        membership: Callable[[], MembershipChecker],
     ) -> None:
         self._cluster = cluster
         self._seen = seen
-        self._membership = watch
+        self._membership = membership
 
     @property
     def members(self) -> Configuration:
@@ -265,8 +276,8 @@ class VoterSets:
     def expected_address(self, id: str, address: str) -> str:
         """Return the address at which other servers expect the server, or ``address`` if none lists it.
 
-        If configurations disagree, the voter with the most up-to-date log takes precedence, because it can
-        win an election regardless of what the others do.
+        If configurations disagree, that of the voter with the most up-to-date log takes precedence, because
+        no other server can prevent that voter from winning an election.
         """
         logs = {other: seen.disk for other, seen in self._seen.items() if seen.hard_state.catch_up is None}
         voters = [log for other, log in logs.items() if log.members.is_voter(other)]
@@ -276,15 +287,16 @@ class VoterSets:
         configurations += [
             log.members for log in logs.values() if log.members_index > self._membership().index
         ]
-        found = [configuration.find(id) for configuration in configurations]
-        return next((server.address for server in found if server is not None), address)
+        listings = [configuration.find(id) for configuration in configurations]
+        return next((server.address for server in listings if server is not None), address)
 
     def is_forgotten(self, id: str) -> bool:
         """Return whether every possible candidate knows of the server's removal and no leader is adding it.
 
-        Only then is it safe to replace its disk. Otherwise a lagging server could win an election under its
-        old configuration with the votes of removed servers whose disks are empty. A leader that is catching
-        the server up would also still count the entries that it acknowledged.
+        Only then is it safe to replace the server's disk. Otherwise a lagging server could win an election
+        under its old configuration, with the votes of removed servers whose disks are empty. Also, a leader
+        that is already replicating to the server would keep counting the entries that the server acknowledged
+        before.
         """
         if self.members.find(id) is not None:
             return False

@@ -41,7 +41,7 @@ class _Checkers(Observations, Protocol):
 
 
 class MessageChecker:
-    """Checks every request and response when it is sent (I1 to I3, I6 and I8 to I10)."""
+    """Checks every request and response when it is sent."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class MessageChecker:
         self.vote_responses = VoteResponseLog()
 
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
-        """Check an outgoing request (I1, I2, I3, I6, I8)."""
+        """Check that an outgoing request agrees with its sender's role, log and durable state."""
         server = self._server_at(src)
         seen = self._observed.seen(server.id)
         if isinstance(request, AppendEntriesRequest):
@@ -87,24 +87,25 @@ class MessageChecker:
         self._checker.timing.tick()
 
     def _check_match(self, server: SimServer, peer: str, request: AppendEntriesRequest) -> None:
-        """Check that the entry at a peer's match index is, or was, on that peer's disk (I6)."""
-        session = server.sessions.get(peer)
-        observed_term, held = self._observed.terms.get(request.term), self._observed.seen(peer)
-        if session is None or observed_term is None or held.hard_state.term > request.term:
+        """Check that the entry at a peer's match index is, or was, on that peer's disk."""
+        replication = server.sessions.get(peer)
+        observed_term, peer_seen = self._observed.terms.get(request.term), self._observed.seen(peer)
+        if replication is None or observed_term is None or peer_seen.hard_state.term > request.term:
             return
-        index = session.match_index
-        if held.disk.snapshot is not None and index <= held.disk.snapshot.index:
+        index = replication.match_index
+        if peer_seen.disk.snapshot is not None and index <= peer_seen.disk.snapshot.index:
             return
-        for logs in (held.disk.logs, held.former_disk.logs):
+        for logs in (peer_seen.disk.logs, peer_seen.former_disk.logs):
             if index < len(logs) and (not index or observed_term.holds(index, logs[index].term)):
                 return
         self._on_violation(
             "I6",
-            f"{server.id} has match index {index} for {peer}, whose durable log ends at {len(held.logs) - 1}",
+            f"{server.id} has match index {index} for {peer}, "
+            f"whose durable log ends at {len(peer_seen.logs) - 1}",
         )
 
     def _entries_sent(self, server: SimServer, seen: ObservedServer, request: AppendEntriesRequest) -> None:
-        term, prev, before, entries = (
+        term, prev, prev_term, entries = (
             request.term,
             request.prev_log_entry,
             request.prev_log_term,
@@ -116,8 +117,8 @@ class MessageChecker:
                 "I1", f"{server.id} sent entries in term {term} but is not the leader of that term"
             )
             return
-        last, last_term = prev + len(entries), entries[-1].term if entries else before
-        if (prev and not observed_term.holds(prev, before)) or (
+        last, last_term = prev + len(entries), entries[-1].term if entries else prev_term
+        if (prev and not observed_term.holds(prev, prev_term)) or (
             last and not observed_term.holds(last, last_term)
         ):
             self._on_violation(
@@ -126,8 +127,8 @@ class MessageChecker:
         for index, log in enumerate(entries, prev + 1):
             if log.index != index:
                 self._on_violation("I9", f"{server.id} sent entry {log.index} in place of entry {index}")
-            self._checker.disks.check_log_matching(server, log, before)
-            before = log.term
+            self._checker.disks.check_log_matching(server, log, prev_term)
+            prev_term = log.term
         if request.leader_commit_index > min(seen.commit, last):
             self._on_violation(
                 "I6",
@@ -136,16 +137,16 @@ class MessageChecker:
             )
 
     def response_sent(self, src: str, dst: str, request: AnyRequest, response: AnyResponse) -> None:
-        """Check that everything a response acknowledges is durable (I8)."""
+        """Check that everything a response acknowledges is durable."""
         self._checker.foreign_logs.response_sent(src, dst, request, response)
         server = self._server_at(src)
         seen = self._observed.seen(server.id)
         self._checker.coverage_observer.response_sent(src, dst, seen, request, response)
         if isinstance(response, RequestVoteResponse) and isinstance(request, RequestVoteRequest):
             candidate, hard_state = request.header.id, seen.hard_state
-            holds = hard_state.term == request.term and hard_state.voted_for == candidate
+            is_durable = hard_state.term == request.term and hard_state.voted_for == candidate
             # The response may be sent late, after the voter has moved to a later term.
-            if response.granted and not holds and hard_state.term <= request.term:
+            if response.granted and not is_durable and hard_state.term <= request.term:
                 self._on_violation(
                     "I8",
                     f"{server.id} granted {candidate} a vote in term {request.term}, but its durable state "
@@ -177,8 +178,8 @@ class MessageChecker:
         if isinstance(response, InstallSnapshotResponse) and isinstance(request, InstallSnapshotRequest):
             if response.success:  # A rejected snapshot may also be durable, but the log is not based on it.
                 self._checker.disks.detect_snapshot_install(server, seen, request.last_log_index)
-            holds = seen.holds(request.last_log_index, request.last_log_term)
-            if response.success and not holds and seen.hard_state.term <= request.term:
+            is_durable = seen.holds(request.last_log_index, request.last_log_term)
+            if response.success and not is_durable and seen.hard_state.term <= request.term:
                 self._on_violation(
                     "I8",
                     f"{server.id} acknowledged the snapshot at entry {request.last_log_index}, which is not "
@@ -194,8 +195,8 @@ class MessageChecker:
         if isinstance(response, RequestVoteResponse | RequestPreVoteResponse):
             self.vote_responses.record_response(self._cluster.now, server.id, seen, request, response)
         if isinstance(response, RequestVoteResponse | RequestPreVoteResponse) and response.granted:
-            is_over = request.term in self._observed.terms or request.term < seen.hard_state.term
-            self._checker.votes.granted(server.id, seen, request, is_over)
+            is_election_over = request.term in self._observed.terms or request.term < seen.hard_state.term
+            self._checker.votes.granted(server.id, seen, request, is_election_over)
             if isinstance(request, RequestPreVoteRequest):
                 self._checker.candidacies.pre_vote_granted(server.id, request.header.id, request.term)
 
@@ -212,8 +213,8 @@ class MessageChecker:
             )
         last, entries = request.prev_log_entry + len(request.entries), request.entries
         last_term = entries[-1].term if entries else request.prev_log_term
-        holds = last < len(seen.logs) and (not last or seen.logs[last].term == last_term)
-        if not holds and seen.hard_state.term <= request.term:
+        is_durable = last < len(seen.logs) and (not last or seen.logs[last].term == last_term)
+        if not is_durable and seen.hard_state.term <= request.term:
             self._on_violation(
                 "I8",
                 f"{server.id} acknowledged entry {last} of term {last_term}, but its durable log ends at "

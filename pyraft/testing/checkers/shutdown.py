@@ -30,7 +30,7 @@ class _Checkers(Observations, Protocol):
 
 
 class ShutdownChecker:
-    """Checks that an incarnation starts correctly, stops only for a valid reason and leaks nothing (I12)."""
+    """Checks that an incarnation starts correctly, stops only for a valid reason and leaks nothing."""
 
     def __init__(
         self,
@@ -86,7 +86,7 @@ class ShutdownChecker:
             )
 
     def check_stopped(self, server: SimServer, group: TaskGroup) -> None:
-        """Check that an incarnation left no threads or pending futures after its shutdown (I12).
+        """Check that an incarnation left no threads or pending futures after its shutdown.
 
         Raises:
             Violation: If any remain.
@@ -95,18 +95,18 @@ class ShutdownChecker:
         since = self._cluster.now
         while self._has_leftovers(group) and self._cluster.now < self._exit_deadline(group, since):
             self._cluster.scheduler.sleep(0.001)
-        left = self.leftovers(group)
-        if left is not None:
-            raise Violation("I12", f"the shutdown of {server.id} left {left}")
+        leftovers = self.leftovers(group)
+        if leftovers is not None:
+            raise Violation("I12", f"the shutdown of {server.id} left {leftovers}")
         self._checker.futures.check(group)
 
     def _exit_deadline(self, group: TaskGroup, since: float) -> float:
         """Return the time by which the incarnation's threads must exit, unless one is delayed again."""
-        now, instants = self._cluster.now, [since]
+        now, times = self._cluster.now, [since]
         for task in self._cluster.scheduler.tasks(group):
             if task.is_internal:
-                instants.append(now if task.is_held else task.held_until)
-        return min(max(instants), since + _MAX_EXIT_DELAY) + _EXIT_TIMEOUT
+                times.append(now if task.is_held else task.held_until)
+        return min(max(times), since + _MAX_EXIT_DELAY) + _EXIT_TIMEOUT
 
     def leftovers(self, group: TaskGroup) -> str | None:
         """Describe the internal threads or pending futures that an incarnation left, or return None."""
@@ -121,7 +121,8 @@ class ShutdownChecker:
         return not group.dead and bool(self._threads_left(group) or self._futures_left(group))
 
     def _threads_left(self, group: TaskGroup) -> list[SimTask]:
-        # Application threads may call in at any time. They are checked through their futures.
+        # An application thread may call the server at any time, so only the futures that it holds are
+        # checked.
         return [task for task in self._cluster.scheduler.tasks(group) if task.is_internal]
 
     def _futures_left(self, group: TaskGroup) -> int:
@@ -155,7 +156,7 @@ class ErrorLog(logging.Handler):
             return
         cause = record.exc_info[1] if record.exc_info else None
         arguments = record.args if isinstance(record.args, tuple) else ()
-        if isinstance(cause, Killed) or any(isinstance(one, NodeFailedError) for one in arguments):
+        if isinstance(cause, Killed) or any(isinstance(argument, NodeFailedError) for argument in arguments):
             return
         text = f"{record.getMessage()}{f' ({cause!r})' if cause is not None else ''}"
         self._report(text, getattr(record, "stuck_thread", None), getattr(record, "unknown_leader", None))

@@ -1,9 +1,11 @@
 """The observed state of a simulated cluster, shared by all checkers.
 
+An incarnation is one run of a server's process, from its start until it crashes or shuts down.
+
 The module also checks durable snapshots and defines crash windows. A crash window is the interval between two
 related durable steps of a server. After a crash in a window, the next startup must either complete or
-disregard the first step, and only runs that crash there test this. A window counts as hit when a process dies
-with the first step durable and the second in flight, and the second step is lost.
+disregard the first step. Only a run that crashes in the window tests this. A window counts as hit when a
+process dies with the first step durable and the second in flight, and the second step is lost.
 
 Each step is atomic on a simulated disk. Crashes within a step on a real disk are covered by the tests of the
 stores: tests/unit/logstore/test_journal.py, tests/unit/logstore/test_lmdb_store.py and
@@ -47,7 +49,8 @@ class ClusterView(Protocol):
 
     def describe(self) -> str: ...
 
-    def written_anew(self, state: bytes) -> bytes: ...
+    def written_anew(self, state: bytes) -> bytes:
+        """Return the snapshot that a new FSM writes after restoring the snapshot ``state``."""
 
 
 class Observations(Protocol):
@@ -120,7 +123,7 @@ class ObservedServer:
     """The observed state of one server, across all its incarnations.
 
     Attributes:
-        disk: The durable log and snapshot. While I3 holds, the last entry identifies the entire log.
+        disk: The durable log and snapshot. By Log Matching, the last entry identifies the entire log.
         former_disk: The log and snapshot from before the disk was replaced.
         renewed_at_index: The commit index when the server received an empty disk in order to rejoin.
         hard_state: The durable hard state.
@@ -236,7 +239,7 @@ class DiskLog:
         self.snapshot: SnapshotMeta | None = None
         self.snapshots: dict[tuple[int, int], SnapshotMeta] = {}
         self.covered = 0
-        # The snapshot is a user restore, which counts only once the log is based on it.
+        # Whether ``snapshot`` is a user restore, which covers entries only once the log is based on it.
         self._is_user_restore = False
         self._members: list[tuple[int, Configuration]] = [(0, Configuration())]
 
@@ -260,7 +263,7 @@ class DiskLog:
         if (log.index, log.term) in self.snapshots:  # The snapshot became durable before its last entry did.
             self.covered = max(self.covered, log.index)
         if log.type is LogType.CONFIGURATION:
-            with suppress(CorruptStoreError):  # The server itself must report this.
+            with suppress(CorruptStoreError):  # Reporting a corrupt entry is the server's job.
                 self._members.append((log.index, decode_configuration(log.data)))
 
     def truncate(self, first: int) -> None:
@@ -287,10 +290,10 @@ class DiskLog:
             self._members.append((index, configuration))
 
     def add_snapshot(self, snapshot: SnapshotMeta, is_user_restore: bool = False) -> None:
-        """Record a durable snapshot. The flag marks a user restore."""
-        kept = self.snapshot
+        """Record a durable snapshot."""
+        newest = self.snapshot
         self.snapshots[snapshot.index, snapshot.term] = snapshot
-        if kept is None or (kept.term, kept.index) < (snapshot.term, snapshot.index):
+        if newest is None or (newest.term, newest.index) < (snapshot.term, snapshot.index):
             self.snapshot, self._is_user_restore = snapshot, is_user_restore
         if self.matches_snapshot(snapshot):
             self.covered = max(self.covered, snapshot.index)
@@ -327,11 +330,12 @@ class SnapshotChecker:
                 self._committed.append((log.index, decode_configuration(log.data)))
         self._scanned_to = len(committed) - 1
         return next(
-            ((known, at) for at, known in reversed(self._committed) if at <= index), (Configuration(), 0)
+            ((configuration, at) for at, configuration in reversed(self._committed) if at <= index),
+            (Configuration(), 0),
         )
 
     def check_stored(self, server: str, stored: StoredSnapshot, committed: list[Log]) -> None:
-        """Check a snapshot that has become durable (I5, I9, I10)."""
+        """Check the position, contents and configuration of a snapshot that has become durable."""
         meta = stored.meta
         if meta.index >= len(committed) or committed[meta.index].term != meta.term:
             self._on_violation(
@@ -358,7 +362,11 @@ class SnapshotChecker:
 
 
 class DurableStep(Enum):
-    """The kind of change that one write makes durable. The values form the names of the crash windows."""
+    """The kind of change that one write makes durable.
+
+    The values form the names of the crash windows. Those are keys of the public ``RunResult.coverage``, so
+    their spelling is fixed.
+    """
 
     HARD_STATE = "a ballot"
     ENTRIES = "new entries"
@@ -403,11 +411,11 @@ _ADJACENT_STEPS: dict[tuple[DurableStep, DurableStep], str] = {
 }
 
 
-_NAMES: dict[tuple[DurableStep, DurableStep | None], str] = {
+_WINDOW_NAMES: dict[tuple[DurableStep, DurableStep | None], str] = {
     (first, second): f"stopped between {first.value} and {second.value}" for first, second in _ADJACENT_STEPS
 }
 
-WINDOWS: dict[str, str] = dict(zip(_NAMES.values(), _ADJACENT_STEPS.values(), strict=True))
+WINDOWS: dict[str, str] = dict(zip(_WINDOW_NAMES.values(), _ADJACENT_STEPS.values(), strict=True))
 """A description of each crash window, by coverage name."""
 
 
@@ -416,27 +424,27 @@ def never_hit(counts: Mapping[str, int]) -> list[str]:
     return [window for window in WINDOWS if not counts.get(window)]
 
 
-def classify_step(transaction: Transaction, before: DurableStep | None) -> DurableStep | None:
-    """Classify ``transaction``, given the previous step. Return ``before`` if startup does not depend on it."""
+def classify_step(transaction: Transaction, previous: DurableStep | None) -> DurableStep | None:
+    """Return the kind of step that ``transaction`` is, or ``previous`` if it is irrelevant to startup."""
     if transaction.logs:
         return DurableStep.ENTRIES if transaction.delete is None else DurableStep.REPLACEMENT
     if transaction.delete is not None:
-        return DurableStep.END_OF_LOG if before is DurableStep.LEADERS_SNAPSHOT else DurableStep.COMPACTION
-    return DurableStep.HARD_STATE if any(key == HARD_STATE_KEY for key, _ in transaction.values) else before
+        return DurableStep.END_OF_LOG if previous is DurableStep.LEADERS_SNAPSHOT else DurableStep.COMPACTION
+    return DurableStep.HARD_STATE if any(key == HARD_STATE_KEY for key, _ in transaction.values) else previous
 
 
 def current_crash_window(server: SimServer, seen: ObservedServer) -> str | None:
     """Return the name of the crash window that the server is in, or None if it is in none."""
-    disk, before = server.disk, seen.latest_step
-    if before is None:
+    disk, previous = server.disk, seen.latest_step
+    if previous is None:
         return None
     if disk.in_flight is not None:
-        in_flight = classify_step(disk.in_flight, before)
+        in_flight = classify_step(disk.in_flight, previous)
     elif disk.closing:
         in_flight = snapshot_step(disk.closing[0], seen)
     else:
         return None
-    return _NAMES.get((before, in_flight))
+    return _WINDOW_NAMES.get((previous, in_flight))
 
 
 def snapshot_step(stored: StoredSnapshot, seen: ObservedServer) -> DurableStep:
@@ -445,7 +453,13 @@ def snapshot_step(stored: StoredSnapshot, seen: ObservedServer) -> DurableStep:
 
 
 class Instant:
-    """A point in virtual time, with the total time for which the server had been unable to act until then."""
+    """A point in virtual time, as recorded for one server.
+
+    Attributes:
+        at: The virtual time.
+        excused: The total time until then for which the server was unable to act. It does not count toward
+            the server's deadlines.
+    """
 
     __slots__ = ("at", "excused")
 

@@ -1,7 +1,7 @@
 """Checks that servers step down, campaign, compact their logs and respond on time.
 
 Deadlines are measured in true virtual time, not by a server's own clock. Time in which a server could not
-act, for example because its threads were delayed, is excluded.
+act, for example because its threads were delayed, is "excused" and does not count toward a deadline.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from .shutdown import ShutdownChecker
 from .state import ClusterView, Instant, Observations
 
 _TICK = 0.05  # Virtual seconds between checks. Checks run only when a server sends a request.
-_SLACK = 0.2  # Allows for late checks, slow clocks and threads that wait for other threads.
-_SLOWEST_CLOCK = 0.9
-_STRICT_SLACK = 0.01  # Used if no fault affects clocks or disks and line preemption is off.
+_SLACK = 0.2  # Seconds allowed for late checks, slow clocks and threads that wait for other threads.
+_SLOWEST_CLOCK = 0.9  # The lowest rate at which a simulated clock runs, relative to true time.
+_STRICT_SLACK = 0.01  # Replaces _SLACK if no fault affects clocks or disks and line preemption is off.
 _TRANSFER_SLACK = 2.0  # Seconds allowed for a transfer in addition to two election timeouts.
 _COMPACTION_TIMEOUT = 1.0  # Seconds for each compaction step.
 _STOP_TIMEOUT = 3.0  # Seconds for a server's threads to exit after it stops itself.
@@ -72,9 +72,8 @@ class TimingChecker:
         self._on_violation = on_violation
         self._excused: dict[str, float] = {}
         self._was_excused: dict[str, bool] = {}
-        self._timer_resets: dict[
-            str, Instant
-        ] = {}  # Each server's latest reason to reset its election timer.
+        # Each server's latest reason to reset its election timer.
+        self._timer_resets: dict[str, Instant] = {}
         self._responses: dict[str, dict[str, Instant]] = {}  # Each peer's latest response, by leader.
         self._down: dict[str, tuple[TaskGroup, Instant]] = {}  # Servers that stopped themselves.
         self._availability = AvailabilityChecker(checker, cluster, on_violation)
@@ -82,12 +81,11 @@ class TimingChecker:
         self._held_for: dict[str, dict[int, float]] = {}  # The total delay of each thread, in seconds.
         # How often each thread that was runnable at the last check had been scheduled.
         self._times_scheduled: dict[str, dict[int, int]] = {}
-        self._non_voter_since: dict[
-            str, Instant
-        ] = {}  # The time since which each leader has been a non-voter.
+        # The time since which each leader has been a non-voter.
+        self._non_voter_since: dict[str, Instant] = {}
         # The leader's clock at its latest request, by (leader, peer).
         self._requested_at: dict[tuple[TaskGroup, str], float] = {}
-        # The contact time that the leader had recorded at its previous request.
+        # The leader's replication state for the peer, and its contact time, at the previous request.
         self._contacts: dict[tuple[TaskGroup, str], tuple[object, float]] = {}
         # The first index of each log that is due for compaction, and since when it has been due.
         self._uncompacted: dict[str, tuple[int, Instant]] = {}
@@ -108,10 +106,10 @@ class TimingChecker:
 
     def voters_changed(self, leader: str) -> None:
         """Give a leader another lease timeout after the set of voters changes."""
-        answers = self._responses.get(leader)
-        if answers is not None:
+        responses = self._responses.get(leader)
+        if responses is not None:
             voters = self._checker.seen(leader).disk.members.voters
-            answers.update({voter.id: self.instant(leader) for voter in voters})
+            responses.update({voter.id: self.instant(leader) for voter in voters})
 
     def stopping(self, server: SimServer) -> None:
         """Record that the server is about to stop."""
@@ -130,19 +128,23 @@ class TimingChecker:
             self._requested_at[src.group, dst.id] = src.clock.read()
 
     def _check_contact(self, leader: SimServer, peer: str) -> None:
-        """Check that a leader dates peer contact from its request, not from the response.
+        """Check that a leader records contact with a peer as of its request, not as of the response.
 
         A response proves nothing about the time after the request was sent (dissertation §6.4).
         """
         leadership = leader.raft._node.context.leadership if leader.raft is not None else None
-        session = leadership.peers.get(peer) if leadership is not None else None
-        if session is None:
+        replication = leadership.peers.get(peer) if leadership is not None else None
+        if replication is None:
             return
         link = leader.group, peer
-        known, before = self._contacts.get(link, (None, 0.0))
-        contact = session.contact
-        self._contacts[link] = session, contact
-        if known is session and contact != before and contact > self._requested_at.get(link, contact):
+        previous_replication, previous_contact = self._contacts.get(link, (None, 0.0))
+        contact = replication.contact
+        self._contacts[link] = replication, contact
+        if (
+            previous_replication is replication
+            and contact != previous_contact
+            and contact > self._requested_at.get(link, contact)
+        ):
             late = contact - self._requested_at[link]
             self._on_violation(
                 "lease",
@@ -157,9 +159,9 @@ class TimingChecker:
         elif isinstance(response, AppendEntriesResponse) and isinstance(request, AppendEntriesRequest):
             if response.term == request.term:
                 self.reset_election_timer(src)
-                answers = self._responses.get(dst)
-                if answers is not None:
-                    answers[src] = self.instant(dst)
+                responses = self._responses.get(dst)
+                if responses is not None:
+                    responses[src] = self.instant(dst)
         elif isinstance(response, RequestVoteResponse) and response.granted:
             self.reset_election_timer(src)
 
@@ -172,15 +174,17 @@ class TimingChecker:
             return
         self._due = now + _TICK
         passed, self._checked_at = now - self._checked_at, now
-        gap = max(2 * _TICK, self._cluster.config.heartbeat_timeout / 2)  # Leaders send more often than this.
+        max_gap = max(
+            2 * _TICK, self._cluster.config.heartbeat_timeout / 2
+        )  # Leaders send more often than this.
         self._checker.coverage_observer.tick(self._cluster.scheduler.is_holding)
         for server in self._cluster.servers.values():
             tasks = self._cluster.scheduler.tasks(server.group)
             # A server needs these threads to receive messages and act on them.
-            needed = [task for task in tasks if task.was_ever_held and _is_required_thread(task.name)]
-            excused = min(self._delay_since_last_check(server, needed), passed)
-            is_excused = self._is_held(tasks, needed) or self._is_starved(server, tasks)
-            if is_excused or self._was_excused.get(server.id) or passed > gap:
+            required = [task for task in tasks if task.was_ever_held and _is_required_thread(task.name)]
+            excused = min(self._delay_since_last_check(server, required), passed)
+            is_excused = self._is_held(tasks, required) or self._is_starved(server, tasks)
+            if is_excused or self._was_excused.get(server.id) or passed > max_gap:
                 excused = passed
             self._excused[server.id] = self._excused.get(server.id, 0.0) + excused
             self._was_excused[server.id] = is_excused
@@ -190,18 +194,18 @@ class TimingChecker:
 
     def silence(self, leader: str) -> float:
         """Return the seconds since ``leader`` last had responses from a quorum, excluding its own delays."""
-        answers = self._responses.get(leader)
-        if answers is None:
+        responses = self._responses.get(leader)
+        if responses is None:
             return 0.0
         voters = [voter.id for voter in self._checker.seen(leader).disk.members.voters]
         silences = sorted(
-            self._since(leader, answers[voter]) if voter != leader and voter in answers else 0.0
+            self._since(leader, responses[voter]) if voter != leader and voter in responses else 0.0
             for voter in voters
         )
         return silences[majority(len(silences)) - 1] if silences else 0.0
 
     def could_act_for(self, server: str, since: float) -> float:
-        """Return the seconds since ``since`` or the latest thread delay, or 0 if the server is being delayed."""
+        """Return for how many seconds the server has been able to act, since ``since`` or its last delay."""
         if self._was_excused.get(server) or self._cluster.scheduler.is_holding:
             return 0.0
         return self._cluster.scheduler.time - max(since, self._cluster.scheduler.held_until)
@@ -240,8 +244,8 @@ class TimingChecker:
         if not first or first > snapshot - self._cluster.config.trailing_logs:
             self._uncompacted.pop(server.id, None)
             return
-        known, since = self._uncompacted.get(server.id, (0, None))
-        if known != first or since is None:
+        previous_first, since = self._uncompacted.get(server.id, (0, None))
+        if previous_first != first or since is None:
             self._uncompacted[server.id] = first, self.instant(server.id)
         elif self._since(server.id, since) > _COMPACTION_TIMEOUT:
             self._on_violation(
@@ -252,9 +256,9 @@ class TimingChecker:
 
     def _check_transfers(self, server: SimServer) -> None:
         """Check that a leadership transfer completes within two election timeouts, whatever its outcome."""
-        longest = 2 * self._cluster.config.election_timeout / _SLOWEST_CLOCK + _TRANSFER_SLACK
+        timeout = 2 * self._cluster.config.election_timeout / _SLOWEST_CLOCK + _TRANSFER_SLACK
         for call in self._checker.api_calls.transfers(server.group):
-            if (waited := self._since(server.id, call.at)) > longest:
+            if (waited := self._since(server.id, call.at)) > timeout:
                 self._on_violation(
                     "transfer", f"a leadership transfer on {server.id} is still pending after {waited:.3f} s"
                 )
@@ -262,8 +266,8 @@ class TimingChecker:
     def _check_leader_is_voter(self, server: SimServer) -> None:
         """Check that a leader steps down after committing its own demotion or removal (dissertation §4.2.2)."""
         seen = self._checker.seen(server.id)
-        is_over = seen.commit >= seen.disk.members_index and not seen.disk.members.is_voter(server.id)
-        if not is_over:
+        must_step_down = seen.commit >= seen.disk.members_index and not seen.disk.members.is_voter(server.id)
+        if not must_step_down:
             self._non_voter_since.pop(server.id, None)
         elif (
             self._since(server.id, self._non_voter_since.setdefault(server.id, self.instant(server.id)))
@@ -276,50 +280,49 @@ class TimingChecker:
             )
 
     def _check_leftovers(self, server: SimServer) -> None:
-        """Check that a server which stopped itself leaves no threads or pending futures (I12)."""
-        group, down = self._down.get(server.id, (None, None))
-        if group is None or down is None or group is not server.group or group.dead:
+        """Check that a server which stopped itself leaves no threads or pending futures."""
+        group, stopped_at = self._down.get(server.id, (None, None))
+        if group is None or stopped_at is None or group is not server.group or group.dead:
             return
         if any(task.is_internal and task.is_held for task in self._cluster.scheduler.tasks(group)):
             # Restart the timer while a thread is delayed.
             self._down[server.id] = group, self.instant(server.id)
             return
-        slow = server.fsm_delay + self._cluster.config.election_timeout
-        if self._since(server.id, down) < _STOP_TIMEOUT + slow:
+        extra_time = server.fsm_delay + self._cluster.config.election_timeout
+        if self._since(server.id, stopped_at) < _STOP_TIMEOUT + extra_time:
             return
         self._down.pop(server.id)
-        left = self._checker.shutdowns.leftovers(group)
-        if left is not None:
-            self._on_violation("I12", f"{server.id} stopped itself and left {left}")
+        leftovers = self._checker.shutdowns.leftovers(group)
+        if leftovers is not None:
+            self._on_violation("I12", f"{server.id} stopped itself and left {leftovers}")
 
-    def _delay_since_last_check(self, server: SimServer, needed: list[SimTask]) -> float:
+    def _delay_since_last_check(self, server: SimServer, required: list[SimTask]) -> float:
         """Return the longest delay of any required thread since the last check, in seconds."""
         now, before = self._cluster.scheduler.time, self._held_for.get(server.id, {})
-        held = {task.number: task.held_for(now) for task in needed}
+        held = {task.number: task.held_for(now) for task in required}
         self._held_for[server.id] = held
         return max((seconds - before.get(number, 0.0) for number, seconds in held.items()), default=0.0)
 
-    def _is_held(self, tasks: list[SimTask], needed: list[SimTask]) -> bool:
+    def _is_held(self, tasks: list[SimTask], required: list[SimTask]) -> bool:
         """Return whether a required thread is delayed, or a scheduler rule is holding any of the threads.
 
         A thread that a rule holds may own a lock that the required threads need.
         """
         if self._cluster.scheduler.is_holding and any([task.holds for task in tasks]):
             return True
-        return any([task.is_held for task in needed])
+        return any([task.is_held for task in required])
 
     def _is_starved(self, server: SimServer, tasks: list[SimTask]) -> bool:
-        """Return whether the main thread or a network thread has been runnable but not run since the last
-        check.
+        """Return whether the main thread or a network thread has waited for the CPU since the last check.
 
-        A scheduling policy can favor other threads for a long time, especially one that never blocks.
+        A scheduling policy can favor other threads for a long time, especially a thread that never blocks.
         """
-        before, turns = self._times_scheduled.get(server.id, {}), {}
+        before, counts = self._times_scheduled.get(server.id, {}), {}
         for task in tasks:
             if task.slot >= 0 and (task.name.endswith("-main") or task.name.startswith("net-")):
-                turns[task.number] = task.times_scheduled
-        self._times_scheduled[server.id] = turns
-        return any(before.get(number) == count for number, count in turns.items())
+                counts[task.number] = task.times_scheduled
+        self._times_scheduled[server.id] = counts
+        return any(before.get(number) == count for number, count in counts.items())
 
     def _should_campaign(self, server: SimServer) -> bool:
         """Return whether the server is a caught-up voter that is not receiving a snapshot.
@@ -341,7 +344,7 @@ class TimingChecker:
 
 
 class StalledDiskChecker:
-    """Checks that a leader with a stalled log write stops sending, so that the others can elect a new one."""
+    """Checks that a leader with a stalled log write stops sending, so that a new leader can be elected."""
 
     def __init__(self, cluster: ClusterView, on_violation: Callable[[str, str], None]) -> None:
         self._cluster = cluster
@@ -356,8 +359,8 @@ class StalledDiskChecker:
         if not isinstance(request, AppendEntriesRequest):
             return
         write, now = leader.disk.in_flight, leader.clock.read()
-        known, since = self._writes.get(leader.id, (None, 0.0))
-        if write is not known:
+        previous_write, since = self._writes.get(leader.id, (None, 0.0))
+        if write is not previous_write:
             self._writes[leader.id] = write, now
             return
         if write is None or not (write.logs or write.delete):
@@ -366,7 +369,8 @@ class StalledDiskChecker:
             return
         thread = leader.group, peer, request.is_heartbeat
         if self._late.get(thread) is not write:
-            self._late[thread] = write  # Allow one request: the thread may have been delayed after its check.
+            # Allow one late request, because the thread may have been delayed after it checked for a stall.
+            self._late[thread] = write
             return
         self._on_violation(
             "lease",

@@ -29,7 +29,7 @@ from typing import Any
 from ...fsm import FSMSnapshot
 from ...snapshots.base import SnapshotSink
 
-_TIMEOUT = 120.0  # seconds
+_TIMEOUT = 120.0  # Seconds to wait for a subprocess.
 _SUBPROCESS_ENV_VAR = "PYRAFT_TESTING_INSIDE_A_PROCESS"
 _SUBPROCESS_CODE = "from pyraft.testing.conformance.common import _subprocess_main; _subprocess_main()"
 
@@ -128,7 +128,7 @@ def call_in_subprocess(
     package = str(Path(__file__).parents[3])
     path = os.pathsep.join(filter(None, [package, os.environ.get("PYTHONPATH", "")]))
     try:
-        done = subprocess.run(  # noqa: S603  (this interpreter, this package)
+        process = subprocess.run(  # noqa: S603  (this interpreter, this package)
             [sys.executable, "-c", _SUBPROCESS_CODE],
             input=json.dumps(request),
             env={**os.environ, **(environment or {}), "PYTHONPATH": path, _SUBPROCESS_ENV_VAR: "1"},
@@ -138,22 +138,22 @@ def call_in_subprocess(
         )
     except subprocess.TimeoutExpired as error:
         raise RuntimeError(f"the subprocess did not finish within {_TIMEOUT:g} s") from error
-    if done.returncode != 0:
-        raise RuntimeError(f"the subprocess exited with code {done.returncode}: {done.stderr[-2000:]}")
-    response = json.loads(done.stdout)
-    if "unreachable" in response:
-        raise NotImportableError(response["unreachable"])
-    return response["answer"]
+    if process.returncode != 0:
+        raise RuntimeError(f"the subprocess exited with code {process.returncode}: {process.stderr[-2000:]}")
+    response = json.loads(process.stdout)
+    if "import_error" in response:
+        raise NotImportableError(response["import_error"])
+    return response["result"]
 
 
 def _import_path(value: Any) -> tuple[str, str]:
     module, name = getattr(value, "__module__", None), getattr(value, "__qualname__", None)
     if not isinstance(module, str) or not isinstance(name, str) or module == "__main__":
         raise NotImportableError(f"{value!r} is not defined in an importable module")
-    found: Any = sys.modules.get(module)
+    resolved: Any = sys.modules.get(module)
     with suppress(AttributeError):
-        found = reduce(getattr, name.split("."), found)
-    if found is not value:
+        resolved = reduce(getattr, name.split("."), resolved)
+    if resolved is not value:
         raise NotImportableError(
             f"{module}.{name} does not refer to {value!r}; define it at the top level of a module"
         )
@@ -167,7 +167,7 @@ class _ImportFailed(Exception):
 def _subprocess_main() -> None:
     """Run the subprocess: read a JSON request from stdin and write the JSON response to stdout."""
     output = os.fdopen(os.dup(1), "w")
-    os.dup2(2, 1)  # keep the output of user code out of the response
+    os.dup2(2, 1)  # Keep the output of user code out of the response.
     request = json.load(sys.stdin)
     sys.path[:] = request["path"]
 
@@ -179,9 +179,9 @@ def _subprocess_main() -> None:
             raise _ImportFailed(f"failed to import {module}.{name} in the subprocess: {error!r}") from error
 
     try:
-        response = {"answer": _import(*request["work"])(load, request["argument"])}
+        response = {"result": _import(*request["work"])(load, request["argument"])}
     except _ImportFailed as error:
-        response = {"unreachable": str(error)}
+        response = {"import_error": str(error)}
     json.dump(response, output)
     output.flush()
     os._exit(0)
@@ -200,7 +200,7 @@ def describe(value: Any, depth: int = 0) -> str:
     its type.
     """
     if depth > _MAX_DEPTH:
-        return "…"  # probably a reference cycle
+        return "…"  # This is probably a reference cycle.
     if isinstance(value, _ATOMS):
         return repr(value)
     deeper = depth + 1
@@ -222,13 +222,13 @@ def describe(value: Any, depth: int = 0) -> str:
 
 
 def _attributes(value: Any) -> dict[str, Any]:
-    found = dict(getattr(value, "__dict__", {}))
+    attributes = dict(getattr(value, "__dict__", {}))
     for kind in type(value).__mro__:
         slots = getattr(kind, "__slots__", ())
         for slot in [slots] if isinstance(slots, str) else slots:
             if slot not in ("__dict__", "__weakref__") and hasattr(value, slot):
-                found[slot] = getattr(value, slot)
-    return found
+                attributes[slot] = getattr(value, slot)
+    return attributes
 
 
 def short(text: str, limit: int = 160) -> str:

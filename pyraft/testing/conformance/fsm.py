@@ -22,9 +22,9 @@ from .common import MemorySink, _ContractViolation, call_in_subprocess, describe
 
 FsmFactory = Callable[[], FSM]
 
-_FIRST_INDEX = 3  # a real log starts with a configuration entry and the first leader's no-op
+_FIRST_INDEX = 3  # A real log starts with a configuration entry and the first leader's no-op.
 _APPENDED_AT = 1_700_000_000_000_000_000
-_DAYS = 400.25  # changes the year, the day and the time of day
+_SHIFT_DAYS = 400.25  # This shift changes the year, the day and the time of day.
 _CLOCKS = ("time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns")
 
 
@@ -55,12 +55,12 @@ def shifted_clock_and_random(modules: Sequence[ModuleType]) -> Iterator[None]:
 def _shifted_clock(name: str, thread: int | None) -> Callable[[], float]:
     """Return ``time.<name>`` shifted ahead for one thread, or for all threads if ``thread`` is None."""
     original = getattr(time, name)
-    seconds = int(_DAYS * 86400)
-    by = seconds * 1_000_000_000 if name.endswith("_ns") else seconds
+    seconds = int(_SHIFT_DAYS * 86400)
+    offset = seconds * 1_000_000_000 if name.endswith("_ns") else seconds
 
     def clock() -> float:
         ahead = thread is None or threading.get_ident() == thread
-        return original() + by if ahead else original()  # type: ignore[no-any-return]
+        return original() + offset if ahead else original()  # type: ignore[no-any-return]
 
     return clock
 
@@ -90,7 +90,9 @@ def replay_in_subprocess(
 
 def _replay_with_shifted_clocks(load: Callable[[], Any], commands: list[list[str]]) -> tuple[list[str], str]:
     _shift_every_clock()
-    entries = [Log(data=bytes.fromhex(data), extensions=bytes.fromhex(more)) for data, more in commands]
+    entries = [
+        Log(data=bytes.fromhex(data), extensions=bytes.fromhex(extensions)) for data, extensions in commands
+    ]
     outcomes, snapshot = replay(load(), entries)
     return outcomes, snapshot.hex()
 
@@ -110,11 +112,11 @@ def _shift_every_clock() -> None:
     class Shifted(original, metaclass=Meta):  # type: ignore[misc, valid-type]
         @classmethod
         def now(cls, tz: Any = None) -> Any:
-            return original.now(tz) + timedelta(days=_DAYS)
+            return original.now(tz) + timedelta(days=_SHIFT_DAYS)
 
         @classmethod
         def utcnow(cls) -> Any:
-            return original.now(datetime.UTC).replace(tzinfo=None) + timedelta(days=_DAYS)
+            return original.now(datetime.UTC).replace(tzinfo=None) + timedelta(days=_SHIFT_DAYS)
 
         today = now
 
@@ -199,8 +201,8 @@ class _FatalCommand(_ContractViolation):
     """Raised when a command would shut the server down."""
 
 
-def _outcome(what: str, value: Any) -> str:
-    return f"{what} {describe(value)}"
+def _outcome(verb: str, value: Any) -> str:
+    return f"{verb} {describe(value)}"
 
 
 def _on_another_thread(function: Callable[[], Any]) -> Any:

@@ -79,34 +79,38 @@ class _ConcurrentReader(threading.Thread):
         first, last = self._store.first_index(), self._store.last_index()
         for index in (first, (first + last) // 2, last):
             try:
-                found = [self._store.get_log(index)]
-                found += self._store.get_logs(index, last, 500)
+                actual = [self._store.get_log(index)]
+                actual += self._store.get_logs(index, last, 500)
             except LogNotFoundError:
                 continue
-            wanted = [log(index), *logs(index, index + len(found) - 2)]
-            _expect(found, wanted, f"get_log({index}) and get_logs({index}, {last}) during concurrent writes")
+            expected = [log(index), *logs(index, index + len(actual) - 2)]
+            _expect(
+                actual, expected, f"get_log({index}) and get_logs({index}, {last}) during concurrent writes"
+            )
 
 
 # Assertions
 
 
-def _expect(found: object, wanted: object, what: str) -> None:
-    if found != wanted:
-        raise _ContractViolation(f"{what}: expected {_short(wanted)}, got {_short(found)}")
-    if isinstance(wanted, bytes | int) and not isinstance(found, type(wanted)):
-        raise _ContractViolation(f"{what}: expected type {type(wanted).__name__}, got {type(found).__name__}")
-    for entry in found if isinstance(found, list) else [found]:
+def _expect(actual: object, expected: object, description: str) -> None:
+    if actual != expected:
+        raise _ContractViolation(f"{description}: expected {_short(expected)}, got {_short(actual)}")
+    if isinstance(expected, bytes | int) and not isinstance(actual, type(expected)):
+        raise _ContractViolation(
+            f"{description}: expected type {type(expected).__name__}, got {type(actual).__name__}"
+        )
+    for entry in actual if isinstance(actual, list) else [actual]:
         if isinstance(entry, Log):
-            _expect_types(entry, what)
+            _expect_types(entry, description)
 
 
-def _expect_types(entry: Log, what: str) -> None:
+def _expect_types(entry: Log, description: str) -> None:
     """Check the field types, because ``1 == LogType.NOOP`` and a memoryview equals its bytes."""
     for name, kind in (("data", bytes), ("extensions", bytes), ("encoded", bytes), ("type", LogType)):
         value = getattr(entry, name)
         if not isinstance(value, kind):
             raise _ContractViolation(
-                f"{what}: expected {name} of type {kind.__name__}, got {type(value).__name__}"
+                f"{description}: expected {name} of type {kind.__name__}, got {type(value).__name__}"
             )
 
 
@@ -117,25 +121,25 @@ def _short(value: object) -> str:
     return text if len(text) <= 200 else text[:200] + "…"
 
 
-def _expect_log(store: LogStore, wanted: list[Log], after: str) -> None:
-    ends = (wanted[0].index, wanted[-1].index) if wanted else (0, 0)
+def _expect_log(store: LogStore, expected: list[Log], after: str) -> None:
+    ends = (expected[0].index, expected[-1].index) if expected else (0, 0)
     _expect((store.first_index(), store.last_index()), ends, f"(first_index(), last_index()) after {after}")
-    for entry in wanted[:: 1 + len(wanted) // 200]:  # read only a sample of a long log individually
+    for entry in expected[:: 1 + len(expected) // 200]:  # Read only a sample of a long log individually.
         _expect(store.get_log(entry.index), entry, f"get_log({entry.index}) after {after}")
-    if wanted:
-        _expect(store.get_logs(*ends, NO_LIMIT), wanted, f"get_logs{ends} after {after}")
+    if expected:
+        _expect(store.get_logs(*ends, NO_LIMIT), expected, f"get_logs{ends} after {after}")
     _expect_missing(store, [ends[0] - 1, ends[1] + 1])
 
 
 def _expect_missing(store: LogStore, indexes: Iterable[int]) -> None:
     for index in indexes:
         try:
-            found = store.get_log(max(index, 0))
+            entry = store.get_log(max(index, 0))
         except LogNotFoundError as error:
             _expect(error.index, max(index, 0), "LogNotFoundError.index")
             continue
         raise _ContractViolation(
-            f"get_log({index}) returned {_short(found)} instead of raising LogNotFoundError"
+            f"get_log({index}) returned {_short(entry)} instead of raising LogNotFoundError"
         )
 
 
@@ -146,7 +150,7 @@ def get_logs_respects_limits(fixture: _LogStoreFixture) -> None:
     minimum, an entry larger than the limit would never be replicated.
     """
     fixture.store.store_logs([log(index, data=b"x" * 100) for index in range(1, 11)])
-    for first, last, max_bytes, expected in (
+    for first, last, max_bytes, count in (
         (1, 10, NO_LIMIT, 10),
         (4, 7, NO_LIMIT, 4),
         (10, 10, NO_LIMIT, 1),
@@ -155,9 +159,9 @@ def get_logs_respects_limits(fixture: _LogStoreFixture) -> None:
         (1, 10, 1, 1),
         (1, 10, 0, 1),
     ):
-        found = [entry.index for entry in fixture.store.get_logs(first, last, max_bytes)]
-        wanted = list(range(first, first + expected))
-        _expect(found, wanted, f"get_logs({first}, {last}, {max_bytes}) with 100-byte entries")
+        actual = [entry.index for entry in fixture.store.get_logs(first, last, max_bytes)]
+        expected = list(range(first, first + count))
+        _expect(actual, expected, f"get_logs({first}, {last}, {max_bytes}) with 100-byte entries")
 
 
 def large_batches_round_trip(fixture: _LogStoreFixture) -> None:
@@ -181,10 +185,10 @@ def rejected_write_has_no_effect(fixture: _LogStoreFixture) -> None:
     for write in (fixture.store.store_logs, fixture.store.replace_suffix):
         try:
             write([log(5, 2), log(6, 2), None])
-        except Exception:  # noqa: S112  (which one is the store's business)
+        except Exception:  # noqa: S112  (the store may raise any exception type)
             continue
         raise _ContractViolation(f"{write.__name__}() accepted a batch containing None")
-    if not fixture.durable:  # a failed write stops the server, so partial in-memory changes are harmless
+    if not fixture.durable:  # A failed write stops the server, so partial in-memory changes are harmless.
         _expect(
             fixture.store.get_logs(1, 4, NO_LIMIT),
             logs(1, 4),
@@ -203,12 +207,12 @@ def returned_entries_do_not_change(fixture: _LogStoreFixture) -> None:
     Another thread may still be encoding them for a peer.
     """
     fixture.store.store_logs(logs(1, 50))
-    one, several = fixture.store.get_log(20), fixture.store.get_logs(1, 50, NO_LIMIT)
+    entry, entries = fixture.store.get_log(20), fixture.store.get_logs(1, 50, NO_LIMIT)
     fixture.store.replace_suffix(logs(1, 60, term=2))
     fixture.store.delete_range(1, 60)
     fixture.store.store_logs(logs(1, 70, term=3))
-    _expect(one, log(20), "entry 20, read before it was replaced")
-    _expect(several, logs(1, 50), "entries read before they were replaced")
+    _expect(entry, log(20), "entry 20, read before it was replaced")
+    _expect(entries, logs(1, 50), "entries read before they were replaced")
 
 
 def gaps_are_rejected_or_preserved(fixture: _LogStoreFixture) -> None:
@@ -251,8 +255,8 @@ def configuration_indexes_match_log(fixture: _LogStoreFixture) -> None:
             tuple(fixture.store.configuration_indexes()), indexes, f"configuration_indexes() after {after}"
         )
         fixture.reopen()
-        again = tuple(fixture.store.configuration_indexes())
-        _expect(again, indexes, f"configuration_indexes() after {after} and reopening the store")
+        reopened = tuple(fixture.store.configuration_indexes())
+        _expect(reopened, indexes, f"configuration_indexes() after {after} and reopening the store")
 
     def configuration(index: int, term: int = 1) -> Log:
         return log(index, term, type=LogType.CONFIGURATION)

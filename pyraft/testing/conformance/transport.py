@@ -183,9 +183,8 @@ def snapshot_applies_backpressure(pair: _Pair) -> None:
     ahead = sending.source.position
     assert ahead <= 64 * 1024 * 1024, f"{ahead} bytes were sent to a peer that does not read"
     received.may_read.set()
-    if received.started.wait(
-        _SHORT_TIMEOUT
-    ):  # on a busy machine, the sender may time out before the handler starts
+    # On a busy machine, the sender may time out before the handler starts.
+    if received.started.wait(_SHORT_TIMEOUT):
         received.expect_broken("after the sender timed out")
 
 
@@ -212,7 +211,7 @@ def snapshot_does_not_block_other_requests(pair: _Pair) -> None:
 def snapshot_can_be_canceled(pair: _Pair) -> None:
     """Once is_over() returns True, even a blocked install_snapshot() raises, and the handler's read fails."""
     handler = pair.serve(None)
-    for size in (_ENDLESS, 100):  # blocked on flow control, then blocked on the response
+    for size in (_ENDLESS, 100):  # The sender blocks on flow control, then on the response.
         received = _SnapshotReceiver(handler, _installed(pair), 50)
         received.may_read.clear()
         sending = _BackgroundInstall(pair, size)
@@ -314,9 +313,9 @@ def closed_pipeline_rejects_sends(pair: _Pair) -> None:
     _call_with_timeout(stream.pipeline.close)
     _call_with_timeout(stream.pipeline.close)
     _expect_transport_error(lambda: stream.send(pair.append(2)), "send() on a closed pipeline")
-    again = _RecordedPipeline(pair)
-    again.send(pair.append(3))
-    response = again.next("the response on a new pipeline")
+    new_stream = _RecordedPipeline(pair)
+    new_stream.send(pair.append(3))
+    response = new_stream.next("the response on a new pipeline")
     assert response == pair.appended(pair.append(3)), f"unexpected response on a new pipeline: {response}"
 
 

@@ -57,11 +57,11 @@ class _Handler:
     ) -> InstallSnapshotResponse | RaftError:
         return self.on_snapshot(request, source)
 
-    def next(self, what: str) -> IncomingRpc:
+    def next(self, description: str) -> IncomingRpc:
         try:
             return self.received.get(timeout=_EVENT_TIMEOUT)
         except Empty:
-            raise AssertionError(f"{what} never reached the peer's handler") from None
+            raise AssertionError(f"{description} never reached the peer's handler") from None
 
 
 class _Pair:
@@ -75,7 +75,7 @@ class _Pair:
         self.header = RpcHeader("a", self.a.local_address)
         self.reply_header = RpcHeader("b", self.b.local_address)
         self.sends_snapshots = type(self.a).install_snapshot is not Transport.install_snapshot
-        self.sources: list[_PatternSource] = []  # the sources of the snapshots sent so far
+        self.sources: list[_PatternSource] = []  # The sources of the snapshots sent so far.
 
     def serve(self, respond: Callable[[Request], Response | RaftError | None] | None) -> _Handler:
         handler = _Handler(respond)
@@ -104,7 +104,7 @@ class _Pair:
         return sorted(thread.name for thread in new if thread.name != "check-transport")
 
     def close(self) -> None:
-        for source in self.sources:  # stop any transport that would otherwise keep sending after the check
+        for source in self.sources:  # Stop any transport that would otherwise keep sending after the check.
             source.end()
         for transport in (self.a, self.b):
             # This is only cleanup. Separate contracts check close().
@@ -124,11 +124,11 @@ class _RecordedPipeline:
     def send(self, request: AppendEntriesRequest) -> None:
         _call_with_timeout(lambda: self.pipeline.send(request))
 
-    def next(self, what: str) -> AppendEntriesResponse | RaftError:
+    def next(self, description: str) -> AppendEntriesResponse | RaftError:
         try:
             return self.events.get(timeout=_EVENT_TIMEOUT)
         except Empty:
-            raise AssertionError(f"timed out waiting for {what}") from None
+            raise AssertionError(f"timed out waiting for {description}") from None
 
     def expect_error(self, when: str) -> None:
         event = self.next(f"on_error {when}")
@@ -177,10 +177,10 @@ def _expect_transport_error(function: Callable[[], object], when: str) -> Transp
     raise AssertionError(f"{when}: expected a TransportError, but the call returned {result!r}")
 
 
-def _eventually(condition: Callable[[], bool], what: str) -> None:
+def _eventually(condition: Callable[[], bool], message: str) -> None:
     deadline = time.monotonic() + _EVENT_TIMEOUT
     while not condition():
-        assert time.monotonic() < deadline, f"{what} (waited {_EVENT_TIMEOUT:g} s)"
+        assert time.monotonic() < deadline, f"{message} (waited {_EVENT_TIMEOUT:g} s)"
         time.sleep(0.002)
 
 
@@ -200,10 +200,10 @@ class _PatternSource(RawIOBase):
         self._error = error
 
     def read(self, size: int = -1) -> bytes:
-        left = max(self._end - self.position, 0)
-        if left == 0 and self._error is not None:
+        remaining = max(self._end - self.position, 0)
+        if remaining == 0 and self._error is not None:
             raise self._error
-        data = _pattern(self.position, min(left, size, 70_001))
+        data = _pattern(self.position, min(remaining, size, 70_001))
         self.position += len(data)
         return data
 

@@ -23,9 +23,8 @@ _ELECTIONS = 10  # Election timeouts allowed for electing a new leader.
 _SNAPSHOT_TIMEOUT = 0.5  # Virtual seconds to wait for a snapshot write to start.
 _STEP_TIMEOUT = 0.05  # Virtual seconds to wait for the next durable step, if there is one.
 _MAX_ENTRIES = 6
-_SMALL_TRAILING_LOGS = (
-    50  # A trailing_logs value that is small compared with the hundreds of entries in a run.
-)
+# A trailing_logs value that is small compared with the hundreds of entries in a run.
+_SMALL_TRAILING_LOGS = 50
 _STEPS = (0, 1, 1, 2)
 """The durable steps at which a server may crash, counted from the first step of a scenario."""
 _STEPS_OR_NO_CRASH = (*_STEPS, None, None)
@@ -35,8 +34,8 @@ _STEPS_OR_NO_CRASH = (*_STEPS, None, None)
 class CrashRecoveryCheck:
     """Runs crash scenarios on a healthy cluster.
 
-    The scenarios crash processes rather than machines, because the servers restart before the leader notices,
-    which a machine could not do.
+    The scenarios crash processes rather than machines, because a server must restart before the leader
+    notices, and a machine cannot reboot that quickly.
     """
 
     def __init__(self, cluster: BaseCluster) -> None:
@@ -48,20 +47,20 @@ class CrashRecoveryCheck:
         Finally, restart one idle server. The later checks for equal states and quiescence verify the result.
         """
         rng = self._cluster.scheduler.random("half done")
-        ways = (self._with_lagging_log, self._with_complete_log, self._with_diverged_log)
+        snapshot_scenarios = (self._with_lagging_log, self._with_complete_log, self._with_diverged_log)
         if self._is_healthy():
             with suppress(RaftError, TimeoutError, ServerDownError):
                 self._enable_compaction(rng)
-        for way in (
+        for scenario in (
             self._during_transfer,
-            *rng.sample(ways, 2),
+            *rng.sample(snapshot_scenarios, 2),
             self._during_local_snapshot,
             self._during_local_snapshot,
         ):
             if not self._is_healthy():
                 return
             try:
-                way(self._wait_for_leader(), rng)
+                scenario(self._wait_for_leader(), rng)
             except (RaftError, TimeoutError, ServerDownError):
                 pass  # Leadership changed.
             finally:
@@ -76,7 +75,7 @@ class CrashRecoveryCheck:
         """Return whether there are at least three voters, all running with their state intact."""
         checker = self._cluster.checker
         voters = [self._cluster.servers[voter.id] for voter in checker.members.voters]
-        return len(voters) > 2 and all(one.is_serving and not checker.is_lost(one) for one in voters)
+        return len(voters) > 2 and all(voter.is_serving and not checker.is_lost(voter) for voter in voters)
 
     def _wait_for_leader(self) -> SimServer:
         """Return a leader whose log every voter has applied, so that it can tolerate the loss of one voter.
@@ -98,7 +97,8 @@ class CrashRecoveryCheck:
 
     def _have_applied(self, servers: list[SimServer], index: int) -> bool:
         return self._wait(
-            lambda: all(one.is_serving and one.raft.applied_index >= index for one in servers), _TIMEOUT
+            lambda: all(server.is_serving and server.raft.applied_index >= index for server in servers),
+            _TIMEOUT,
         )
 
     def _enable_compaction(self, rng: Random) -> None:
@@ -118,8 +118,8 @@ class CrashRecoveryCheck:
             server.raft.snapshot()
         are_compacted = self._wait(
             lambda: all(
-                one.disk.first_index > last - _SMALL_TRAILING_LOGS or not one.disk.first_index
-                for one in servers
+                server.disk.first_index > last - _SMALL_TRAILING_LOGS or not server.disk.first_index
+                for server in servers
             ),
             _TIMEOUT,
         )
@@ -137,15 +137,15 @@ class CrashRecoveryCheck:
     def _during_transfer(self, leader: SimServer, rng: Random) -> None:
         """Crash a server during a leadership transfer.
 
-        If the target's messages are dropped, its next write is another hard state. Otherwise it is log
-        entries.
+        If the target's messages are dropped, the target cannot win, and its next write is another hard state.
+        Otherwise its next write stores log entries.
         """
         cluster, target = self._cluster, self._random_follower(leader, rng)
         seen, term = cluster.checker.seen(target.id), leader.raft.term
         is_connected = rng.random() < 0.5
         if not is_connected:
-            others = [one for one in cluster.servers.values() if one is not target]
-            cluster.network.cut(self, [(target.address, one.address) for one in others])
+            others = [other for other in cluster.servers.values() if other is not target]
+            cluster.network.cut(self, [(target.address, other.address) for other in others])
         leader.raft.leadership_transfer(target.id)
         if is_connected:
             self._crash_at_step(rng.choice([leader, target]), rng.choice([0, 1]), _TIMEOUT)
@@ -159,7 +159,7 @@ class CrashRecoveryCheck:
     # -- installing the leader's snapshot -----------------------------------------------------------
 
     def _with_lagging_log(self, leader: SimServer, rng: Random) -> None:
-        """Send a snapshot to a server whose log ends before it."""
+        """Send a snapshot to a server whose log ends before the snapshot's last index."""
         server = self._random_follower(leader, rng)
         self._commit_some(leader, rng)
         self._cluster.crash(server)
@@ -167,9 +167,7 @@ class CrashRecoveryCheck:
         self._send_snapshot(leader, server, rng)
 
     def _with_complete_log(self, leader: SimServer, rng: Random) -> None:
-        """Send a snapshot to a restarted server that has all its entries but does not know they are
-        committed.
-        """
+        """Send a snapshot to a restarted server that has the entries but not their commit index."""
         server = self._random_follower(leader, rng)
         self._commit_some(leader, rng)
         self._wait(lambda: server.disk.last_index >= leader.raft.last_index, _TIMEOUT)
@@ -217,9 +215,9 @@ class CrashRecoveryCheck:
     # -- restarting while idle ----------------------------------------------------------------------
 
     def _restart_unnoticed(self, leader: SimServer, rng: Random) -> None:
-        """Restart a server before its absence is noticed, without resetting its connections.
+        """Restart a follower before the leader notices its absence, without resetting its connections.
 
-        No later command arrives to restore the volatile state that it lost.
+        The follower must recover its volatile state although no later command arrives.
         """
         cluster, server = self._cluster, self._random_follower(leader, rng)
         conditions = cluster.network.conditions
@@ -244,8 +242,8 @@ class CrashRecoveryCheck:
         If ``step`` is None, let the snapshot complete instead.
         """
         disk = server.disk
-        came = self._wait(lambda: disk.closing, _SNAPSHOT_TIMEOUT)
-        if step is None or not came:
+        has_started = self._wait(lambda: disk.closing, _SNAPSHOT_TIMEOUT)
+        if step is None or not has_started:
             self._wait(lambda: not disk.closing, _SNAPSHOT_TIMEOUT)
             self._cluster.run(_STEP_TIMEOUT)
             return
@@ -261,11 +259,11 @@ class CrashRecoveryCheck:
             with suppress(RaftError):
                 leader.raft.barrier(0.0)
 
-    def _crash_at_step(self, server: SimServer, step: int, within: float) -> None:
-        """Crash the server during the write that follows ``step`` more writes, or after ``within`` seconds."""
+    def _crash_at_step(self, server: SimServer, step: int, timeout: float) -> None:
+        """Crash the server during the write that follows ``step`` more writes, or after ``timeout`` seconds."""
         disk, seen = server.disk, self._cluster.checker.seen(server.id)
-        target_value = seen.steps + step
-        self._wait(lambda: seen.steps >= target_value and (disk.in_flight or disk.closing), within)
+        target_steps = seen.steps + step
+        self._wait(lambda: seen.steps >= target_steps and (disk.in_flight or disk.closing), timeout)
         self._cluster.crash(server)
 
     def _wait(self, condition: Callable[[], object], seconds: float) -> bool:

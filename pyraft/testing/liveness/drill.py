@@ -44,14 +44,14 @@ class LatencyCheck:
         """
         cluster = self._cluster
         cluster.run(cluster.held_for() + 0.1)
-        before = cluster.network.conditions.jitter
+        jitter = cluster.network.conditions.jitter
         cluster.network.conditions.jitter = 0.0
         for server in cluster.servers.values():
             server.disk.conditions.commit_time = 0.0002
         for attempt in range(_ATTEMPTS):
             leader = cluster.leader()
             if self._run_attempt(leader, attempt):
-                cluster.network.conditions.jitter = before
+                cluster.network.conditions.jitter = jitter
                 self._scenarios.check_barrier(leader)
                 self._scenarios.check_catching_up(leader)
                 self._scenarios.check_failed_transfer(leader)
@@ -84,7 +84,7 @@ class LatencyCheck:
         finally:
             scheduler.policy = policy
 
-    def _rounds(self, leader: SimServer, attempt: int, own_policy: Policy) -> bool:
+    def _rounds(self, leader: SimServer, attempt: int, original_policy: Policy) -> bool:
         cluster = self._cluster
         rng = cluster.scheduler.random(f"drill:{attempt}")
         opened = cluster.network.streams_opened[leader.address]
@@ -95,24 +95,30 @@ class LatencyCheck:
                 )
                 priority_policy.seed(cluster.scheduler.random(f"drill:{attempt}:{number}"))
             else:
-                cluster.scheduler.policy = own_policy
-            took: list[float] = []
+                cluster.scheduler.policy = original_policy
+            latencies: list[float] = []
             errors: list[BaseException] = []
             callers = 2 + int(rng.random() * 3)
-            in_a_row, at_once, spread = rng.choice(_PATTERNS)
+            batches, batch_size, spread = rng.choice(_PATTERNS)
             if leader.raft is not None:
-                self._scenarios.await_applied(leader, leader.raft.last_index + callers * in_a_row * at_once)
+                self._scenarios.await_applied(leader, leader.raft.last_index + callers * batches * batch_size)
             for _ in range(callers):
                 work = partial(
-                    self._submit_barriers, leader, rng.random() * spread, in_a_row, at_once, took, errors
+                    self._submit_barriers,
+                    leader,
+                    rng.random() * spread,
+                    batches,
+                    batch_size,
+                    latencies,
+                    errors,
                 )
                 cluster.scheduler.spawn(f"drill-{leader.id}", work, leader.group)
             deadline = cluster.now + _TIMEOUT
-            while len(took) < callers * in_a_row and not errors and cluster.now < deadline:
+            while len(latencies) < callers * batches and not errors and cluster.now < deadline:
                 cluster.run(0.002)
             if leader.raft is None or leader.raft.state is not RaftState.LEADER or errors:
                 return False
-            longest = max(took) if len(took) == callers * in_a_row else _TIMEOUT
+            longest = max(latencies) if len(latencies) == callers * batches else _TIMEOUT
             if longest > self._latency:
                 self._on_violation(
                     "latency", f"a barrier on {leader.id} took {longest:.3f} s on a healthy cluster"
@@ -134,54 +140,52 @@ class LatencyCheck:
     def _submit_barriers(
         self,
         leader: SimServer,
-        after: float,
-        in_a_row: int,
-        at_once: int,
-        took: list[float],
+        delay: float,
+        batches: int,
+        batch_size: int,
+        latencies: list[float],
         errors: list[BaseException],
     ) -> None:
-        """Submit batches of barriers and record each batch's latency. Runs on a thread of the leader's
-        process.
-        """
+        """Submit batches of barriers from a thread of the leader's process, and record each latency."""
         scheduler, raft = self._cluster.scheduler, leader.raft
         assert raft is not None
-        scheduler.sleep(after)
+        scheduler.sleep(delay)
         try:
-            for _ in range(in_a_row):
+            for _ in range(batches):
                 started_at = scheduler.time
-                for future in [raft.barrier(_TIMEOUT) for _ in range(at_once)]:
+                for future in [raft.barrier(_TIMEOUT) for _ in range(batch_size)]:
                     future.result(_TIMEOUT)
-                took.append(scheduler.time - started_at)
+                latencies.append(scheduler.time - started_at)
         except TimeoutError:
-            took.append(_TIMEOUT)
+            latencies.append(_TIMEOUT)
         except RaftError as error:
             errors.append(error)
 
     def _check_followers(self, leader: SimServer, last: int) -> None:
         """Check that followers receive entries immediately and apply them after about ``commit_timeout``."""
-        timeout = {
+        timeouts = {
             "last_index": self._latency,
             "applied_index": 2.2 * self._cluster.config.commit_timeout + self._latency,
         }
-        for description, seconds in timeout.items():
-            behind = self._behind(description, last)
+        for attribute, seconds in timeouts.items():
+            behind = self._behind(attribute, last)
             deadline = self._cluster.now + seconds
             while behind and self._cluster.now < deadline:
                 self._cluster.run(0.002)
-                behind = self._behind(description, last)
+                behind = self._behind(attribute, last)
             if leader.raft is None or leader.raft.state is not RaftState.LEADER:
                 return
             if behind:
                 self._on_violation(
                     "latency",
-                    f"the {description} of {', '.join(behind)} did not reach {last} within {seconds:.3f} s on a "
+                    f"the {attribute} of {', '.join(behind)} did not reach {last} within {seconds:.3f} s on a "
                     "healthy cluster",
                 )
                 self._cluster.run(0)
 
-    def _behind(self, description: str, last: int) -> list[str]:
+    def _behind(self, attribute: str, last: int) -> list[str]:
         return [
             server.id
             for server in self._cluster.checker.voter_sets.member_servers()
-            if server.raft is None or getattr(server.raft, description) < last
+            if server.raft is None or getattr(server.raft, attribute) < last
         ]

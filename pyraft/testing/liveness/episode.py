@@ -18,8 +18,10 @@ _POLL_INTERVAL = 0.005  # Virtual seconds.
 _ELECTIONS = 40
 """Election timeouts allowed for electing a leader. Votes may split, or may not reach the candidate."""
 _ELECTIONS_WITHOUT_PRE_VOTE = 250
-"""A voter that does not know the only viable candidate keeps voting for itself, and that candidate gets ahead
-of it in only about one election in ten.
+"""Election timeouts allowed without pre-vote.
+
+A voter whose configuration lacks the only viable candidate keeps starting new terms and voting for itself.
+The candidate reaches a new term first in only about one election in ten.
 """
 _RESPONSE_ELECTION_TIMEOUTS = 15  # Election timeouts. A leader abandons an unresponsive new voter after 10.
 # Additional virtual seconds, because entries may be compacted and replicated one at a time.
@@ -46,23 +48,27 @@ class EpisodeChecks:
         """
         cluster = self._cluster
 
-        def missing() -> Iterable[str]:
+        def unmet() -> Iterable[str]:
             servers = healthy()
             if self._leader_among(servers) is None and (require_leader or self._can_elect(servers)):
-                ids = ", ".join(one.id for one in servers)
+                ids = ", ".join(server.id for server in servers)
                 yield (
                     f"{ids} should be able to elect a leader, but no leader has committed its "
                     f"log\n{cluster.describe()}"
                 )
 
         elections = _ELECTIONS if cluster.config.pre_vote else _ELECTIONS_WITHOUT_PRE_VOTE
-        self._await("I14", missing, elections * cluster.config.election_timeout)
+        self._await("I14", unmet, elections * cluster.config.election_timeout)
         return self._leader_among(healthy())
 
     def check_stable_leader(
         self, healthy: Callable[[], list[SimServer]], disturb: Callable[[], None], leaders: int = _MAX_LEADERS
     ) -> None:
-        """Check that a leader with a quorum stays in place, regardless of other servers and of ``disturb``."""
+        """Check that a leader with a quorum stays in place, regardless of other servers and of ``disturb``.
+
+        Args:
+            leaders: The number of consecutive leaders that must lose leadership before the check fails.
+        """
         cluster = self._cluster
         for _ in range(leaders):
             leader = self.check_leader(healthy)
@@ -79,12 +85,12 @@ class EpisodeChecks:
     def check_calls_complete(self) -> None:
         """Check that every running server completes its pending calls, even if it cannot reach its peers."""
 
-        def missing() -> Iterable[str]:
+        def unmet() -> Iterable[str]:
             for server in self._cluster.servers.values():
                 if server.is_serving and not server.is_frozen:
                     yield from self._quiescence.pending_calls(server)
 
-        self._await("I11", missing, self._response_timeout)
+        self._await("I11", unmet, self._response_timeout)
 
     def check_start(self, server: SimServer) -> None:
         """Check that a restarted server completes interrupted work without contact with other servers."""
@@ -93,7 +99,7 @@ class EpisodeChecks:
     def check_quiescence(self, healthy: Callable[[], list[SimServer]]) -> SimServer | None:
         """Wait until the healthy members have applied the leader's log and are quiescent. Return the leader."""
 
-        def missing() -> Iterable[str]:
+        def unmet() -> Iterable[str]:
             servers = healthy()
             leader = self._leader_among(servers)
             if leader is None:
@@ -107,19 +113,19 @@ class EpisodeChecks:
                     yield from self._quiescence.server_problems(server)
 
         self.check_leader(healthy)
-        self._await("rest", missing, _QUIESCENCE_TIMEOUT + self._response_timeout)
+        self._await("rest", unmet, _QUIESCENCE_TIMEOUT + self._response_timeout)
         return self._leader_among(healthy())
 
     def check_all_caught_up(self) -> None:
         """Check that every member that received an empty disk catches up and can vote again."""
         checker = self._cluster.checker
 
-        def missing() -> Iterable[str]:
+        def unmet() -> Iterable[str]:
             for server in checker.voter_sets.member_servers():
                 if checker.is_lost(server):
                     yield f"{server.id} has not caught up after losing its disk"
 
-        self._await("rest", missing, _QUIESCENCE_TIMEOUT + self._response_timeout)
+        self._await("rest", unmet, _QUIESCENCE_TIMEOUT + self._response_timeout)
 
     @property
     def _response_timeout(self) -> float:
@@ -128,7 +134,7 @@ class EpisodeChecks:
 
     def _leader_among(self, servers: list[SimServer]) -> SimServer | None:
         """Return the leader among ``servers`` that has a quorum among them and has committed its log, if any."""
-        checker, ids = self._cluster.checker, {one.id for one in servers}
+        checker, ids = self._cluster.checker, {server.id for server in servers}
         for server in servers:
             seen = checker.seen(server.id)
             if seen.role is not RaftState.LEADER or seen.last_led_term != checker.last_term:
@@ -143,26 +149,26 @@ class EpisodeChecks:
         return None
 
     def _can_elect(self, servers: list[SimServer]) -> bool:
-        return can_elect({one.id: self._cluster.checker.seen(one.id) for one in servers})
+        return can_elect({server.id: self._cluster.checker.seen(server.id) for server in servers})
 
-    def _await(self, invariant: str, missing: Callable[[], Iterable[str]], seconds: float) -> None:
+    def _await(self, invariant: str, unmet: Callable[[], Iterable[str]], seconds: float) -> None:
         cluster = self._cluster
         since = cluster.now
-        while (description := self._first_unmet(missing)) is not None:
+        while (description := self._first_unmet(unmet)) is not None:
             if cluster.network.has_dead_snapshots:
                 since = cluster.now  # The sender can detect a dead snapshot stream only by a long timeout.
             if cluster.now - since > seconds:
                 self._fail(invariant, f"{seconds:g} s after an episode: {description}")
             cluster.scheduler.sleep(_POLL_INTERVAL)
 
-    def _first_unmet(self, missing: Callable[[], Iterable[str]]) -> str | None:
+    def _first_unmet(self, unmet: Callable[[], Iterable[str]]) -> str | None:
         """Return the first unmet condition. Preemption is suspended so that no server stops during the check."""
         scheduler = self._cluster.scheduler
-        before, scheduler.preemption_suspended = scheduler.preemption_suspended, True
+        was_suspended, scheduler.preemption_suspended = scheduler.preemption_suspended, True
         try:
-            return next(iter(missing()), None)
+            return next(iter(unmet()), None)
         finally:
-            scheduler.preemption_suspended = before
+            scheduler.preemption_suspended = was_suspended
 
     def _fail(self, invariant: str, description: str) -> None:
         self._cluster.checker.violate(invariant, description)

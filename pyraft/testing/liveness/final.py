@@ -27,9 +27,8 @@ from .leadership import LeadershipChecks, MinorityLossChecks
 
 _READ_TIMEOUT = 10.0  # Virtual seconds, on a healthy cluster.
 
-_QUIESCENCE_TIMEOUT = (
-    10.0  # Virtual seconds. A log may have thousands of entries that are compacted one at a time.
-)
+# Virtual seconds. A log may have thousands of entries that are compacted one at a time.
+_QUIESCENCE_TIMEOUT = 10.0
 _POLL_INTERVAL = 0.02
 _BARRIER_TIMEOUT = 3.0
 _MINIMAL_LIMITS: Any = {"max_command_bytes": 1, "max_uncommitted_bytes": 1, "max_uncommitted_entries": 1}
@@ -49,7 +48,7 @@ class FinalChecks:
         self._latency = LatencyCheck(cluster, cluster.checker.violate)
 
     def check_liveness(self, timeout: float) -> None:
-        """Check that a leader is elected and a new command succeeds (I14).
+        """Check that a leader is elected and a new command succeeds.
 
         Raises:
             Violation: If that does not happen within ``timeout`` seconds.
@@ -58,7 +57,7 @@ class FinalChecks:
         cluster.run(min(cluster.held_for(), timeout))
         deadline = cluster.now + timeout
         while cluster.now < deadline:
-            cluster.revive_all()  # A server may only now read a corrupt record and stop.
+            cluster.revive_all()  # A server may still stop when it reads a record that was corrupted earlier.
             leader = cluster.current_leader()
             if leader is not None and leader.raft is not None:
                 try:
@@ -78,7 +77,7 @@ class FinalChecks:
         self._latency.check_latency()
 
     def check_equal_states(self, timeout: float) -> None:
-        """Check that every server applies the entire log and reaches the same state (I14, I5).
+        """Check that every server applies the entire log and reaches the same state.
 
         Raises:
             Violation: If a server does not catch up within ``timeout`` seconds, or the states differ.
@@ -112,7 +111,7 @@ class FinalChecks:
         )
 
     def check_reads(self) -> None:
-        """Check that a linearizable read succeeds on every member (I13, I14).
+        """Check that a linearizable read succeeds on every member.
 
         Raises:
             Violation: If a read fails.
@@ -152,7 +151,7 @@ class FinalChecks:
         self._leadership.check()
 
     def check_shutdown(self) -> None:
-        """Check that every server shuts down on request and leaves no threads or pending futures (I12).
+        """Check that every server shuts down on request and leaves no threads or pending futures.
 
         Raises:
             Violation: If a server leaves any, or had stopped itself without a valid reason.
@@ -178,14 +177,17 @@ class QuiescenceCheck:
         """Wait until the cluster is quiescent, and report the first unmet condition on timeout."""
         cluster = self._cluster
         deadline = cluster.now + _QUIESCENCE_TIMEOUT + 2 * cluster.config.election_timeout
-        while (wrong := next(self._cluster_problems(), None)) is not None:
+        while (problem := next(self._cluster_problems(), None)) is not None:
             if cluster.now >= deadline:
-                self._on_violation("rest", f"the cluster is idle, but {wrong}")
+                self._on_violation("rest", f"the cluster is idle, but {problem}")
             cluster.run(_POLL_INTERVAL)
         self._check_unapplied()
 
     def _check_unapplied(self) -> None:
-        """Check that the leader counts no unapplied entries: it must accept a barrier under minimal limits."""
+        """Check that the leader's counters of unapplied entries are back at zero.
+
+        With the limits set to their minimum, the leader accepts a barrier only if those counters are zero.
+        """
         leader = self._cluster.leader()
         context = leader.raft._node.context
         config, context.config = context.config, replace(context.config, **_MINIMAL_LIMITS)
@@ -236,8 +238,8 @@ class QuiescenceCheck:
 
     def pending_calls(self, server: SimServer) -> Iterator[str]:
         """Yield messages for the calls and commands that are still pending on the server."""
-        for kind in self._cluster.checker.api_calls.pending_kinds(server.group):
-            yield f"a {kind} call on {server.id} is still pending"
+        for label in self._cluster.checker.api_calls.pending_kinds(server.group):
+            yield f"a {label} call on {server.id} is still pending"
         if commands := self._cluster.checker.futures.pending(server.group):
             yield f"{commands} commands on {server.id} are still pending"
 
@@ -260,21 +262,21 @@ class QuiescenceCheck:
 
     def _counter_problems(self, server: SimServer) -> Iterator[str]:
         context = server.raft._node.context
-        log, memory = context.state.log, context.state.log._recent
+        log, chunks = context.state.log, context.state.log._recent
         counters = {
             "bytes of queued commands": context.proposals.waiting_bytes,
             "bytes of queued requests": context._waiting_rpc_bytes,
             "awaited entries": len(context.fsm._awaited),
-            "excess entries in memory": log._recent_count - sum([len(chunk.logs) for chunk in memory]),
-            "excess bytes of entries in memory": log._recent_size - sum([chunk.size for chunk in memory]),
+            "excess entries in memory": log._recent_count - sum([len(chunk.logs) for chunk in chunks]),
+            "excess bytes of entries in memory": log._recent_size - sum([chunk.size for chunk in chunks]),
             **{
-                f"requests in flight to {peer}": session.in_flight
-                for peer, session in server.sessions.items()
+                f"requests in flight to {peer}": replication.in_flight
+                for peer, replication in server.sessions.items()
                 if self._cluster.checker.members.find(peer) is not None
             },
             **{
-                f"bytes in flight to {peer}": session.in_flight_bytes()
-                for peer, session in server.sessions.items()
+                f"bytes in flight to {peer}": replication.in_flight_bytes()
+                for peer, replication in server.sessions.items()
                 if self._cluster.checker.members.find(peer) is not None
             },
         }

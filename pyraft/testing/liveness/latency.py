@@ -23,8 +23,8 @@ from ..sim_kv import KvFsm, encode_command
 
 _LATENCY = 0.02  # Virtual seconds for a woken thread to run, even if other threads run first.
 _POLL_INTERVAL = 0.00002
-_RETURNS = 2
-_REPLAY = 0.2  # Seconds that a restarted server spends replaying its log.
+_RETURNS = 2  # Outages after which a server must catch up.
+_REPLAY_SECONDS = 0.2  # Seconds that a restarted server spends replaying its log.
 _SHORT_LOG = 500  # Entries that an empty server can receive in time, even in small batches.
 _COMMANDS_IN_FLIGHT = 6  # Commands in flight when a server is shut down.
 _SNAPSHOT_SECONDS = 0.1
@@ -36,7 +36,7 @@ _LINK_DELAY = 0.01  # Virtual seconds.
 _STEADY_CALLS = 60  # Calls to make while the first ones are pending.
 _SHORT_TIMEOUT = 0.004  # A timeout in virtual seconds that is too short for any response.
 _OVERLOAD_RPCS = 40  # More concurrent application RPCs than a server allows.
-_MAX_RPCS = 32
+_MAX_RPCS = 32  # The number of concurrent application RPCs that a server must allow.
 _NEW_PORT = 7009
 _ELECTIONS = 15  # Election timeouts allowed for electing a new leader.
 
@@ -50,9 +50,7 @@ class LatencyScenarios:
         self._waiting = 0
 
     def await_applied(self, server: SimServer, index: int) -> None:
-        """Start an application thread that measures the time from the commit of ``index`` until it is
-        applied.
-        """
+        """Start an application thread that measures the delay between committing and applying ``index``."""
         raft = server.raft
         if raft is None or not server.is_serving:
             return
@@ -79,13 +77,13 @@ class LatencyScenarios:
             started_at = scheduler.time
             with suppress(TimeoutError, RaftError):
                 raft.wait_applied(index, 3 * _LATENCY)
-            took = scheduler.time - started_at
+            elapsed = scheduler.time - started_at
         finally:
             self._waiting -= 1
-        if took > 2 * _LATENCY and raft.applied_index >= index:
+        if elapsed > 2 * _LATENCY and raft.applied_index >= index:
             self._on_violation(
                 "latency",
-                f"the caller waiting for entry {index} on {server.id} resumed {took:.3f} s after the commit",
+                f"the caller waiting for entry {index} on {server.id} resumed {elapsed:.3f} s after the commit",
             )
 
     def check_barrier(self, leader: SimServer) -> None:
@@ -94,16 +92,16 @@ class LatencyScenarios:
         if raft is None or not isinstance(leader.fsm, KvFsm):
             return
         leader.fsm_delay = 0.002
-        before = self._submit_commands(leader, raft)
+        earlier = self._submit_commands(leader, raft)
         try:
             raft.barrier(_TIMEOUT).result(_TIMEOUT)
         except (RaftError, TimeoutError):
             return  # Leadership changed.
         finally:
             leader.fsm_delay = 0.0
-        open_ = sum(not future.done() for future in before)
-        if open_:
-            self._on_violation("I11", f"a barrier on {leader.id} completed before {open_} earlier commands")
+        pending = sum(not future.done() for future in earlier)
+        if pending:
+            self._on_violation("I11", f"a barrier on {leader.id} completed before {pending} earlier commands")
             self._cluster.run(0)
 
     def check_catching_up(self, leader: SimServer) -> None:
@@ -111,7 +109,7 @@ class LatencyScenarios:
         cluster = self._cluster
         rng = cluster.scheduler.random("returns")
         for _ in range(_RETURNS):
-            others = [one for one in cluster.servers.values() if one is not leader and one.is_serving]
+            others = [other for other in cluster.servers.values() if other is not leader and other.is_serving]
             raft = leader.raft
             if not others or raft is None:
                 return
@@ -119,12 +117,12 @@ class LatencyScenarios:
             if not raft.get_configuration().result(_TIMEOUT).is_voter(server.id):
                 continue
             if rng.random() < 0.5 and self._tolerates_failure(raft):
-                self._check_idle_return(server, raft, misses_one=rng.random() < 0.5)
+                self._check_idle_return(server, raft, misses_entry=rng.random() < 0.5)
                 continue
-            server.fsm_delay = _REPLAY / max(1, self._commands_to_replay(server))
+            server.fsm_delay = _REPLAY_SECONDS / max(1, self._commands_to_replay(server))
             cluster.crash(server)
             cluster.revive(server)
-            cluster.run(rng.random() * _REPLAY)
+            cluster.run(rng.random() * _REPLAY_SECONDS)
             try:
                 raft.barrier(_TIMEOUT).result(_TIMEOUT)
             except (RaftError, TimeoutError):
@@ -137,27 +135,28 @@ class LatencyScenarios:
         """Return whether the leader keeps its quorum without one of the voters."""
         return len(leader.get_configuration().result(_TIMEOUT).voters) > 2
 
-    def _check_idle_return(self, server: SimServer, leader: Raft, misses_one: bool) -> None:
+    def _check_idle_return(self, server: SimServer, leader: Raft, misses_entry: bool) -> None:
         """Check that a returning server receives and applies the entire log although no new command arrives."""
         cluster, term = self._cluster, leader.term
-        # Only a crash works in every case. Without pre-vote, a disconnected server would return with a higher
-        # term. If it misses no entry, only a crash leaves it anything to learn.
-        ways = ["crash", "cut", "freeze"] if cluster.config.pre_vote and misses_one else ["crash"]
-        way = cluster.scheduler.fresh_random("idle return").choice(ways)
-        if way == "crash":
+        # A crash is the only outage that works in every case. Without pre-vote, a partitioned or paused
+        # server would return with a higher term. If the server misses no entry, only a crash leaves it with
+        # anything to catch up on, because it then forgets its commit index.
+        outages = ["crash", "cut", "freeze"] if cluster.config.pre_vote and misses_entry else ["crash"]
+        outage = cluster.scheduler.fresh_random("idle return").choice(outages)
+        if outage == "crash":
             cluster.crash(server, power_loss=True)
-        elif way == "cut":
+        elif outage == "cut":
             cluster.partition([server])
         else:
             cluster.freeze(server)
-        if misses_one:
+        if misses_entry:
             with suppress(RaftError, TimeoutError):
                 leader.barrier(_TIMEOUT).result(_TIMEOUT)
         cluster.run(4 * cluster.config.heartbeat_timeout)  # Let heartbeats fail so that the leader notices.
         is_same_term = leader.term == term  # Otherwise another follower timed out in the meantime.
-        if way == "crash":
+        if outage == "crash":
             cluster.revive(server)
-        elif way == "cut":
+        elif outage == "cut":
             cluster.heal()
         else:
             cluster.thaw(server)
@@ -213,10 +212,10 @@ class LatencyScenarios:
         self._cluster.run(2 * self._cluster.config.election_timeout)
         self._check_same_term(raft, term, f"{leader.id} failed to transfer leadership")
 
-    def _check_same_term(self, raft: Raft, term: int, why: str) -> None:
-        """Check that the event described by ``why`` did not cause an election."""
+    def _check_same_term(self, raft: Raft, term: int, event: str) -> None:
+        """Check that ``event``, a description for the message, did not cause an election."""
         if raft.term != term:
-            self._on_violation("office", f"the term changed from {term} to {raft.term} after {why}")
+            self._on_violation("office", f"the term changed from {term} to {raft.term} after {event}")
             self._cluster.run(0)
 
     def check_needless_candidate(self, leader: SimServer) -> None:
@@ -224,7 +223,9 @@ class LatencyScenarios:
         cluster, raft = self._cluster, leader.raft
         rng = cluster.scheduler.random("needless candidate")
         others = [
-            one for one in cluster.checker.voter_sets.member_servers() if one is not leader and one.is_serving
+            server
+            for server in cluster.checker.voter_sets.member_servers()
+            if server is not leader and server.is_serving
         ]
         if raft is None or not others or not cluster.config.pre_vote or rng.random() < 0.5:
             return
@@ -272,7 +273,10 @@ class LatencyScenarios:
         self._check_returned(server, raft)
 
     def _rejoin_empty(self, leader: SimServer, raft: Raft, server: SimServer) -> None:
-        """Give a removed server an empty disk and partition it after its first entries. It must not campaign."""
+        """Give a removed server an empty disk, and partition it once it has received its first entries.
+
+        Those entries may list it as a voter, but it must not campaign.
+        """
         cluster = self._cluster
         cluster.renew(server)
         raft.add_voter(server.id, server.address, timeout=_TIMEOUT)
@@ -284,7 +288,7 @@ class LatencyScenarios:
         cluster.heal()
 
     def check_shutdown_under_load(self, server: SimServer) -> None:
-        """Check that a shutdown completes the futures of all queued and partly applied commands (I12)."""
+        """Check that a shutdown completes the futures of all queued and partly applied commands."""
         cluster, raft, group = self._cluster, server.raft, server.group
         if raft is None or not isinstance(server.fsm, KvFsm):
             return
@@ -352,7 +356,9 @@ class LoadChecks:
         cluster, raft = self._cluster, leader.raft
         rng = cluster.scheduler.random("crowd")
         others = [
-            one for one in cluster.checker.voter_sets.member_servers() if one is not leader and one.is_serving
+            other
+            for other in cluster.checker.voter_sets.member_servers()
+            if other is not leader and other.is_serving
         ]
         others = self._caught_up(leader, others)
         if raft is None or not others:
@@ -376,37 +382,37 @@ class LoadChecks:
         Other checks enforce how long catching up may take.
         """
         cluster = self._cluster
-        until = cluster.now + _TIMEOUT
+        deadline = cluster.now + _TIMEOUT
 
-        def is_behind(one: SimServer) -> bool:
-            if one.raft is None or leader.raft is None:
+        def is_behind(server: SimServer) -> bool:
+            if server.raft is None or leader.raft is None:
                 return False
-            return one.raft.applied_index < leader.raft.commit_index
+            return server.raft.applied_index < leader.raft.commit_index
 
-        while cluster.now < until and any(map(is_behind, others)):
+        while cluster.now < deadline and any(map(is_behind, others)):
             cluster.run(_READ_INTERVAL)
-        return [one for one in others if not is_behind(one)]
+        return [server for server in others if not is_behind(server)]
 
     def _issue_reads(self, server: SimServer) -> None:
         """Issue a series of reads. Runs on a thread of the server's process."""
-        questions = self._cluster.checker.api_calls
+        api_calls = self._cluster.checker.api_calls
         for _ in range(_READS):
-            call = questions.prepare(server, ApiCallKind.READ)
-            questions.track(call, server.raft.read_index(_TIMEOUT))
+            call = api_calls.prepare(server, ApiCallKind.READ)
+            api_calls.track(call, server.raft.read_index(_TIMEOUT))
             self._cluster.scheduler.sleep(_READ_INTERVAL)
 
     def _check_steady_calls(self, leader: SimServer, others: list[SimServer]) -> None:
         """Check that a steady stream of calls over slow links does not starve the earliest calls."""
         cluster, peer = self._cluster, others[0]
-        for one in others:
-            cluster.network.slow(leader.address, one.address, _LINK_DELAY)
-        verifications, patient_read = [], self._call(peer, ApiCallKind.READ, _TIMEOUT)
+        for other in others:
+            cluster.network.slow(leader.address, other.address, _LINK_DELAY)
+        verifications, first_read = [], self._call(peer, ApiCallKind.READ, _TIMEOUT)
         for _ in range(_STEADY_CALLS):
             verifications.append(self._call(leader, ApiCallKind.VERIFY))
             self._call(peer, ApiCallKind.READ, _SHORT_TIMEOUT)
             cluster.run(_READ_INTERVAL)
-        for one in others:
-            cluster.network.slow(leader.address, one.address, 0.0)
+        for other in others:
+            cluster.network.slow(leader.address, other.address, 0.0)
         seconds = _STEADY_CALLS * _READ_INTERVAL
         if not any(future.done() for future in verifications[:_READS]):
             self._on_violation(
@@ -414,7 +420,7 @@ class LoadChecks:
                 f"{leader.id} completed none of its first verify_leader() calls within {seconds} s under a "
                 "steady stream of calls",
             )
-        elif not patient_read.done():
+        elif not first_read.done():
             self._on_violation(
                 "latency",
                 f"{peer.id} did not complete its first read within {seconds} s under a steady stream of "
@@ -424,17 +430,18 @@ class LoadChecks:
 
     def _call(self, server: SimServer, kind: ApiCallKind, timeout: float = 0.0) -> Future[Any]:
         """Start a tracked ``read_index`` or ``verify_leader`` call and return its future."""
-        questions, raft = self._cluster.checker.api_calls, server.raft
-        call = questions.prepare(server, kind)
+        api_calls, raft = self._cluster.checker.api_calls, server.raft
+        call = api_calls.prepare(server, kind)
         future: Future[Any] = raft.read_index(timeout) if kind is ApiCallKind.READ else raft.verify_leader()
-        questions.track(call, future)
+        api_calls.track(call, future)
         return future
 
     def check_snapshots(self, leader: SimServer) -> None:
         """Check that concurrent snapshot requests all complete."""
         cluster = self._cluster
         server = cluster.scheduler.random("snapshots").choice(
-            [one for one in cluster.checker.voter_sets.member_servers() if one.is_serving] or [leader]
+            [member for member in cluster.checker.voter_sets.member_servers() if member.is_serving]
+            or [leader]
         )
         if server.raft is None:
             return
@@ -449,12 +456,14 @@ class LoadChecks:
         """Check that application RPCs regain their full capacity after an overload of requests that time out."""
         cluster, raft = self._cluster, leader.raft
         others = [
-            one for one in cluster.checker.voter_sets.member_servers() if one is not leader and one.is_serving
+            server
+            for server in cluster.checker.voter_sets.member_servers()
+            if server is not leader and server.is_serving
         ]
         if raft is None or not others:
             return
         other = cluster.scheduler.random("programs").choice(others)
-        other.raft.answer_with(lambda question: question)
+        other.raft.answer_with(lambda payload: payload)
         self._wait_for([raft.ask(other.id, b"in haste", _SHORT_TIMEOUT) for _ in range(_OVERLOAD_RPCS)])
         cluster.run(_LINK_DELAY)  # Let the late responses arrive.
         futures = [raft.ask(other.id, str(number).encode(), _TIMEOUT) for number in range(_MAX_RPCS)]
@@ -476,12 +485,10 @@ class LoadChecks:
         cluster, leader = self._cluster, self._cluster.leader()
         checker, term = cluster.checker, leader.raft.term
         voters = [cluster.servers[voter.id] for voter in checker.members.voters]
-        if len(voters) < 3 or not all(one.is_serving for one in voters):
+        if len(voters) < 3 or not all(voter.is_serving for voter in voters):
             return
-        futures = [
-            self._call(leader, ApiCallKind.VERIFY),
-            self._request_address_change(leader, voters),
-        ]  # These calls are in flight when the leader is paused.
+        # These calls are in flight when the leader is paused.
+        futures = [self._call(leader, ApiCallKind.VERIFY), self._request_address_change(leader, voters)]
         cluster.run(cluster.scheduler.random("waking").choice([0.0005, 0.001, 0.002]))
         cluster.freeze(leader)
         deadline = cluster.now + _TIMEOUT + _ELECTIONS * cluster.config.election_timeout
@@ -499,11 +506,11 @@ class LoadChecks:
 
     def _request_address_change(self, leader: SimServer, voters: list[SimServer]) -> Future[Any]:
         """Request an address change for another voter, which makes the leader probe the new address first."""
-        moved = next(one for one in voters if one is not leader)
-        questions = self._cluster.checker.api_calls
-        call = questions.prepare(leader, ApiCallKind.CHANGE)
+        moved = next(voter for voter in voters if voter is not leader)
+        api_calls = self._cluster.checker.api_calls
+        call = api_calls.prepare(leader, ApiCallKind.CHANGE)
         future = leader.raft.add_voter(moved.id, f"{moved.id}:{_NEW_PORT}", timeout=_TIMEOUT)
-        questions.track(call, future)
+        api_calls.track(call, future)
         return future
 
     def _wait_for(self, futures: list[Any]) -> int:

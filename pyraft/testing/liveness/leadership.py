@@ -13,10 +13,10 @@ from ..harness.cluster import BaseCluster
 from ..sim.server import SimServer
 from ..sim.tasks import ServerDownError
 
-_TRIES = 4  # The scheduler may starve a thread during one attempt, but not during all of them.
+_ATTEMPTS = 4  # The scheduler may starve a thread during one attempt, but not during all of them.
 # Terms by which an isolated server must get ahead, so that others cannot reach its term by chance.
-_TERMS = 2
-_CAMPAIGN_ELECTION_TIMEOUTS = 12  # Election timeouts.
+_TERMS_AHEAD = 2
+_CAMPAIGN_ELECTION_TIMEOUTS = 12  # Election timeouts allowed for an isolated server to get that far ahead.
 _TIMEOUT = 2.0  # Virtual seconds.
 
 _ELECTIONS = 30
@@ -24,9 +24,8 @@ _ELECTIONS = 30
 _SLACK = 2.0  # Virtual seconds.
 _CALL_TIMEOUT = 1.0
 _MEMBERSHIP_TIMEOUT = 3.0
-_MAX_LEADERS = (
-    4  # Leaders allowed before one is stable, because the scheduler may occasionally starve a thread.
-)
+# Leaders allowed before one is stable, because the scheduler may occasionally starve a thread.
+_MAX_LEADERS = 4
 
 
 class LeadershipChecks:
@@ -40,12 +39,12 @@ class LeadershipChecks:
         """Check that no server campaigns, then run one scenario, which may remove a server."""
         cluster, rng = self._cluster, self._cluster.scheduler.random("offices")
         self._check_no_campaigns()
-        others = [
-            one
-            for one in cluster.checker.voter_sets.member_servers()
-            if cluster.checker.members.is_voter(one.id)
+        voters = [
+            server
+            for server in cluster.checker.voter_sets.member_servers()
+            if cluster.checker.members.is_voter(server.id)
         ]
-        if len(others) < 3 or not all(one.is_serving for one in others):
+        if len(voters) < 3 or not all(server.is_serving for server in voters):
             return
         if cluster.config.pre_vote:  # Without pre-vote, an isolated server keeps increasing its term.
             self.check_transfer(rng)
@@ -57,14 +56,14 @@ class LeadershipChecks:
     def _check_no_campaigns(self) -> None:
         """Check that no server with a leader campaigns or requests pre-votes."""
         cluster = self._cluster
-        for _ in range(_TRIES):
+        for _ in range(_ATTEMPTS):
             before = self._election_counts()
             cluster.run(3 * cluster.config.heartbeat_timeout)
             if self._election_counts() == before:
                 return
         self._fail(
             "office",
-            f"the cluster is idle, but a server campaigned in each of {_TRIES} consecutive intervals",
+            f"the cluster is idle, but a server campaigned in each of {_ATTEMPTS} consecutive intervals",
         )
 
     def _election_counts(self) -> tuple[int, int]:
@@ -73,14 +72,16 @@ class LeadershipChecks:
         Non-members are excluded, because a server that never learns of its removal campaigns indefinitely.
         """
         checker = self._cluster.checker
-        return sum(checker.seen(one.id).lost_elections for one in checker.members.servers), checker.last_term
+        return sum(
+            checker.seen(member.id).lost_elections for member in checker.members.servers
+        ), checker.last_term
 
     def check_transfer(self, rng: Random, to_any_voter: bool = False) -> None:
         """Check that a leadership transfer succeeds, to a random voter or to one that the leader chooses."""
         cluster, error = self._cluster, ""
-        for _ in range(_TRIES):
+        for _ in range(_ATTEMPTS):
             leader = cluster.leader()
-            target = None if to_any_voter else rng.choice(self._others(leader)).id
+            target = None if to_any_voter else rng.choice(self._other_voters(leader)).id
             call = cluster.checker.api_calls.prepare(leader, ApiCallKind.TRANSFER, target)
             future = leader.raft.leadership_transfer(target)
             cluster.checker.api_calls.track(call, future)
@@ -90,30 +91,30 @@ class LeadershipChecks:
             except (RaftError, TimeoutError) as raised:
                 error = f"from {leader.id} to {target or 'any voter'}: {raised!r}"
         self._fail(
-            "transfer", f"{_TRIES} leadership transfers failed on a healthy cluster; the last was {error}"
+            "transfer", f"{_ATTEMPTS} leadership transfers failed on a healthy cluster; the last was {error}"
         )
 
     def _check_one_way_partition(self, rng: Random) -> None:
         """Check that servers with a leader ignore a candidate that can send but not receive (§4.2.3)."""
         cluster, leader = self._cluster, self._cluster.leader()
-        isolated = rng.choice(self._others(leader))
+        isolated = rng.choice(self._other_voters(leader))
         cluster.scheduler.record("deaf", isolated.id)
         servers = cluster.servers.values()
-        cluster.network.cut(self, [(one.address, isolated.address) for one in servers if one is not isolated])
+        cluster.network.cut(
+            self, [(server.address, isolated.address) for server in servers if server is not isolated]
+        )
         self._check_term_is_ignored(leader, isolated, "cannot receive messages")
         cluster.network.remove_cut(self)
 
     def _check_removed_meanwhile(self, rng: Random) -> None:
-        """Check that the higher term of a server that was removed during a partition is ignored on its
-        return.
-        """
+        """Check that the leader ignores the higher term of a server that was removed during a partition."""
         cluster, leader = self._cluster, self._cluster.leader()
-        server = rng.choice(self._others(leader))
+        server = rng.choice(self._other_voters(leader))
         cluster.partition([server])
         if not self._wait_for_higher_term(leader, server):
             cluster.heal()
             return
-        # Crash it so that no request to it stays pending and it is reachable as soon as it restarts.
+        # Crash the server so that no request to it stays pending and it is reachable as soon as it restarts.
         cluster.crash(server)
         cluster.heal()
         cluster.run(2 * cluster.config.heartbeat_timeout)
@@ -127,13 +128,13 @@ class LeadershipChecks:
     def _wait_for_higher_term(self, leader: SimServer, server: SimServer) -> bool:
         """Wait until the term of ``server`` is ahead of the leader's. Return whether that happened in time."""
         cluster, config = self._cluster, self._cluster.config
-        target_value = leader.raft.term + _TERMS
+        target_term = leader.raft.term + _TERMS_AHEAD
         deadline = cluster.now + _TIMEOUT + _CAMPAIGN_ELECTION_TIMEOUTS * config.election_timeout
-        while cluster.checker.seen(server.id).hard_state.term < target_value and cluster.now < deadline:
+        while cluster.checker.seen(server.id).hard_state.term < target_term and cluster.now < deadline:
             cluster.run(config.heartbeat_timeout / 10)
-        return cluster.checker.seen(server.id).hard_state.term >= target_value
+        return cluster.checker.seen(server.id).hard_state.term >= target_term
 
-    def _check_term_is_ignored(self, leader: SimServer, server: SimServer, why: str) -> None:
+    def _check_term_is_ignored(self, leader: SimServer, server: SimServer, condition: str) -> None:
         """Check that the leader does not adopt the higher term of ``server``."""
         cluster = self._cluster
         if not self._wait_for_higher_term(leader, server):
@@ -141,12 +142,12 @@ class LeadershipChecks:
         term = cluster.checker.seen(server.id).hard_state.term
         cluster.run(2 * cluster.config.election_timeout)
         if leader.raft.term >= term:
-            self._fail("office", f"{server.id} {why}, but {leader.id} adopted its term {term}")
+            self._fail("office", f"{server.id} {condition}, but {leader.id} adopted its term {term}")
 
-    def _others(self, leader: SimServer) -> list[SimServer]:
+    def _other_voters(self, leader: SimServer) -> list[SimServer]:
         checker = self._cluster.checker
         servers = checker.voter_sets.member_servers()
-        return [one for one in servers if one is not leader and checker.members.is_voter(one.id)]
+        return [server for server in servers if server is not leader and checker.members.is_voter(server.id)]
 
     def _fail(self, invariant: str, description: str) -> None:
         self._on_violation(invariant, description)
@@ -164,20 +165,21 @@ class MinorityLossChecks:
     def check_one_way_partition(self) -> None:
         """Check for progress while one server, in any role, can send but not receive."""
         cluster, rng = self._cluster, self._cluster.scheduler.random("deaf")
-        others = self._healthy()
-        are_enough = (
-            len(cluster.checker.members.voters) > 2 and others == cluster.checker.voter_sets.member_servers()
+        healthy = self._healthy()
+        has_enough_servers = (
+            len(cluster.checker.members.voters) > 2 and healthy == cluster.checker.voter_sets.member_servers()
         )
-        if not are_enough or rng.random() < 0.5:
+        if not has_enough_servers or rng.random() < 0.5:
             return
         leader = cluster.leader()
-        isolated = leader if rng.random() < 0.5 else rng.choice(others)
-        if not self._may_lose(
-            isolated
-        ):  # A membership change may still be uncommitted after its leader failed.
+        isolated = leader if rng.random() < 0.5 else rng.choice(healthy)
+        # A membership change may still be uncommitted after its leader failed.
+        if not self._may_lose(isolated):
             return
         cluster.scheduler.record("deaf", isolated.id)
-        cluster.network.cut(self, [(one.address, isolated.address) for one in others if one is not isolated])
+        cluster.network.cut(
+            self, [(server.address, isolated.address) for server in healthy if server is not isolated]
+        )
         cluster.run(rng.choice([0.0, 1.0, 4.0]) * cluster.config.election_timeout)
         self._check_progress(f"while {isolated.id} could send but not receive")
         cluster.network.remove_cut(self)
@@ -190,7 +192,7 @@ class MinorityLossChecks:
         for _ in range((len(cluster.checker.members.voters) - 1) // 2):
             leader = cluster.leader()
             if rng.random() < 0.5:
-                self._change_members(leader, rng)
+                self._start_demotion(leader, rng)
             if not self._may_lose(leader):
                 return
             cluster.crash(leader, power_loss=True)
@@ -211,9 +213,7 @@ class MinorityLossChecks:
         self._cluster.run(_SLACK)
 
     def _check_removal(self, lost: str) -> bool:
-        """Remove the failed server from the configuration, as an operator would. Return whether that
-        succeeded.
-        """
+        """Remove the failed server from the configuration, and return whether that succeeded."""
         cluster = self._cluster
         deadline = cluster.now + _SLACK + _ELECTIONS * cluster.config.election_timeout
         error: BaseException | None = None
@@ -233,7 +233,7 @@ class MinorityLossChecks:
         cluster.run(0)
         return False
 
-    def _change_members(self, leader: SimServer, rng: Random) -> None:
+    def _start_demotion(self, leader: SimServer, rng: Random) -> None:
         """Start demoting another voter, and return shortly after the change is in the leader's log."""
         cluster, raft = self._cluster, leader.raft
         others = [voter for voter in cluster.checker.members.voters if voter.id != leader.id]
@@ -250,12 +250,16 @@ class MinorityLossChecks:
     def _may_lose(self, server: SimServer) -> bool:
         """Return whether a quorum remains without ``server`` in every configuration that any server has."""
         checker = self._cluster.checker
-        left = [one for one in self._healthy() if one is not server]
-        # The other servers may still receive this configuration.
+        remaining = [other for other in self._healthy() if other is not server]
+        # The remaining servers may still receive this configuration.
         latest = server.raft._state.configurations.latest
-        configurations = [checker.members, latest, *(checker.seen(one.id).disk.members for one in left)]
+        configurations = [
+            checker.members,
+            latest,
+            *(checker.seen(other.id).disk.members for other in remaining),
+        ]
         return all(
-            2 * sum(configuration.is_voter(one.id) for one in left) > len(configuration.voters)
+            2 * sum(configuration.is_voter(other.id) for other in remaining) > len(configuration.voters)
             for configuration in configurations
         )
 
@@ -263,7 +267,9 @@ class MinorityLossChecks:
         """Return the running members whose durable state is intact."""
         checker = self._cluster.checker
         return [
-            one for one in checker.voter_sets.member_servers() if one.is_serving and not checker.is_lost(one)
+            server
+            for server in checker.voter_sets.member_servers()
+            if server.is_serving and not checker.is_lost(server)
         ]
 
     def _check_keeps_leader(self, when: str) -> None:
