@@ -34,7 +34,7 @@ from .state import ClusterView, Instant, Observations
 
 _TICK = 0.05  # Virtual seconds between checks. Checks run only when a server sends a request.
 _SLACK = 0.2  # Seconds allowed for late checks, slow clocks and threads that wait for other threads.
-_SLOWEST_CLOCK = 0.9  # The lowest rate at which a simulated clock runs, relative to true time.
+_SLOWEST_CLOCK = 0.9  # A lower bound on the rate of a simulated clock, relative to true time.
 _STRICT_SLACK = 0.01  # Replaces _SLACK if no fault affects clocks or disks and line preemption is off.
 _TRANSFER_SLACK = 2.0  # Seconds allowed for a transfer in addition to two election timeouts.
 _COMPACTION_TIMEOUT = 1.0  # Seconds for each compaction step.
@@ -174,9 +174,8 @@ class TimingChecker:
             return
         self._due = now + _TICK
         passed, self._checked_at = now - self._checked_at, now
-        max_gap = max(
-            2 * _TICK, self._cluster.config.heartbeat_timeout / 2
-        )  # Leaders send more often than this.
+        # Leaders send more often than this.
+        max_gap = max(2 * _TICK, self._cluster.config.heartbeat_timeout / 2)
         self._checker.coverage_observer.tick(self._cluster.scheduler.is_holding)
         for server in self._cluster.servers.values():
             tasks = self._cluster.scheduler.tasks(server.group)

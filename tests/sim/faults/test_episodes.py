@@ -285,7 +285,7 @@ def test_request_forgotten_by_a_deposed_leader_is_detected(monkeypatch):
         stage.sleep(0.01)
         stage.checks.check_calls_complete()
 
-    with pytest.raises(Violation, match=r"I11: .* a change call on n\d is still pending"):
+    with pytest.raises(Violation, match=r"I11: .* a membership change call on n\d is still pending"):
         play(story)
 
 

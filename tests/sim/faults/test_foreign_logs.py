@@ -55,7 +55,7 @@ def test_leader_with_a_diverged_entry_steps_down_and_blocks_no_other_server():
 def test_foreign_server_may_accept_only_the_common_prefix(prev, count, is_right):
     broken = []
     watch = ForeignLogChecker(lambda number, text: broken.append(number), lambda situation: None)
-    watch.add("n7", same=3)
+    watch.add("n7", shared_index=3)
     header = RpcHeader("n4", "n4:7000")
     request = AppendEntriesRequest(header, 9, prev, 1, entries("1" * 9)[prev : prev + count], 1)
     heartbeat = AppendEntriesRequest(header, 9)
@@ -71,7 +71,7 @@ def test_heartbeat_checksums_describe_the_log_when_heartbeats_started(marks, is_
     """The disk may since have been replaced by one whose log diverges after that point."""
     broken = []
     watch = ForeignLogChecker(lambda number, text: broken.append(number), lambda situation: None)
-    watch.add("n7", same=3)
+    watch.add("n7", shared_index=3)
     header = RpcHeader("n4", "n4:7000")
     lineage = encode_checksums(LogChecksums(0, tuple(Checkpoint(entry, 1, 77) for entry in marks)))
 
