@@ -21,9 +21,7 @@ def clusters(tmp_path, monkeypatch):
         (leader,) = [one for one in production if one.raft.status().id == one.raft.leader_id]
         (follower,) = [one for one in production if one is not leader]
         about = leader._app.gateway._about
-        monkeypatch.setattr(
-            leader._app.gateway, "_derived_problems", lambda: {**about(), "clients": staging.clients}
-        )
+        monkeypatch.setattr(leader._app.gateway, "_about", lambda: {**about(), "clients": staging.clients})
         eventually(
             lambda: follower._app.gateway.leader_clients() == staging.clients,
             "the follower directs clients to staging",

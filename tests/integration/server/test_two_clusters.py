@@ -60,7 +60,7 @@ def test_restore_through_a_tunnel_does_not_reach_a_local_cluster(clusters, resto
     (first, second), (other,) = clusters
     gateway = first._app.gateway
     about = gateway._about
-    monkeypatch.setattr(gateway, "_derived_problems", lambda: {**about(), "clients": other.clients})
+    monkeypatch.setattr(gateway, "_about", lambda: {**about(), "clients": other.clients})
     message = restore(second.clients, code=2)
     assert f"n1 at {other.clients} is not in the same cluster as n2" in message
     assert value_in(clusters[1]) == b"staging"
