@@ -1,6 +1,8 @@
 """Run, replay and shrink deterministic simulations of a Raft cluster.
 
-Exit codes: 0 if all checks passed, 1 if a check failed, and 2 if the arguments are invalid.
+Exit codes: 0 if all checks passed, 1 if a check failed, 2 if the arguments are invalid, and 130 if a signal
+interrupted ``run``. Once stopped, ``run --forever`` exits with 0, or with 1 if a seed failed or an expected
+situation was never reached.
 """
 
 from __future__ import annotations
@@ -40,11 +42,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     _add_run(commands)
     _add_replay(commands)
     _add_shrink(commands)
-    given = parser.parse_args(arguments)
+    args = parser.parse_args(arguments)
     try:
-        return int(given.act(given))
+        return int(args.handler(args))
     except ConfigError as error:
-        print(f"{parser.prog} {given.command}: error: {error}", file=sys.stderr)
+        print(f"{parser.prog} {args.command}: error: {error}", file=sys.stderr)
         return 2
 
 
@@ -53,7 +55,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _add_run(commands: argparse._SubParsersAction[_Parser]) -> None:
     parser = commands.add_parser("run", help="run and check a batch of seeds")
-    parser.set_defaults(act=_run)
+    parser.set_defaults(handler=_run)
     seeds = parser.add_argument_group("seeds and time limits")
     seeds.add_argument(
         "--seeds",
@@ -98,50 +100,52 @@ def _add_run(commands: argparse._SubParsersAction[_Parser]) -> None:
     add_options(parser)
 
 
-def _run(given: argparse.Namespace) -> int:
-    options = read_options(given)
+def _run(args: argparse.Namespace) -> int:
+    options = read_options(args)
     load_fsm(options.fsm)
-    first, end = given.seeds
-    if given.jobs < 1:
+    first, end = args.seeds
+    if args.jobs < 1:
         raise ConfigError("--jobs must be at least 1, got 0")
-    if end is None and not given.forever:
+    if end is None and not args.forever:
         raise ConfigError("--seeds must be FIRST:END unless --forever is given")
     plan = Plan(
         first=first,
-        end=None if given.forever else end,
-        jobs=given.jobs,
-        budget=given.budget,
-        at_least=given.at_least,
-        compare_every=given.check_determinism,
-        keep=given.keep,
-        resume=given.resume,
-        fail_fast=given.fail_fast,
-        hang_after=given.hang_after,
+        end=None if args.forever else end,
+        jobs=args.jobs,
+        budget=args.budget,
+        at_least=args.at_least,
+        compare_every=args.check_determinism,
+        keep=args.keep,
+        resume=args.resume,
+        fail_fast=args.fail_fast,
+        hang_after=args.hang_after,
     )
     progress = ProgressDisplay(options)
-    campaign = SeedBatch(plan, options, progress.report, lambda: progress.tick(campaign))
-    before: dict[int, Any] = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    batch = SeedBatch(plan, options, progress.report, lambda: progress.tick(batch))
+    original_handlers: dict[int, Any] = {
+        signum: signal.getsignal(signum) for signum in (signal.SIGINT, signal.SIGTERM)
+    }
 
-    def stop(number: int, frame: FrameType | None) -> None:
+    def stop(signum: int, frame: FrameType | None) -> None:
         # Restore the original handler, so that a second signal interrupts immediately.
-        signal.signal(number, before[number])
-        campaign.stop()
+        signal.signal(signum, original_handlers[signum])
+        batch.stop()
 
-    for number in before:
-        signal.signal(number, stop)
+    for signum in original_handlers:
+        signal.signal(signum, stop)
     try:
-        campaign.run()
+        batch.run()
     finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
+        for signum, handler in original_handlers.items():
+            signal.signal(signum, handler)
     progress.clear()
     known = known_situations()
-    print(summary(campaign.totals, known), flush=True)
-    if campaign.totals.failures:
+    print(summary(batch.totals, known), flush=True)
+    if batch.totals.failures:
         return 1
-    if given.forever:
-        return 1 if unreached(campaign.totals, known) else 0
-    return 130 if campaign.is_stopped else 0
+    if args.forever:
+        return 1 if unreached(batch.totals, known) else 0
+    return 130 if batch.is_stopped else 0
 
 
 # -- replay --------------------------------------------------------------------------------------
@@ -149,14 +153,14 @@ def _run(given: argparse.Namespace) -> int:
 
 def _add_replay(commands: argparse._SubParsersAction[_Parser]) -> None:
     parser = commands.add_parser("replay", help="rerun one seed or scenario and print its events")
-    parser.set_defaults(act=_replay)
+    parser.set_defaults(handler=_replay)
     _add_scenario_arguments(parser)
     parser.add_argument("--messages", action="store_true", help="also print messages and disk writes")
     parser.add_argument("--until-step", type=_count, metavar="N", help="stop at step N")
 
 
-def _replay(given: argparse.Namespace) -> int:
-    result = replay(_scenario_from_args(given), print, messages=given.messages, until_step=given.until_step)
+def _replay(args: argparse.Namespace) -> int:
+    result = replay(_scenario_from_args(args), print, messages=args.messages, until_step=args.until_step)
     return 0 if result.failure is None or isinstance(result.failure, ReachedStep) else 1
 
 
@@ -165,7 +169,7 @@ def _replay(given: argparse.Namespace) -> int:
 
 def _add_shrink(commands: argparse._SubParsersAction[_Parser]) -> None:
     parser = commands.add_parser("shrink", help="minimize a failing scenario")
-    parser.set_defaults(act=_shrink)
+    parser.set_defaults(handler=_shrink)
     _add_scenario_arguments(parser)
     parser.add_argument(
         "--limit",
@@ -182,14 +186,14 @@ def _add_shrink(commands: argparse._SubParsersAction[_Parser]) -> None:
     )
 
 
-def _shrink(given: argparse.Namespace) -> int:
-    scenario = _scenario_from_args(given)
-    path: Path = given.out or Path(f"seed-{scenario.seed}-small.json")
+def _shrink(args: argparse.Namespace) -> int:
+    scenario = _scenario_from_args(args)
+    path: Path = args.out or Path(f"seed-{scenario.seed}-small.json")
     if not path.absolute().parent.is_dir():
         raise ConfigError(f"cannot write {path}: directory {path.absolute().parent} does not exist")
-    shrunk = shrink(scenario, seconds=given.limit, emit=lambda line: print(line, flush=True))
+    shrunk = shrink(scenario, seconds=args.limit, emit=lambda line: print(line, flush=True))
     shrunk.scenario.save(path)
-    for line in replay_as_diagram(shrunk.scenario, max_rows=given.rows):
+    for line in replay_as_diagram(shrunk.scenario, max_rows=args.rows):
         print(line)
     print(f"saved the scenario to {path}. To replay it: python -m pyraft.testing replay {path} --messages")
     return 1
@@ -203,18 +207,18 @@ def _add_scenario_arguments(parser: argparse.ArgumentParser) -> None:
     add_options(parser)
 
 
-def _scenario_from_args(given: argparse.Namespace) -> Scenario:
-    options = read_options(given)
-    if (given.file is None) == (given.seed is None):
+def _scenario_from_args(args: argparse.Namespace) -> Scenario:
+    options = read_options(args)
+    if (args.file is None) == (args.seed is None):
         raise ConfigError("specify either --seed or a scenario file, but not both")
-    if given.seed is not None:
-        scenario = options.scenario(given.seed)
+    if args.seed is not None:
+        scenario = options.scenario(args.seed)
     elif options != ScenarioOptions():
         raise ConfigError(
             f"a scenario file cannot be combined with scenario options; remove{options.to_args()}"
         )
     else:
-        scenario = load_scenario(given.file)
+        scenario = load_scenario(args.file)
     load_fsm(scenario.fsm)
     return scenario
 

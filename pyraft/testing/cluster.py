@@ -66,6 +66,7 @@ class SimCluster(BaseCluster):
             command, and its key is None.
         restores: The user restores that replaced, or may have replaced, the state of a ``KvFsm``.
         clients: The clients started by ``client``, oldest first.
+        world: The runtime of the tasks that belong to no server, such as clients and faults.
         strikes: A (fault number, injection number) pair for every fault injection so far.
         configuration: The configuration that the cluster was bootstrapped with.
         limits: The batch and buffer limits of every server.
@@ -73,8 +74,9 @@ class SimCluster(BaseCluster):
         is_recovering: Whether a manual recovery is modifying the disks, in which case no server is revived.
         clients_wait: Whether clients currently skip their operations.
         askers: The tasks that make API calls on behalf of faults. ``check`` waits for them to finish.
-        refusal: A function that returns the error every state machine raises for a command, or None. Set it
-            before the first command and do not change it, because servers reapply commands after a restart.
+        refusal: A function that maps a command to the error that every state machine raises for it, or to
+            None. Set it before the first command and do not change it, because servers reapply commands after
+            a restart.
     """
 
     def __init__(
@@ -230,40 +232,40 @@ class SimCluster(BaseCluster):
         """
         check_seconds("liveness", liveness)
         self._check_open()
-        end = FinalChecks(self)
+        checks = FinalChecks(self)
         try:
             with one_cpu(), guarded():
-                self._run_final_checks(end, liveness)
+                self._run_final_checks(checks, liveness)
         except BaseException as failure:
             self._explain(failure)
             raise
 
-    def _run_final_checks(self, end: FinalChecks, liveness: float) -> None:
+    def _run_final_checks(self, checks: FinalChecks, liveness: float) -> None:
         self.stop_faults()
-        end.check_liveness(liveness)
+        checks.check_liveness(liveness)
         if self.clients:
             self.run(_SETTLE_SECONDS)
         self.stop_clients()
         self.run_until(lambda: all(task.ended for task in self.askers), liveness)
-        end.check_equal_states(liveness)
-        end.check_quiescence()
-        end.check_reads()
+        checks.check_equal_states(liveness)
+        checks.check_quiescence()
+        checks.check_reads()
         limits = self.limits
         # Small limits legitimately increase latency, so measure it with the defaults.
         self.use_limits(Limits())
-        end.check_latency()
+        checks.check_latency()
         self.use_limits(limits)
         self.checker.futures.check_all()
         self.check_history()
-        end.check_crash_recovery()
-        end.check_equal_states(liveness)
-        end.check_quiescence()
-        end.check_minority_loss()
-        end.check_equal_states(liveness)  # includes the servers that the previous check took down
-        end.check_resumed_leader()
-        end.check_equal_states(liveness)
-        end.check_leadership()
-        end.check_shutdown()
+        checks.check_crash_recovery()
+        checks.check_equal_states(liveness)
+        checks.check_quiescence()
+        checks.check_minority_loss()
+        checks.check_equal_states(liveness)  # includes the servers that the previous check took down
+        checks.check_resumed_leader()
+        checks.check_equal_states(liveness)
+        checks.check_leadership()
+        checks.check_shutdown()
 
     def check_history(self) -> None:
         """Check that the clients' history is linearizable.
@@ -303,7 +305,11 @@ class SimCluster(BaseCluster):
 
 
 class Fault(ABC):
-    """Base class for a fault that the simulator repeatedly injects and heals."""
+    """Base class for a fault that the simulator repeatedly injects and heals.
+
+    A subclass sets ``name`` and implements ``strike``, which injects the fault, and ``relent``, which heals
+    it. Override ``peace`` to change the interval between injections, and ``trouble`` for their duration.
+    """
 
     name: ClassVar[str]
     goes_alone: ClassVar[bool] = False
@@ -319,8 +325,8 @@ class Fault(ABC):
         Raises:
             ConfigError: If either value is not a positive number.
         """
-        for what, seconds in (("every", every), ("lasting", lasting)):
-            _check_seconds(f"{self.name}: {what}", seconds)
+        for name, seconds in (("every", every), ("lasting", lasting)):
+            _check_seconds(f"{self.name}: {name}", seconds)
         self.every = every
         self.lasting = lasting
         self.only: Sequence[int] | None = None  # numbers of the injections to perform; None means all
@@ -358,10 +364,10 @@ def check_compatible(kinds: Sequence[type[Fault]]) -> None:
             )
 
 
-def _check_seconds(what: str, seconds: object) -> None:
+def _check_seconds(name: str, seconds: object) -> None:
     is_number = isinstance(seconds, int | float) and not isinstance(seconds, bool)
     if not is_number or not 0 < seconds < inf:  # type: ignore[operator]
-        raise ConfigError(f"{what} must be a positive number of seconds, got {seconds!r}")
+        raise ConfigError(f"{name} must be a positive number of seconds, got {seconds!r}")
 
 
 def _check_faults(faults: Any) -> None:
@@ -389,18 +395,18 @@ def start_fault(
     def run() -> None:
         fault.begin(cluster, cluster.scheduler.random(stream))
         due = cluster.now
-        for strike in itertools.count():
-            rng = cluster.scheduler.random(f"{stream}:{strike}")
+        for injection in itertools.count():
+            rng = cluster.scheduler.random(f"{stream}:{injection}")
             due += fault.peace(rng)
             late = due < cluster.now  # the previous injection overran its duration
             cluster.scheduler.sleep(due - cluster.now)
             if is_stopped():
                 return
-            happens = not late and (fault.only is None or strike in fault.only)
+            happens = not late and (fault.only is None or injection in fault.only)
             lasting = fault.trouble(rng)
             if happens:
-                cluster.scheduler.record("fault", fault.name, strike)
-                cluster.strikes.append((number, strike))
+                cluster.scheduler.record("fault", fault.name, injection)
+                cluster.strikes.append((number, injection))
                 fault.strike(cluster, rng)
             due += lasting
             cluster.scheduler.sleep(due - cluster.now)

@@ -9,7 +9,8 @@ A scenario contains everything that a run depends on except the code, so the sam
 same run. Removing fault injections, client operations or thread switches from a scenario does not change the
 random draws for the rest.
 
-A new scenario field must be drawn, validated, read and written, so all four are kept in this module.
+The code that draws, validates, reads and writes scenarios is kept in one module, because a new field needs a
+change in each of those places.
 """
 
 from __future__ import annotations
@@ -153,7 +154,7 @@ class Scenario:
     limits: dict[str, int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        if not _is_count(self.seed):
+        if not _is_integer(self.seed):
             raise ConfigError(f"seed must be an integer, got {self.seed!r}")
         _check_count("servers", self.servers, 1, _MAX_SERVERS)
         _check_number("seconds", self.seconds, "virtual seconds")
@@ -229,11 +230,11 @@ class Scenario:
         values["clients"] = _specs("clients", ClientSpec, values.get("clients", []))
         for name in ("config", "limits", "policy_parameters"):
             if not isinstance(values.setdefault(name, {}), dict):
-                raise ConfigError(f"{name} must be a JSON object")
+                raise ConfigError(f"{name} must be a JSON object, got {values[name]!r}")
         try:
             values["calm"] = tuple((first, end) for first, end in values.get("calm", []))
         except (TypeError, ValueError) as error:
-            raise ConfigError("calm must be a list of pairs of numbers") from error
+            raise ConfigError(f"calm must be a list of pairs of numbers, got {values['calm']!r}") from error
         return _from_fields(cls, "scenario", values)
 
     def save(self, path: str | Path) -> None:
@@ -269,7 +270,10 @@ def _draw_snapshots(rng: Random) -> dict[str, Any]:
 
 
 def _draw_log_size(rng: Random) -> dict[str, Any]:
-    """Draw a byte limit for the log, which is measured in steps of 64 KiB. Most runs keep the default."""
+    """Draw the log size that triggers a snapshot. Most runs keep the default.
+
+    The size is measured in steps of 64 KiB, so a limit of 1 byte triggers a snapshot at the first step.
+    """
     return {"snapshot_bytes": 1, "trailing_bytes": 0} if rng.random() < 0.25 else {}
 
 
@@ -294,7 +298,7 @@ def _draw_limits(rng: Random) -> dict[str, int]:
     """Draw small batch and buffer limits. Half of all runs keep the defaults, which they never reach."""
     if rng.random() < 0.5:
         return {}
-    few = {
+    small_values = {
         "compact_entries": [1, 7],
         "fsm_read_bytes": [1, 300],
         "recent_entries": [1, 20],
@@ -303,7 +307,7 @@ def _draw_limits(rng: Random) -> dict[str, int]:
         "window_bytes": [1, 500],
         "waiting_rpc_bytes": [1, 2000],
     }
-    return {name: rng.choice(values) for name, values in few.items() if rng.random() < 0.7}
+    return {name: rng.choice(values) for name, values in small_values.items() if rng.random() < 0.7}
 
 
 def draw_scenario(
@@ -315,15 +319,16 @@ def draw_scenario(
         seed: The seed to draw from.
         servers: The number of servers. By default, the seed chooses 3 or 5.
         seconds: The virtual seconds to run with faults.
-        episodes: The probability that the scenario runs episodes instead of other faults.
+        episodes: The probability that the scenario runs episodes (short, scripted failure sequences) instead
+            of other faults.
 
     Raises:
         ConfigError: If an argument is invalid.
     """
-    if not _is_count(seed):
+    if not _is_integer(seed):
         raise ConfigError(f"seed must be an integer, got {seed!r}")
     rng = Random(f"scenario/{seed}")
-    drawn = rng.choice([3, 5])
+    drawn_servers = rng.choice([3, 5])
     timeout = rng.choice([0.1, 0.3, 1.0])
     config = {
         "heartbeat_timeout": timeout,
@@ -338,28 +343,28 @@ def draw_scenario(
         **_draw_message_size(Random(f"scenario/{seed}/message size")),
         **_draw_backlog(Random(f"scenario/{seed}/backlog")),
     }
-    lines = rng.choice([*[0.0] * 6, 0.03, 0.1])
+    preempt_lines = rng.choice([*[0.0] * 6, 0.03, 0.1])
     clients = [ClientSpec(rate=rng.choice([3.0, 6.0, 20.0]), keys=rng.choice([3, 10]))] * 3
     clients.append(ClientSpec(rate=rng.choice([0.5, 2.0]), burst=rng.choice([10, 100, 200])))
-    if lines:  # line preemption is slow, so reduce the load
+    if preempt_lines:  # line preemption is slow, so reduce the load
         clients = [ClientSpec(rate=3.0, keys=3)] * 3
-    haste = Random(f"scenario/{seed}/haste")
+    haste_rng = Random(f"scenario/{seed}/haste")
     # Bursts are rare, so bursting clients use short timeouts more often.
-    often = {False: [0.0, 0.0, 0.01, 0.05], True: [0.0, 0.3]}
-    clients = [replace(client, haste=haste.choice(often[client.burst > 1])) for client in clients]
+    probabilities = {False: [0.0, 0.0, 0.01, 0.05], True: [0.0, 0.3]}
+    clients = [replace(client, haste=haste_rng.choice(probabilities[client.burst > 1])) for client in clients]
     policy = draw_policy(Random(f"scenario/{seed}/policy"))
     faults = draw_faults(Random(f"scenario/{seed}/faults"))
     faults += draw_standalone_faults(Random(f"scenario/{seed}/apart"), faults)
-    lease_traps = draw_lease_faults(Random(f"scenario/{seed}/leases"), faults)
-    if lease_traps:
+    lease_faults = draw_lease_faults(Random(f"scenario/{seed}/leases"), faults)
+    if lease_faults:
         config["lease_reads"] = True
-        faults += lease_traps
+        faults += lease_faults
     else:
         faults += draw_corner_case(Random(f"scenario/{seed}/blind spot"), faults)
     faults += draw_extra_faults(Random(f"scenario/{seed}/late"), faults)
     scenario = Scenario(
         seed=seed,
-        servers=drawn if servers is None else servers,
+        servers=drawn_servers if servers is None else servers,
         seconds=seconds,
         clients=tuple(clients),
         config=config,
@@ -367,7 +372,7 @@ def draw_scenario(
         faults=tuple(FaultSpec(fault.name, fault.every, fault.lasting) for fault in faults),
         policy=policy.name,
         policy_parameters=policy.parameters,
-        preempt_lines=lines,
+        preempt_lines=preempt_lines,
     )
     return _with_episodes(scenario, episodes)
 
@@ -442,12 +447,7 @@ class RunResult:
         if isinstance(failure, Violation):
             return failure.invariant
         if isinstance(failure, SimulationError):
-            cause = failure.__cause__
-            return (
-                str(failure).split("\n")[0].split(":")[0]
-                if cause is None
-                else f"died of {type(cause).__name__}"
-            )
+            return failure.label
         return type(failure).__name__
 
     @property
@@ -465,11 +465,11 @@ def load_fsm(name: str) -> Callable[[], FSM]:
     if not name:
         return KvFsm
     try:
-        found: Callable[[], FSM] = resolve_name(name)
+        factory: Callable[[], FSM] = resolve_name(name)
     except (ImportError, AttributeError, ValueError) as error:
         raise ConfigError(f"failed to load fsm {name!r}: {error}. Specify it as module:Class") from error
-    check_fsm_factory(found)
-    return found
+    check_fsm_factory(factory)
+    return factory
 
 
 def run_scenario(
@@ -541,45 +541,45 @@ class _AllBut(Container[int]):
         return number not in self._kept
 
 
-def _specs(what: str, kind: type[Any], listed: Any) -> tuple[Any, ...]:
-    if not isinstance(listed, list) or not all(isinstance(one, dict) for one in listed):
-        raise ConfigError(f"{what} must be a list of JSON objects")
-    return tuple(_from_fields(kind, what, {**one, "only": _as_tuple(one.get("only"))}) for one in listed)
+def _specs(subject: str, kind: type[Any], items: Any) -> tuple[Any, ...]:
+    if not isinstance(items, list) or not all(isinstance(item, dict) for item in items):
+        raise ConfigError(f"{subject} must be a list of JSON objects, got {items!r}")
+    return tuple(_from_fields(kind, subject, {**item, "only": _as_tuple(item.get("only"))}) for item in items)
 
 
 def _as_tuple(only: Any) -> Any:
     return tuple(only) if isinstance(only, list) else only
 
 
-def _from_fields(kind: type[_T], what: str, values: dict[str, Any]) -> _T:
+def _from_fields(kind: type[_T], subject: str, values: dict[str, Any]) -> _T:
     known = {f.name for f in fields(kind)}
     for name in values:
         if name not in known:
-            raise ConfigError(f"{what}: unknown field {name!r}; the fields are {', '.join(sorted(known))}")
+            raise ConfigError(f"{subject}: unknown field {name!r}; the fields are {', '.join(sorted(known))}")
     try:
         return kind(**values)
     except TypeError as error:
-        raise ConfigError(f"{what}: {error}") from error
+        raise ConfigError(f"{subject}: {error}") from error
 
 
-def _is_count(value: object) -> bool:
+def _is_integer(value: object) -> bool:
     return isinstance(value, int) and not isinstance(value, bool)
 
 
-def _check_count(what: str, value: Any, minimum: int, maximum: int | None) -> None:
-    if not _is_count(value) or value < minimum or (maximum is not None and value > maximum):
-        limits = f"between {minimum} and {maximum}" if maximum is not None else f"of at least {minimum}"
-        raise ConfigError(f"{what} must be an integer {limits}, got {value!r}")
+def _check_count(subject: str, value: Any, minimum: int, maximum: int | None) -> None:
+    if not _is_integer(value) or value < minimum or (maximum is not None and value > maximum):
+        bounds = f"between {minimum} and {maximum}" if maximum is not None else f"of at least {minimum}"
+        raise ConfigError(f"{subject} must be an integer {bounds}, got {value!r}")
 
 
-def _check_number(what: str, value: Any, unit: str) -> None:
-    number = isinstance(value, int | float) and not isinstance(value, bool)
-    if not number or not isfinite(value) or value <= 0:
-        raise ConfigError(f"{what} must be a positive number of {unit}, got {value!r}")
+def _check_number(subject: str, value: Any, unit: str) -> None:
+    is_number = isinstance(value, int | float) and not isinstance(value, bool)
+    if not is_number or not isfinite(value) or value <= 0:
+        raise ConfigError(f"{subject} must be a positive number of {unit}, got {value!r}")
 
 
-def _check_only(what: str, only: Iterable[int] | None) -> None:
+def _check_only(subject: str, only: Iterable[int] | None) -> None:
     if only is None:
         return
-    if not isinstance(only, tuple) or not all(_is_count(number) and number >= 0 for number in only):
-        raise ConfigError(f"{what}: only must be a list of non-negative integers, got {only!r}")
+    if not isinstance(only, tuple) or not all(_is_integer(number) and number >= 0 for number in only):
+        raise ConfigError(f"{subject}: only must be a list of non-negative integers, got {only!r}")

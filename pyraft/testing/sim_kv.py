@@ -83,8 +83,8 @@ _MODEL = KvModel()
 def encode_command(key: str, operation: tuple[str, ...]) -> bytes:
     """Encode an operation on ``key``, such as ``("put", "blue")``, as a ``KvFsm`` command."""
     # Produces the same bytes as json.dumps in a third of the time.
-    texts = ", ".join(map(encode_basestring_ascii, operation))
-    return f"[{encode_basestring_ascii(key)}, [{texts}]]".encode()
+    fields = ", ".join(map(encode_basestring_ascii, operation))
+    return f"[{encode_basestring_ascii(key)}, [{fields}]]".encode()
 
 
 def draw_operation(rng: random.Random, name: str, known: str | None) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""Starts a Raft node on a simulated runtime, network and disk.
+"""Startup of a Raft node on a simulated runtime, network and disk.
 
 The user's state machine is instrumented, so that the checker can observe its inputs and results and faults
 can delay it or make it fail.
@@ -48,13 +48,13 @@ def bootstrap(cluster: BootContext, server: SimServer) -> None:
 
 def boot(cluster: BootContext, server: SimServer, group: TaskGroup) -> None:
     """Open and start the server's Raft node. Runs on a thread of the server's process."""
-    kind = SimRuntime if cluster.scheduler.lines is None else UntracedRuntime
-    runtime = kind(cluster.scheduler, group, server.clock)
+    runtime_class = SimRuntime if cluster.scheduler.lines is None else UntracedRuntime
+    runtime = runtime_class(cluster.scheduler, group, server.clock)
     runtime.disk_space = server.disk.disk_space
     runtime.limits = cluster.limits
     fsm = cluster.make_fsm()
     check_plain_methods(fsm)
-    cluster.scheduler.guard_modules(kind.__module__ for kind in type(fsm).__mro__)
+    cluster.scheduler.guard_modules(base.__module__ for base in type(fsm).__mro__)
     watch_fsm(cluster, server, fsm, runtime)
     cluster.checker.starting(server)
     config = replace(cluster.config, local_id=server.id)
@@ -63,9 +63,9 @@ def boot(cluster: BootContext, server: SimServer, group: TaskGroup) -> None:
         transport = SimTransport(cluster.network, runtime, server.address)
         raft = Raft.__new__(Raft)
         snapshots = SimSnapshotStore(server.disk, runtime)
-        arrives = server.asks_first and is_empty(store, store, snapshots)
-        arrival = (server.asks or cluster.configuration) if arrives else None
-        raft._set_up(config, fsm, store, store, snapshots, transport, runtime, arrival)
+        needs_discovery = server.asks_first and is_empty(store, store, snapshots)
+        discovery_peers = (server.asks or cluster.configuration) if needs_discovery else None
+        raft._set_up(config, fsm, store, store, snapshots, transport, runtime, discovery_peers)
         raft._node.is_joining = server.is_joining
     except RaftError as error:
         server.boot_error = error
@@ -78,9 +78,9 @@ def boot(cluster: BootContext, server: SimServer, group: TaskGroup) -> None:
 
 def watch_fsm(cluster: BootContext, server: SimServer, fsm: FSM, runtime: SimRuntime) -> None:
     """Wrap the methods of ``fsm`` for the checker and the faults, without modifying its class."""
-    own_apply = fsm.apply
+    original_apply = fsm.apply
 
-    def before(log: Log) -> None:
+    def before_apply(log: Log) -> None:
         runtime.enter()
         cluster.checker.applying(server, log)
         if server.fsm_delay:
@@ -89,29 +89,29 @@ def watch_fsm(cluster: BootContext, server: SimServer, fsm: FSM, runtime: SimRun
             raise server.fsm_error
 
     def apply(log: Log) -> Any:
-        before(log)
-        refused, result = cluster.refusal(log.data), None
-        if refused is None or refused.has_applied:
+        before_apply(log)
+        injected_error, result = cluster.refusal(log.data), None
+        if injected_error is None or injected_error.has_applied:
             try:
-                result = own_apply(log)
-            except Exception as raised:
-                if not _is_fatal(fsm, raised):
-                    cluster.checker.applied(server, log, raised)
+                result = original_apply(log)
+            except Exception as error:
+                if not _is_fatal(fsm, error):
+                    cluster.checker.applied(server, log, error)
                 raise
         cluster.checker.applied(server, log, result)
         runtime.enter()
-        if refused is not None:
-            raise refused
+        if injected_error is not None:
+            raise injected_error
         return result
 
-    own_restore = fsm.restore
+    original_restore = fsm.restore
 
     def restore(source: BinaryIO) -> None:
         runtime.enter()
         if isinstance(source, SnapshotReader):
             cluster.checker.restoring(server, source.meta)
         cluster.checker.seen(server.id).restores += 1
-        own_restore(source)
+        original_restore(source)
         if isinstance(source, SnapshotReader):
             cluster.checker.restored(server, source.meta)
         else:
@@ -122,23 +122,29 @@ def watch_fsm(cluster: BootContext, server: SimServer, fsm: FSM, runtime: SimRun
 
     fsm.restore = restore  # type: ignore[method-assign]
     if isinstance(fsm, BatchingFSM):
-        own_apply_batch = fsm.apply_batch
+        original_apply_batch = fsm.apply_batch
 
         def apply_batch(logs: Sequence[Log]) -> Sequence[Any]:
-            before(logs[0])
-            refused = [cluster.refusal(log.data) for log in logs]
-            kept = [log for log, no in zip(logs, refused, strict=True) if no is None or no.has_applied]
-            results = own_apply_batch(kept) if kept else ()
-            if len(results) != len(kept):
+            before_apply(logs[0])
+            injected_errors = [cluster.refusal(log.data) for log in logs]
+            to_apply = [
+                log
+                for log, error in zip(logs, injected_errors, strict=True)
+                if error is None or error.has_applied
+            ]
+            results = original_apply_batch(to_apply) if to_apply else ()
+            if len(results) != len(to_apply):
                 return results  # the library reports this error
-            own = {log.index: answer for log, answer in zip(kept, results, strict=True)}
-            answers = [no or own[log.index] for log, no in zip(logs, refused, strict=True)]
-            for log, answer in zip(logs, answers, strict=True):
-                if isinstance(answer, Exception) and _is_fatal(fsm, answer):
+            result_by_index = {log.index: value for log, value in zip(to_apply, results, strict=True)}
+            all_results = [
+                error or result_by_index[log.index] for log, error in zip(logs, injected_errors, strict=True)
+            ]
+            for log, value in zip(logs, all_results, strict=True):
+                if isinstance(value, Exception) and _is_fatal(fsm, value):
                     break  # the server stops at this entry
-                cluster.checker.applied(server, log, answer)
+                cluster.checker.applied(server, log, value)
             runtime.enter()
-            return answers
+            return all_results
 
         fsm.apply_batch = apply_batch  # type: ignore[method-assign]
     else:

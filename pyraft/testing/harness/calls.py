@@ -30,7 +30,9 @@ class ApiCallResult:
 
     Attributes:
         future: The future that the call returned, if any.
-        error: None after success, and a TimeoutError while the call is pending.
+        value: The future's result, after success.
+        error: The error that the call failed with, or None after success. It is a TimeoutError while the call
+            is pending, and a TransportError if the server was down.
         observed: The return value of the ``observe`` callback.
         raced_with_restore: Whether the state machine started a restore between the result and the end of
             ``observe``.
@@ -65,36 +67,36 @@ def call_api(
         target: The ID of the intended leader, for a leadership transfer.
         observe: A callback invoked on the same thread immediately after a successful result.
     """
-    reply = ApiCallResult()
+    result = ApiCallResult()
     raft = server.raft
     if raft is None or not server.is_up:
-        return reply
-    over = SimSignal(cluster.world)
-    server.callers[over] = None
+        return result
+    done = SimSignal(cluster.world)
+    server.callers[done] = None
 
     def work() -> None:
-        reply.called_at, reply.error = cluster.now, TimeoutError("no response")
-        asked = cluster.checker.api_calls.prepare(server, kind, target)
+        result.called_at, result.error = cluster.now, TimeoutError("no response")
+        api_call = cluster.checker.api_calls.prepare(server, kind, target)
         try:
-            reply.future = future = call(raft)
-            cluster.checker.api_calls.track(asked, future)
-            reply.value = future.result(timeout)
-            reply.observed = observe()
-            reply.observed_at = cluster.now
-            reply.raced_with_restore = (
-                asked.is_done and asked.restores != cluster.checker.seen(server.id).restores
+            result.future = future = call(raft)
+            cluster.checker.api_calls.track(api_call, future)
+            result.value = future.result(timeout)
+            result.observed = observe()
+            result.observed_at = cluster.now
+            result.raced_with_restore = (
+                api_call.is_done and api_call.restores != cluster.checker.seen(server.id).restores
             )
-            reply.error = None
+            result.error = None
         except Exception as error:
-            reply.error = error
-        over.set()
+            result.error = error
+        done.set()
 
     cluster.scheduler.spawn(f"user-{server.id}-{kind.value}", work, server.group)
-    if not over.wait(timeout + 1.0) and not reply.called_at:
+    if not done.wait(timeout + 1.0) and not result.called_at:
         # The thread is paused, and may still make the call when it resumes.
-        reply.error = TimeoutError("no response")
-    server.callers.pop(over, None)
-    return reply
+        result.error = TimeoutError("no response")
+    server.callers.pop(done, None)
+    return result
 
 
 class SnapshotProgress:
@@ -106,16 +108,18 @@ class SnapshotProgress:
 def spawn_sender(
     cluster: BaseCluster, leader: SimServer, peer: SimServer, after: float = 0.0
 ) -> SnapshotProgress:
-    """Make the leader take a snapshot and send it to ``peer`` ``after`` seconds later."""
-    taken, raft = SnapshotProgress(), leader.raft
+    """Make the leader take a snapshot and send it to ``peer`` after a delay of ``after`` seconds."""
+    progress, raft = SnapshotProgress(), leader.raft
     if raft is None or not leader.is_serving:
-        return taken
-    work = partial(_send, cluster, raft, peer, taken, after)
+        return progress
+    work = partial(_send, cluster, raft, peer, progress, after)
     cluster.scheduler.spawn(f"user-{leader.id}-snapshot", work, leader.group)
-    return taken
+    return progress
 
 
-def _send(cluster: BaseCluster, raft: Raft, peer: SimServer, taken: SnapshotProgress, after: float) -> None:
+def _send(
+    cluster: BaseCluster, raft: Raft, peer: SimServer, progress: SnapshotProgress, after: float
+) -> None:
     """Take and send the snapshot. Runs on a thread of the leader's process."""
     node = raft._node.context
     leadership = node.leadership
@@ -125,7 +129,7 @@ def _send(cluster: BaseCluster, raft: Raft, peer: SimServer, taken: SnapshotProg
         with suppress(NothingNewToSnapshotError):
             raft.snapshot().result(3.0)
         meta, source = node.snapshots.open_newest()
-        taken.is_ready = True
+        progress.is_ready = True
         cluster.scheduler.sleep(after)
         request = InstallSnapshotRequest(
             node.header,
@@ -139,5 +143,5 @@ def _send(cluster: BaseCluster, raft: Raft, peer: SimServer, taken: SnapshotProg
         )
         with source:
             if leadership.alive:
-                to = Server(peer.id, peer.address)
-                node.transport.install_snapshot(to, request, source, 5.0, lambda: False)
+                target = Server(peer.id, peer.address)
+                node.transport.install_snapshot(target, request, source, 5.0, lambda: False)

@@ -41,6 +41,10 @@ from .boot import boot, bootstrap
 from .trace import Recorder
 
 _POLL_INTERVAL = 0.01  # virtual seconds between two polls of a condition
+_EVENTS_IN_NOTE = 60
+
+EVENTS_HEADING = "\nlatest events:"
+"""The heading that separates the cluster's state from the events in a failure's note."""
 
 FsmFactory = Callable[[], FSM]
 
@@ -115,8 +119,8 @@ class BaseCluster:
         """
         check_seconds("seconds", seconds)
         self._check_open()
-        began = perf_counter()
-        collects = gc.isenabled()
+        started = perf_counter()
+        gc_was_enabled = gc.isenabled()
         # Collection timing depends on what the process did earlier, which would break determinism.
         gc.disable()
         try:
@@ -126,8 +130,8 @@ class BaseCluster:
             self._explain(failure)
             raise
         finally:
-            self.real_seconds += perf_counter() - began
-            if collects:
+            self.real_seconds += perf_counter() - started
+            if gc_was_enabled:
                 gc.enable()
 
     def run_until(self, condition: Callable[[], Any], timeout: float = 30.0) -> None:
@@ -144,8 +148,8 @@ class BaseCluster:
                 if self.now >= deadline:
                     name = getattr(condition, "__qualname__", condition)
                     raise TimeoutError(
-                        f"seed {self.seed}: condition not met within {timeout:g} virtual s: "
-                        f"{name}\n{self.describe()}"
+                        f"seed {self.seed}: condition not met within {timeout:g} virtual s: {name}\n"
+                        f"{self.describe()}"
                     )
                 self.run(_POLL_INTERVAL)
 
@@ -188,9 +192,9 @@ class BaseCluster:
                 f"{' frozen' if server.is_frozen else ''}{f' failure={raft.failure}' if raft.failure else ''}"
             )
         if self.current_leader() is None:
-            standing = [one.id for one in self.servers.values() if one.is_serving]
-            told = self.checker.messages.vote_responses.lines(standing)
-            lines += ["no leader; latest vote responses:", *told] if told else []
+            running = [server.id for server in self.servers.values() if server.is_serving]
+            responses = self.checker.messages.vote_responses.lines(running)
+            lines += ["no leader; latest vote responses:", *responses] if responses else []
         return "\n".join(lines)
 
     # -- operations ------------------------------------------------------------------------------
@@ -204,12 +208,14 @@ class BaseCluster:
             ConfigError: If a server is unknown or is listed more than once.
         """
         listed = [[group] if isinstance(group, str | SimServer) else list(group) for group in groups]
-        named = [self._server(one).id for group in listed for one in group]
-        for id in named:
-            if named.count(id) > 1:
+        ids = [self._server(server).id for group in listed for server in group]
+        for id in ids:
+            if ids.count(id) > 1:
                 raise ConfigError(f"{id} is listed more than once; put each server in only one group")
-        self.network.partition(*[[self._server(one).address for one in group] for group in listed])
-        self.scheduler.record("partition", [[self._server(one).id for one in group] for group in listed])
+        self.network.partition(*[[self._server(server).address for server in group] for group in listed])
+        self.scheduler.record(
+            "partition", [[self._server(server).id for server in group] for group in listed]
+        )
 
     def block(self, src: SimServer | str, dst: SimServer | str) -> None:
         """Drop messages from ``src`` to ``dst``. The opposite direction is unaffected."""
@@ -234,12 +240,12 @@ class BaseCluster:
         self.scheduler.record("power loss" if power_loss else "crash", server.group.name)
         self.checker.crashing(server)
         self.thaw(server)
-        transaction, cut = server.disk.in_flight, server.disk.counts["cut"]
+        transaction, lost_before = server.disk.in_flight, server.disk.counts["cut"]
         if power_loss:
             server.disk.lose_power()
         else:
             server.disk.crash()
-        self.checker.coverage_observer.crashed(transaction, landed=server.disk.counts["cut"] == cut)
+        self.checker.coverage_observer.crashed(transaction, landed=server.disk.counts["cut"] == lost_before)
         self.scheduler.kill(server.group)
         if not power_loss:
             self.network.reset_connections(server.address)
@@ -293,12 +299,14 @@ class BaseCluster:
         """Restart a non-member with a disk that contains ``values`` and the foreign log ``logs``."""
         server = self._server(server)
         self.crash(server, power_loss=True)
-        self.scheduler.record("another log", server.id)
+        self.scheduler.record("start with foreign log", server.id)
         server.asks_first = False
         server.disk.replace_with(logs, values)
         pairs = zip(logs, self.checker.committed[1:], strict=False)
-        same = sum(1 for _ in itertools.takewhile(lambda pair: pair[0].encoded == pair[1].encoded, pairs))
-        self.checker.foreign_logs.add(server.id, same)
+        common_prefix = sum(
+            1 for _ in itertools.takewhile(lambda pair: pair[0].encoded == pair[1].encoded, pairs)
+        )
+        self.checker.foreign_logs.add(server.id, common_prefix)
         self._start(server)
 
     def restart(self, server: SimServer | str) -> None:
@@ -328,8 +336,8 @@ class BaseCluster:
             return
         self.scheduler.record("stop", group.name)
         self.checker.stopping(server)
-        over = SimSignal(self.world)
-        server.callers[over] = None
+        done = SimSignal(self.world)
+        server.callers[done] = None
         errors: list[RaftError] = []
 
         def work() -> None:
@@ -337,15 +345,15 @@ class BaseCluster:
                 raft.shutdown().result()
             except RaftError as error:
                 errors.append(error)
-            over.set()
+            done.set()
 
         self.scheduler.spawn(f"stop-{server.id}", work, group)
-        ended = over.wait(timeout)
-        server.callers.pop(over, None)
-        if not ended:
+        stopped = done.wait(timeout)
+        server.callers.pop(done, None)
+        if not stopped:
             raise TimeoutError(
-                f"{server.id} did not stop within {timeout:g} virtual s of "
-                f"shutdown()\n{self.scheduler.stacks()}"
+                f"{server.id} did not stop within {timeout:g} virtual s of shutdown()\n"
+                f"{self.scheduler.stacks()}"
             )
         if not errors and not group.dead:
             self.scheduler.sleep(0.5)  # let the threads that wait on its futures resume
@@ -373,8 +381,12 @@ class BaseCluster:
             self.scheduler.unhold(("freeze", server.id))
 
     def slow_disk(self, server: SimServer | str, seconds: float, lasting: float = float("inf")) -> None:
-        """Add ``seconds`` to each of a server's disk commits for the next ``lasting`` seconds. 0 removes the
-        delay.
+        """Slow down a server's disk.
+
+        Args:
+            server: The server or its ID.
+            seconds: The delay to add to each commit. 0 removes the delay.
+            lasting: The virtual seconds for which the delay applies.
         """
         check_seconds("seconds", seconds)
         check_seconds("lasting", lasting, maximum=inf)
@@ -396,7 +408,8 @@ class BaseCluster:
         When restarted, the server runs discovery against its peers until it has stored state again.
 
         Args:
-            joining: Restart it like ``Raft.open(joining=True)`` instead, without a member list.
+            joining: Whether to restart the server without a member list instead, like
+                ``Raft.open(joining=True)``.
         """
         server = self._server(server)
         self.crash(server, power_loss=True)
@@ -446,7 +459,10 @@ class BaseCluster:
             self.scheduler.record("move", server.id, server.address)
 
     def written_anew(self, state: bytes) -> bytes:
-        """Restore the snapshot ``state`` into a new state machine, and return that state machine's snapshot."""
+        """Restore the snapshot ``state`` into a new state machine, and return that state machine's snapshot.
+
+        This method is internal. The checkers use it to verify user restores.
+        """
         fsm = self.make_fsm()
         fsm.restore(BytesIO(state))
         return captured_bytes(fsm.snapshot())
@@ -464,10 +480,10 @@ class BaseCluster:
         self._check_open()
         if isinstance(server, SimServer) and self.servers.get(server.id) is server:
             return server
-        found = self.servers.get(server) if isinstance(server, str) else None
-        if found is None:
+        match = self.servers.get(server) if isinstance(server, str) else None
+        if match is None:
             raise ConfigError(f"unknown server {server!r}; the servers are {', '.join(self.servers)}")
-        return found
+        return match
 
     def _check_open(self) -> None:
         if self._is_closed:
@@ -492,14 +508,13 @@ class BaseCluster:
 
     def _explain(self, failure: BaseException) -> None:
         """Add a note to ``failure`` with the seed, the cluster's state and the latest events."""
-        if isinstance(failure, Violation | SimulationError | TimeoutError) and not getattr(
-            failure, "__notes__", None
-        ):
+        has_notes = bool(getattr(failure, "__notes__", None))
+        if isinstance(failure, Violation | SimulationError | TimeoutError) and not has_notes:
             latest = [
                 f"  {event[0]:.6f} {' '.join(map(str, event[1:]))}"
-                for event in list(self.scheduler.events)[-60:]
+                for event in list(self.scheduler.events)[-_EVENTS_IN_NOTE:]
             ]
             failure.add_note(
-                f"seed {self.seed}, policy {self.scheduler.policy!r}\n{self.describe()}\nlatest events:\n"
+                f"seed {self.seed}, policy {self.scheduler.policy!r}\n{self.describe()}{EVENTS_HEADING}\n"
                 + "\n".join(latest)
             )

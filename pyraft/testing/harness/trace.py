@@ -1,4 +1,4 @@
-"""Records the events of a simulated cluster: messages, disk writes, role changes, commits and faults.
+"""Recording of the events in a simulated cluster: messages, disk writes, role changes, commits and faults.
 
 Recording is passive, so it does not change a run's digest. Messages and writes are summarized in a short
 notation for traces and diagrams: ``t3`` is a term, ``#7`` a log index and ``c5`` a commit index.
@@ -39,6 +39,7 @@ class TracedMessage:
         sent: The (virtual time, event number) at which it was sent.
         arrived: The same pair for each arrival: none if the message was lost, two if it was duplicated.
         is_idle: Whether it is a heartbeat, an empty append, or the response to either.
+        is_rejection: Whether it is an AppendEntries response that reports failure.
     """
 
     number: int
@@ -48,6 +49,7 @@ class TracedMessage:
     is_idle: bool
     sent: tuple[float, int]
     arrived: list[tuple[float, int]] = field(default_factory=list)
+    is_rejection: bool = False
 
 
 @dataclass(slots=True)
@@ -78,7 +80,11 @@ class Recorder:
     """
 
     def __init__(self, until_step: int | None = None) -> None:
-        """Create a recorder that optionally stops the simulation at the first event from ``until_step`` on."""
+        """Create a recorder.
+
+        Args:
+            until_step: If given, the first event at or after this step stops the simulation.
+        """
         self.events: deque[TraceEvent] = deque(maxlen=_MAX_EVENTS)
         self._until_step = until_step
         # Keyed by id(). Each value keeps the original message alive, so that its id() is not reused.
@@ -111,13 +117,13 @@ class Recorder:
 
     def follow(self, message: object, arrive: Callable[[], None]) -> Callable[[], None]:
         """Wrap the delivery callback ``arrive`` so that it records the arrival."""
-        _, known = self._messages.pop(id(message), (None, None))
-        if known is None:
+        _, traced = self._messages.pop(id(message), (None, None))
+        if traced is None:
             return arrive
 
         def arrived() -> None:
-            known.arrived.append((self._scheduler.time, self._count))
-            self._add("arrived", known.dst, known.summary, known)
+            traced.arrived.append((self._scheduler.time, self._count))
+            self._add("arrived", traced.dst, traced.summary, traced)
             arrive()
 
         return arrived
@@ -125,11 +131,12 @@ class Recorder:
     def _sent(self, src: str, dst: str, message: AnyRequest | AnyResponse, idle: bool) -> None:
         source, target = src.split(":")[0], dst.split(":")[0]
         self._poll_server(source)
-        words = self._without_preemption(lambda: format_message(message))
+        summary = self._without_preemption(lambda: format_message(message))
         sent = self._scheduler.time, self._count
-        known = TracedMessage(self._count, source, target, words, idle, sent)
-        self._messages[id(message)] = message, known
-        self._add("sent", source, words, known)
+        traced = TracedMessage(self._count, source, target, summary, idle, sent)
+        traced.is_rejection = isinstance(message, AppendEntriesResponse) and not message.success
+        self._messages[id(message)] = message, traced
+        self._add("sent", source, summary, traced)
 
     # -- disk and scheduler events ---------------------------------------------------------------
 
@@ -145,16 +152,16 @@ class Recorder:
         """Do nothing, because the scheduler's event log already reports the wipe."""
 
     def _on_scheduler_event(self, event: tuple[Any, ...]) -> None:
-        _, _, what, *details = event
-        if what == "commit":  # a disk commit, which disk_changed() records in more detail
+        _, _, name, *details = event
+        if name == "commit":  # a disk commit, which disk_changed() records in more detail
             return
-        kind = what if what in ("fault", "failure") else "note"
-        server, words = "", f"{what} {' '.join(str(detail) for detail in details)}".strip()
+        kind = name if name in ("fault", "failure") else "note"
+        server, summary = "", f"{name} {' '.join(str(detail) for detail in details)}".strip()
         if len(details) == 1 and isinstance(details[0], str):
-            place = details[0].split("#")[0]
-            if place in self._cluster.servers:
-                server, words = place, what
-        self._add(kind, server, words)
+            server_id = details[0].split("#")[0]
+            if server_id in self._cluster.servers:
+                server, summary = server_id, name
+        self._add(kind, server, summary)
 
     # -- role and commit index changes -----------------------------------------------------------
 
@@ -170,19 +177,19 @@ class Recorder:
         if self._published.get(server.id) != (role, term):
             self._published[server.id] = role, term
             self._add("role", server.id, f"{role} t{term}")
-        before = self._commits.get(server.group.name, 0)
-        if commit != before:
+        previous = self._commits.get(server.group.name, 0)
+        if commit != previous:
             self._commits[server.group.name] = commit
             self._add("commit", server.id, f"commit index #{commit}")
 
     def _without_preemption(self, call: Callable[[], Any]) -> Any:
         """Call a function that runs production code, with line preemption suspended."""
         scheduler = self._scheduler
-        before, scheduler.preemption_suspended = scheduler.preemption_suspended, True
+        was_suspended, scheduler.preemption_suspended = scheduler.preemption_suspended, True
         try:
             return call()
         finally:
-            scheduler.preemption_suspended = before
+            scheduler.preemption_suspended = was_suspended
 
     def _add(self, kind: str, server: str, summary: str, message: TracedMessage | None = None) -> None:
         scheduler = self._scheduler
@@ -204,8 +211,8 @@ class ReachedStep(SimulationError):
 class _Tap(deque[tuple[Any, ...]]):
     """A replacement for the scheduler's event log that also passes each event to a callback."""
 
-    def __init__(self, callback: Callable[[tuple[Any, ...]], None], before: deque[tuple[Any, ...]]) -> None:
-        super().__init__(before, before.maxlen)
+    def __init__(self, callback: Callable[[tuple[Any, ...]], None], events: deque[tuple[Any, ...]]) -> None:
+        super().__init__(events, events.maxlen)
         self._callback = callback
 
     def append(self, event: tuple[Any, ...]) -> None:
@@ -220,8 +227,8 @@ def format_message(message: AnyRequest | AnyResponse) -> str:
             return f"heartbeat t{message.term}"
         case AppendEntriesRequest():
             entries = f": {format_entries(message.entries)}" if message.entries else ""
-            before = f"#{message.prev_log_entry}/t{message.prev_log_term}"
-            return f"append t{message.term} after {before}{entries} c{message.leader_commit_index}"
+            previous = f"#{message.prev_log_entry}/t{message.prev_log_term}"
+            return f"append t{message.term} after {previous}{entries} c{message.leader_commit_index}"
         case AppendEntriesResponse():
             return f"{'ok' if message.success else 'no'} t{message.term} #{message.last_log}"
         case RequestVoteRequest():
@@ -260,15 +267,18 @@ def format_entries(entries: Sequence[Log]) -> str:
 
 def format_transaction(transaction: Transaction) -> str:
     """Summarize a transaction, for example as ``drop #5..#9, store #5/t4`` or ``state t4 vote n2``."""
-    words = []
+    parts = []
     if transaction.delete is not None:
-        words.append(f"drop #{transaction.delete[0]}..#{transaction.delete[1]}")
+        parts.append(f"drop #{transaction.delete[0]}..#{transaction.delete[1]}")
     if transaction.logs:
-        words.append(f"store {format_entries(transaction.logs)}")
+        parts.append(f"store {format_entries(transaction.logs)}")
     for key, _ in transaction.values:
         if key == HARD_STATE_KEY:
-            ballot = stored_hard_state(transaction)
-            words.append(f"state t{ballot.term}" + (f" vote {ballot.voted_for}" if ballot.voted_for else ""))
+            hard_state = stored_hard_state(transaction)
+            parts.append(
+                f"state t{hard_state.term}"
+                + (f" vote {hard_state.voted_for}" if hard_state.voted_for else "")
+            )
         else:
-            words.append(f"set {key.decode(errors='replace')}")
-    return ", ".join(words)
+            parts.append(f"set {key.decode(errors='replace')}")
+    return ", ".join(parts)

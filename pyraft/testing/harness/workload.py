@@ -56,17 +56,17 @@ def submit_all(
     raft, group = server.raft, server.group
     if raft is None or not server.is_up:
         return outcomes
-    over = SimSignal(cluster.world)
-    server.callers[over] = None
-    work = partial(_submit_and_wait, cluster, server, raft, outcomes, timeouts, over)
+    done = SimSignal(cluster.world)
+    server.callers[done] = None
+    work = partial(_submit_and_wait, cluster, server, raft, outcomes, timeouts, done)
     cluster.scheduler.spawn(f"user-{server.id}", work, group)
-    began = cluster.now
-    is_over = over.wait(timeouts.results + 1.0)
-    server.callers.pop(over, None)
+    started = cluster.now
+    is_done = done.wait(timeouts.results + 1.0)
+    server.callers.pop(done, None)
     for outcome in outcomes:
         # The thread is paused, and may still submit the command when it resumes.
-        if not is_over and not outcome.asked_at:
-            outcome.asked_at = began
+        if not is_done and not outcome.asked_at:
+            outcome.asked_at = started
             outcome.fail(TimeoutError("no response"))
         cluster.checker.answered(outcome)
     return outcomes
@@ -78,7 +78,7 @@ def _submit_and_wait(
     raft: Raft,
     outcomes: list[CommandOutcome],
     timeouts: CallTimeouts,
-    over: SimSignal,
+    done: SimSignal,
 ) -> None:
     """Submit the commands and fill in their outcomes. Runs on a thread of the server's process."""
     group, checker = server.group, cluster.checker
@@ -89,20 +89,24 @@ def _submit_and_wait(
         outcome.fail(TimeoutError("no response"))
         # Earlier commands in the burst may have used up most of the timeout waiting for queue space.
         outcome.in_haste |= deadline - cluster.now < timeouts.results / 2
-        command, room = outcome.command, min(max(deadline - cluster.now, 0.0), timeouts.enqueue)
-        led_in = leader_term(server)
+        command, enqueue_timeout = outcome.command, min(max(deadline - cluster.now, 0.0), timeouts.enqueue)
+        term = leader_term(server)
         try:
-            future = raft.apply_log(command, room) if isinstance(command, Log) else raft.apply(command, room)
+            future = (
+                raft.apply_log(command, enqueue_timeout)
+                if isinstance(command, Log)
+                else raft.apply(command, enqueue_timeout)
+            )
         except Exception as error:
             outcome.fail(error)
             continue
         checker.command_submitted(
-            server, group, command.data if isinstance(command, Log) else command, future, led_in
+            server, group, command.data if isinstance(command, Log) else command, future, term
         )
         future.add_done_callback(partial(_record_completion_time, cluster, outcome))
         waiting.append((outcome, future))
     for outcome, future in waiting:
-        began = cluster.now
+        wait_started = cluster.now
         try:
             outcome.value = future.result(max(deadline - cluster.now, 0.0))
             outcome.index = future.index
@@ -114,8 +118,8 @@ def _submit_and_wait(
             if future.has_raised and future.exception() is error:
                 outcome.has_raised = True
                 _record_completion_time(cluster, outcome, future)
-        checker.woken(server, outcome, began)
-    over.set()
+        checker.woken(server, outcome, wait_started)
+    done.set()
 
 
 def _record_completion_time(cluster: BaseCluster, outcome: CommandOutcome, future: Future[Any]) -> None:
@@ -162,7 +166,7 @@ class KvClient:
         self._left_out = left_out
         self._is_running = True
         self.last_started = 0
-        self._seen: dict[str, str | None] = {}
+        self._last_values: dict[str, str | None] = {}
         self._target: str | None = None
         self.task = cluster.scheduler.spawn(name, self._run)
 
@@ -182,9 +186,11 @@ class KvClient:
             numbers = range(first, first + size)
             first += size
             self.last_started = first - 1
-            wanted = [(number, place) for place, number in enumerate(numbers) if number not in self._left_out]
-            if wanted and not self._cluster.clients_wait:
-                self._run_operations(self._target or target, wanted, self._draw_timeouts(first - size))
+            selected = [
+                (number, position) for position, number in enumerate(numbers) if number not in self._left_out
+            ]
+            if selected and not self._cluster.clients_wait:
+                self._run_operations(self._target or target, selected, self._draw_timeouts(first - size))
 
     def _draw_timeouts(self, number: int) -> CallTimeouts:
         """Draw the timeouts for the burst that starts with operation ``number``."""
@@ -204,12 +210,12 @@ class KvClient:
         """Draw ``(key, operation)`` for operation ``number``, at ``position`` in its burst."""
         rng = self._stream("client", number)
         key = f"k{int(rng.random() * self._keys)}" if self._burst == 1 else f"b{position}"
-        return key, draw_operation(rng, f"{self._name}.{number}", self._seen.get(key))
+        return key, draw_operation(rng, f"{self._name}.{number}", self._last_values.get(key))
 
-    def _run_operations(self, target: str, wanted: list[tuple[int, int]], timeouts: CallTimeouts) -> None:
+    def _run_operations(self, target: str, selected: list[tuple[int, int]], timeouts: CallTimeouts) -> None:
         """Submit and record operations, given as (number, position in the burst) pairs."""
         cluster = self._cluster
-        operations = [self._draw(number, place) for number, place in wanted]
+        operations = [self._draw(number, position) for number, position in selected]
         commands = [encode_command(key, operation) for key, operation in operations]
         outcomes = self._submit(target, commands, timeouts)
         for (key, operation), command, outcome in zip(operations, commands, outcomes, strict=True):
@@ -233,20 +239,20 @@ class KvClient:
         self, target: str, commands: Sequence[bytes | Log], timeouts: CallTimeouts
     ) -> list[CommandOutcome]:
         outcomes = submit_all(self._cluster, self._cluster.servers[target], commands, timeouts)
-        last = outcomes[-1].error
-        self._target = target if last is None else None
-        if isinstance(last, NotLeaderError):
-            self._target = last.leader_id
+        last_error = outcomes[-1].error
+        self._target = target if last_error is None else None
+        if isinstance(last_error, NotLeaderError):
+            self._target = last_error.leader_id
         return outcomes
 
     def _remember(self, key: str, operation: tuple[str, ...], value: Any) -> None:
         match operation:
             case ("put", new):
-                self._seen[key] = new
+                self._last_values[key] = new
             case ("cas", _, new):
-                self._seen[key] = new if value else None
+                self._last_values[key] = new if value else None
             case _:
-                self._seen[key] = value
+                self._last_values[key] = value
 
 
 class CommandClient(KvClient):
@@ -266,16 +272,16 @@ class CommandClient(KvClient):
         self._draw_command = draw_command
         super().__init__(cluster, name, rate, 1, burst, left_out, haste)
 
-    def _run_operations(self, target: str, wanted: list[tuple[int, int]], timeouts: CallTimeouts) -> None:
-        commands = [self._draw_command(self._stream("client", number)) for number, _ in wanted]
+    def _run_operations(self, target: str, selected: list[tuple[int, int]], timeouts: CallTimeouts) -> None:
+        commands = [self._draw_command(self._stream("client", number)) for number, _ in selected]
         for command in commands:
             check_command(command)
         for outcome in self._submit(target, commands, timeouts):
-            asked = Operation(self._name, None, outcome.command, None, outcome.asked_at)
+            operation = Operation(self._name, None, outcome.command, None, outcome.asked_at)
             if outcome.error is None:
-                asked = replace(asked, output=outcome.value, returned=outcome.answered_at)
+                operation = replace(operation, output=outcome.value, returned=outcome.answered_at)
             elif outcome.has_raised and not isinstance(outcome.error, CommandRefused):
-                asked = replace(asked, output=outcome.error, returned=outcome.answered_at)
+                operation = replace(operation, output=outcome.error, returned=outcome.answered_at)
             elif outcome.certain:
                 continue  # not applied, or a fault replaced the state machine's result
-            self._cluster.commands.append(asked)
+            self._cluster.commands.append(operation)

@@ -1,4 +1,4 @@
-"""Runs a batch of seeds on worker processes, and prints progress, failures and a summary.
+"""Batches of seeds that run on worker processes, with their progress display and summary.
 
 A batch ends when all seeds have run, its time budget is used up, or it is stopped.
 """
@@ -27,7 +27,10 @@ _POLL_INTERVAL = 0.25  # seconds
 
 _BAR_WIDTH = 24
 _PROGRESS_LINE_INTERVAL = 15.0  # seconds between progress lines when the output is not a terminal
-_DETAIL_LINES = 12
+_DETAIL_LINES = 12  # the number of trailing lines to print from a failure's details
+
+_NONDETERMINISTIC = "not deterministic"
+"""The prefix of the failure of a seed whose two runs differ. Resume files store it, so it must not change."""
 
 
 @dataclass
@@ -60,8 +63,8 @@ class Totals:
         self.virtual_seconds += report.virtual_seconds
         self.cpu_seconds += report.cpu_seconds
         for situation, times in (report.coverage or {}).items():
-            often, seeds = self.coverage.get(situation, (0, 0))
-            self.coverage[situation] = often + times, seeds + 1
+            total, seeds = self.coverage.get(situation, (0, 0))
+            self.coverage[situation] = total + times, seeds + 1
         if report.failure:
             self.failures[report.seed] = report.failure
 
@@ -73,11 +76,13 @@ class Plan:
     Attributes:
         first: The first seed.
         end: The exclusive upper bound of the seeds, or None to run indefinitely.
+        jobs: The number of worker processes.
         budget: Real seconds after which no new seed starts, provided that ``at_least`` seeds have started.
         compare_every: Seeds divisible by this number run twice to check determinism. 0 disables the check.
         keep: The directory for failing scenarios.
         resume: The file that stores the batch's progress.
         fail_fast: Whether to stop starting seeds after the first failure.
+        hang_after: Real seconds after which a running seed is considered hung, and fails.
     """
 
     first: int
@@ -164,15 +169,17 @@ class SeedBatch:
             self._assign_work(worker)
         while not self.is_stopped and any(worker.seed is not None for worker in workers):
             by_connection: dict[Any, int] = {
-                worker.connection: place for place, worker in enumerate(workers) if worker.seed is not None
+                worker.connection: position
+                for position, worker in enumerate(workers)
+                if worker.seed is not None
             }
             for ready in wait(list(by_connection), _POLL_INTERVAL):
-                place = by_connection[ready]
-                worker = workers[place]
-                again, report = worker.is_rerun, worker.report()
+                position = by_connection[ready]
+                worker = workers[position]
+                is_rerun, report = worker.is_rerun, worker.report()
                 if not worker.is_alive:
-                    worker = workers[place] = worker.respawn()
-                self._handle_report(report, again)
+                    worker = workers[position] = worker.respawn()
+                self._handle_report(report, is_rerun)
                 self._assign_work(worker)
                 for other in workers:
                     if other.seed is None:
@@ -233,21 +240,21 @@ class SeedBatch:
         digest = self._digests.pop(report.seed)
         if digest == report.digest:
             return
-        what = (
-            f"not deterministic: the digest was {digest:016x} on the first run and {report.digest:016x} "
-            "on the second"
+        failure = (
+            f"{_NONDETERMINISTIC}: the digest was {digest:016x} on the first run "
+            f"and {report.digest:016x} on the second"
         )
         scenario = self._options.scenario(report.seed).to_json()
-        failed = SeedReport(report.seed, failure=what, details=what, scenario=scenario)
-        self.totals.failures[report.seed] = what
+        failed = SeedReport(report.seed, failure=failure, details=failure, scenario=scenario)
+        self.totals.failures[report.seed] = failure
         self._save_failure(failed)
         self._on_report(failed)
 
     def _save_failure(self, report: SeedReport) -> None:
-        folder = self._plan.keep
-        if folder is not None:
-            (folder / f"seed-{report.seed}.json").write_text(report.scenario + "\n", encoding="utf-8")
-            (folder / f"seed-{report.seed}.txt").write_text(report.details + "\n", encoding="utf-8")
+        directory = self._plan.keep
+        if directory is not None:
+            (directory / f"seed-{report.seed}.json").write_text(report.scenario + "\n", encoding="utf-8")
+            (directory / f"seed-{report.seed}.txt").write_text(report.details + "\n", encoding="utf-8")
 
     def _update_elapsed(self) -> None:
         self.totals.seconds = self._earlier_seconds + monotonic() - self._started_at
@@ -267,9 +274,9 @@ class SeedBatch:
             "done_above": sorted(self._done_above),
             "totals": vars(self.totals),
         }
-        beside = path.with_name(path.name + ".new")
-        beside.write_text(json.dumps(state, indent=1) + "\n", encoding="utf-8")
-        os.replace(beside, path)
+        temporary = path.with_name(path.name + ".new")
+        temporary.write_text(json.dumps(state, indent=1) + "\n", encoding="utf-8")
+        os.replace(temporary, path)
 
     def _read(self, path: Path) -> None:
         try:
@@ -282,26 +289,26 @@ class SeedBatch:
             state = json.loads(text)
             options = state["options"]
             totals = Totals(**state["totals"])
-            totals.failures = {int(seed): what for seed, what in totals.failures.items()}
-            totals.coverage = {name: (often, seeds) for name, (often, seeds) in totals.coverage.items()}
+            totals.failures = {int(seed): failure for seed, failure in totals.failures.items()}
+            totals.coverage = {name: (total, seeds) for name, (total, seeds) in totals.coverage.items()}
             below, above = int(state["done_below"]), [int(seed) for seed in state["done_above"]]
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise ConfigError(f"{path} is not a valid resume file: {error!r}") from error
         if options != self._options.to_args():
             raise ConfigError(
-                f"{path} was written by a run with other options ({options.strip() or 'none'}). Use the "
-                "same options or a different file"
+                f"{path} was written by a run with other options ({options.strip() or 'none'}). "
+                "Use the same options or a different file"
             )
         self.totals = totals
         self._done_below, self._done_above = max(below, self._plan.first), above
         heapq.heapify(self._done_above)
 
 
-def _make_directory(folder: Path) -> None:
+def _make_directory(directory: Path) -> None:
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise ConfigError(f"failed to create directory {folder}: {error}") from error
+        raise ConfigError(f"failed to create directory {directory}: {error}") from error
 
 
 class ProgressDisplay:
@@ -318,14 +325,14 @@ class ProgressDisplay:
         """Print the report if the seed failed."""
         if not report.failure:
             return
-        again = f"--seed {report.seed}{self._options.to_args()}"
+        arguments = f"--seed {report.seed}{self._options.to_args()}"
         lines = report.details.rstrip().split("\n")
-        described = [line for line in lines if line.strip()][-_DETAIL_LINES:]
+        details = [line for line in lines if line.strip()][-_DETAIL_LINES:]
         self._print(
             f"seed {report.seed} failed: {report.failure}\n"
-            + "".join(f"  | {line}\n" for line in described)
-            + f"  replay:   python -m pyraft.testing replay {again}\n"
-            + f"  shrink:   python -m pyraft.testing shrink {again}"
+            + "".join(f"  | {line}\n" for line in details)
+            + f"  replay:   python -m pyraft.testing replay {arguments}\n"
+            + f"  shrink:   python -m pyraft.testing shrink {arguments}"
         )
 
     def tick(self, batch: SeedBatch) -> None:
@@ -367,8 +374,8 @@ def _speeds(totals: Totals) -> str:
     seconds = max(totals.seconds, 1e-9)
     steps = totals.steps / max(totals.cpu_seconds, 1e-9)
     return (
-        f"{totals.seeds / seconds:.2f} seeds/s, {totals.virtual_seconds / seconds:.1f} virtual s per real "
-        f"s, {steps:,.0f} steps/s per core"
+        f"{totals.seeds / seconds:.2f} seeds/s, {totals.virtual_seconds / seconds:.1f} virtual s per real s, "
+        f"{steps:,.0f} steps/s per core"
     )
 
 
@@ -378,24 +385,24 @@ def summary(totals: Totals, known: Sequence[str]) -> str:
     lines = [
         f"{totals.seeds} seeds in {totals.seconds:.1f} s: {passed} passed, {len(totals.failures)} failed",
         _speeds(totals),
-        f"{totals.steps:,} steps, {totals.virtual_seconds:,.0f} virtual s, {totals.operations:,} "
-        f"operations, {totals.cpu_seconds:.1f} s of CPU time",
+        f"{totals.steps:,} steps, {totals.virtual_seconds:,.0f} virtual s, {totals.operations:,} operations, "
+        f"{totals.cpu_seconds:.1f} s of CPU time",
     ]
     if totals.compared:
-        different = sum(1 for what in totals.failures.values() if what.startswith("not deterministic"))
+        different = sum(failure.startswith(_NONDETERMINISTIC) for failure in totals.failures.values())
         verdict = f"{different} differ" if different else "all equal"
         lines.append(f"{totals.compared} seeds run twice and compared: {verdict}")
     lines += _table(totals)
     missing = unreached(totals, known)
-    for what, names in (
+    for label, names in (
         ("never reached", [name for name in missing if name not in WINDOWS]),
         ("never reached by a crash", [name for name in missing if name in WINDOWS]),
     ):
         if names:
-            lines.append(f"{what}: {', '.join(names)}")
+            lines.append(f"{label}: {', '.join(names)}")
     if totals.failures:
         lines.append("failures:")
-        lines += [f"  seed {seed}: {what}" for seed, what in sorted(totals.failures.items())]
+        lines += [f"  seed {seed}: {failure}" for seed, failure in sorted(totals.failures.items())]
     return "\n".join(lines)
 
 
@@ -404,8 +411,8 @@ def _table(totals: Totals) -> list[str]:
         return []
     width = max(len(name) for name in totals.coverage)
     lines = [f"{'situation':{width}}  {'times':>9}  {'seeds':>7}"]
-    for name, (often, seeds) in sorted(totals.coverage.items()):
-        lines.append(f"{name:{width}}  {often:9,}  {seeds:7,}")
+    for name, (total, seeds) in sorted(totals.coverage.items()):
+        lines.append(f"{name:{width}}  {total:9,}  {seeds:7,}")
     return lines
 
 

@@ -74,7 +74,7 @@ class ScenarioOptions:
 
     def to_args(self) -> str:
         """Format the non-default options as command-line arguments, each preceded by a space."""
-        words: list[str] = []
+        arguments: list[str] = []
         for name, value in vars(self).items():
             if value is None or value == vars(ScenarioOptions())[name]:
                 continue
@@ -82,8 +82,8 @@ class ScenarioOptions:
                 value = ",".join(value) or "default"
             elif name == "faults":
                 value = ",".join(value)
-            words.append(f"--{name.replace('_', '-')} {shlex.quote(str(value))}")
-        return "".join(" " + word for word in words)
+            arguments.append(f"--{name.replace('_', '-')} {shlex.quote(str(value))}")
+        return "".join(" " + word for word in arguments)
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -139,12 +139,13 @@ def _faults(names: tuple[str, ...], seed: int) -> tuple[FaultSpec, ...]:
         return ()
     rng = Random(f"rates/{seed}")
     # With all faults enabled, use longer intervals so that the cluster can still make progress.
-    every = [15.0, 30.0, 60.0] if names == ("all",) else [3.0, 8.0, 20.0]
-    rates = {kind.name: (rng.choice(every), rng.choice(_FAULT_DURATIONS)) for kind in KINDS}
+    intervals = [15.0, 30.0, 60.0] if names == ("all",) else [3.0, 8.0, 20.0]
+    # Draw a timing for every kind, so that a fault's timing does not depend on which others are selected.
+    rates = {kind.name: (rng.choice(intervals), rng.choice(_FAULT_DURATIONS)) for kind in KINDS}
     if names == ("all",):
         return tuple(FaultSpec(name, *rates[name]) for name in rates)
-    typed = {name.replace(" ", "-"): name for name in KIND_OF}
-    kinds = [typed.get(name.replace(" ", "-"), name) for name in names]
+    name_by_option = {name.replace(" ", "-"): name for name in KIND_OF}
+    kinds = [name_by_option.get(name.replace(" ", "-"), name) for name in names]
     return tuple(FaultSpec(kind, *rates.get(kind, (1.0, 1.0))) for kind in kinds)
 
 
@@ -154,9 +155,9 @@ def _setting(text: str) -> tuple[str, Any]:
         raise ConfigError(f"config: expected name=value, got {text!r}")
     if value in ("true", "false"):
         return name, value == "true"
-    for kind in (int, float):
+    for parse in (int, float):
         try:
-            return name, kind(value)
+            return name, parse(value)
         except ValueError:
             pass
     raise ConfigError(f"config: {name} must be a number, true or false, got {value!r}")

@@ -1,4 +1,4 @@
-"""Replays a scenario as an event trace or as a sequence diagram.
+"""Replay of a scenario as an event trace or as a sequence diagram.
 
 The diagram has one column per server. Time runs downward, and messages are arrows::
 
@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 
 from ...fsm import FSM
 from ..checkers.linearizability import Operation
+from ..harness.cluster import EVENTS_HEADING
 from ..harness.trace import ReachedStep, Recorder, TracedMessage, TraceEvent
 from ..scenario import RunResult, Scenario, run_scenario
 
@@ -70,49 +71,49 @@ def headline(scenario: Scenario) -> str:
     """Return a one-line summary of the scenario."""
     faults = ", ".join(spec.kind for spec in scenario.faults if spec.only != ()) or "none"
     policy = replace(scenario, calm=()).make_policy()
-    calm = f", {len(scenario.calm)} ranges without preemption" if scenario.calm else ""
-    lines = f", line preemption {scenario.preempt_lines:g}" if scenario.preempt_lines else ""
+    ranges = f", {len(scenario.calm)} ranges without preemption" if scenario.calm else ""
+    preemption = f", line preemption {scenario.preempt_lines:g}" if scenario.preempt_lines else ""
     return (
         f"seed {scenario.seed}: {scenario.servers} servers, {scenario.seconds:g} virtual s, "
-        f"{len(scenario.clients)} clients, {policy!r}{calm}{lines}, faults: {faults}"
+        f"{len(scenario.clients)} clients, {policy!r}{ranges}{preemption}, faults: {faults}"
     )
 
 
 def format_outcome(result: RunResult) -> list[str]:
     """Return the lines that describe a run's outcome, including the servers' states if it failed."""
     failure = result.failure
-    moment = f"at {result.virtual_seconds:.6f} virtual s, step {result.steps}, digest {result.digest:016x}"
+    position = f"at {result.virtual_seconds:.6f} virtual s, step {result.steps}, digest {result.digest:016x}"
     if failure is None:
-        return [f"passed {moment}"]
-    notes = [note.split("\nlatest events:")[0] for note in getattr(failure, "__notes__", [])]
+        return [f"passed {position}"]
+    notes = [note.split(EVENTS_HEADING)[0] for note in getattr(failure, "__notes__", [])]
     if isinstance(failure, ReachedStep):
         return [str(failure).rstrip(), *notes]
     cause = failure.__cause__
-    because = [f"caused by {type(cause).__name__}: {cause}"] if cause is not None else []
-    return [f"FAILED {moment}", f"{type(failure).__name__}: {failure}", *because, *notes]
+    cause_lines = [f"caused by {type(cause).__name__}: {cause}"] if cause is not None else []
+    return [f"FAILED {position}", f"{type(failure).__name__}: {failure}", *cause_lines, *notes]
 
 
 def _line(event: TraceEvent, messages: bool) -> str:
-    who = event.server or "-"
-    begin = f"{event.time:11.6f} {event.step:8d}  {who:4}"
+    server = event.server or "-"
+    prefix = f"{event.time:11.6f} {event.step:8d}  {server:4}"
     match event.kind:
         case "sent" if messages and event.message is not None:
             message = event.message
-            fate = "" if message.arrived else "  (never arrives)"
-            return f"{begin} -> {message.dst}: {event.summary}{fate}"
+            suffix = "" if message.arrived else "  (never arrives)"
+            return f"{prefix} -> {message.dst}: {event.summary}{suffix}"
         case "arrived" if messages and event.message is not None:
-            return f"{begin} <- {event.message.src}: {event.summary}"
+            return f"{prefix} <- {event.message.src}: {event.summary}"
         case "sent" | "arrived":
             return ""
         case "write":
-            return f"{begin} disk: {event.summary}" if messages else ""
+            return f"{prefix} disk: {event.summary}" if messages else ""
         case "role":
-            return f"{begin} is {event.summary}"
+            return f"{prefix} is {event.summary}"
         case "failure":
-            return f"{begin} !! {event.summary[:200]}"
+            return f"{prefix} !! {event.summary[:200]}"
         case "fault":
-            return f"{begin} ** {event.summary}"
-    return f"{begin} {event.summary}"
+            return f"{prefix} ** {event.summary}"
+    return f"{prefix} {event.summary}"
 
 
 @dataclass
@@ -147,19 +148,18 @@ def _is_shown(event: TraceEvent) -> bool:
     message = event.message
     if message is None:
         return not (event.kind == "note" and event.summary.startswith(("commit", "failure")))
-    return not message.is_idle or message.summary.startswith("no ")
+    return not message.is_idle or message.is_rejection
 
 
 def _shortened(rows: list[_Row], max_rows: int) -> list[_Row]:
     if len(rows) <= max_rows:
         return rows
-    end = rows[-(max_rows * 2 // 3) :]
-    before = rows[: len(rows) - len(end)]
-    turns = [row for row in before if row.is_key_event][-(max_rows // 3) :]
-    gap = (
-        f"{'':{_TIME_WIDTH}}... {len(before) - len(turns)} lines omitted; only key events are shown above ..."
-    )
-    return [*turns, _Row(0.0, 0.0, gap, False), *end]
+    tail = rows[-(max_rows * 2 // 3) :]
+    earlier = rows[: len(rows) - len(tail)]
+    key_rows = [row for row in earlier if row.is_key_event][-(max_rows // 3) :]
+    omitted = len(earlier) - len(key_rows)
+    gap = f"{'':{_TIME_WIDTH}}... {omitted} lines omitted; only key events are shown above ..."
+    return [*key_rows, _Row(0.0, 0.0, gap, False), *tail]
 
 
 class _Drawing:
@@ -176,47 +176,47 @@ class _Drawing:
 
     def rows(self, events: Sequence[TraceEvent]) -> list[_Row]:
         drawn: list[_Row] = []
-        busy = self._activity_by_server(events)
+        activity = self._activity_by_server(events)
         for event in events:
             message = event.message
             if message is None:
                 drawn.append(self._event_row(event))
             elif event.kind == "sent":
-                drawn += self._sending(event, message, busy)
+                drawn += self._sending(event, message, activity)
             else:
-                drawn.append(self._arrival(event, message, busy))
+                drawn.append(self._arrival(event, message, activity))
         return drawn
 
     def _activity_by_server(self, events: Sequence[TraceEvent]) -> dict[str, list[int]]:
         """Return, for each server, the numbers of its displayed events other than sends."""
-        busy: dict[str, list[int]] = {server: [] for server in self._servers}
+        activity: dict[str, list[int]] = {server: [] for server in self._servers}
         for event in events:
             if event.kind != "sent" and event.server:
-                busy[event.server].append(event.number)
-        return busy
+                activity[event.server].append(event.number)
+        return activity
 
-    def _is_direct(self, message: TracedMessage, busy: dict[str, list[int]]) -> bool:
-        """Return whether one arrow can show both send and arrival, because the sender does nothing in
-        between.
-        """
+    def _is_direct(self, message: TracedMessage, activity: dict[str, list[int]]) -> bool:
+        """Return whether the sender is idle until the message arrives, so that one arrow can show both."""
         sent, arrived = message.sent[1], message.arrived[0][1]
-        return not any(sent < place < arrived for place in busy[message.src])
+        return not any(sent < number < arrived for number in activity[message.src])
 
-    def _sending(self, event: TraceEvent, message: TracedMessage, busy: dict[str, list[int]]) -> list[_Row]:
+    def _sending(
+        self, event: TraceEvent, message: TracedMessage, activity: dict[str, list[int]]
+    ) -> list[_Row]:
         if not message.arrived:
             return [self._row(event, self._arrow(message, message.summary, lost=True))]
-        if self._is_direct(message, busy):
+        if self._is_direct(message, activity):
             return []  # the arrow is drawn at the arrival
-        words = f"o m{message.number} to {message.dst}: {message.summary}"
-        return [self._row(event, self._in_column(message.src, words))]
+        text = f"o m{message.number} to {message.dst}: {message.summary}"
+        return [self._row(event, self._in_column(message.src, text))]
 
-    def _arrival(self, event: TraceEvent, message: TracedMessage, busy: dict[str, list[int]]) -> _Row:
-        words = message.summary
+    def _arrival(self, event: TraceEvent, message: TracedMessage, activity: dict[str, list[int]]) -> _Row:
+        text = message.summary
         if event.number != message.arrived[0][1]:
-            words = f"duplicate m{message.number} {words}"
-        elif not self._is_direct(message, busy):
-            words = f"m{message.number} {words}"
-        return self._row(event, self._arrow(message, words))
+            text = f"duplicate m{message.number} {text}"
+        elif not self._is_direct(message, activity):
+            text = f"m{message.number} {text}"
+        return self._row(event, self._arrow(message, text))
 
     def _event_row(self, event: TraceEvent) -> _Row:
         is_key_event = event.kind in ("role", "fault", "note", "failure")
@@ -224,12 +224,12 @@ class _Drawing:
             mark = "!!" if event.kind == "failure" else "=="
             first = event.summary.split("\\n")[0].split("\n")[0]
             return self._row(event, f"{mark} {first} {mark}"[: _LINE_WIDTH - _TIME_WIDTH], is_key_event)
-        words = {
+        text = {
             "role": f"* is {event.summary}",
             "write": f"[{event.summary}]",
             "commit": f": {event.summary}",
         }.get(event.kind, f"== {event.summary} ==")
-        return self._row(event, self._in_column(event.server, words), is_key_event)
+        return self._row(event, self._in_column(event.server, text), is_key_event)
 
     def _row(self, event: TraceEvent, text: str, is_key_event: bool = False) -> _Row:
         return _Row(event.time, event.number, f"{event.time:<{_TIME_WIDTH}.6f}{text}".rstrip(), is_key_event)
@@ -248,8 +248,8 @@ class _Drawing:
         line = list(self._lifelines())
         src, dst = self._column(message.src), self._column(message.dst)
         left, right = min(src, dst), max(src, dst)
-        room = right - left - 5
-        label = text if len(text) <= room else text[: max(room - 2, 0)] + ".."
+        label_width = right - left - 5
+        label = text if len(text) <= label_width else text[: max(label_width - 2, 0)] + ".."
         body = label.center(right - left - 1, "-")
         line[left + 1 : right] = body
         tip = "x" if lost else ">" if dst > src else "<"
@@ -261,11 +261,12 @@ class _Drawing:
 
 
 def _operation_rows(operation: Operation) -> list[_Row]:
-    asked = " ".join(str(word) for word in operation.input)
-    who = f"{operation.client} {operation.key}"
-    asking = f"{operation.call:<{_TIME_WIDTH}.6f}({who}: {asked})"
-    rows = [_Row(operation.call, 0.0, asking, False)]
+    request = " ".join(str(word) for word in operation.input)
+    caller = f"{operation.client} {operation.key}"
+    call_text = f"{operation.call:<{_TIME_WIDTH}.6f}({caller}: {request})"
+    rows = [_Row(operation.call, 0.0, call_text, False)]
     if operation.returned != float("inf"):
-        answer = f"{operation.returned:<{_TIME_WIDTH}.6f}({who}: {asked} -> {operation.output!r})"
-        rows.append(_Row(operation.returned, 1e18, answer, False))
+        return_text = f"{operation.returned:<{_TIME_WIDTH}.6f}({caller}: {request} -> {operation.output!r})"
+        # The large order places the return after all other rows with the same time.
+        rows.append(_Row(operation.returned, 1e18, return_text, False))
     return rows

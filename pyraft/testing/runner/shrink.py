@@ -1,4 +1,4 @@
-"""Minimizes a failing scenario while preserving the invariant that it violates.
+"""Minimization of a failing scenario while it still violates the same invariant.
 
 Each round tries to remove, in this order: the time after the failure, fault kinds, servers (which makes all
 later attempts cheaper), individual injections, clients, individual operations, settings, and thread switches.
@@ -73,7 +73,7 @@ class _Shrinker:
     ) -> None:
         self._fsm = fsm
         self._emit = emit
-        self._until = monotonic() + seconds
+        self._deadline = monotonic() + seconds
         self._tries = 1
         self._best = scenario
         self._result = run_scenario(scenario, fsm)
@@ -87,7 +87,7 @@ class _Shrinker:
         try:
             for _ in range(_MAX_ROUNDS):
                 before = self._best
-                for part in (
+                for reduction in (
                     self._cut_tail,
                     self._drop_kinds,
                     self._drop_servers,
@@ -97,7 +97,7 @@ class _Shrinker:
                     self._drop_settings,
                     self._drop_switches,
                 ):
-                    part()
+                    reduction()
                 if self._best == before:
                     break
             is_done = True
@@ -108,48 +108,48 @@ class _Shrinker:
     # -- reductions ------------------------------------------------------------------------------
 
     def _cut_tail(self) -> None:
-        ends = self._result.virtual_seconds
-        if ends < self._best.seconds:
-            self._try("duration", seconds=ends + 0.001)
+        failed_at = self._result.virtual_seconds
+        if failed_at < self._best.seconds:
+            self._try("duration", seconds=failed_at + 0.001)
             return
-        whole = self._best.seconds
-        if whole < _MIN_SECONDS:
+        duration = self._best.seconds
+        if duration < _MIN_SECONDS:
             return
-        for share in (0.1, 0.2, 0.35, 0.5, 0.7, 0.85):
-            if self._try("duration", seconds=whole * share):
+        for fraction in (0.1, 0.2, 0.35, 0.5, 0.7, 0.85):
+            if self._try("duration", seconds=duration * fraction):
                 return
 
     def _drop_kinds(self) -> None:
-        def without_others(kept: Sequence[int]) -> bool:
+        def fails_with(kept: Sequence[int]) -> bool:
             return self._try("fault kinds", faults=tuple(faults[number] for number in kept))
 
         faults = self._best.faults
-        self._minimize(range(len(faults)), without_others)
+        self._minimize(range(len(faults)), fails_with)
 
     def _drop_injections(self) -> None:
         faults = self._best.faults
 
-        def only(kept: Sequence[tuple[int, int]]) -> bool:
-            strikes = {number: tuple(s for n, s in kept if n == number) for number in range(len(faults))}
+        def fails_with_only(kept: Sequence[tuple[int, int]]) -> bool:
+            by_fault = {number: tuple(s for n, s in kept if n == number) for number in range(len(faults))}
             return self._try(
-                "injections", faults=tuple(replace(spec, only=strikes[n]) for n, spec in enumerate(faults))
+                "injections", faults=tuple(replace(spec, only=by_fault[n]) for n, spec in enumerate(faults))
             )
 
-        struck = list(self._result.strikes)
-        if struck and self._pin_items("injections that occurred", only, struck):
-            self._minimize(struck, only)
+        injections = list(self._result.strikes)
+        if injections and self._pin_items("injections that occurred", fails_with_only, injections):
+            self._minimize(injections, fails_with_only)
             self._drop_kinds()  # drop the kinds that have no injections left
 
     def _drop_clients(self) -> None:
         clients = self._best.clients
 
-        def only(kept: Sequence[int]) -> bool:
-            silent = (
+        def fails_with_only(kept: Sequence[int]) -> bool:
+            specs = (
                 spec if number in kept else replace(spec, only=()) for number, spec in enumerate(clients)
             )
-            return self._try("clients", clients=tuple(silent))
+            return self._try("clients", clients=tuple(specs))
 
-        self._minimize([n for n, spec in enumerate(clients) if spec.only != ()], only)
+        self._minimize([n for n, spec in enumerate(clients) if spec.only != ()], fails_with_only)
         while self._best.clients and self._best.clients[-1].only == ():
             if not self._try("idle clients", clients=self._best.clients[:-1]):
                 break
@@ -157,20 +157,21 @@ class _Shrinker:
     def _drop_operations(self) -> None:
         clients = self._best.clients
 
-        def only(kept: Sequence[tuple[int, int]]) -> bool:
-            done = {number: tuple(o for n, o in kept if n == number) for number in range(len(clients))}
+        def fails_with_only(kept: Sequence[tuple[int, int]]) -> bool:
+            by_client = {number: tuple(o for n, o in kept if n == number) for number in range(len(clients))}
             return self._try(
-                "operations", clients=tuple(replace(spec, only=done[n]) for n, spec in enumerate(clients))
+                "operations",
+                clients=tuple(replace(spec, only=by_client[n]) for n, spec in enumerate(clients)),
             )
 
-        begun = [
+        started = [
             (number, operation)
             for number, (spec, last) in enumerate(zip(clients, self._result.begun, strict=True))
             for operation in range(1, last + 1)
             if spec.only is None or operation in spec.only
         ]
-        if begun and self._pin_items("operations that were started", only, begun):
-            self._minimize(begun, only)
+        if started and self._pin_items("operations that were started", fails_with_only, started):
+            self._minimize(started, fails_with_only)
 
     def _drop_servers(self) -> None:
         for servers in range(1, self._best.servers):
@@ -196,8 +197,13 @@ class _Shrinker:
         self._drop_switches_in(decisions // 2, _FOREVER, 1, decisions)
 
     def _drop_switches_in(self, first: int, end: int, depth: int, until: int | None = None) -> None:
-        stretches = _merge_ranges([*self._best.calm, (first, end)])
-        if self._try("thread switches", calm=stretches) or depth >= _MAX_BISECT_DEPTH:
+        """Suppress preemption in decisions ``first`` to ``end``, or bisect if the failure disappears.
+
+        Args:
+            until: The estimated number of decisions, which replaces an unbounded ``end`` for bisection.
+        """
+        ranges = _merge_ranges([*self._best.calm, (first, end)])
+        if self._try("thread switches", calm=ranges) or depth >= _MAX_BISECT_DEPTH:
             return
         middle = (first + (end if until is None else until)) // 2
         if first < middle < end:
@@ -208,30 +214,32 @@ class _Shrinker:
 
     def _minimize(self, items: Sequence[_T], fails: Callable[[Sequence[_T]], bool]) -> None:
         """Remove as many items as possible, first trying all of them (ddmin: Zeller and Hildebrandt, 2002)."""
-        left = list(items)
-        if not left or fails([]):
+        remaining = list(items)
+        if not remaining or fails([]):
             return
         parts = 2
-        while len(left) > 1:
-            size = -(-len(left) // parts)
-            for first in range(0, len(left), size):
-                kept = left[:first] + left[first + size :]
+        while len(remaining) > 1:
+            size = -(-len(remaining) // parts)
+            for first in range(0, len(remaining), size):
+                kept = remaining[:first] + remaining[first + size :]
                 if fails(kept):
-                    left, parts = kept, max(parts - 1, 2)
+                    remaining, parts = kept, max(parts - 1, 2)
                     break
             else:
                 if size == 1:
                     return
-                parts = min(2 * parts, len(left))
+                parts = min(2 * parts, len(remaining))
 
-    def _pin_items(self, what: str, only: Callable[[Sequence[_T]], bool], items: Sequence[_T]) -> bool:
+    def _pin_items(
+        self, description: str, fails_with_only: Callable[[Sequence[_T]], bool], items: Sequence[_T]
+    ) -> bool:
         """Restrict the scenario to the items that occurred, and return whether it still fails the same way."""
-        if only(items):
+        if fails_with_only(items):
             return True
-        self._emit(f"restricting the run to the {what} changes the failure; not reducing them")
+        self._emit(f"restricting the run to the {description} changes the failure; not reducing them")
         return False
 
-    def _try(self, what: str, **changes: object) -> bool:
+    def _try(self, dimension: str, **changes: object) -> bool:
         """Apply ``changes`` and keep the result if it fails the same way. Return whether it was kept."""
         try:
             candidate: Scenario = replace(self._best, **changes)  # type: ignore[arg-type]
@@ -239,30 +247,30 @@ class _Shrinker:
             return False
         if candidate == self._best:
             return False
-        if monotonic() >= self._until:
+        if monotonic() >= self._deadline:
             raise _TimeLimitReached
         self._tries += 1
         result = run_scenario(candidate, self._fsm)
         if result.invariant != self._invariant:
             return False
         self._best, self._result = candidate, result
-        self._emit(f"{self._tries:5} runs, reduced {what}: {format_size(candidate, result)}")
+        self._emit(f"{self._tries:5} runs, reduced {dimension}: {format_size(candidate, result)}")
         return True
 
 
-def _merge_ranges(stretches: Sequence[tuple[int, int]]) -> tuple[tuple[int, int], ...]:
-    joined: list[tuple[int, int]] = []
-    for first, end in sorted(stretches):
-        if joined and joined[-1][1] >= first:
-            joined[-1] = joined[-1][0], max(end, joined[-1][1])
+def _merge_ranges(ranges: Sequence[tuple[int, int]]) -> tuple[tuple[int, int], ...]:
+    merged: list[tuple[int, int]] = []
+    for first, end in sorted(ranges):
+        if merged and merged[-1][1] >= first:
+            merged[-1] = merged[-1][0], max(end, merged[-1][1])
         else:
-            joined.append((first, end))
-    return tuple(joined)
+            merged.append((first, end))
+    return tuple(merged)
 
 
 def measure_size(scenario: Scenario, result: RunResult) -> dict[str, float]:
     """Return a scenario's size in each dimension that shrinking can reduce."""
-    strikes = len(result.strikes)
+    injections = len(result.strikes)
     operations = sum(
         last if spec.only is None else sum(1 for number in spec.only if number <= last)
         for spec, last in zip(scenario.clients, result.begun, strict=True)
@@ -271,7 +279,7 @@ def measure_size(scenario: Scenario, result: RunResult) -> dict[str, float]:
         "servers": scenario.servers,
         "virtual s": round(result.virtual_seconds, 3),
         "fault kinds": len(scenario.faults),
-        "injections": strikes,
+        "injections": injections,
         "operations": operations,
         "steps": result.steps,
     }
@@ -279,4 +287,6 @@ def measure_size(scenario: Scenario, result: RunResult) -> dict[str, float]:
 
 def format_size(scenario: Scenario, result: RunResult) -> str:
     """Return a one-line summary of a scenario's size."""
-    return ", ".join(f"{number:g} {what}" for what, number in measure_size(scenario, result).items())
+    return ", ".join(
+        f"{number:g} {dimension}" for dimension, number in measure_size(scenario, result).items()
+    )

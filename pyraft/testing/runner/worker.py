@@ -19,6 +19,7 @@ from time import perf_counter, process_time
 from typing import Any
 
 from ..scenario import Scenario, run_scenario
+from ..sim.violation import Violation
 from .options import ScenarioOptions
 
 
@@ -68,12 +69,15 @@ class WorkerProcess:
         self._hang_after = hang_after
         # A fork would copy this process's idle simulation workers and their locks, but not their threads.
         context = get_context("spawn")
-        self.connection, theirs = context.Pipe()
+        self.connection, child_connection = context.Pipe()
         self._process = context.Process(
-            target=_work, args=(theirs, number, options, hang_after), name=f"pyraft-sim-{number}", daemon=True
+            target=_work,
+            args=(child_connection, number, options, hang_after),
+            name=f"pyraft-sim-{number}",
+            daemon=True,
         )
         self._process.start()
-        theirs.close()
+        child_connection.close()
 
     def run(self, seed: int, is_rerun: bool = False) -> None:
         """Start running ``seed``."""
@@ -88,12 +92,12 @@ class WorkerProcess:
             report: SeedReport = self.connection.recv()
         except (EOFError, OSError):
             self._process.join(10)
-            what = (
-                f"the worker process died with exit code {self._process.exitcode} (if it hung, see its "
-                "stack traces above)"
+            failure = (
+                f"the worker process died with exit code {self._process.exitcode} "
+                "(if it hung, see its stack traces above)"
             )
             return SeedReport(
-                seed, failure=what, details=what, scenario=self._options.scenario(seed).to_json()
+                seed, failure=failure, details=failure, scenario=self._options.scenario(seed).to_json()
             )
         return report
 
@@ -143,7 +147,7 @@ def _work(connection: Connection[Any, Any], number: int, options: ScenarioOption
 
 def run_seed(scenario: Scenario) -> SeedReport:
     """Run a scenario and return its report."""
-    began, cpu_began = perf_counter(), process_time()
+    started, cpu_started = perf_counter(), process_time()
     result = run_scenario(scenario)
     failure = result.failure
     return SeedReport(
@@ -151,8 +155,8 @@ def run_seed(scenario: Scenario) -> SeedReport:
         digest=result.digest,
         steps=result.steps,
         virtual_seconds=result.virtual_seconds,
-        cpu_seconds=process_time() - cpu_began,
-        real_seconds=perf_counter() - began,
+        cpu_seconds=process_time() - cpu_started,
+        real_seconds=perf_counter() - started,
         operations=result.operations,
         coverage=result.coverage,
         failure="" if failure is None else describe(failure),
@@ -164,4 +168,4 @@ def run_seed(scenario: Scenario) -> SeedReport:
 def describe(failure: Exception) -> str:
     """Return a one-line description of a failure."""
     line = str(failure).split("\n", 1)[0]
-    return line if type(failure).__name__ == "Violation" else f"{type(failure).__name__}: {line}"
+    return line if isinstance(failure, Violation) else f"{type(failure).__name__}: {line}"

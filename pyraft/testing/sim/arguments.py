@@ -80,14 +80,14 @@ def check_fsm_factory(fsm: Any) -> None:
     if isinstance(fsm, FSM):
         raise ConfigError(f"fsm must be a state machine class or factory function, got the instance {fsm!r}")
     try:
-        made = [fsm(), fsm()]
+        instances = [fsm(), fsm()]
     except Exception as error:
         raise ConfigError(
             f"fsm must be callable without arguments, but calling {fsm!r} raised {error!r}"
         ) from error
-    if not isinstance(made[0], FSM):
-        raise ConfigError(f"fsm must return an instance of pyraft.FSM, but {fsm!r} returned {made[0]!r}")
-    if made[0] is made[1]:
+    if not isinstance(instances[0], FSM):
+        raise ConfigError(f"fsm must return an instance of pyraft.FSM, but {fsm!r} returned {instances[0]!r}")
+    if instances[0] is instances[1]:
         raise ConfigError(
             f"fsm must return a new state machine for each server start, but {fsm!r} returned the same "
             "object twice"

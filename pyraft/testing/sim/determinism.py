@@ -1,15 +1,15 @@
 """The determinism guard, which rejects real time, threads and randomness inside a simulation.
 
-These would make two runs of the same seed differ, or block a task without the scheduler's knowledge. While
-simulated tasks run, the functions listed in ``_PATCHES`` are replaced with guards. The guards allow calls
-from other threads, from ``logging``, from imports, from the simulator itself, and calls that the standard
-library makes for its own purposes.
+Using any of them would make two runs of the same seed differ, or block a task without the scheduler's
+knowledge. While simulated tasks run, the functions listed in ``_PATCHES`` are replaced with guards. The
+guards allow calls from other threads, from ``logging``, from imports, from the simulator itself, and calls
+that the standard library makes for its own purposes.
 
 A guard replaces an attribute of a module or class. Names bound earlier (``from time import time``) are also
 guarded in the module that defines the state machine, but not in the modules that it imports. The guards
 cannot detect ``datetime.now()``, a lock that was created outside the simulation, or calls from extension
-modules. The scheduler's watchdog catches those that block, and the checker that compares the servers' states
-catches a nondeterministic state machine.
+modules. The scheduler's watchdog catches such calls if they block, and the checker that compares the servers'
+states catches a nondeterministic state machine.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ class GuardedTask(Protocol):
     def killed(self) -> bool:
         """Whether the task's server has crashed."""
 
-    def reject(self, message: str) -> None:
-        """Raise an error with the given message, unless the task has been killed."""
+    def reject(self, message: str, label: str) -> None:
+        """Raise a ``SimulationError`` with this message and label, unless the task has been killed."""
 
 
 _TIME_ADVICE = (
@@ -97,15 +97,15 @@ def _without_seed(arguments: tuple[Any, ...]) -> bool:
     return len(arguments) < 2 or arguments[1] is None  # arguments[0] is self
 
 
-def _guard(name: str, original: Any, why: str, when: Callable[[tuple[Any, ...]], bool] | None) -> Any:
+def _guard(name: str, original: Any, advice: str, applies: Callable[[tuple[Any, ...]], bool] | None) -> Any:
     if isinstance(original, type):
-        return _GuardedType(name, original, why)
+        return _GuardedType(name, original, advice)
 
     @wraps(original)
     def guard(*args: Any, **kwargs: Any) -> Any:
         task = _task_by_thread.get(get_ident())
-        if task is not None and (when is None or when(args)):
-            _check_call(name, why, task, sys._getframe(1))
+        if task is not None and (applies is None or applies(args)):
+            _check_call(name, advice, task, sys._getframe(1))
         return original(*args, **kwargs)
 
     return guard
@@ -114,13 +114,13 @@ def _guard(name: str, original: Any, why: str, when: Callable[[tuple[Any, ...]],
 class _GuardedType:
     """A guard for a class that still supports ``isinstance``, subclassing and unions."""
 
-    def __init__(self, name: str, original: type, why: str) -> None:
-        self._name, self._original, self._why = name, original, why
+    def __init__(self, name: str, original: type, advice: str) -> None:
+        self._name, self._original, self._advice = name, original, advice
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         task = _task_by_thread.get(get_ident())
         if task is not None:
-            _check_call(self._name, self._why, task, sys._getframe(1))
+            _check_call(self._name, self._advice, task, sys._getframe(1))
         return self._original(*args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:
@@ -142,26 +142,27 @@ class _GuardedType:
         return other | self._original
 
 
-def _check_call(name: str, why: str, task: GuardedTask, caller: FrameType | None) -> None:
+def _check_call(name: str, advice: str, task: GuardedTask, caller: FrameType | None) -> None:
     while caller is not None and _module_name(caller).partition(".")[0] in _WRAPPER_MODULES:
         caller = caller.f_back
     if caller is None or _is_exempt(caller):
         return
     code = caller.f_code
-    place = f"{code.co_filename}:{caller.f_lineno} in {code.co_name}"
-    task.reject(f"{name}() was called inside a simulation, at {place}: {why}")
+    location = f"{code.co_filename}:{caller.f_lineno} in {code.co_name}"
+    label = f"{name}() was called inside a simulation, at {code.co_filename}"
+    task.reject(f"{name}() was called inside a simulation, at {location}: {advice}", label)
 
 
 def _is_exempt(caller: FrameType) -> bool:
     module = _module_name(caller)
     if module.startswith("pyraft.testing.") or module.partition(".")[0] in sys.stdlib_module_names:
         return True
-    above: FrameType | None = caller
-    while above is not None:
-        root = _module_name(above).partition(".")[0]
-        if root == "logging" or above.f_code.co_filename.startswith("<frozen importlib"):
+    frame: FrameType | None = caller
+    while frame is not None:
+        root = _module_name(frame).partition(".")[0]
+        if root == "logging" or frame.f_code.co_filename.startswith("<frozen importlib"):
             return True
-        above = above.f_back
+        frame = frame.f_back
     return False
 
 
@@ -169,12 +170,17 @@ def _module_name(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__", ""))
 
 
-def _make_patches(owner: Any, names: Iterable[str], why: str, when: Any = None) -> Iterator[_Patch]:
+def _make_patches(owner: Any, names: Iterable[str], advice: str, applies: Any = None) -> Iterator[_Patch]:
     prefix = owner.__name__ if not isinstance(owner, type) else f"{owner.__module__}.{owner.__name__}"
     for name in names:
         if hasattr(owner, name):
             original = getattr(owner, name)
-            yield owner, name, original, _guard(f"{prefix}.{name}".replace("._", "."), original, why, when)
+            yield (
+                owner,
+                name,
+                original,
+                _guard(f"{prefix}.{name}".replace("._", "."), original, advice, applies),
+            )
 
 
 _Patch = tuple[Any, str, Any, Any]
@@ -222,24 +228,28 @@ def _is_stdlib_or_pyraft(module: str) -> bool:
     return module.startswith("pyraft.") or module.partition(".")[0] in sys.stdlib_module_names
 
 
-def install_guards(early: Iterable[_Patch]) -> None:
-    """Install the guards. Each call must be paired with a call to ``remove_guards``."""
+def install_guards(imported_names: Iterable[_Patch]) -> None:
+    """Install the guards. Each call must be paired with a call to ``remove_guards``.
+
+    Args:
+        imported_names: Additional patches, as returned by ``find_imported_names``.
+    """
     global _simulations
     with _lock:
         _simulations += 1
         if _simulations == 1:
             _apply_patches(_PATCHES)
-        _apply_patches(early)
+        _apply_patches(imported_names)
 
 
-def remove_guards(early: Iterable[_Patch]) -> None:
+def remove_guards(imported_names: Iterable[_Patch]) -> None:
     """Undo one call to ``install_guards``."""
     global _simulations
     with _lock:
         _simulations -= 1
         if not _simulations:
             _revert_patches(_PATCHES)
-        _revert_patches(early)
+        _revert_patches(imported_names)
 
 
 @contextmanager

@@ -101,6 +101,7 @@ class DiskConditions:
 
 
 COMMITTED = b"(commit index)"
+"""The stable-store key that holds the commit index."""
 
 
 class SimDisk:
@@ -114,7 +115,9 @@ class SimDisk:
             flight.
         sync: The durability mode. In any mode but ``FULL``, a power loss can undo completed commits.
         is_truncated: Whether the file is shorter than its header states, so that opening a store fails.
-        counts: Counters of commits and injected faults.
+        closing: The snapshots whose sinks are being closed, and which are therefore not yet durable.
+        counts: Counters of commits and injected faults. "landed" and "cut" count the in-flight transactions
+            that did and did not survive a crash.
         max_index_written: The highest entry index ever written to the disk.
     """
 
@@ -194,12 +197,12 @@ class SimDisk:
             raise LogNotFoundError(index)
         # Disable line preemption, or reading many entries would take longer than the RPC timeouts.
         scheduler = self._scheduler
-        before, scheduler.preemption_suspended = scheduler.preemption_suspended, True
+        was_suspended, scheduler.preemption_suspended = scheduler.preemption_suspended, True
         try:
             values = _decode_record(record, index)
             log = None if values is None else Log(*values)
         finally:
-            scheduler.preemption_suspended = before
+            scheduler.preemption_suspended = was_suspended
         if log is None:
             raise CorruptStoreError(f"the record of entry {index} on {self.server}'s disk is corrupt")
         return log
@@ -209,12 +212,13 @@ class SimDisk:
     def commit(self, transaction: Transaction) -> None:
         """Apply ``transaction`` immediately. It is durable unless ``sync`` is weaker than ``FULL``."""
         scheduler = self._scheduler
-        before, scheduler.preemption_suspended = scheduler.preemption_suspended, True
+        was_suspended, scheduler.preemption_suspended = scheduler.preemption_suspended, True
         if self.sync is not Sync.FULL:
+            # With Sync.NONE, several earlier commits (about five on average) remain unsynced as well.
             self._mark_synced(0 if self.sync is Sync.NO_META else int(self._random.expovariate(0.2)))
             self._unsynced.append((transaction, self._content()))
         self._apply(transaction)
-        scheduler.preemption_suspended = before
+        scheduler.preemption_suspended = was_suspended
         self.counts["commits"] += 1
         if self.sync is Sync.FULL:
             self._notify_watchers(transaction)
@@ -252,14 +256,13 @@ class SimDisk:
 
     def keep_snapshot(self, stored: StoredSnapshot, retain: int = 2) -> None:
         """Make ``stored`` durable immediately, and delete all but the newest ``retain`` snapshots."""
-        self.snapshots = sorted([*self.snapshots, stored], key=lambda kept: kept.sort_key, reverse=True)[
-            :retain
-        ]
+        newest_first = sorted([*self.snapshots, stored], key=lambda kept: kept.sort_key, reverse=True)
+        self.snapshots = newest_first[:retain]
         for watcher in self.watchers:
             watcher.snapshot_kept(self.server, stored)
 
     def settle_snapshot(self, stored: StoredSnapshot) -> None:
-        """Decide at random whether a snapshot whose close was interrupted is stored completely or not at all."""
+        """Decide at random whether a snapshot survives a failure that interrupted its close."""
         self.closing.remove(stored)
         if self._random.random() < self.survival_probability:
             self.keep_snapshot(stored)
@@ -316,8 +319,8 @@ class SimDisk:
         if len(self._entries) < 2:
             return 0
         index = self._random_index() if index is None else index
-        other = index - 1 if index > self._first else index + 1
-        self._entries[index] = self._entries[other]
+        neighbor = index - 1 if index > self._first else index + 1
+        self._entries[index] = self._entries[neighbor]
         self.counts["misdirected"] += 1
         return index
 
@@ -402,12 +405,12 @@ class SimDisk:
             self._first = self._last = 0
 
     def _index_configurations(self, logs: Sequence[Log]) -> None:
-        known = self._configurations
-        if known and known[-1] >= logs[0].index:
+        indexes = self._configurations
+        if indexes and indexes[-1] >= logs[0].index:
             written = {log.index for log in logs}
-            known = [index for index in known if index not in written]
+            indexes = [index for index in indexes if index not in written]
         new = [log.index for log in logs if log.type is LogType.CONFIGURATION]
-        self._configurations = sorted(known + new) if new else known
+        self._configurations = sorted(indexes + new) if new else indexes
 
 
 @lru_cache(maxsize=4096)
@@ -425,6 +428,7 @@ def _decode_record(record: bytes, index: int) -> tuple[int, int, LogType, bytes,
 
 
 def describe(transaction: Transaction) -> str:
+    """Summarize a transaction for the scheduler's event log."""
     parts = []
     if transaction.delete:
         parts.append(f"delete {transaction.delete[0]}..{transaction.delete[1]}")

@@ -23,7 +23,6 @@ from ... import log
 from ...errors import ConfigError
 from ...runtime import compiled
 from ...transport._grpc import entries as grpc_entries
-from ...transport._grpc import entries as wire_fields
 from ...transport._tcp import entries as tcp_entries
 from ...transport._tcp import values as tcp_values
 from .tasks import SchedulerView
@@ -33,16 +32,17 @@ T = TypeVar("T")
 
 _PACKAGE_DIR = str(Path(__file__).parents[2]) + os.sep
 _NOT_SIMULATED = tuple(f"{_PACKAGE_DIR}{folder}{os.sep}" for folder in ("testing", "store"))
-"""The simulator itself and the built-in state machines are never preempted. Like users' state machines, the
-latter hold real locks that the scheduler cannot see.
+"""The directories whose code is never preempted: the simulator itself and the built-in state machines.
+
+Like users' state machines, the built-in ones hold real locks that the scheduler cannot see.
 """
 
 _CACHED = tuple(
-    made.__wrapped__.__code__
-    for module in (log, compiled, tcp_entries, tcp_values, grpc_entries, wire_fields)
-    for made in vars(module).values()
+    function.__wrapped__.__code__
+    for module in (log, compiled, tcp_entries, tcp_values, grpc_entries)
+    for function in vars(module).values()
     # Compiled functions have no __code__
-    if hasattr(made, "cache_info") and hasattr(made.__wrapped__, "__code__")
+    if hasattr(function, "cache_info") and hasattr(function.__wrapped__, "__code__")
 )
 
 IS_TRACED = sys.version_info < (3, 12)
@@ -50,7 +50,7 @@ IS_TRACED = sys.version_info < (3, 12)
 
 _DELAY_PROBABILITY = 0.03
 """The probability that a preempted thread sleeps instead of yielding for a single step."""
-_MEAN_DELAY = 0.0005  # mean, in virtual seconds: about 500 steps of other threads
+_MEAN_DELAY = 0.0005  # virtual seconds, or about 500 steps of other threads
 
 _NON_PREEMPTIBLE = {
     id(code): code for code in (logging.LoggerAdapter.log.__code__, logging.Logger._log.__code__, *_CACHED)
@@ -77,23 +77,21 @@ def untraced(call: Callable[P, T]) -> Callable[P, T]:
         return call
 
     def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
-        # This is None inside another untraced call. On the driver, any tracer belongs to a debugger.
-        before = sys.gettrace()
-        if before is None:
+        # There is no tracer inside another untraced call. On the driver, any tracer belongs to a debugger.
+        tracer = sys.gettrace()
+        if tracer is None:
             return call(*args, **kwargs)
         sys.settrace(None)
         try:
             return call(*args, **kwargs)
         finally:
-            sys.settrace(before)
+            sys.settrace(tracer)
 
     return wrapper
 
 
 class LinePreemption(ABC):
-    """A hook that lets the scheduler switch threads, with a given probability, at each line of production
-    code.
-    """
+    """A hook that switches threads with a given probability at each line of production code."""
 
     def __init__(self, scheduler: SchedulerView, probability: float) -> None:
         self._scheduler = scheduler
@@ -113,17 +111,17 @@ class LinePreemption(ABC):
     def _preempt(self) -> None:
         if self._scheduler.current.ident != get_ident():
             return
-        closing = sys.exception()
+        handled_error = sys.exception()
         try:
             if self._random.random() < _DELAY_PROBABILITY:
                 self._scheduler.sleep(self._random.expovariate(1.0) * _MEAN_DELAY)
             else:
                 self._scheduler.switch(may_be_traced=False)  # code called by a tracer is not traced
         except BaseException:
-            if self._scheduler.current.killed and isinstance(closing, GeneratorExit):
+            if self._scheduler.current.killed and isinstance(handled_error, GeneratorExit):
                 # Python is closing a generator that a killed task left behind, and would print any other
                 # exception. A task that closes a generator explicitly is killed at its next step.
-                raise closing from None
+                raise handled_error from None
             raise
 
 
@@ -145,35 +143,36 @@ class _TracedLines(LinePreemption):
 
     def _tracer(self) -> Callable[[FrameType, str, Any], Any]:
         """Build the trace function. It runs about ten times per step, so it uses closures for speed."""
-        scheduler, quiet = self._scheduler, self._protected_frames
+        scheduler, protected = self._scheduler, self._protected_frames
         draw, probability = self._random.random, self._probability
         # Keyed by id(), because the code objects of identical functions compare equal.
-        known: dict[int, Any] = {}
+        tracers: dict[int, Any] = {}
 
         def on_event(frame: FrameType, event: str, argument: Any) -> Any:
-            if event != "line" or scheduler.preemption_suspended or (quiet and get_ident() in quiet):
+            if event != "line" or scheduler.preemption_suspended or (protected and get_ident() in protected):
                 return on_event
             if draw() < probability:
                 self._preempt()
             return on_event
 
-        def on_quiet(frame: FrameType, event: str, argument: Any) -> Any:
+        def on_protected(frame: FrameType, event: str, argument: Any) -> Any:
             if event == "return":  # also fires when an exception propagates
-                del quiet[get_ident()]
-            return on_quiet
+                del protected[get_ident()]
+            return on_protected
 
         def on_call(frame: FrameType, event: str, argument: Any) -> Any:
-            tracer = known.get(id(frame.f_code), known)
-            return tracer if tracer is not known else on_unknown(frame)
+            # None is a valid entry, so the dict itself serves as the marker for a missing one.
+            tracer = tracers.get(id(frame.f_code), tracers)
+            return tracer if tracer is not tracers else on_unknown(frame)
 
         def on_unknown(frame: FrameType) -> Any:
             code = frame.f_code
             if id(code) in _NON_PREEMPTIBLE:
                 frame.f_trace_lines = False
-                return on_quiet if quiet.setdefault(get_ident(), frame) is frame else None
+                return on_protected if protected.setdefault(get_ident(), frame) is frame else None
             self._codes.append(code)
-            known[id(code)] = on_event if is_production(code.co_filename) else None
-            return known[id(code)]
+            tracers[id(code)] = on_event if is_production(code.co_filename) else None
+            return tracers[id(code)]
 
         return on_call
 
@@ -211,14 +210,14 @@ if sys.version_info >= (3, 12):
                 self._protected_frames[get_ident()] = frame
 
         def _is_protected(self, frame: FrameType) -> bool:
-            quiet = self._protected_frames.get(get_ident())
-            if quiet is None:
+            protected_frame = self._protected_frames.get(get_ident())
+            if protected_frame is None:
                 return False
-            above: FrameType | None = frame
-            while above is not None:
-                if above is quiet:
+            ancestor: FrameType | None = frame
+            while ancestor is not None:
+                if ancestor is protected_frame:
                     return True
-                above = above.f_back
+                ancestor = ancestor.f_back
             del self._protected_frames[get_ident()]
             return False
 
@@ -248,8 +247,8 @@ if sys.version_info >= (3, 12):
         def detach(self) -> None:
             """Stop reporting the calling thread's line events."""
             with self._lock:
-                known = self._by_thread.pop(get_ident(), None)
-                if known is not None and not self._by_thread:
+                preemption = self._by_thread.pop(get_ident(), None)
+                if preemption is not None and not self._by_thread:
                     self._unsubscribe()
 
         def _subscribe(self) -> None:

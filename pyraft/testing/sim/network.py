@@ -2,8 +2,8 @@
 
 Every message is encoded by the sender and decoded by the receiver, so servers share no mutable state. Loss is
 silent: the call times out. A stream (a pipeline or a snapshot transfer) preserves order and, like a
-connection, breaks when it loses a message. Each end learns of the break quickly, late or never. The exception
-is a snapshot's sender, which always finds out, because the real transports detect a dead connection. Each
+connection, breaks when it loses a message. Each end may or may not receive a connection reset. The sender of
+a snapshot always detects the break eventually, because the real transports detect a dead connection. Each
 request is handled on its own task of the receiving server, so it can interleave with that server's other
 threads at any point.
 """
@@ -68,7 +68,8 @@ class SimNetwork:
 
     Attributes:
         conditions: The latency and reliability of all links.
-        counts: Counters of messages that were sent, lost, duplicated and so on.
+        counts: Counters of messages that were sent, lost, duplicated and so on. "again" counts the calls to
+            ``deliver_again``.
         streams_opened: The number of pipelines opened, by sender address.
         snapshot_chunk_bytes: The size of a snapshot chunk.
         journal: An optional observer of message deliveries.
@@ -127,8 +128,8 @@ class SimNetwork:
         source = self._transports.get(src)
         if source is None:
             return
-        copy = SimCall(source, dst, METHODS[type(request)])
-        arrive = copy.prepare_delivery(request)
+        duplicate = SimCall(source, dst, METHODS[type(request)])
+        arrive = duplicate.prepare_delivery(request)
         self.counts["again"] += 1
         self.scheduler.call_at(
             self.scheduler.time + seconds, partial(self._arrive, self._epoch, src, dst, arrive)
@@ -178,8 +179,8 @@ class SimNetwork:
 
     def join(self, transport: SimTransport) -> None:
         """Bind a transport to its address. The address of a crashed incarnation can be reused."""
-        taken = self._transports.get(transport.local_address)
-        if taken is not None and taken.is_serving:
+        bound = self._transports.get(transport.local_address)
+        if bound is not None and bound.is_serving:
             raise TransportError(f"address {transport.local_address} is already in use on this network")
         self._transports[transport.local_address] = transport
 
@@ -222,14 +223,14 @@ class SimNetwork:
         if self.scheduler.lines is not None and not self.scheduler.preemption_suspended:
             # With line preemption, a cache hit would skip lines and make the schedule depend on the cache.
             return decode(payload)
-        known: T | None = self._decoded.get((decode, payload))
-        if known is None:
-            known = decode(payload)
-            if not getattr(known, "entries", ()):  # servers must not share Log objects
+        message: T | None = self._decoded.get((decode, payload))
+        if message is None:
+            message = decode(payload)
+            if not getattr(message, "entries", ()):  # servers must not share Log objects
                 if len(self._decoded) >= _DECODE_CACHE_SIZE:
                     self._decoded.clear()
-                self._decoded[decode, payload] = known
-        return known
+                self._decoded[decode, payload] = message
+        return message
 
     def track_delivery(self, message: object, arrive: Callable[[], None]) -> Callable[[], None]:
         """Wrap the delivery callback ``arrive`` so that it notifies the journal, if there is one."""
@@ -273,7 +274,7 @@ class SimNetwork:
 class SimTransport(Transport):
     """One incarnation's endpoint on a ``SimNetwork``."""
 
-    carries_questions = True
+    carries_questions = True  # supports application RPCs (Raft.ask)
 
     def __init__(self, network: SimNetwork, runtime: SimRuntime, address: str) -> None:
         """Bind the transport to ``address``.
@@ -322,8 +323,8 @@ class SimTransport(Transport):
             self._calls.pop(call, None)
         call.abandoned = True
         if isinstance(call.outcome, RaftError):
-            kind = NotDeliveredError if isinstance(call.outcome, NotDeliveredError) else TransportError
-            raise kind(
+            error_class = NotDeliveredError if isinstance(call.outcome, NotDeliveredError) else TransportError
+            raise error_class(
                 f"{type(request).__name__} to {peer.id} at {peer.address}: {call.outcome}"
             ) from call.outcome
         if call.outcome is None:
@@ -355,9 +356,9 @@ class SimTransport(Transport):
         is_over: Callable[[], bool],
     ) -> InstallSnapshotResponse:
         self.runtime.enter()
-        what = f"snapshot to {peer.id} at {peer.address}"
+        description = f"snapshot to {peer.id} at {peer.address}"
         if self._closed:
-            raise TransportError(f"{what}: the transport at {self._address} is closed")
+            raise TransportError(f"{description}: the transport at {self._address} is closed")
         chunk_bytes = self.network.snapshot_chunk_bytes
         stream: SimSnapshotStream | None = None
 
@@ -366,7 +367,9 @@ class SimTransport(Transport):
             stream.check_connection()
             return is_over()
 
-        sender = SnapshotSender(self.runtime, what, request, source, timeout, is_over_or_dead, chunk_bytes)
+        sender = SnapshotSender(
+            self.runtime, description, request, source, timeout, is_over_or_dead, chunk_bytes
+        )
         stream = SimSnapshotStream(self, peer, request, sender)
         self._snapshots_out[stream] = None
         try:
@@ -381,10 +384,10 @@ class SimTransport(Transport):
             call.finish(TransportError(f"the transport at {self._address} was closed"))
         for stream in list(self._streams):
             stream.fail(f"the transport at {self._address} was closed")
-        for one in list(self._snapshots_out):
-            one.break_at_sender(f"the transport at {self._address} was closed")
-        for one in list(self._snapshots_in):
-            one.break_at_receiver(f"the transport at {self._address} was closed")
+        for transfer in list(self._snapshots_out):
+            transfer.break_at_sender(f"the transport at {self._address} was closed")
+        for transfer in list(self._snapshots_in):
+            transfer.break_at_receiver(f"the transport at {self._address} was closed")
         if self.network.owns_address(self):
             self.network.reset_connections(self._address)
         self.runtime.scheduler.switch()
@@ -428,8 +431,8 @@ class SimTransport(Transport):
             partial(call.finish, TransportError(reason)) for call in self._calls if call.dst == address
         ]
         resets += [partial(stream.fail, reason) for stream in self._streams if stream.dst == address]
-        resets += [partial(one.break_at_sender, reason) for one in self._snapshots_out if one.dst == address]
-        resets += [partial(one.break_at_receiver, reason) for one in self._snapshots_in if one.src == address]
+        resets += [partial(s.break_at_sender, reason) for s in self._snapshots_out if s.dst == address]
+        resets += [partial(s.break_at_receiver, reason) for s in self._snapshots_in if s.src == address]
         return resets
 
     @property

@@ -143,10 +143,10 @@ class NoPreemptionPolicy(Policy):
         number = self._decisions
         self._decisions += 1
         chosen = self._policy.choose(runnable, current)
-        stretches = self._ranges
-        while stretches and stretches[-1][1] <= number:
-            stretches.pop()
-        if stretches and stretches[-1][0] <= number:
+        ranges = self._ranges
+        while ranges and ranges[-1][1] <= number:
+            ranges.pop()
+        if ranges and ranges[-1][0] <= number:
             return runnable[0] if current is None else current
         return chosen
 

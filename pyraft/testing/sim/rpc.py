@@ -105,18 +105,19 @@ class TransportView(Protocol):
     def forget_stream(self, stream: SimPipeline) -> None: ...
 
 
-def encode_result(encode: Callable[[R], bytes], answer: R | RaftError) -> tuple[bool, bytes]:
+def encode_result(encode: Callable[[R], bytes], result: R | RaftError) -> tuple[bool, bytes]:
     """Encode a response or an error as ``(is_error, payload)``."""
-    if isinstance(answer, UnsupportedProtocolError):
-        return True, b"U" + str(answer).encode()
-    if isinstance(answer, RaftError):
-        return True, b"T" + str(answer).encode()
-    return False, encode(answer)
+    if isinstance(result, UnsupportedProtocolError):
+        return True, b"U" + str(result).encode()
+    if isinstance(result, RaftError):
+        return True, b"T" + str(result).encode()
+    return False, encode(result)
 
 
 def decode_result(
     network: NetworkView, decode: Callable[[bytes], R], is_error: bool, payload: bytes
 ) -> R | RaftError:
+    """Decode the output of ``encode_result``."""
     if not is_error:
         return network.decode_cached(decode, payload)
     text = payload[1:].decode()
@@ -161,8 +162,8 @@ class SimCall:
     def _arrive(self) -> None:
         target = self._network.serving(self.dst)
         if target is None:
-            refused = NotDeliveredError("connection refused")
-            self._network.send(self.dst, self._src, b"", partial(self.finish, refused))
+            error = NotDeliveredError("connection refused")
+            self._network.send(self.dst, self._src, b"", partial(self.finish, error))
             return
         target.runtime.scheduler.spawn(
             f"net-{self.dst}-from-{self._src}",
@@ -177,18 +178,18 @@ class SimCall:
         # The cancellation travels over the network too, so a partition hides it from the receiver.
         return self.abandoned and self._network.reachable(self._src, self.dst)
 
-    def _respond(self, request: Request, answer: RpcResult) -> None:
+    def _respond(self, request: Request, result: RpcResult) -> None:
         scheduler = self._network.scheduler
         scheduler.switch()
-        is_error, payload = encode_result(self._method.encode_response, answer)
-        if not isinstance(answer, RaftError):
+        is_error, payload = encode_result(self._method.encode_response, result)
+        if not isinstance(result, RaftError):
             for watcher in self._network.watchers:
-                watcher.response_sent(self.dst, self._src, request, answer)
+                watcher.response_sent(self.dst, self._src, request, result)
 
         def arrive() -> None:
             self.finish(decode_result(self._network, self._method.decode_response, is_error, payload))
 
-        self._network.send(self.dst, self._src, payload, self._network.track_delivery(answer, arrive))
+        self._network.send(self.dst, self._src, payload, self._network.track_delivery(result, arrive))
         scheduler.switch()
 
     def finish(self, outcome: RpcResult) -> None:
@@ -210,7 +211,7 @@ class OrderedChannel:
         self._src = src
         self._dst = dst
         self._on_break = on_break
-        self._due = 0.0
+        self._due = 0.0  # the arrival time of the latest message, which later messages must not precede
         self.is_broken = False
         self._arrived: deque[Callable[[], None]] = deque()
         self._working = False
@@ -218,7 +219,12 @@ class OrderedChannel:
     def send(
         self, payload: bytes, receiver: Callable[[], SimRuntime | None], work: Callable[[], None]
     ) -> None:
-        """Send one message, unless an earlier message was lost."""
+        """Send one message, unless an earlier message was lost.
+
+        Args:
+            receiver: A function that returns the receiving server's runtime, or None if that server is gone.
+            work: The callback that processes the message on the receiving server.
+        """
         network, scheduler = self._network, self._network.scheduler
         scheduler.mix(zlib.crc32(payload))
         if self.is_broken:
@@ -265,6 +271,8 @@ class ResponseSlot:
 
 
 class SimPipeline(AppendPipeline):
+    """A stream of AppendEntries requests whose responses arrive in request order."""
+
     def __init__(
         self,
         source: TransportView,
@@ -328,20 +336,20 @@ class SimPipeline(AppendPipeline):
             return None
         return serving.runtime
 
-    def _respond(self, slot: ResponseSlot, request: Request, answer: RpcResult) -> None:
+    def _respond(self, slot: ResponseSlot, request: Request, result: RpcResult) -> None:
         scheduler = self._network.scheduler
         scheduler.switch()
         src, dst = self._peer.address, self._source.local_address
-        if not isinstance(answer, RaftError):
+        if not isinstance(result, RaftError):
             for watcher in self._network.watchers:
-                watcher.response_sent(src, dst, request, answer)
-        slot.response = answer
+                watcher.response_sent(src, dst, request, result)
+        slot.response = result
         while self._slots and self._slots[0].response is not None:
-            due = self._slots.popleft().response
-            assert due is not None
-            is_error, payload = encode_result(PIPELINE.encode_response, due)
+            ready = self._slots.popleft().response
+            assert ready is not None
+            is_error, payload = encode_result(PIPELINE.encode_response, ready)
             work = partial(self._on_response, is_error, payload)
-            self._reverse.send(payload, self._sender_runtime, self._network.track_delivery(due, work))
+            self._reverse.send(payload, self._sender_runtime, self._network.track_delivery(ready, work))
         scheduler.switch()
 
     def _sender_runtime(self) -> SimRuntime | None:
@@ -349,13 +357,13 @@ class SimPipeline(AppendPipeline):
         return None if runtime.group.dead else runtime
 
     def _on_response(self, is_error: bool, payload: bytes) -> None:
-        answer = decode_result(self._network, PIPELINE.decode_response, is_error, payload)
+        result = decode_result(self._network, PIPELINE.decode_response, is_error, payload)
         if self._ended or self._failure:
             return
-        if isinstance(answer, AppendEntriesResponse):
-            self._on_reply(answer)
+        if isinstance(result, AppendEntriesResponse):
+            self._on_reply(result)
         else:
-            self._failure = str(answer)
+            self._failure = str(result)
             self._report()
 
     def _on_message_lost(self) -> None:
@@ -398,11 +406,11 @@ class SimSnapshotStream:
         self._dead_since: float | None = None
 
     def run(self) -> InstallSnapshotResponse:
-        first = encode_install_snapshot(self._request)
+        payload = encode_install_snapshot(self._request)
         for watcher in self._network.watchers:
             watcher.request_sent(self.src, self.dst, self._request)
-        begin = self._network.track_delivery(self._request, partial(self._on_start, first))
-        self._forward.send(first, self._receiver_runtime, begin)
+        on_start = self._network.track_delivery(self._request, partial(self._on_start, payload))
+        self._forward.send(payload, self._receiver_runtime, on_start)
         for _ in range(CHUNKS_AHEAD):
             self._sender.grant_credit()
         try:
@@ -412,8 +420,9 @@ class SimSnapshotStream:
             raise
 
     def check_connection(self) -> None:
-        """Fail the transfer once a real transport would notice the dead connection. Runs on the sender's
-        task.
+        """Fail the transfer once a real transport would notice the dead connection.
+
+        This runs on the sender's task.
         """
         now = self._network.scheduler.time
         if self.is_alive:
@@ -436,8 +445,8 @@ class SimSnapshotStream:
 
     def _is_reset(self) -> bool:
         """Return whether the destination is reachable but has restarted since the connection was opened."""
-        there = self._network.serving(self.dst)
-        return self._target is not None and there not in (None, self._target) and self._is_reachable()
+        current = self._network.serving(self.dst)
+        return self._target is not None and current not in (None, self._target) and self._is_reachable()
 
     def _is_reachable(self) -> bool:
         src, dst, network = self.src, self.dst, self._network
@@ -470,13 +479,13 @@ class SimSnapshotStream:
         self._network.scheduler.switch()
 
     def _on_response(self, is_error: bool, payload: bytes) -> None:
-        answer = decode_result(self._network, decode_install_snapshot_response, is_error, payload)
-        if isinstance(answer, RaftError):
-            refusal = TransportError(f"{self._sender.what}: {answer}")
-            refusal.__cause__ = answer
-            self._sender.finish(refusal)
+        result = decode_result(self._network, decode_install_snapshot_response, is_error, payload)
+        if isinstance(result, RaftError):
+            error = TransportError(f"{self._sender.what}: {result}")
+            error.__cause__ = result
+            self._sender.finish(error)
         else:
-            self._sender.finish(answer)
+            self._sender.finish(result)
 
     # -- receiver side ---------------------------------------------------------------------------
 
@@ -494,16 +503,16 @@ class SimSnapshotStream:
     def _receive(
         self, target: TransportView, request: InstallSnapshotRequest, receiver: SnapshotReceiver
     ) -> None:
-        answer = target.receive_snapshot(request, self, receiver)
-        if answer is None:
+        result = target.receive_snapshot(request, self, receiver)
+        if result is None:
             return
         self._network.scheduler.switch()
-        if not isinstance(answer, RaftError):
+        if not isinstance(result, RaftError):
             for watcher in self._network.watchers:
-                watcher.response_sent(self.dst, self.src, request, answer)
-        is_error, payload = encode_result(encode_install_snapshot_response, answer)
-        answered = self._network.track_delivery(answer, partial(self._on_response, is_error, payload))
-        self._reverse.send(payload, self._sender_runtime, answered)
+                watcher.response_sent(self.dst, self.src, request, result)
+        is_error, payload = encode_result(encode_install_snapshot_response, result)
+        on_response = self._network.track_delivery(result, partial(self._on_response, is_error, payload))
+        self._reverse.send(payload, self._sender_runtime, on_response)
         self._network.scheduler.switch()
 
     def _on_chunk(self, payload: bytes) -> None:
@@ -534,8 +543,8 @@ class SimSnapshotStream:
         return None if runtime.group.dead else runtime
 
     def _on_message_lost(self) -> None:
-        for tell in (self.break_at_sender, self.break_at_receiver):
+        for report_break in (self.break_at_sender, self.break_at_receiver):
             seconds = self._network.draw_reset_delay()
             if seconds is not None:
                 scheduler = self._network.scheduler
-                scheduler.call_at(scheduler.time + seconds, partial(tell, "the connection was reset"))
+                scheduler.call_at(scheduler.time + seconds, partial(report_break, "the connection was reset"))

@@ -147,7 +147,7 @@ class SimRuntime(Runtime):
         seconds = draw()
         if seconds is None:
             return False
-        scheduler.record("callers on their way", self.group.name, seconds)
+        scheduler.record("waiting for callers", self.group.name, seconds)
         if seconds < inf:
             scheduler.spawn(
                 f"user-{self.group.name}-back", partial(self._call_after, seconds, call), self.group
@@ -291,6 +291,7 @@ class SimInbox(Inbox):
             woken = scheduler.park(until)
             self._waiter = None
             has_slept = runtime.clock.slept and deadline is not None and runtime.clock.read() < deadline
+            # A clock that was rewound by a suspension has not reached the deadline yet, so keep waiting.
             if not woken and not has_slept:
                 return False
         return True
@@ -320,16 +321,16 @@ class SimLock(AbstractContextManager[Any]):
     def __enter__(self) -> SimLock:
         runtime, scheduler = self._runtime, self._runtime.scheduler
         runtime.enter()
-        me = scheduler.current
+        task = scheduler.current
         while self._owner is not None:
-            me.waits_for = self
-            self._check_deadlock(me)
-            self._waiting.append(me)
+            task.waits_for = self
+            self._check_deadlock(task)
+            self._waiting.append(task)
             scheduler.park(None, runtime.group)
-            me.waits_for = None
+            task.waits_for = None
             if runtime.group.dead:
                 runtime.group.check_alive()
-        self._owner = me
+        self._owner = task
         scheduler.switch()
         return self
 
@@ -347,11 +348,13 @@ class SimLock(AbstractContextManager[Any]):
             scheduler.wake(self._waiting.popleft())
         scheduler.switch()
 
-    def _check_deadlock(self, me: SimTask) -> None:
+    def _check_deadlock(self, task: SimTask) -> None:
         holder = self._owner
         while holder is not None:
-            if holder is me:
-                error = SimulationError(f"deadlock on locks\n{self._runtime.scheduler.stacks()}")
+            if holder is task:
+                error = SimulationError(
+                    f"deadlock on locks\n{self._runtime.scheduler.stacks()}", label="deadlock on locks"
+                )
                 self._runtime.scheduler.fail(error)
                 raise error
             holder = holder.waits_for._owner if holder.waits_for is not None else None

@@ -35,6 +35,10 @@ _EPSILON = 1e-9
 """A margin for rounding in drifting clocks, so that a timer never fires before its owner's clock reaches it."""
 
 _EPOCH_NS = 1_800_000_000 * 10**9
+"""The wall-clock time at which every simulation starts, in nanoseconds since the Unix epoch."""
+
+_FNV_PRIME = 0x100000001B3
+"""The multiplier of the 64-bit FNV-1a hash, on which the digest is based."""
 
 
 class Scheduler:
@@ -45,6 +49,7 @@ class Scheduler:
         steps: The number of scheduling steps so far.
         digest: A hash of all decisions. Identical runs have identical digests.
         current: The running task.
+        world: The group of the tasks that belong to no server, such as clients and faults.
         failure: The first error, which the driver raises.
         preemption_suspended: Whether line preemption is suspended because the simulator itself is calling
             production code.
@@ -84,6 +89,7 @@ class Scheduler:
         self._runnable: list[SimTask] = []
         self._tasks: dict[int, SimTask] = {}
         self._spawned = 0
+        # A heap of (time, sequence number, task, the task's serial) or (time, sequence number, callback, -1).
         self._timers: list[tuple[float, int, Any, int]] = []
         self._timer_number = 0
         self._rules: dict[object, Callable[[SimTask], bool]] = {}
@@ -101,7 +107,7 @@ class Scheduler:
     # -- public interface ------------------------------------------------------------------------
 
     def random(self, stream: str) -> Random:
-        """Return the random stream with this name. Streams are independent, so removing one affects no other."""
+        """Return the random stream with this name. Drawing from one stream does not affect the others."""
         return Random(f"{self.seed}/{stream}")
 
     def fresh_random(self, stream: str) -> Random:
@@ -193,10 +199,10 @@ class Scheduler:
                     self._make_runnable(task)
 
     draw_caller_delay: Callable[[], float | None] | None = None
-    """An optional function that draws the seconds until application threads that just received a result
-    submit again.
+    """An optional function that draws the delay for ``Runtime.after_callers``.
 
-    It returns infinity if they never do, and None if no such threads are expected.
+    The function returns the seconds until the application threads that just received a result submit their
+    next commands: infinity if they never do, and None if no such threads are expected.
     """
 
     held_until = 0.0
@@ -248,14 +254,14 @@ class Scheduler:
 
     def mix(self, number: int) -> None:
         """Mix ``number`` into the digest."""
-        self.digest = ((self.digest ^ number) * 0x100000001B3) & _MASK
+        self.digest = ((self.digest ^ number) * _FNV_PRIME) & _MASK
 
     def stacks(self) -> str:
         """Return the stack traces of all tasks."""
         parts = []
         for task in self._tasks.values():
-            condition = "runnable" if task.slot >= 0 else "held" if task.wants_to_run else "waiting"
-            parts.append(f"--- {task.name} ({condition})\n{task.stack()}")
+            state = "runnable" if task.slot >= 0 else "held" if task.wants_to_run else "waiting"
+            parts.append(f"--- {task.name} ({state})\n{task.stack()}")
         return "\n".join(parts)
 
     # -- switching -------------------------------------------------------------------------------
@@ -298,7 +304,7 @@ class Scheduler:
         runnable = self._runnable
         if len(runnable) > 1:
             chosen = self.policy.choose(runnable, me)
-            self.digest = ((self.digest ^ chosen.number) * 0x100000001B3) & _MASK
+            self.digest = ((self.digest ^ chosen.number) * _FNV_PRIME) & _MASK
             if chosen is not me:
                 self._switch_to(me, chosen)
 
@@ -334,12 +340,12 @@ class Scheduler:
             heapq.heappush(self._timers, (until, self._timer_number, me, me.serial))
         if me is self._driver and self.failure is not None:
             self._driver_ready = True
-        to = self._choose_next()
+        next_task = self._choose_next()
         if me is self._driver:
-            if to is not me:
-                self._run_guarded(to)
-        elif to is not me:
-            self._switch_to(me, to)
+            if next_task is not me:
+                self._run_guarded(next_task)
+        elif next_task is not me:
+            self._switch_to(me, next_task)
         me.parked = False
         me.waits_in = None
         if me is self._driver:
@@ -368,46 +374,44 @@ class Scheduler:
         self.current = killer if killer is not None else self._choose_next()
         return self.current.run_token
 
-    def _switch_to(self, me: SimTask, to: SimTask) -> None:
-        self.current = to
-        to.times_scheduled += 1
-        me.worker.switch_to(to.run_token)
+    def _switch_to(self, me: SimTask, next_task: SimTask) -> None:
+        self.current = next_task
+        next_task.times_scheduled += 1
+        me.worker.switch_to(next_task.run_token)
         if me.killed:
             raise Killed
 
-    def _run_guarded(self, to: SimTask) -> None:
+    def _run_guarded(self, next_task: SimTask) -> None:
         """Run tasks, starting with ``to``, with the guards installed until control returns to the driver."""
         # Tasks may replace the list with a longer one; remove exactly the guards that were installed.
-        early = self._imported_names
-        install_guards(early)
+        imported_names = self._imported_names
+        install_guards(imported_names)
         try:
-            to.times_scheduled += 1
-            self._yield_from_driver(to)
+            next_task.times_scheduled += 1
+            self._yield_from_driver(next_task)
         finally:
-            remove_guards(early)
+            remove_guards(imported_names)
 
-    def _yield_from_driver(self, to: SimTask) -> None:
+    def _yield_from_driver(self, next_task: SimTask) -> None:
         """Pass the run token from the driver to a task, and wait until it comes back.
 
         Ctrl-C or a test timeout can raise an exception after any call here. By then a task already holds the
         token, so the exception is recorded as the run's failure and the task continues to its next step.
         """
-        turn = self._driver.run_token = DriverToken()
-        self.current = to
+        token = self._driver.run_token = DriverToken()
+        self.current = next_task
         try:
-            to.worker.wakeup.release()
+            next_task.worker.wakeup.release()
         except BaseException as error:
             self.fail(error)
-        while not turn.is_released:
+        while not token.is_released:
             try:
-                self._wait_for_token(turn)
+                self._wait_for_token(token)
             except BaseException as error:
                 self.fail(error)
 
     def _wait_for_token(self, token: DriverToken) -> None:
-        """Wait for the driver's token, abandoning the current task if it takes no step for ``patience``
-        seconds.
-        """
+        """Wait for the driver's token, abandoning a task that takes no step within ``watchdog_timeout``."""
         steps, idle = self.steps, 0.0
         # Count short waits instead of elapsed time, so that a process that was suspended does not appear
         # stuck.
@@ -427,7 +431,8 @@ class Scheduler:
             SimulationError(
                 f"blocked outside the simulation's control: {task.name} has not taken a step for "
                 f"{self.watchdog_timeout:g} real seconds. It is waiting on an object that the Runtime did not "
-                f"create, or is in an infinite loop, at\n{task.stack()}\nAll threads:\n{self.stacks()}"
+                f"create, or is in an infinite loop, at\n{task.stack()}\nAll threads:\n{self.stacks()}",
+                label="blocked outside the simulation's control",
             )
         )
         self._stuck[task.ident] = task
@@ -448,7 +453,8 @@ class Scheduler:
             raise Killed
         raise SimulationError(
             "the simulation was used from an unknown thread. Drive it from the thread that created it, and "
-            "create threads inside it with the Runtime, not with threading"
+            "create threads inside it with the Runtime, not with threading",
+            label="used from an unknown thread",
         )
 
     def _choose_next(self) -> SimTask:
@@ -463,42 +469,45 @@ class Scheduler:
                 return self._driver
             if runnable:
                 chosen = self.policy.choose(runnable, None) if len(runnable) > 1 else runnable[0]
-                self.digest = ((self.digest ^ chosen.number) * 0x100000001B3) & _MASK
+                self.digest = ((self.digest ^ chosen.number) * _FNV_PRIME) & _MASK
                 return chosen
             if not timers:
                 self.fail(
-                    SimulationError(f"deadlock: no task can run and no timer is pending\n{self.stacks()}")
+                    SimulationError(
+                        f"deadlock: no task can run and no timer is pending\n{self.stacks()}",
+                        label="deadlock",
+                    )
                 )
                 return self._driver
             self.time = timers[0][0]
-            self.digest = ((self.digest ^ hash(self.time)) * 0x100000001B3) & _MASK
+            self.digest = ((self.digest ^ hash(self.time)) * _FNV_PRIME) & _MASK
 
     def _check_conditions(self) -> None:
         """Wake the tasks in ``wait_until`` whose conditions are now true."""
-        before, self.preemption_suspended = self.preemption_suspended, True
+        was_suspended, self.preemption_suspended = self.preemption_suspended, True
         for task, condition in self._watches:
             try:
                 if task.parked and condition():
                     self.wake(task)
             except Exception as error:
                 self.fail(error)
-        self.preemption_suspended = before
+        self.preemption_suspended = was_suspended
 
     def _fire_due(self) -> None:
         timers, now = self._timers, self.time
-        before, self.preemption_suspended = self.preemption_suspended, True
+        was_suspended, self.preemption_suspended = self.preemption_suspended, True
         while timers and timers[0][0] <= now:
-            _, _, what, serial = heapq.heappop(timers)
+            _, _, target, serial = heapq.heappop(timers)
             if serial < 0:
                 try:
-                    what()
+                    target()
                 except Exception as error:
                     self.fail(error)
-            elif what.serial == serial and what.parked:
-                what.timed_out = True
-                what.parked = False
-                self._make_runnable(what)
-        self.preemption_suspended = before
+            elif target.serial == serial and target.parked:
+                target.timed_out = True
+                target.parked = False
+                self._make_runnable(target)
+        self.preemption_suspended = was_suspended
 
     def _make_runnable(self, task: SimTask) -> None:
         if task is self._driver:
@@ -519,13 +528,17 @@ class Scheduler:
         task.slot = -1
 
     def _unwind(self, task: SimTask) -> None:
+        """Run a killed task until ``Killed`` has unwound its stack, then return to the current task."""
         me = self.current
-        before, self._killer = self._killer, me
+        outer_killer, self._killer = self._killer, me
         if me is self._driver:
             self._yield_from_driver(task)
         else:
             self.current = task
             me.worker.switch_to(task.run_token)
-        self._killer = before
+        self._killer = outer_killer
         if task.number in self._tasks:
-            raise SimulationError(f"{task.name} kept running after its server crashed\n{task.stack()}")
+            raise SimulationError(
+                f"{task.name} kept running after its server crashed\n{task.stack()}",
+                label="kept running after a crash",
+            )

@@ -25,6 +25,10 @@ class SimServer:
             access, even ``raft.state``.
         fsm: The current incarnation's state machine.
         group: The current incarnation's tasks.
+        boot_error: The error that prevented the latest start, or None.
+        is_frozen: Whether the server is paused by ``SimCluster.freeze``.
+        fsm_delay: The virtual seconds by which each call to the state machine's ``apply`` is delayed.
+        fsm_error: An exception that the state machine raises instead of applying commands, or None.
     """
 
     def __init__(self, id: str, disk: SimDisk, clock: SimClock) -> None:

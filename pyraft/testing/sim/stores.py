@@ -34,7 +34,7 @@ from .violation import Violation
 LARGEST_KEY_BYTES = 510
 """The same limit as LMDB's, so that the simulator rejects the keys that the real store rejects."""
 
-_RETAIN = 2
+_RETAIN = 2  # the number of snapshots to keep
 
 
 class SimStore(LogStore, StableStore):
@@ -101,7 +101,7 @@ class SimStore(LogStore, StableStore):
         """
         disk = self._disk
         return last > disk.max_index_written >= first > 0 and all(
-            last > kept.meta.index for kept in disk.snapshots
+            last > snapshot.meta.index for snapshot in disk.snapshots
         )
 
     def configuration_indexes(self) -> tuple[int, ...]:
@@ -258,7 +258,7 @@ class _SimSink(SnapshotSink):
         self._runtime = runtime
         self._meta = meta
         self._parts: list[bytes] = []
-        self._is_finished = self._is_cancelled = False
+        self._is_finished = self._is_canceled = False
 
     @property
     def id(self) -> str:
@@ -267,7 +267,7 @@ class _SimSink(SnapshotSink):
     def write(self, data: bytes) -> int:
         self._runtime.enter()
         if self._is_finished:
-            raise StorageError(f"snapshot {self.id} is closed or cancelled")
+            raise StorageError(f"snapshot {self.id} is closed or canceled")
         if self._disk.is_full:
             raise StoreFullError(f"no space left for a snapshot on {self._disk.server}'s disk")
         self._parts.append(bytes(data))
@@ -276,14 +276,14 @@ class _SimSink(SnapshotSink):
     def read_back(self) -> BinaryIO:
         self._runtime.enter()
         if self._is_finished:
-            raise StorageError(f"snapshot {self.id} is closed or cancelled")
+            raise StorageError(f"snapshot {self.id} is closed or canceled")
         return StagedSnapshotReader(b"".join(self._parts), self._meta)
 
     def close(self) -> None:
         disk, runtime = self._disk, self._runtime
         runtime.enter()
-        if self._is_cancelled:
-            raise RaftError(f"snapshot {self.id} was cancelled")
+        if self._is_canceled:
+            raise RaftError(f"snapshot {self.id} was canceled")
         if self._is_finished:
             return
         self._is_finished = True
@@ -307,5 +307,5 @@ class _SimSink(SnapshotSink):
     def cancel(self) -> None:
         self._runtime.enter()
         if not self._is_finished:
-            self._is_finished = self._is_cancelled = True
+            self._is_finished = self._is_canceled = True
             self._parts.clear()

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 from ...runtime.threads import Task
 from .determinism import current_task
 
-_MASK = (1 << 64) - 1
+_MASK = (1 << 64) - 1  # truncates a digest to 64 bits
 
 
 class Killed(BaseException):
@@ -22,7 +22,16 @@ class Killed(BaseException):
 
 
 class SimulationError(Exception):
-    """The simulation cannot continue: a deadlock, an uncaught exception in a thread, or invalid use."""
+    """The simulation cannot continue: a deadlock, an uncaught exception in a thread, or invalid use.
+
+    Attributes:
+        label: A short name for the kind of failure, such as "deadlock". Unlike the message, it is the same
+            for all failures of one kind.
+    """
+
+    def __init__(self, *args: object, label: str = "") -> None:
+        super().__init__(*args)
+        self.label = label or type(self).__name__
 
 
 class ServerDownError(SimulationError):
@@ -106,7 +115,7 @@ class TaskWorker(Protocol):
 
 
 class LineHooks(Protocol):
-    """Turns line preemption on and off for the task that is running."""
+    """The part of ``LinePreemption`` that enables and disables preemption for the running task."""
 
     def enable(self) -> None: ...
 
@@ -242,14 +251,14 @@ class SimTask(Task):
                 lines.disable()
         return scheduler.task_ended(self)
 
-    def reject(self, message: str) -> None:
+    def reject(self, message: str, label: str) -> None:
         """Fail the simulation because the task made a call that cannot be simulated.
 
         Raises:
             SimulationError: Always, unless the task's server has crashed. The driver raises it too.
         """
         if not self.killed:
-            error = SimulationError(message)
+            error = SimulationError(message, label=label)
             self._scheduler.fail(error)
             raise error
 
@@ -267,11 +276,11 @@ class SimTask(Task):
         if self.ended or (timeout is not None and timeout <= 0):
             return self.ended
         deadline = None if timeout is None else scheduler.time + timeout
-        me = scheduler.current
+        joiner = scheduler.current
         while not self.ended:
-            self._joiners.append(me)
+            self._joiners.append(joiner)
             if not scheduler.park(deadline):
-                self._joiners.remove(me)
+                self._joiners.remove(joiner)
                 break
         return self.ended
 
@@ -291,7 +300,9 @@ def _is_from_live_task(record: logging.LogRecord) -> bool:
 def _as_simulation_error(task: SimTask, error: BaseException) -> BaseException:
     if isinstance(error, SimulationError):
         return error
-    failure = SimulationError(f"thread {task.name} died with {error!r}")
+    failure = SimulationError(
+        f"thread {task.name} died with {error!r}", label=f"died of {type(error).__name__}"
+    )
     failure.__cause__ = error
     return failure
 

@@ -64,8 +64,8 @@ class _ThreadWorker:
     def _main(self) -> None:
         tune_current_thread()
         self.run_token.acquire()
-        while (baton := self._run_task()) is not None:
-            self.switch_to(baton)
+        while (next_token := self._run_task()) is not None:
+            self.switch_to(next_token)
         unregister_thread()
 
     def _run_task(self) -> Any:
@@ -115,16 +115,16 @@ def _use_batch_scheduling() -> None:
 @contextmanager
 def one_cpu() -> Iterator[None]:
     """Pin the calling thread to the simulated threads' CPU for the duration of the block."""
-    before = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else None
-    if before == {_cpu}:
-        before = None  # Already pinned. The code that pinned the thread restores its affinity.
+    affinity = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else None
+    if affinity == {_cpu}:
+        affinity = None  # Already pinned. The code that pinned the thread restores its affinity.
     else:
         _pin_current_thread()
     try:
         yield
     finally:
-        if before is not None:
-            os.sched_setaffinity(0, before)
+        if affinity is not None:
+            os.sched_setaffinity(0, affinity)
 
 
 def fastest_worker_pool(scheduler: SchedulerView) -> ThreadWorkerPool:
@@ -144,14 +144,14 @@ class GreenletWorkerPool(ThreadWorkerPool):
     def __init__(self, scheduler: SchedulerView, greenlet: Any) -> None:
         self._scheduler = scheduler
         self._greenlet = greenlet
-        self._kind = _GreenletWorker if scheduler.lines is None else _TracedWorker
+        self._worker_class = _GreenletWorker if scheduler.lines is None else _TracedWorker
         self._carrier: _Carrier | None = None
 
     def assign(self, task: SimTask) -> TaskWorker:
         carrier = self._carrier
         if carrier is None:
             carrier = self._carrier = _Carrier(self._scheduler, self._greenlet)
-        worker = carrier.idle.pop() if carrier.idle else self._kind(carrier)
+        worker = carrier.idle.pop() if carrier.idle else self._worker_class(carrier)
         worker.task = task
         return worker
 
@@ -179,17 +179,17 @@ class _Carrier:
         self.wakeup.acquire()
         self._scheduler = scheduler
         self._is_stopped = False
-        has_home = DriverToken()
-        self.thread = Thread(target=self._main, args=(has_home,), name="pyraft-sim-carrier", daemon=True)
+        started = DriverToken()
+        self.thread = Thread(target=self._main, args=(started,), name="pyraft-sim-carrier", daemon=True)
         self.thread.start()
-        has_home.wait(-1)
+        started.wait(-1)  # no timeout
 
     @property
     def killed(self) -> bool:
         return self._running.killed
 
-    def reject(self, message: str) -> None:
-        self._running.reject(message)
+    def reject(self, message: str, label: str) -> None:
+        self._running.reject(message, label)
 
     @property
     def _running(self) -> SimTask:
@@ -203,31 +203,33 @@ class _Carrier:
         self.wakeup.release()
         self.thread.join()
 
-    def _main(self, turn: DriverToken | None) -> None:
+    def _main(self, driver_token: DriverToken | None) -> None:
         tune_current_thread()
         self.home = self.greenlet.getcurrent()
-        while turn is not None:
-            turn.release()
+        while driver_token is not None:
+            driver_token.release()
             self.wakeup.acquire()
             if self._is_stopped:
                 break
             register_thread(self)
-            turn = self._run_greenlets(self._scheduler.current.run_token)
+            driver_token = self._run_greenlets(self._scheduler.current.run_token)
             unregister_thread()
         while self.idle:
             self.idle.pop().run_token.switch()  # a greenlet without a task exits
 
     @staticmethod
     def _run_greenlets(run_token: Any) -> DriverToken | None:
-        """Run greenlets until the driver is next, and return its token, or None if an abandoned task
-        finished.
+        """Run greenlets until the driver is next.
 
         All greenlets are started from here, because a greenlet inherits the recursion depth of its starter.
+
+        Returns:
+            The driver's token, or None if an abandoned task has finished.
         """
         while run_token is not None and type(run_token) is not DriverToken:
             run_token = run_token.switch()
-        turn: DriverToken | None = run_token
-        return turn
+        driver_token: DriverToken | None = run_token
+        return driver_token
 
 
 class _GreenletWorker:
@@ -250,16 +252,16 @@ class _GreenletWorker:
     def frame(self) -> FrameType | None:
         if not self.run_token:
             return None  # the greenlet has not started
-        waiting: FrameType | None = self.run_token.gr_frame
-        return waiting or sys._current_frames().get(self.ident)
+        suspended: FrameType | None = self.run_token.gr_frame
+        return suspended or sys._current_frames().get(self.ident)
 
     def _main(self) -> None:
         while self.task is not None:
             self.run_token.task, self.task = self.task, None
-            baton = self.run_token.task.execute()
-            if baton is None:
+            next_token = self.run_token.task.execute()
+            if next_token is None:
                 break
-            self.switch_to(baton)
+            self.switch_to(next_token)
         self.run_token.task = None
 
 

@@ -6,6 +6,10 @@ from __future__ import annotations
 class Violation(AssertionError):
     """An invariant was violated.
 
+    Args:
+        promise: The ID of the invariant.
+        what: A description of the violation.
+
     Attributes:
         invariant: The ID of the violated invariant, such as ``"I5"``.
         promise: Alias of ``invariant``.
