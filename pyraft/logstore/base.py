@@ -105,8 +105,9 @@ class LogStore(ABC):
         """
 
     def get_commit_index(self) -> int:
-        """Return the last stored commit index, or 0. It may lag behind the true commit index but never
-        exceeds it.
+        """Return the last stored commit index, or 0.
+
+        The result may lag behind the true commit index but never exceeds it.
         """
         return 0
 
@@ -148,7 +149,8 @@ class StableStore(ABC):
 def check_stores_available(log_store: LogStore, stable_store: StableStore, server_id: str) -> None:
     """Raise ConfigError if a store is in use in this process or belongs to another server ID.
 
-    A store that another process uses is not checked here: its directory is locked, so it cannot be opened.
+    Use by another process needs no check here: that process locks the directory, so the store cannot be
+    opened.
     """
     for store in (log_store, stable_store):
         user = getattr(store, "in_use_by", None)

@@ -22,12 +22,12 @@ class _View(NamedTuple):
 
 
 class InmemStore(LogStore, StableStore):
-    """An in-memory ``LogStore`` and ``StableStore``. Supports one writer and any number of readers without
-    locks.
+    """An in-memory ``LogStore`` and ``StableStore``.
 
-    Each read uses a single view. Appending and deleting a prefix modify the view's dict in place, so a reader
-    gets either an intact entry or LogNotFoundError. Any write that replaces an entry creates a new dict, so
-    that no reader sees a mix of two logs.
+    The store supports one writer and any number of readers without locks. Each read uses a single view of the
+    log. Appending and deleting a prefix modify the view's dict in place, so a reader gets either an intact
+    entry or LogNotFoundError. Any write that replaces an entry creates a new dict, so that no reader sees a
+    mix of old and new entries.
     """
 
     def __init__(self) -> None:
@@ -83,12 +83,12 @@ class InmemStore(LogStore, StableStore):
         added = _by_index(logs)
         if not added:
             return
-        cut = logs[0].index
-        if cut > self._view.last:
+        first = logs[0].index
+        if first > self._view.last:
             self.store_logs(logs)
         else:
             self._committed = self._staged
-            self._publish({index: log for index, log in self._view.entries.items() if index < cut} | added)
+            self._publish({index: log for index, log in self._view.entries.items() if index < first} | added)
 
     def stage_commit_index(self, index: int) -> None:
         self._staged = index
@@ -128,7 +128,10 @@ def _by_index(logs: Sequence[Log]) -> dict[int, Log]:
     previous = 0
     for log in logs:
         if log.index <= previous:
-            raise ConfigError(f"entry {log.index} cannot follow entry {previous}: indexes must ascend from 1")
+            raise ConfigError(
+                f"cannot store log entry {log.index}: its index must be at least {previous + 1}, because "
+                "indexes are positive and strictly increasing within a batch"
+            )
         previous = log.index
         added[previous] = log
     return added

@@ -54,11 +54,12 @@ _log = logging.getLogger(__name__)
 GIB = 1 << 30
 
 DEFAULT_MAP_SIZE = 64 * GIB if sys.maxsize > 2**32 else GIB
-"""The initial size of the memory map. It reserves address space, not disk space: the file grows as it is
-used.
+"""The initial size of the memory map, in bytes.
+
+The map reserves address space, not disk space: the file grows as it is used.
 """
 
-MAX_KEY_BYTES = 510
+MAX_KEY_BYTES = 510  # LMDB's limit of 511, minus the prefix byte.
 
 Change: TypeAlias = Callable[[Transaction], LogContent]
 
@@ -189,7 +190,10 @@ class LMDBStore(LogStore, StableStore):
             raise StorageError(finding)
 
     def _find_overwritten(self) -> str | None:
-        """Return an error message if an older copy was written over the open files, which keeps their inodes."""
+        """Return an error message if an older copy was written over an open file, or None.
+
+        ``FileMonitor`` can miss this, because overwriting a file keeps its inode.
+        """
         if self._journal.is_overwritten():
             return self._file_monitor.replaced_message(self._directory.journal_file)
         is_lost = self._environment.has_lost_commits()
@@ -201,9 +205,9 @@ class LMDBStore(LogStore, StableStore):
         """Store ``logs``. They are durable when the call returns.
 
         Raises:
-            ConfigError: The indexes do not ascend from 1.
-            StoreFullError: The map is full and nothing was stored, or the disk is full, which has the same
-                consequences as a StorageError.
+            ConfigError: The indexes are not positive and strictly increasing.
+            StoreFullError: The memory map cannot grow, in which case nothing was stored. Also raised if the
+                disk is full, with the same consequences as a StorageError.
             StorageError: The entries may or may not be stored, and the store rejects all further writes.
         """
         batch = encode_batch(logs)
@@ -357,8 +361,8 @@ class LMDBStore(LogStore, StableStore):
             append = Append(batch.runs[0][0], batch.items, batch.configurations, committed)
             pieces = encode_append(append)
             size = sum(map(len, pieces))
-            tail = self._journal.used + size
-            if not self._journal.can_fit(size) or not environment.can_fit_tail(tail):
+            tail_bytes = self._journal.used + size
+            if not self._journal.can_fit(size) or not environment.can_fit_tail(tail_bytes):
                 return False
             try:
                 self._journal.append(pieces, size)
@@ -401,14 +405,14 @@ class LMDBStore(LogStore, StableStore):
 
 
 def _warn_if_network_file_system(directory: Path) -> None:
-    kind = network_file_system(directory)
-    if kind is not None:
+    file_system = network_file_system(directory)
+    if file_system is not None:
         _log.warning(
             "%s is on a network file system (%s), which lacks the locking and fsync guarantees that LMDB "
             "needs: acknowledged commands can be lost, and two servers can open the same directory. Use a "
             "local disk",
             directory,
-            kind,
+            file_system,
         )
 
 

@@ -27,8 +27,9 @@ from .base import LogStore, StableStore
 
 
 class StoppedStore(LogStore, StableStore):
-    """A read-only view of a stopped server's store. The server cannot start until it is closed. Not
-    thread-safe.
+    """A read-only view of a stopped server's store.
+
+    The server cannot start until the view is closed. The view is not thread-safe.
 
     Attributes:
         server_id: The ID of the server that owns the store, or None if none was recorded.
@@ -127,10 +128,10 @@ class StoppedStore(LogStore, StableStore):
 
     def _records(self, first: int) -> Iterator[tuple[bytes, bytes]]:
         with self._txn.cursor(self._logs) as cursor:
-            found = cursor.set_range(log_key(first))
-            while found:
+            has_record = cursor.set_range(log_key(first))
+            while has_record:
                 yield cursor.key(), cursor.value()
-                found = cursor.next()
+                has_record = cursor.next()
 
     def get(self, key: bytes) -> bytes | None:
         with self._errors():
@@ -172,8 +173,12 @@ class StoppedStore(LogStore, StableStore):
         self._reject_write()
 
     def delete_range(self, first: int, last: int) -> None:
-        """Treat the log as empty from now on, as the startup code may request. Any partial deletion is
-        rejected.
+        """Treat the log as empty from now on, without changing the files.
+
+        The startup code, which offline tools share with the server, may discard the entire log.
+
+        Raises:
+            StorageError: The range does not cover the entire log.
         """
         if first > self._content.first or last < self._content.last:
             self._reject_write()

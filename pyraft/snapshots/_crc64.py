@@ -14,9 +14,7 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 Crc64: TypeAlias = Callable[[bytes, int], int]
-"""A function that takes data and the CRC of the preceding data (0 at the start), and returns the combined
-CRC.
-"""
+"""A function of ``(data, crc)`` that extends ``crc``, the CRC of the preceding data (initially 0)."""
 
 _POLYNOMIAL = 0xC96C5795D7870F42
 _ONES = (1 << 64) - 1

@@ -72,21 +72,23 @@ def read_backup(file: BinaryIO) -> tuple[SnapshotMeta, BinaryIO]:
             too.
     """
     name = _describe(file)
-    first = _read_line(file, name, len(MAGIC) + 20)
-    if not first.startswith(MAGIC):
-        hint = ". The file is compressed; decompress it first" if first.startswith(_COMPRESSED) else ""
-        raise SnapshotFailedError(f"{name} is not a pyraft backup: it starts with {first[:40]!r}{hint}")
-    if first != MAGIC + b"%d\n" % VERSION:
+    magic_line = _read_line(file, name, len(MAGIC) + 20)
+    if not magic_line.startswith(MAGIC):
+        hint = ". The file is compressed; decompress it first" if magic_line.startswith(_COMPRESSED) else ""
+        raise SnapshotFailedError(f"{name} is not a pyraft backup: it starts with {magic_line[:40]!r}{hint}")
+    if magic_line != MAGIC + b"%d\n" % VERSION:
         raise SnapshotFailedError(
-            f"{name} starts with {first[:40]!r}, but this version of pyraft reads only backups of version "
+            f"{name} starts with {magic_line[:40]!r}, but this version of pyraft reads only backups of version "
             f"{VERSION}. It may have been written by a later version, or altered by a transfer in text mode"
         )
-    second = _read_line(file, name, _MAX_LINE_BYTES)
+    meta_line = _read_line(file, name, _MAX_LINE_BYTES)
     try:
-        meta = _decode(second)
+        meta = _decode(meta_line)
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise _corrupt(name, f"its metadata line is invalid ({error!r})") from error
-    return meta, io.BufferedReader(_StateReader(file, name, meta.size, crc64(first + second, 0)), PIECE_BYTES)
+    return meta, io.BufferedReader(
+        _StateReader(file, name, meta.size, crc64(magic_line + meta_line, 0)), PIECE_BYTES
+    )
 
 
 def write_backup(
@@ -100,31 +102,33 @@ def write_backup(
     Raises:
         SnapshotFailedError: The size of ``state`` differs from ``meta.size``.
     """
-    for piece in backup_pieces(meta, state):
+    for chunk in backup_pieces(meta, state):
         check()
-        _write(file, piece)
+        _write(file, chunk)
     flush = getattr(file, "flush", None)
     if flush is not None:  # The caller may inspect the file before closing it.
         flush()
 
 
 def backup_pieces(meta: SnapshotMeta, state: BinaryIO) -> Iterator[bytes]:
-    """Yield a backup in chunks that total ``backup_bytes(meta)`` bytes, for example for a streaming response.
+    """Yield a backup in chunks, for example for a streaming response.
+
+    The chunks total ``backup_bytes(meta)`` bytes.
 
     Raises:
         SnapshotFailedError: The size of ``state`` differs from ``meta.size``. Raised instead of the last
             chunk.
     """
-    head = _header(meta)
-    yield head
-    crc, left = crc64(head, 0), meta.size
-    while piece := state.read(PIECE_BYTES):
-        left -= len(piece)
-        crc = crc64(piece, crc)
-        yield piece
-    if left:
+    header = _header(meta)
+    yield header
+    crc, remaining = crc64(header, 0), meta.size
+    while chunk := state.read(PIECE_BYTES):
+        remaining -= len(chunk)
+        crc = crc64(chunk, crc)
+        yield chunk
+    if remaining:
         raise SnapshotFailedError(
-            f"the state has {meta.size - left} bytes, but its metadata specifies {meta.size}"
+            f"the state has {meta.size - remaining} bytes, but its metadata specifies {meta.size}"
         )
     yield _trailer(crc)
 
@@ -152,7 +156,7 @@ def save_backup(
     from tempfile import NamedTemporaryFile
 
     target = Path(os.path.realpath(path))
-    # A directory, or a device such as /dev/null that must not be replaced.
+    # Reject a directory, and a device such as /dev/null, which the rename would replace.
     if target.exists() and not target.is_file():
         raise ConfigError(f"cannot write a backup to {os.fspath(path)!r}: it is not a regular file")
     try:
@@ -220,27 +224,27 @@ class _StateReader(io.RawIOBase):
         view = memoryview(buffer).cast("B")
         if not len(view):
             return 0
-        piece = _read(self._file, self._name, min(len(view), self._remaining)) if self._remaining else b""
-        if self._remaining and not piece:
+        chunk = _read(self._file, self._name, min(len(view), self._remaining)) if self._remaining else b""
+        if self._remaining and not chunk:
             raise _corrupt(
                 self._name, f"it is truncated, and {self._remaining} bytes of the state are missing"
             )
-        self._crc = crc64(piece, self._crc)
-        self._remaining -= len(piece)
+        self._crc = crc64(chunk, self._crc)
+        self._remaining -= len(chunk)
         if not self._remaining and not self._is_checked:  # Verify before returning the last bytes.
             self._check_end()
-        view[: len(piece)] = piece
-        return len(piece)
+        view[: len(chunk)] = chunk
+        return len(chunk)
 
     def _check_end(self) -> None:
-        wanted, found = _trailer(self._crc), b""
-        while len(found) <= len(wanted) and (
-            more := _read(self._file, self._name, len(wanted) + 1 - len(found))
+        expected, trailer = _trailer(self._crc), b""
+        while len(trailer) <= len(expected) and (
+            more := _read(self._file, self._name, len(expected) + 1 - len(trailer))
         ):
-            found += more
-        if found != wanted:
-            what = "it is truncated" if wanted.startswith(found) else "its checksum does not match"
-            raise _corrupt(self._name, what)
+            trailer += more
+        if trailer != expected:
+            problem = "it is truncated" if expected.startswith(trailer) else "its checksum does not match"
+            raise _corrupt(self._name, problem)
         self._is_checked = True
 
 

@@ -15,8 +15,16 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotMeta:
-    """The metadata of a snapshot: the index and term of the last entry it covers, and the cluster
-    configuration.
+    """The metadata of a snapshot.
+
+    Attributes:
+        id: The ID of the snapshot in its store.
+        index: The index of the last log entry that the snapshot covers.
+        term: The term of that entry.
+        configuration: The cluster configuration as of ``index``.
+        configuration_index: The index of the log entry that contains ``configuration``.
+        size: The size of the snapshot's data, in bytes.
+        version: The snapshot format version, as defined by hashicorp/raft.
     """
 
     id: str
@@ -130,11 +138,11 @@ class SnapshotStore(ABC):
         """Return the complete snapshots, newest first: by term, then by index, then by creation order."""
 
     def unreadable(self) -> Sequence[tuple[int, int]]:
-        """Return the (term, index) of each snapshot with unreadable metadata that is newer than all those in
-        ``list``.
+        """Return the (term, index) of each snapshot whose metadata cannot be read.
 
-        The server does not start from an older snapshot unless its log extends beyond these. A store that
-        cannot detect such snapshots can keep the default, which reports none.
+        Only snapshots that are newer than all those returned by ``list`` are reported. The server does not
+        start from an older snapshot unless its log extends beyond the unreadable ones. A store that cannot
+        detect such snapshots can keep the default implementation, which reports none.
         """
         return ()
 

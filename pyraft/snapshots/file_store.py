@@ -94,9 +94,9 @@ class FileSnapshotStore(SnapshotStore):
         self._retain = retain
         self._fork_guard = ForkGuard()
         self._logged_errors: dict[str, str] = {}
-        self._deletion_marker: object = (
-            None  # Replaced with a new object before each deletion of old snapshots.
-        )
+        # Replaced with a new object before each deletion of old snapshots.
+        self._deletion_marker: object = None
+        # The verified snapshots by ID, each with the inode, size and timestamps of its state file.
         self._checked: dict[str, tuple[MetaFile, tuple[int, ...]]] = {}
         self._is_read_only = read_only
         if read_only:
@@ -146,7 +146,7 @@ class FileSnapshotStore(SnapshotStore):
         return [stored.meta for stored in self._stored()[: self._retain]]
 
     def still_reaches(self, index: int) -> bool:
-        """Return whether a snapshot at ``index`` or later exists, judging by directory names alone.
+        """Return whether a snapshot at ``index`` or later exists, based on directory names alone.
         Thread-safe.
         """
         try:
@@ -170,12 +170,13 @@ class FileSnapshotStore(SnapshotStore):
             # unreadable.
             names = folders_in(self._root)
         newest = next((stored.sort_key for stored in self._stored()), (0, 0, ""))
-        ages = [sort_key_from_id(id) for id in filter(ID.fullmatch, names)]
-        return [(term, index) for term, index, id in ages if (term, index, id) > newest]
+        sort_keys = [sort_key_from_id(id) for id in filter(ID.fullmatch, names)]
+        return [(term, index) for term, index, id in sort_keys if (term, index, id) > newest]
 
     def findings(self) -> Iterator[StorageError]:
-        """Verify every complete snapshot, and yield an error for each bad one. This may read all of their
-        data.
+        """Verify every complete snapshot, and yield an error for each corrupt or unreadable one.
+
+        This may read all of their data.
         """
         with disk_errors(f"cannot list the snapshots in {self._root}"):
             names = folders_in(self._root)
@@ -219,23 +220,23 @@ class FileSnapshotStore(SnapshotStore):
     # Methods used by the sink
 
     def check_process(self) -> None:
-        """Raise ForkedProcessError in a forked child."""
+        """Raise ForkedProcessError in a forked child. Internal: called by the store's sinks."""
         self._fork_guard.check("the snapshot store")
 
     @property
     def is_foreign_process(self) -> bool:
-        """Whether this process is a forked child, which must not modify the files."""
+        """Whether this process is a forked child, which must not modify the files. Internal."""
         return self._fork_guard.is_child
 
     def reap(self) -> None:
         """Delete all but the newest ``retain`` snapshots. A failure is logged rather than raised."""
         try:
             with disk_errors(f"failed to delete old snapshots in {self._root}"):
-                too_many = self._stored()[self._retain :]
-                # Signal this before deleting anything, so that a concurrent listing that missed the new
-                # snapshots retries instead of missing the old ones too.
+                obsolete = self._stored()[self._retain :]
+                # Replace the marker before deleting anything. A concurrent listing that missed the new
+                # snapshot then retries, instead of missing both the new snapshot and the deleted ones.
                 self._deletion_marker = object()
-                for stored in too_many:
+                for stored in obsolete:
                     self._checked.pop(stored.meta.id, None)
                     drop(self._root / stored.meta.id)
         except StorageError as error:
@@ -252,8 +253,9 @@ class FileSnapshotStore(SnapshotStore):
         os.listdir(self._root)
 
     def _check_readable(self) -> None:
-        """Raise OSError if this process cannot open a snapshot's files, so that this is not mistaken for
-        corruption.
+        """Raise OSError if this process cannot open a snapshot's files.
+
+        Otherwise, a permission problem would later be mistaken for corruption.
         """
         for id in filter(ID.fullmatch, folders_in(self._root)):
             for name in (META, STATE):
@@ -271,19 +273,20 @@ class FileSnapshotStore(SnapshotStore):
 
     def _make_folder(self, term: int, index: int) -> str:
         """Create the temporary directory for a new snapshot, and return its unique ID."""
-        position = f"{term}-{index}-"
-        begun = [
-            name.removesuffix(UNFINISHED) for name in folders_in(self._root) if name.startswith(position)
+        prefix = f"{term}-{index}-"
+        existing = [
+            name.removesuffix(UNFINISHED) for name in folders_in(self._root) if name.startswith(prefix)
         ]
-        taken = [id.removeprefix(position) for id in begun if ID.fullmatch(id)]
+        taken = [id.removeprefix(prefix) for id in existing if ID.fullmatch(id)]
         milliseconds = next_timestamp(taken, time.time_ns() // 1_000_000)
         while True:
-            id = f"{position}{milliseconds}"
+            id = f"{prefix}{milliseconds}"
             folder = temporary_path(self._root / id)
             with suppress(FileExistsError):
                 os.mkdir(folder, 0o700)
-                # Check after the mkdir: another sink with this ID has either its temporary directory, which
-                # makes the mkdir fail, or its final one.
+                # Check for the final directory only after the mkdir. Another sink with the same ID either
+                # still has its temporary directory, which makes the mkdir fail, or has already renamed it,
+                # which this check detects.
                 if not (self._root / id).exists():
                     return id
                 os.rmdir(folder)
@@ -292,24 +295,24 @@ class FileSnapshotStore(SnapshotStore):
     def _stored(self) -> Sequence[MetaFile]:
         """Return every snapshot with readable metadata, newest first."""
         while True:
-            dropping = self._deletion_marker
-            found = self._scan()
-            if dropping is self._deletion_marker:
-                return sorted(found, key=lambda stored: stored.sort_key, reverse=True)
+            marker = self._deletion_marker
+            snapshots = self._scan()
+            if marker is self._deletion_marker:
+                return sorted(snapshots, key=lambda stored: stored.sort_key, reverse=True)
             # Snapshots were deleted during the scan, which may also have missed their replacements. Retry.
 
     def _scan(self) -> Sequence[MetaFile]:
-        found = []
+        snapshots = []
         with disk_errors(f"cannot list the snapshots in {self._root}"):
             names = folders_in(self._root)
         for name in filter(ID.fullmatch, names):
             try:
-                found.append(read_meta(self._root / name))
+                snapshots.append(read_meta(self._root / name))
             except FileNotFoundError:
                 pass  # Deleted concurrently.
             except StorageError as error:
                 self._log_once(name, str(error))
-        return found
+        return snapshots
 
     def _log_once(self, name: str, text: str) -> None:
         if self._logged_errors.get(name) != text:  # Log each problem once, because list() is called often.
@@ -318,8 +321,8 @@ class FileSnapshotStore(SnapshotStore):
 
     def _check_once(self, stored: MetaFile, file: FileIO, expected: ExpectedFile) -> None:
         status = os.fstat(file.fileno())
-        touched = (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
-        if self._checked.get(stored.meta.id) != (stored, touched):
+        fingerprint = (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+        if self._checked.get(stored.meta.id) != (stored, fingerprint):
             with disk_errors(f"cannot read {expected.path}"):
                 check(file, expected)
-            self._checked[stored.meta.id] = (stored, touched)
+            self._checked[stored.meta.id] = (stored, fingerprint)

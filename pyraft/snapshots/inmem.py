@@ -59,7 +59,10 @@ class InmemSnapshotStore(SnapshotStore):
         return newest.meta, BytesIO(newest.state)  # BytesIO is copy-on-write.
 
     def take(self, whole: _CompleteSnapshot) -> None:
-        """Make a completed snapshot visible, unless the store already has a newer one."""
+        """Make the completed snapshot ``whole`` visible, unless the store already has a newer one.
+
+        This method is internal: the store's sinks call it when they are closed.
+        """
         self._snapshots.append(whole)
         newest = self._newest()
         for other in tuple(self._snapshots):
@@ -69,7 +72,7 @@ class InmemSnapshotStore(SnapshotStore):
                     self._snapshots.remove(other)
 
     def _newest(self) -> _CompleteSnapshot | None:
-        return max(tuple(self._snapshots), key=lambda whole: whole.sort_key, default=None)
+        return max(tuple(self._snapshots), key=lambda snapshot: snapshot.sort_key, default=None)
 
 
 class _CompleteSnapshot:
@@ -116,6 +119,8 @@ class _InmemSink(SnapshotSink):
 
     def _open_state(self) -> bytearray:
         if self._state is None:
-            what = "is closed and cannot be written to" if self._closed else "was canceled. Create a new one"
-            raise RaftError(f"the snapshot {self.id} {what}")
+            problem = (
+                "is closed and cannot be written to" if self._closed else "was canceled. Create a new one"
+            )
+            raise RaftError(f"the snapshot {self.id} {problem}")
         return self._state

@@ -26,9 +26,9 @@ if not TYPE_CHECKING:  # Hidden from type checkers, which would otherwise accept
 
     def __getattr__(name: str) -> object:
         # Import lazily, so that applications that do not use gRPC or msgpack do not pay for the import.
-        home = _LAZY_MODULES.get(name)
-        if home is None:
+        module = _LAZY_MODULES.get(name)
+        if module is None:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from importlib import import_module
 
-        return getattr(import_module(f"{__name__}.{home}"), name)
+        return getattr(import_module(f"{__name__}.{module}"), name)

@@ -113,7 +113,7 @@ class InmemPipeline(AppendPipeline):
         self._ended = False  # Once True, no further callbacks are scheduled.
         self._running_callbacks = False
         self._request_due = 0.0
-        self._reply_due = 0.0
+        self._response_due = 0.0
 
     def send(self, request: AppendEntriesRequest) -> None:
         slot = _ResponseSlot()
@@ -131,13 +131,13 @@ class InmemPipeline(AppendPipeline):
                 target._receive(request, respond, lambda: self._ended)
 
         def respond(response: Response | RaftError) -> None:
-            self._reply_due = network._transmit(
+            self._response_due = network._transmit(
                 target.local_address,
                 source.local_address,
                 response,
                 partial(self._on_response, slot, response),
                 partial(self.fail, "a response was lost"),
-                self._reply_due,
+                self._response_due,
             )
 
         self._request_due = network._transmit(
@@ -172,12 +172,12 @@ class InmemPipeline(AppendPipeline):
             self._running_callbacks = True
         while True:
             with self._lock:
-                due = self._next_callback()
-                if due is None:
+                callback = self._next_callback()
+                if callback is None:
                     self._running_callbacks = False
                     return
             try:
-                due()
+                callback()
             except BaseException:
                 self._running_callbacks = False
                 raise

@@ -31,7 +31,10 @@ would wait for its full timeout, which is long enough to allow for a slow disk.
 _POLL_SECONDS = 0.1
 """How often a waiting sender checks for cancellation."""
 _RESPONSE_TIMEOUT_FACTOR = 10
-"""The response timeout as a multiple of the chunk timeout. A Go server restores the snapshot first."""
+"""The response timeout as a multiple of the chunk timeout.
+
+A Go server restores the snapshot before it responds.
+"""
 
 
 class SnapshotSender:
@@ -50,15 +53,17 @@ class SnapshotSender:
         """Prepare the transfer, which ``run`` starts.
 
         Args:
-            what: A description of the transfer, used as the prefix of error messages.
-            source, timeout, is_over: See ``Transport.install_snapshot``.
+            what: A description of the transfer, such as "snapshot to n2 at 10.0.0.2:7000", used as the prefix
+                of error messages.
+            source, timeout: See ``Transport.install_snapshot``.
+            is_over: Polled while the sender waits. The transfer is canceled when it returns True.
         """
         self.what = what
         self._runtime = runtime
         self._request = request
         self._source = source
         self._timeout = timeout
-        self._is_over = is_over
+        self._is_canceled = is_over
         self._chunk_bytes = chunk_bytes
         self._inbox: Inbox = runtime.inbox(what)
         self._outcome: InstallSnapshotResponse | RaftError | None = None
@@ -68,8 +73,9 @@ class SnapshotSender:
         self._inbox.put(_CREDIT)
 
     def finish(self, outcome: InstallSnapshotResponse | RaftError) -> None:
-        """Set the response that ``run`` returns or the error that it raises. Thread-safe; the first call
-        wins.
+        """Set the response that ``run`` returns, or the error that it raises.
+
+        This method is thread-safe. Only the first call has an effect.
         """
         self._inbox.put(outcome)
 
@@ -84,13 +90,13 @@ class SnapshotSender:
             TransportError: The transfer failed. If ``close`` was not called, the data sent is incomplete.
             RaftError: The error that was passed to ``finish``.
         """
-        left = self._request.size
-        while left > 0:
-            chunk = self._read(min(left, self._chunk_bytes))
+        remaining = self._request.size
+        while remaining > 0:
+            chunk = self._read(min(remaining, self._chunk_bytes))
             if not self._wait_for_credit():
                 break  # The peer responded without reading the rest.
             send_chunk(chunk)
-            left -= len(chunk)
+            remaining -= len(chunk)
         else:
             close()
         return self._wait_for_response()
@@ -124,7 +130,7 @@ class SnapshotSender:
         """Wait for a credit or the outcome, and return False on timeout."""
         deadline = self._runtime.now() + timeout
         while True:
-            if self._is_over():
+            if self._is_canceled():
                 raise TransportError(f"{self.what}: the transfer was canceled")
             next_poll = min(self._runtime.now() + _POLL_SECONDS, deadline)
             event = self._inbox.take(next_poll)
@@ -158,7 +164,7 @@ class SnapshotReceiver:
         self._on_consumed = on_consumed
         self._timeout = timeout
         self._inbox: Inbox = runtime.inbox("snapshot")
-        self._rest = memoryview(b"")
+        self._unread = memoryview(b"")
         self._received = 0
         self._complete = False
         self._failure = ""
@@ -179,9 +185,9 @@ class SnapshotReceiver:
         """See ``SnapshotSource.read``."""
         if max_bytes < 1:
             raise ValueError(f"max_bytes must be at least 1, got {max_bytes}")
-        while not self._rest and not self._complete:
+        while not self._unread and not self._complete:
             self._next_chunk()
-        data, self._rest = bytes(self._rest[:max_bytes]), self._rest[max_bytes:]
+        data, self._unread = bytes(self._unread[:max_bytes]), self._unread[max_bytes:]
         return data
 
     def _next_chunk(self) -> None:
@@ -201,7 +207,7 @@ class SnapshotReceiver:
         self._received += len(event)
         if self._received > self._size:
             raise self._record_failure("received more data than the declared size")
-        self._rest = memoryview(event)
+        self._unread = memoryview(event)
 
     def _record_failure(self, reason: str) -> TransportError:
         self._failure = f"snapshot stream failed after {self._received} of {self._size} bytes: {reason}"

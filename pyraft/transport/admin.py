@@ -37,9 +37,7 @@ _MAX_OPERATIONS = 1000
 _MAX_ERROR_CHARACTERS = 4000
 _MAX_TIMEOUT = 1e9
 _SHUTDOWN_SECONDS = 2.0
-"""How long a shutdown waits for the client to collect the result, because shutting down closes the
-connection.
-"""
+"""How long a shutdown waits for the client to collect the result before it closes the client's connection."""
 _NEVER_UNIX_NANO = -6_795_364_578_871_345_152
 """The ``UnixNano()`` of Go's zero time, which means that there has been no contact."""
 
@@ -180,7 +178,9 @@ class AdminService:
         with self._lock:
             if len(self._operations) < _MAX_OPERATIONS:
                 return
-            finished = next((t for t, operation in self._operations.items() if operation.outcome), None)
+            finished = next(
+                (token for token, operation in self._operations.items() if operation.outcome), None
+            )
             if finished is not None:
                 del self._operations[finished]
                 return
@@ -226,7 +226,8 @@ class AdminService:
             self._shutdown = operation
         token = self._register(operation)
         if first:
-            # Do not use a runtime thread here: the shutdown waits for those, so it would wait for itself.
+            # Do not use a runtime thread: the shutdown joins those threads, so this one would wait for
+            # itself.
             threading.Thread(
                 target=self._shut_down_soon, args=(raft,), name="pyraft-admin-shutdown", daemon=True
             ).start()
@@ -274,11 +275,12 @@ class _Operation:
 
 
 def _remaining_timeout(context: grpc.ServicerContext) -> float | None:
-    """Return the seconds until the RPC's deadline, or None if it has none, which gRPC reports as a huge
-    value.
+    """Return the seconds until the RPC's deadline, or None if it has no deadline.
+
+    gRPC reports a missing deadline as a huge value.
     """
-    left = context.time_remaining()
-    return None if left > _MAX_TIMEOUT else max(left, 0.0)
+    remaining = context.time_remaining()
+    return None if remaining > _MAX_TIMEOUT else max(remaining, 0.0)
 
 
 def _error_text(error: BaseException) -> str:
@@ -326,8 +328,12 @@ def _configuration(raft: AdminTarget) -> pb.ConfigurationResponse:
     servers = raft.get_configuration().result().servers
     return pb.ConfigurationResponse(
         servers=[
-            pb.ConfigurationResponse.Server(suffrage=int(s.suffrage), id=s.id, address=s.address)  # type: ignore[arg-type]
-            for s in servers
+            pb.ConfigurationResponse.Server(
+                suffrage=int(server.suffrage),  # type: ignore[arg-type]
+                id=server.id,
+                address=server.address,
+            )
+            for server in servers
         ]
     )
 

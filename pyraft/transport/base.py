@@ -134,7 +134,11 @@ def transport_errors(transport: Transport) -> Iterator[None]:
 
 
 def of_network(transport: Transport, error: OSError) -> TransportError:
-    """Convert ``error`` as ``transport_errors`` does, for hot paths where a context manager is too slow."""
+    """Return the ``TransportError`` for a network ``error`` that ``transport`` raised.
+
+    This is the conversion that ``transport_errors`` performs, for hot paths where a context manager is too
+    slow.
+    """
     return TransportError(f"network error in {type(transport).__name__}: {error!r}")
 
 
@@ -161,10 +165,13 @@ def check_sender(peer: Server, response: AnyResponse) -> None:
 
 
 def check_answer(transport: Transport, peer: Server, response: AnyResponse) -> None:
-    """Call ``check_sender``, and drop the connections to ``peer`` if the wrong server responded.
+    """Check that ``response`` came from ``peer``, and drop the connections to ``peer`` if it did not.
 
-    A working connection is otherwise kept indefinitely, even after the host name resolves to the right
-    server.
+    Otherwise the transport would keep its connection to the wrong server indefinitely, even after the host
+    name resolves to the right one.
+
+    Raises:
+        WrongServerError: A different server responded.
     """
     try:
         check_sender(peer, response)
@@ -175,7 +182,7 @@ def check_answer(transport: Transport, peer: Server, response: AnyResponse) -> N
 
 
 def ask_peer(transport: Transport, peer: Server, request: Request, timeout: float) -> Response:
-    """Send ``request`` to ``peer``, verify who responded, and return the response.
+    """Send ``request`` to ``peer``, verify the responder's ID, and return the response.
 
     The call blocks for up to ``timeout`` seconds.
 
@@ -203,16 +210,16 @@ def check_newcomers(
         ConfigError: An ID contains invisible characters, or an address could never be reached.
     """
     for server in configuration.servers:
-        old = known.find(server.id)
-        where = f"server {server.id!r} cannot be a member: "
-        if old is None:
-            check_new_id(server.id, where)
-        if old is None or old.address != server.address:
-            check_new_address(server.address, where)
+        existing = known.find(server.id)
+        prefix = f"server {server.id!r} cannot be a member: "
+        if existing is None:
+            check_new_id(server.id, prefix)
+        if existing is None or existing.address != server.address:
+            check_new_address(server.address, prefix)
             try:
                 check_address(server.address)
             except ConfigError as error:
-                raise ConfigError(f"{where}{error}") from None
+                raise ConfigError(f"{prefix}{error}") from None
 
 
 class Transport(ABC):
@@ -330,5 +337,6 @@ class Transport(ABC):
     @abstractmethod
     def close(self) -> None:
         """Stop serving, fail all RPCs in flight with ``TransportError`` and release all resources.
-        Idempotent.
+
+        Calling this method again has no effect.
         """

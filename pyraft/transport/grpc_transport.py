@@ -68,17 +68,15 @@ from .tls import Certificates, Tls
 _log = logging.getLogger(__name__)
 
 _MAX_INBOUND_STREAMS = 64
-"""Each stream occupies two workers. The remaining workers handle votes and heartbeats."""
+"""The maximum number of inbound pipelines. Each occupies two workers; the rest handle votes and heartbeats."""
 _MAX_INBOUND_SNAPSHOTS = 4
-"""Each snapshot occupies two workers and buffers a few chunks."""
+"""The maximum number of inbound snapshots. Each occupies two workers and buffers a few chunks."""
 _MAX_WORKERS = 256
 _THREADS_PER_STREAM = 3
-"""The pipeline's reader, gRPC's sender, and the channel's polling thread, which the first stream starts."""
+"""The threads that a stream needs: its reader, gRPC's sender, and the channel's polling thread."""
 _RECONNECT_AFTER_TIMEOUTS = 3
 _RECONNECT_AFTER_SECONDS = 1.5
-"""The transport reconnects after ``_RECONNECT_AFTER_TIMEOUTS`` consecutive timeouts spanning at least this
-long.
-"""
+"""The minimum duration of ``_RECONNECT_AFTER_TIMEOUTS`` consecutive timeouts that causes a reconnect."""
 _NEVER_CONNECTED = (
     "failed to connect to all addresses",
     "connections to all backends failing",
@@ -131,7 +129,8 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         self._certificates = None if tls is None else Certificates(self._runtime, tls)
         self._streams: StreamLimiter[InboundStream] = StreamLimiter(self._runtime, _MAX_INBOUND_STREAMS)
         self._snapshots: StreamLimiter[InboundSnapshot] = StreamLimiter(self._runtime, _MAX_INBOUND_SNAPSHOTS)
-        # Lets a Server reject callers that passed the TLS handshake. Does not apply to the admin service.
+        # A pyraft.server.Server sets this to reject callers whose certificates passed the TLS handshake. The
+        # filter does not apply to the admin service.
         self.caller_filter: CallerFilter | None = None
         self._admin = AdminService(self._runtime) if admin else None
         self._channel_options = channel_options(max_message_bytes, keepalive)
@@ -184,7 +183,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         is_app_rpc = isinstance(request, AskRequest)
         bulk = is_app_rpc or (isinstance(request, AppendEntriesRequest) and bool(request.entries))
         connections = self._connect(peer)
-        what = f"{method.name} to {peer.id} at {peer.address}"
+        label = f"{method.name} to {peer.id} at {peer.address}"
         deadline = self._runtime.now() + timeout
         try:
             data = connections.unary(method, bulk)(method.encode_request(request), timeout=timeout)
@@ -193,23 +192,23 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
             if code is grpc.StatusCode.DEADLINE_EXCEEDED:
                 if not is_app_rpc:  # An application handler may legitimately be slow.
                     self._record_timeout(connections)
-                raise TransportError(f"{what}: no response within {timeout:g} s") from error
+                raise TransportError(f"{label}: no response within {timeout:g} s") from error
             if code is not grpc.StatusCode.UNAVAILABLE:
                 connections.timeouts = 0
             if code is grpc.StatusCode.UNIMPLEMENTED and method.is_extension:
-                left = deadline - self._runtime.now()
-                if not self._is_raft_server(connections, request, left):
+                remaining = deadline - self._runtime.now()
+                if not self._is_raft_server(connections, request, remaining):
                     raise TransportError(
-                        f"{what}: no Raft server at this address; another process may be using the port"
+                        f"{label}: no Raft server at this address; another process may be using the port"
                     ) from error
-            raise self._convert_error(what, error) from error
+            raise self._convert_error(label, error) from error
         except ValueError as error:  # gRPC raises ValueError on a closed channel.
-            raise TransportError(f"{what}: {self._close_reason()}") from error
+            raise TransportError(f"{label}: {self._close_reason()}") from error
         connections.timeouts = 0
         try:
             return method.decode_response(data)
         except TransportError as error:
-            raise TransportError(f"{what}: invalid response: {error}") from error
+            raise TransportError(f"{label}: invalid response: {error}") from error
 
     def pipeline(
         self,
@@ -239,13 +238,13 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         timeout: float,
         is_over: Callable[[], bool],
     ) -> InstallSnapshotResponse:
-        what = f"snapshot to {peer.id} at {peer.address}"
+        label = f"snapshot to {peer.id} at {peer.address}"
         first = encode_install_snapshot(request)
         connections = self._connect(peer)
-        self._check_for_threads(what)
+        self._check_for_threads(label)
         ping_due = self._runtime.now() + _PING_SECONDS
 
-        def is_over_or_to_be_pinged() -> bool:
+        def ping_and_check_canceled() -> bool:
             nonlocal ping_due
             now = self._runtime.now()
             if now >= ping_due:
@@ -253,11 +252,11 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
                 connections.ping()
             return is_over()
 
-        sender = SnapshotSender(self._runtime, what, request, source, timeout, is_over_or_to_be_pinged)
+        sender = SnapshotSender(self._runtime, label, request, source, timeout, ping_and_check_canceled)
         try:
             upload = GrpcUpload(self, connections, first, sender)
         except ValueError as error:
-            raise TransportError(f"{what}: {self._close_reason()}") from error
+            raise TransportError(f"{label}: {self._close_reason()}") from error
         return upload.run()
 
     def _stop(self, served: bool) -> None:
@@ -294,7 +293,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         credentials = grpc.ssl_channel_credentials(tls.ca, tls.private_key, tls.certificate)
         return grpc.secure_channel(target, credentials, options=self._channel_options)
 
-    def _check_for_threads(self, what: str) -> None:
+    def _check_for_threads(self, label: str) -> None:
         """Check that the threads needed for a stream can be started.
 
         If gRPC fails to start one of its own threads, the channel stops delivering responses and closing it
@@ -308,7 +307,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
             for inbox in inboxes:
                 self._runtime.spawn(f"pyraft-grpc-{self._address}-check", inbox.take)
         except RuntimeError as error:
-            raise TransportError(f"{what}: {error}") from error
+            raise TransportError(f"{label}: {error}") from error
         finally:
             for inbox in inboxes:
                 inbox.put(None)
@@ -363,26 +362,26 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         try:
             connections.unary(method, False)(vote, timeout=max(timeout, 0.0))
         except grpc.RpcError as error:
-            # An error from the handler also proves a Raft server.
+            # UNKNOWN is an error from the RequestVote handler, which only a Raft server has.
             return error.code() is grpc.StatusCode.UNKNOWN
         except ValueError:  # The channel is closed.
             return False
         return True
 
-    def _convert_error(self, what: str, error: grpc.RpcError) -> RaftError:
+    def _convert_error(self, label: str, error: grpc.RpcError) -> RaftError:
         code, details = error.code(), error.details() or "no reason given"
         if code is grpc.StatusCode.UNIMPLEMENTED:
-            return UnsupportedProtocolError(f"{what}: the peer does not support this RPC ({details})")
+            return UnsupportedProtocolError(f"{label}: the peer does not support this RPC ({details})")
         if code is grpc.StatusCode.UNAVAILABLE:
-            kind = NotDeliveredError if details.startswith(_NEVER_CONNECTED) else TransportError
-            return kind(f"{what}: the peer is unreachable ({details})")
+            error_type = NotDeliveredError if details.startswith(_NEVER_CONNECTED) else TransportError
+            return error_type(f"{label}: the peer is unreachable ({details})")
         if code is grpc.StatusCode.CANCELLED:
-            return TransportError(f"{what}: {self._close_reason(details)}")
+            return TransportError(f"{label}: {self._close_reason(details)}")
         if code is grpc.StatusCode.UNKNOWN:  # The code that Go uses for an error returned by a handler.
-            return TransportError(f"{what}: the peer returned an error: {details}")
+            return TransportError(f"{label}: the peer returned an error: {details}")
         if details.startswith(_TOO_MANY_CALLS):
-            return NotDeliveredError(f"{what}: {details}")
-        return TransportError(f"{what}: {code.name}: {details}")
+            return NotDeliveredError(f"{label}: {details}")
+        return TransportError(f"{label}: {code.name}: {details}")
 
     # ── Server side, on gRPC's threads ──
 

@@ -42,7 +42,7 @@ _log = logging.getLogger(__name__)
 Message = AnyRequest | SnapshotChunk | AnyResponse | RaftError
 """A message, as passed to the ``when`` function of ``InmemNetwork.drop``."""
 
-_PER_ENTRY_BYTES = 24
+_PER_ENTRY_BYTES = 24  # The estimated encoding overhead of a request or an entry.
 
 
 class InmemNetwork:
@@ -93,12 +93,12 @@ class InmemNetwork:
                 thread, and must not block.
         """
 
-        def lost(from_: str, to: str, message: Message) -> bool:
+        def should_drop(from_: str, to: str, message: Message) -> bool:
             if src not in (None, from_) or dst not in (None, to):
                 return False
             return when(message) if callable(when) else self._random.random() < when
 
-        self._rules = [*self._rules, lost]
+        self._rules = [*self._rules, should_drop]
 
     def delay(self, seconds: float | Callable[[str, str], float]) -> None:
         """Delay every message.
@@ -154,7 +154,7 @@ class InmemNetwork:
         Return the arrival time if the message is delayed. To preserve order, the next message on the same
         stream passes that time as ``not_before``.
         """
-        if any(lost(src, dst, message) for lost in self._rules):
+        if any(should_drop(src, dst, message) for should_drop in self._rules):
             if lose is not None:
                 lose()
             return not_before
@@ -286,8 +286,10 @@ class InmemTransport(Transport):
                 target._untrack(call)
         outcome = call.outcome
         if isinstance(outcome, RaftError):
-            kind = NotDeliveredError if isinstance(outcome, NotDeliveredError) else TransportError
-            raise kind(f"{type(request).__name__} to {peer.id} at {peer.address}: {outcome}") from outcome
+            error_type = NotDeliveredError if isinstance(outcome, NotDeliveredError) else TransportError
+            raise error_type(
+                f"{type(request).__name__} to {peer.id} at {peer.address}: {outcome}"
+            ) from outcome
         assert outcome is not None
         return outcome
 
@@ -317,11 +319,11 @@ class InmemTransport(Transport):
         timeout: float,
         is_over: Callable[[], bool],
     ) -> InstallSnapshotResponse:
-        what = f"snapshot to {peer.id} at {peer.address}"
+        label = f"snapshot to {peer.id} at {peer.address}"
         target = self._network._serving(peer.address)
         if target is None:
-            raise TransportError(f"{what}: no server is listening at this address")
-        sender = SnapshotSender(self._network.runtime, what, request, source, timeout, is_over)
+            raise TransportError(f"{label}: no server is listening at this address")
+        sender = SnapshotSender(self._network.runtime, label, request, source, timeout, is_over)
         stream = InmemSnapshot(self, target, request, sender)
         self._track(stream)
         try:
@@ -333,9 +335,9 @@ class InmemTransport(Transport):
     def close(self) -> None:
         with self._lock:
             self._closed = True
-            broken, self._in_flight = self._in_flight, set()
+            operations, self._in_flight = self._in_flight, set()
         self._network._unregister(self)
-        for operation in broken:
+        for operation in operations:
             operation.fail(f"the transport at {self._address} was closed")
 
     def _track(self, operation: InmemCall | InmemPipeline | InmemSnapshot) -> None:

@@ -62,8 +62,8 @@ class LeaderHealth:
         if service != _LEADER_SERVICE:
             return pb.HealthResponse.SERVICE_UNKNOWN
         raft = self._raft
-        leads = raft is not None and raft.state.name == "LEADER"
-        return pb.HealthResponse.SERVING if leads else pb.HealthResponse.NOT_SERVING
+        is_leader = raft is not None and raft.state.name == "LEADER"
+        return pb.HealthResponse.SERVING if is_leader else pb.HealthResponse.NOT_SERVING
 
     def _check(self, request: pb.HealthRequest, context: grpc.ServicerContext) -> pb.HealthResponse:
         status = self._status(request.service)

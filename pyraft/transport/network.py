@@ -56,8 +56,11 @@ class NetworkTransport(Transport, Generic[C]):
     carries_questions = True
 
     def __init__(self, name: str, max_workers: int) -> None:
-        """Initialize the transport with ``name`` as its thread name prefix. The subclass must set
-        ``_address``.
+        """Initialize the transport. The subclass must set ``_address``.
+
+        Args:
+            name: The prefix for the names of the worker threads.
+            max_workers: The maximum number of worker threads.
         """
         check_threads_not_patched()
         self._runtime: Runtime = ThreadRuntime()
@@ -144,7 +147,10 @@ class NetworkTransport(Transport, Generic[C]):
     def encode_cached(
         self, request: AppendEntriesRequest, encode: Callable[[AppendEntriesRequest], bytes]
     ) -> bytes:
-        """Return ``encode(request)``, cached so that a request sent to all followers is encoded only once."""
+        """Return ``encode(request)``, cached so that a request sent to all followers is encoded only once.
+
+        This method is internal: the transport's pipelines call it.
+        """
         latest, data = self._last_encoded
         if latest is not request:
             data = encode(request)
@@ -238,8 +244,8 @@ def grpc_bind(bind: str, host: str, port: int) -> str:
         return f"[::]:{port}"  # Also accepts IPv4.
     if host not in _GRPC_SCHEMES:
         return bind
-    family, *_, found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-    return f"[{found[0]}]:{port}" if family is socket.AF_INET6 else f"{found[0]}:{port}"
+    family, *_, sockaddr = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+    return f"[{sockaddr[0]}]:{port}" if family is socket.AF_INET6 else f"{sockaddr[0]}:{port}"
 
 
 class LimitedStream(Protocol):

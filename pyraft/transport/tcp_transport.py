@@ -109,13 +109,13 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
 
     def call(self, peer: Server, request: Request, timeout: float) -> Response:
         call = rpc_type(request)
-        what = f"{call.name} to {peer.id} at {peer.address}"
+        label = f"{call.name} to {peer.id} at {peer.address}"
         data = encode_request(request)
         deadline = self._runtime.now() + timeout
         pool = self._connect(peer)
         if call.is_extension and pool.is_unsupported(call):
             raise UnsupportedProtocolError(
-                f"{what}: the peer does not support this RPC, according to earlier attempts"
+                f"{label}: the peer does not support this RPC, according to earlier attempts"
             )
         try:
             try:
@@ -136,9 +136,9 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
                 if timed_out
                 else f"the peer is unreachable ({error.cause})"
             )
-            raise NotDeliveredError(f"{what}: {self._close_reason(reason)}") from error.cause
+            raise NotDeliveredError(f"{label}: {self._close_reason(reason)}") from error.cause
         except TimeoutError as error:
-            raise TransportError(f"{what}: no response within {timeout:g} s") from error
+            raise TransportError(f"{label}: no response within {timeout:g} s") from error
         except PeerClosedError as error:
             if (
                 call.may_be_unsupported
@@ -146,18 +146,18 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
                 and self._is_raft_server(pool, call, request, deadline)
             ):
                 pool.record_close(call)
-                raise UnsupportedProtocolError(f"{what}: the peer does not support this RPC") from error
-            raise TransportError(f"{what}: {self._close_reason(str(error))}") from error
+                raise UnsupportedProtocolError(f"{label}: the peer does not support this RPC") from error
+            raise TransportError(f"{label}: {self._close_reason(str(error))}") from error
         except OSError as error:
             raise TransportError(
-                f"{what}: {self._close_reason(f'the peer is unreachable ({error})')}"
+                f"{label}: {self._close_reason(f'the peer is unreachable ({error})')}"
             ) from error
         except TransportError as error:
-            raise TransportError(f"{what}: {self._close_reason(f'invalid response: {error}')}") from error
+            raise TransportError(f"{label}: {self._close_reason(f'invalid response: {error}')}") from error
         if call.is_extension:
             pool.record_support(call)
         if isinstance(response, str):
-            raise TransportError(f"{what}: the peer returned an error: {response}")
+            raise TransportError(f"{label}: the peer returned an error: {response}")
         result: Response = response
         return result
 
@@ -184,15 +184,15 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
         A proxy in front of a dead server closes the connection on every RPC, which must not be mistaken for
         an unsupported RPC. The probe is a vote request for term 0, which has no effect on the receiver.
         """
-        if not call.is_extension:  # For a pre-vote, the candidate makes this check itself.
+        if not call.is_extension:  # The candidate performs this check itself when a pre-vote is unsupported.
             return True
         vote = RequestVoteRequest(request.header, 0, 0, 0)
         try:
-            client = pool.acquire(deadline, fresh=True)
+            pooled = pool.acquire(deadline, fresh=True)
             try:
-                client.exchange(rpc_type(vote), encode_request(vote), deadline)
+                pooled.exchange(rpc_type(vote), encode_request(vote), deadline)
             finally:
-                pool.release(client, False)
+                pool.release(pooled, False)
         except (PeerClosedError, OSError, TransportError):
             return False
         return True
@@ -210,16 +210,16 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
             TransportError: The response is invalid.
         """
         try:
-            client = pool.acquire(deadline, fresh)
+            pooled = pool.acquire(deadline, fresh)
         except OSError as error:
             raise NotConnectedError(error) from error
         reusable = False
         try:
-            response = client.exchange(call, data, deadline)
-            reusable = not client.reader.has_more
+            response = pooled.exchange(call, data, deadline)
+            reusable = not pooled.reader.has_more
             return response
         finally:
-            pool.release(client, reusable)
+            pool.release(pooled, reusable)
 
     def pipeline(
         self,
@@ -244,16 +244,16 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
         timeout: float,
         is_over: Callable[[], bool],
     ) -> InstallSnapshotResponse:
-        what = f"snapshot to {peer.id} at {peer.address}"
+        label = f"snapshot to {peer.id} at {peer.address}"
         first = encode_install_snapshot(request, early_response=True)
         upload: TcpUpload | None = None
 
-        def is_over_or_dead() -> bool:
+        def check_connection_and_canceled() -> bool:
             assert upload is not None
             upload.check_connection()
             return is_over()
 
-        sender = SnapshotSender(self._runtime, what, request, source, timeout, is_over_or_dead)
+        sender = SnapshotSender(self._runtime, label, request, source, timeout, check_connection_and_canceled)
         upload = TcpUpload(self, self._connect(peer), first, sender, timeout)
         self._submit(upload.write)
         return upload.run()
@@ -268,8 +268,8 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
         if self._accepting is not None:
             try:
                 self._listener.shutdown(socket.SHUT_RDWR)
-            # On some platforms shutdown() cannot interrupt accept(), so connect to wake the thread.
             except OSError:
+                # On some platforms shutdown() cannot interrupt accept(), so connect to wake the thread.
                 with suppress(OSError):
                     socket.create_connection(self._listener.getsockname()[:2], 1.0).close()
             self._accepting.join(CLOSE_SECONDS)
@@ -299,12 +299,12 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
     def _current_contexts(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
         """Return the inbound and outbound SSL contexts, rebuilding them if the certificates have changed."""
         assert self._certificates is not None and self._contexts is not None
-        tls, made = self._contexts
+        tls, ssl_contexts = self._contexts
         current = self._certificates.current()
         if current is not tls:
-            made = contexts(current)
-            self._contexts = current, made
-        return made
+            ssl_contexts = contexts(current)
+            self._contexts = current, ssl_contexts
+        return ssl_contexts
 
     def problems(self) -> Sequence[str]:
         return () if self._certificates is None else self._certificates.problems()

@@ -34,7 +34,9 @@ _HOUR = 60 * 60
 _DAY = 24 * _HOUR
 _EXPIRY_WARNING_DAYS = 21
 _SHORT_LIVED_DAYS = 3
-"""Certificates with at most this lifetime cause a warning only in the last quarter of it."""
+"""The maximum lifetime of a short-lived certificate, for which warnings start in the last quarter of its
+life.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +57,9 @@ class Tls:
     ca: bytes = b""
     """The PEM certificate of the CA that signs the members' certificates. Required."""
     client_ca: bytes | None = field(default=None, kw_only=True)
-    """The PEM certificate of the CA that signs client certificates. A ``Server`` trusts it only on its client
-    port.
+    """The PEM certificate of the CA that signs client certificates.
+
+    A ``Server`` trusts it only on its client port.
     """
     files: tuple[Path | None, Path | None, Path | None] | None = field(default=None, kw_only=True)
     """The paths of ``certificate``, ``private_key`` and ``ca``, set by ``from_files``."""
@@ -77,18 +80,18 @@ class Tls:
         Raises:
             ConfigError: A file is missing, unreadable or not PEM, or the private key is encrypted.
         """
-        own, key, trusted, clients = (
+        cert_file, key_file, ca_file, client_ca_file = (
             None if file is None else Path(file) for file in (certificate, private_key, ca, client_ca)
         )
-        own_pem, key_pem = _read(own), _read(key)
-        _reject_encrypted(key_pem, key)
+        cert_pem, key_pem = _read(cert_file), _read(key_file)
+        _reject_encrypted(key_pem, key_file)
         return cls(
-            own_pem,
+            cert_pem,
             key_pem,
-            _read(trusted),
-            client_ca=_read(clients) or None,
-            files=(own, key, trusted),
-            client_ca_file=clients,
+            _read(ca_file),
+            client_ca=_read(client_ca_file) or None,
+            files=(cert_file, key_file, ca_file),
+            client_ca_file=client_ca_file,
         )
 
     def reloaded(self) -> Tls:
@@ -199,9 +202,8 @@ def build_context(tls: Tls, purpose: Literal["connect", "member port", "client p
         _trust(context, "ca", tls.ca)
         return context
     try:
-        with tempfile.TemporaryDirectory(
-            prefix="pyraft-tls-"
-        ) as directory:  # load_cert_chain accepts only files.
+        # load_cert_chain accepts only files.
+        with tempfile.TemporaryDirectory(prefix="pyraft-tls-") as directory:
             pem = Path(directory) / "pem"
             pem.touch(mode=0o600)
             pem.write_bytes(tls.private_key + b"\n" + tls.certificate)
@@ -308,7 +310,7 @@ class Certificates:
     def _find_problems(self) -> Iterator[str]:
         if self._reload_error:
             yield self._reload_error
-        today = self._runtime.wall_time_ns() // 1_000_000_000
+        now = self._runtime.wall_time_ns() // 1_000_000_000
         names = ("the certificate", "the CA certificate")
         files = self.tls.files
         for name, path, pem, pick in (
@@ -322,13 +324,17 @@ class Certificates:
             if not periods:
                 continue
             period = pick(periods, key=lambda period: period.not_after)
-            left = period.not_after - today
-            if left > period.warning_seconds:
+            remaining = period.not_after - now
+            if remaining > period.warning_seconds:
                 continue
             where = f" in {path}" if path else ""
-            soon = f"in {left // _DAY} days" if left >= 2 * _DAY else f"in {left // _HOUR} hours"
+            countdown = (
+                f"in {remaining // _DAY} days" if remaining >= 2 * _DAY else f"in {remaining // _HOUR} hours"
+            )
             when = (
-                f"expires on {period.expiry_date}, {soon}" if left > 0 else f"expired on {period.expiry_date}"
+                f"expires on {period.expiry_date}, {countdown}"
+                if remaining > 0
+                else f"expired on {period.expiry_date}"
             )
             advice = (
                 "Replace the file; it is reloaded without a restart"
@@ -352,47 +358,47 @@ def parse_validity(der: bytes) -> Validity:
         ValueError, IndexError: ``der`` is not a well-formed certificate.
     """
     _, _, _, validity, *_ = _fields(der)
-    _, at, _ = _element(validity, 0)
-    begins, _, at = _time(validity, at)
-    ends, day, _ = _time(validity, at)
-    return Validity(begins, ends, day)
+    _, offset, _ = _element(validity, 0)
+    not_before, _, offset = _time(validity, offset)
+    not_after, expiry_date, _ = _time(validity, offset)
+    return Validity(not_before, not_after, expiry_date)
 
 
 def identities(pem: bytes) -> list[Identity]:
     """Return the identity of each well-formed certificate in ``pem``, in order."""
-    found = []
+    parsed = []
     for block in certificate_blocks(pem):
         with suppress(ValueError, IndexError):
             _, _, issuer, _, subject, public_key = _fields(b64decode(block.split("-----")[2]))
-            found.append(Identity(issuer, subject, public_key))
-    return found
+            parsed.append(Identity(issuer, subject, public_key))
+    return parsed
 
 
 def _fields(der: bytes) -> Iterator[bytes]:
     """Yield serialNumber, signature, issuer, validity, subject and subjectPublicKeyInfo (RFC 5280, 4.1)."""
-    _, at, _ = _element(der, 0)  # Certificate
-    _, at, _ = _element(der, at)  # TBSCertificate
-    tag, _, end = _element(der, at)
+    _, offset, _ = _element(der, 0)  # Certificate
+    _, offset, _ = _element(der, offset)  # TBSCertificate
+    tag, _, end = _element(der, offset)
     if tag == 0xA0:  # The version field, which v1 certificates omit.
-        at = end
+        offset = end
     for _ in range(6):
-        _, _, end = _element(der, at)
-        yield der[at:end]
-        at = end
+        _, _, end = _element(der, offset)
+        yield der[offset:end]
+        offset = end
 
 
-def _element(der: bytes, at: int) -> tuple[int, int, int]:
-    """Return the tag of the DER element at offset ``at`` and the start and end offsets of its content."""
-    tag, length, begin = der[at], der[at + 1], at + 2
+def _element(der: bytes, offset: int) -> tuple[int, int, int]:
+    """Return the tag of the DER element at ``offset`` and the start and end offsets of its content."""
+    tag, length, start = der[offset], der[offset + 1], offset + 2
     if length & 0x80:
-        begin += length & 0x7F
-        length = int.from_bytes(der[at + 2 : begin], "big")
-    return tag, begin, begin + length
+        start += length & 0x7F
+        length = int.from_bytes(der[offset + 2 : start], "big")
+    return tag, start, start + length
 
 
-def _time(der: bytes, at: int) -> tuple[int, str, int]:
-    tag, begin, end = _element(der, at)
-    text = der[begin:end].decode("ascii")
+def _time(der: bytes, offset: int) -> tuple[int, str, int]:
+    tag, start, end = _element(der, offset)
+    text = der[start:end].decode("ascii")
     if tag == 0x17:  # UTCTime has a two-digit year.
         text = ("19" if text[:2] >= "50" else "20") + text
     year = int(text[:4])

@@ -1,8 +1,9 @@
 """The two LMDB databases of a store: ``logs`` for entries and ``stable`` for other values.
 
 ``Database`` reads and writes them within a transaction that the caller provides, in the format defined by
-``records``. ``LogContent`` is an immutable description of the entire log, including the tail that exists only in
-the journal. A reader takes it once and is unaffected by later writes.
+``records``. ``LogContent`` is an immutable description of the entire log, including the *tail*: the newest
+entries, which are in the journal but not yet in the database. A reader uses one ``LogContent`` for the
+duration of a read, so later writes do not affect it.
 """
 
 from __future__ import annotations
@@ -50,8 +51,9 @@ class Database:
     def scan(
         self, content: LogContent, first: int, last: int, max_bytes: int, txn: Transaction
     ) -> list[Log] | None:
-        """Return the entries, or None if ``content`` is stale because its tail has since moved into the
-        database.
+        """Return the entries from ``first`` to at most ``last`` that fit in ``max_bytes``.
+
+        Return None if ``content`` is stale because its tail has since moved into the database.
         """
         tail: Iterator[Block] = iter(())
         if content.tail and last >= content.tail_from:
@@ -75,27 +77,28 @@ class Database:
     def _blocks(self, txn: Transaction, first: int) -> Iterator[Block]:
         """Yield the blocks that end at or after ``first``, in ascending order."""
         with txn.cursor(self._logs) as cursor:
-            found = cursor.set_range(log_key(first))
-            while found:
+            has_record = cursor.set_range(log_key(first))
+            while has_record:
                 yield read_block(cursor.key(), cursor.value())
-                found = cursor.next()
+                has_record = cursor.next()
 
     def check_stable(self, txn: Transaction) -> None:
-        """Read and verify every stable value. A corrupt page could hide a vote, and the server would then
-        vote again.
+        """Read and verify every stable value.
+
+        A corrupt page could hide a vote, and the server could then vote twice in one term.
         """
-        count, before = 0, b""
+        count, previous_key = 0, b""
         with txn.cursor(self._stable) as cursor:
             for key, record in cursor:
                 read_stable(key, record)
-                if key <= before:
+                if key <= previous_key:
                     raise CorruptStoreError(
-                        f"the stable values {before[1:]!r} and {key[1:]!r} are out of order"
+                        f"the stable store keys {previous_key[1:]!r} and {key[1:]!r} are out of order"
                     )
-                count, before = count + 1, key
+                count, previous_key = count + 1, key
         expected = txn.stat(self._stable)["entries"]
         if count != expected:
-            raise CorruptStoreError(f"found {count} stable values, but {expected} were stored")
+            raise CorruptStoreError(f"found {count} stable store values, but the database records {expected}")
 
     def read_content(self, txn: Transaction) -> LogContent:
         """Return the content of the database alone, with no tail. The caller must fill in the epoch."""
@@ -191,7 +194,7 @@ class Database:
                 content = content.without_tail()
             cursor.putmulti(kept)
         configurations = tuple(
-            index for index in content.configurations if not any(a <= index <= b for a, b in runs)
+            index for index in content.configurations if not any(low <= index <= high for low, high in runs)
         )
         first, last = self._read_bounds(txn)
         if content.tail:
@@ -200,13 +203,17 @@ class Database:
 
 
 def _changed_metadata(before: LogContent, content: LogContent, journal: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the metadata keys and values to write. After the tail has moved, that is all of them."""
-    takes_over = content.epoch != before.epoch
-    if takes_over:
+    """Yield the metadata keys and values that differ between ``before`` and ``content``.
+
+    If the tail has moved into the database, yield all of them, because their current values may have been
+    stored only in the journal.
+    """
+    tail_moved = content.epoch != before.epoch
+    if tail_moved:
         yield _JOURNAL, pack_indexes((journal, content.epoch))
-    if takes_over or content.configurations != before.configurations:
+    if tail_moved or content.configurations != before.configurations:
         yield _CONFIGURATIONS, pack_indexes(content.configurations)
-    if takes_over or content.committed != before.committed:
+    if tail_moved or content.committed != before.committed:
         yield _COMMITTED, content.committed.to_bytes(8, "big")
 
 
@@ -214,6 +221,9 @@ class LogContent(NamedTuple):
     """The content of the log as of the last write. It is replaced as a unit once a write is durable.
 
     Attributes:
+        first, last: The indexes of the oldest and newest entries, or 0 if the log is empty.
+        configurations: The indexes of the configuration entries.
+        committed: The stored commit index.
         tail: The blocks at the end of the log that are in the journal but not in the database.
         tail_from: The index of the first entry in the tail, or ``last + 1`` if the tail is empty.
         epoch: The journal's epoch. While there is a tail, any transaction that changes the end of the log
@@ -262,7 +272,10 @@ def with_tail(stored: LogContent, records: Sequence[bytes]) -> LogContent:
         except CorruptStoreError as error:
             raise JournalCorruptError(str(error)) from error
         if content.last and append.first != content.last + 1:
-            raise JournalCorruptError(f"it continues with entry {append.first} after entry {content.last}")
+            raise JournalCorruptError(
+                f"the log has a gap or an overlap: the journal continues with entry {append.first} after "
+                f"entry {content.last}"
+            )
         content = content.with_appended(append)
     configurations = tuple(sorted(set(content.configurations)))
     return content._replace(configurations=configurations, committed=max(stored.committed, content.committed))
@@ -276,7 +289,9 @@ def tail_blocks(content: LogContent, first: int) -> Iterator[Block]:
 
 
 def read_entries(blocks: Iterable[Block], first: int, last: int, max_bytes: int) -> list[Log]:
-    """Return the entries from ``first`` to at most ``last`` that fit in ``max_bytes``, and at least one.
+    """Return the entries from ``first`` to at most ``last`` that fit in ``max_bytes``.
+
+    The first entry is returned even if it exceeds ``max_bytes``.
 
     Args:
         blocks: The blocks to read from, in ascending order.

@@ -40,14 +40,12 @@ IDENTITY = "pyraft.identity"
 JOURNAL = "pyraft.journal"
 FORMAT = 2
 _WITHOUT_JOURNAL = 1
-"""The previous format, which is upgraded on open. A version that supports only this format would miss journal
-entries.
+"""The previous format, which has no journal and is upgraded on open. The format number changed so that an
+older version of pyraft rejects the store instead of ignoring the entries in the journal.
 """
 
 _GONE = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ESTALE, errno.ELOOP})
-"""The errors that mean a file is gone. Others, such as a denied permission, say nothing about whether it
-exists.
-"""
+"""The errors that mean a file is gone. Other errors, such as EACCES, do not show whether it exists."""
 
 
 class StoreDirectory:
@@ -110,8 +108,13 @@ class StoreDirectory:
             (self.path / CREATING).unlink(missing_ok=True)
 
     def check_journal(self, journal: int) -> None:
-        """Raise CorruptStoreError if ``journal``, the identity recorded in the database, belongs to another
-        store.
+        """Check that the identity file and the database belong to the same store.
+
+        Args:
+            journal: The journal identity that is recorded in the database.
+
+        Raises:
+            CorruptStoreError: The identity file records a different journal.
         """
         if self._identity.get("journal", journal) != journal:  # Early versions did not record it.
             raise CorruptStoreError(
@@ -171,8 +174,11 @@ class StoreDirectory:
                 (self.path / name).unlink(missing_ok=True)
 
     def _check_identity(self, identity: dict[str, object], server_id: str | None) -> dict[str, object]:
-        """Reject an unknown format or a different owner, record the owner if there was none, and return the
-        identity.
+        """Validate ``identity`` and return it, with ``server_id`` recorded as the owner if it had none.
+
+        Raises:
+            StorageError: The store format is unknown.
+            ConfigError: The directory belongs to a different server ID.
         """
         _check_format(self.path, identity)
         owner = identity.get("server_id")
@@ -192,8 +198,9 @@ class StoreDirectory:
 
 
 class StoppedDirectory:
-    """The directory of a stopped server, locked for reading. The server cannot start until ``release`` is
-    called.
+    """The directory of a stopped server, locked for reading.
+
+    The server cannot start until ``release`` is called.
 
     Attributes:
         server_id: The ID of the server that owns the directory, or None if none was recorded.
@@ -346,8 +353,8 @@ def _describe_holder(fd: int) -> str:
     pid, _, name = os.pread(fd, 1000, 0).decode(errors="replace").strip().partition(" ")
     if not pid:
         return "a process that is still opening it"
-    this = ", which is this process" if pid == str(os.getpid()) else ""
-    return f"process {pid}{this}" + (f" (server {name!r})" if name else "")
+    note = ", which is this process" if pid == str(os.getpid()) else ""
+    return f"process {pid}{note}" + (f" (server {name!r})" if name else "")
 
 
 def _size(path: Path) -> int:
@@ -371,17 +378,17 @@ class FileMonitor:
 
     def find_problem(self) -> str | None:
         """Return an error message if a restart would not find the open files, or None if it would."""
-        for file, before in self._files.items():
+        for file, previous in self._files.items():
             try:
-                found = os.stat(file)
+                current = os.stat(file)
             except OSError as error:
                 if error.errno in _GONE:
                     return self._missing_message(file)
                 continue
             # The store's files never shrink, but copying over a file truncates it first.
-            if not os.path.samestat(found, before) or found.st_size < before.st_size:
+            if not os.path.samestat(current, previous) or current.st_size < previous.st_size:
                 return self.replaced_message(file)
-            self._files[file] = found
+            self._files[file] = current
         return None
 
     def replaced_message(self, file: Path) -> str:

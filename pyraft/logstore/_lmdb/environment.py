@@ -35,11 +35,14 @@ MIN_MAP_SIZE = 16 * mmap.PAGESIZE
 _MAX_READERS = 1022
 
 _PAGES_FOR_TAIL = 16
-"""The extra pages, such as branch pages, that moving the tail may need beyond twice its size."""
+"""The pages to reserve, for example for B-tree branch pages, when the tail (the entries that are only in the
+journal) moves into the database. They are in addition to twice the tail's size.
+"""
 
 _DEAD_READER_CHECK_INTERVAL = 64
-"""The number of transactions between checks for dead readers. A check is cheap, but may wait 5 ms for the
-GIL.
+"""The number of write transactions between checks for dead readers.
+
+A check is cheap, but may wait 5 ms for the GIL.
 """
 
 Transaction: TypeAlias = "lmdb.Transaction[bytes]"
@@ -159,14 +162,17 @@ class Environment:
         )
 
     def has_lost_commits(self) -> bool:
-        """Return whether an older copy was written over the data file, which keeps its inode."""
+        """Return whether an older copy was written over the data file.
+
+        Overwriting keeps the inode, so this compares transaction IDs instead.
+        """
         self._map_lock.acquire_shared()
         try:
-            before = self._committed
-            found: int = before if self.unreadable is not None else self.env.info()["last_txnid"]
+            expected_id = self._committed
+            actual_id: int = expected_id if self.unreadable is not None else self.env.info()["last_txnid"]
         finally:
             self._map_lock.release_shared()
-        return found < before
+        return actual_id < expected_id
 
     # Transactions
 
@@ -216,19 +222,17 @@ class Environment:
         txn: Transaction | None = None
         try:
             txn = self.env.begin(write=True)
-            changed = change(txn)
+            result = change(txn)
             committing = True
             self._commit(txn)
-            publish(changed)
+            publish(result)
             if self._max_map_size is not None:
                 self._update_file_size()
         except lmdb.MapFullError:
             self._abort(txn)  # Nothing was written. The caller grows the map and retries.
             raise
-        except (
-            CorruptStoreError,
-            SystemError,
-        ) as error:  # py-lmdb raises SystemError for a corrupt page.
+        except (CorruptStoreError, SystemError) as error:
+            # py-lmdb raises SystemError for a corrupt page.
             self._abort(txn)
             self.disable_writes(error)
             raise corrupt(self._file, error) from error
@@ -243,7 +247,9 @@ class Environment:
             raise
 
     def _commit(self, txn: Transaction) -> None:
-        self._committed = txn.id() - 1  # Not this transaction's own ID: if it is empty, LMDB reuses the ID.
+        # Record the previous transaction's ID. If this transaction is empty, LMDB does not write it and
+        # reuses its ID.
+        self._committed = txn.id() - 1
         txn.commit()
         if self._needs_extra_sync:
             self.env.sync(True)
@@ -269,9 +275,7 @@ class Environment:
     # Capacity
 
     def can_fit_tail(self, size: int) -> bool:
-        """Return whether a tail of ``size`` bytes could be moved into the database without exceeding the size
-        limit.
-        """
+        """Return whether a tail of ``size`` bytes can move into the database within the size limit."""
         if self._max_map_size is None:
             return True
         return self._end_of_file + space_for_tail(size, self._page_bytes) <= self._max_map_size
@@ -287,19 +291,19 @@ class Environment:
             "live_bytes": live_pages * self._page_bytes,
         }
 
-    def grow(self, full: lmdb.MapFullError) -> None:
+    def grow(self, cause: lmdb.MapFullError) -> None:
         """Double the map, up to the limit. Raise StoreFullError if it cannot grow."""
         size, limit = self.env.info()["map_size"], self._max_map_size
-        larger = size * 2 if limit is None else min(size * 2, _round_down_to_pages(limit))
-        if larger <= size:
+        new_size = size * 2 if limit is None else min(size * 2, _round_down_to_pages(limit))
+        if new_size <= size:
             raise StoreFullError(
                 f"{self._file} would exceed max_map_size={limit} bytes. Raise the limit, or take snapshots "
                 "more often to keep the log shorter"
-            ) from full
-        self._check_address_space(larger)
+            ) from cause
+        self._check_address_space(new_size)
         with self._map_lock.exclusive():
             try:
-                self.env.set_mapsize(larger)
+                self.env.set_mapsize(new_size)
             except (lmdb.Error, OSError, MemoryError) as error:
                 # The old map is gone, so any read would access unmapped memory.
                 self.unreadable = f"failed to remap {self._file}: {error}"
@@ -319,9 +323,7 @@ class Environment:
 
 
 def space_for_tail(tail_bytes: int, page_bytes: int) -> int:
-    """Return the number of bytes that a transaction may need to move a tail of ``tail_bytes`` into the
-    database.
-    """
+    """Return the bytes of database space that moving a tail of ``tail_bytes`` may need."""
     return 2 * tail_bytes + _PAGES_FOR_TAIL * page_bytes
 
 
@@ -383,7 +385,7 @@ class CloseAfterFork:
     def __init__(self, environment: lmdb.Environment) -> None:
         self._environment = environment
         self._idle_refcount = 0
-        _all.add(self)
+        _closers.add(self)
 
     def record_idle_refcount(self) -> None:
         """Record the reference count of the idle environment, when only the store refers to it.
@@ -397,8 +399,7 @@ class CloseAfterFork:
         return sys.getrefcount(self._environment)
 
     def close(self) -> None:
-        """Close the environment in a forked child, unless another thread was using it at the time of the
-        fork.
+        """Close the environment in a forked child, unless another thread was using it during the fork.
 
         In that case, closing would either wait forever for a thread that does not exist in the child, or free
         the parent's slot in the reader table.
@@ -407,13 +408,13 @@ class CloseAfterFork:
             self._environment.close()
 
 
-_all: WeakSet[CloseAfterFork] = WeakSet()
+_closers: WeakSet[CloseAfterFork] = WeakSet()
 
 
 def _close_in_child() -> None:
-    for one in list(_all):
-        one.close()
-    _all.clear()
+    for closer in list(_closers):
+        closer.close()
+    _closers.clear()
 
 
 if hasattr(os, "register_at_fork"):

@@ -1,5 +1,6 @@
-"""Translate LMDB's errors for operators: corruption, a full disk, too little address space, or another
-failure.
+"""Translate LMDB's exceptions into pyraft errors that include advice for the operator.
+
+The errors distinguish corruption, a full disk, insufficient address space and other failures.
 """
 
 from __future__ import annotations
@@ -63,9 +64,11 @@ def open_errors(directory: StoreDirectory, map_size: int) -> Iterator[None]:
             "space limit of this process (ulimit -v)."
         ) from error
     except lmdb.Error as error:
-        full = isinstance(error, lmdb.MapFullError) or _is_disk_full(error, directory.path)
-        kind = StoreFullError if full else StorageError
-        raise kind(f"cannot open {file} or its lock.mdb: {error}{errno_advice(_code(error))}") from error
+        is_full = isinstance(error, lmdb.MapFullError) or _is_disk_full(error, directory.path)
+        error_type = StoreFullError if is_full else StorageError
+        raise error_type(
+            f"cannot open {file} or its lock.mdb: {error}{errno_advice(_code(error))}"
+        ) from error
 
 
 def _code(error: lmdb.Error | OSError) -> int | None:

@@ -53,7 +53,7 @@ _CRC = struct.Struct("<I")
 _TAG = struct.Struct("<Q")
 _CONTENT = SECTOR - _CRC.size - _TAG.size  # The content bytes per sector.
 _LENGTH = struct.Struct("<I")
-_NUMBER_BITS = 16
+_SEQUENCE_BITS = 16
 _TAGS = struct.Struct(f"<{SECTOR - _TAG.size}xQ")
 _ZEROS = bytes(SECTOR)
 
@@ -110,18 +110,19 @@ class Journal:
         try:
             content = os.pread(self._fd, FILE_BYTES + 1, 0)
             _check_header(content, identity)
-            found = _read(content, identity, epoch)
+            scan = _read(content, identity, epoch)
             self._blank = _blank(identity)
-            self.records = found.records
-            self._number, self.used = len(found.records), found.end - BLOCK
+            self.records = scan.records
+            self._next_sequence, self.used = len(scan.records), scan.end - BLOCK
             # Erase the torn record, or its sectors could complete a later torn record with the same tag.
-            if found.torn:
-                self._write(self._blank * (found.torn // SECTOR), found.end)
-            if sync and found.records:
+            if scan.torn:
+                self._write(self._blank * (scan.torn // SECTOR), scan.end)
+            if sync and scan.records:
                 # The previous process may have been killed while writing the last record, or its fsync may
-                # have failed, leaving the record visible but not durable. Rewrite it: after a failed fsync,
-                # the next one succeeds without writing anything.
-                self._write(content[found.last : found.end], found.last)
+                # have failed, leaving the record visible but not durable. Rewrite the record instead of only
+                # calling fsync: after a failed fsync, the kernel marks the pages clean, so another fsync
+                # would succeed without writing anything.
+                self._write(content[scan.last : scan.end], scan.last)
         except BaseException:
             self.close()
             raise
@@ -131,8 +132,7 @@ class Journal:
         return size <= MAX_RECORD_BYTES and BLOCK + self.used + _size_on_disk(size) <= FILE_BYTES
 
     def append(self, pieces: Sequence[bytes], size: int) -> None:
-        """Append a record made of ``pieces``, which total ``size`` bytes. It is durable when the call
-        returns.
+        """Durably append a record made of ``pieces``, which total ``size`` bytes.
 
         This uses a single system call, because each call can cost 5 ms if another thread is CPU-bound.
 
@@ -140,19 +140,17 @@ class Journal:
             OSError: The record may or may not be stored. The caller must not write again.
         """
         record = b"".join((_LENGTH.pack(size), *pieces))
-        record = _encode_sectors(record, self.identity, _tag(self._epoch, self._number))
+        record = _encode_sectors(record, self.identity, _tag(self._epoch, self._next_sequence))
         record += self._blank * (-len(record) % BLOCK // SECTOR)
         self._write(record, BLOCK + self.used)
-        self._written.append((BLOCK + self.used, _tag(self._epoch, self._number)))
+        self._written.append((BLOCK + self.used, _tag(self._epoch, self._next_sequence)))
         self.used += len(record)
-        self._number += 1
+        self._next_sequence += 1
 
     def start_epoch(self, epoch: int) -> None:
-        """Start a new ``epoch``, which the database must already have stored. This discards the current
-        records.
-        """
+        """Discard the current records and start ``epoch``, which the database must already have stored."""
         self._written = []  # Reset this first, because the next record overwrites the old ones.
-        self._epoch, self._number, self.used = epoch, 0, 0
+        self._epoch, self._next_sequence, self.used = epoch, 0, 0
 
     def is_overwritten(self) -> bool:
         """Return whether a written record has vanished, as when a copy is written over the file. Thread-safe."""
@@ -164,12 +162,14 @@ class Journal:
             content = os.pread(fd, expected[-1][0] + SECTOR, 0)
         except OSError:  # The file was just closed, or the disk is failing, which a write will detect.
             return False
-        is_there = all(content[at : at + SECTOR].endswith(_TAG.pack(tag)) for at, tag in expected)
+        all_present = all(
+            content[offset : offset + SECTOR].endswith(_TAG.pack(tag)) for offset, tag in expected
+        )
         # Check both after the read: another thread may have closed the file or started a new epoch during it.
-        return not is_there and self._written is written and self._fd is not None
+        return not all_present and self._written is written and self._fd is not None
 
     def close(self) -> None:
-        """Close the file.  Idempotent."""
+        """Close the file. Idempotent."""
         fd, self._fd = self._fd, None
         if fd is not None:
             os.close(fd)
@@ -177,9 +177,9 @@ class Journal:
     def __del__(self) -> None:
         self.close()
 
-    def _write(self, blocks: bytes, at: int) -> None:
+    def _write(self, blocks: bytes, offset: int) -> None:
         assert self._fd is not None
-        written = os.pwrite(self._fd, blocks, at)
+        written = os.pwrite(self._fd, blocks, offset)
         if written != len(blocks):
             raise OSError(errno.EIO, f"only {written} of {len(blocks)} bytes were written", str(self._path))
         if self._sync and self._is_mac:
@@ -195,8 +195,8 @@ def create(path: Path, identity: int) -> None:
         OSError: The file cannot be written.
     """
     header = _HEADER.pack(_MAGIC, identity, FILE_BYTES, 0)[:-4]
-    first = (header + crc32(header).to_bytes(4, "little")).ljust(BLOCK, b"\0")
-    write_durably(path, first + _blank(identity) * ((FILE_BYTES - BLOCK) // SECTOR))
+    header_block = (header + crc32(header).to_bytes(4, "little")).ljust(BLOCK, b"\0")
+    write_durably(path, header_block + _blank(identity) * ((FILE_BYTES - BLOCK) // SECTOR))
 
 
 def read_records(path: Path, identity: int, epoch: int) -> list[bytes]:
@@ -215,10 +215,10 @@ def read_records(path: Path, identity: int, epoch: int) -> list[bytes]:
 def _check_header(content: bytes, identity: int) -> None:
     if len(content) < _HEADER.size:
         raise JournalCorruptError(f"it was truncated to {len(content)} of {FILE_BYTES} bytes")
-    magic, found, size, checksum = _HEADER.unpack_from(content)
+    magic, stored_identity, size, checksum = _HEADER.unpack_from(content)
     if magic not in (_MAGIC, _LEGACY_MAGIC) or checksum != crc32(content[: _HEADER.size - 4]):
         raise JournalCorruptError("it does not start with a valid journal header")
-    if found != identity:
+    if stored_identity != identity:
         raise JournalCorruptError(
             "it belongs to a different store; files from two servers may have been mixed"
         )
@@ -234,25 +234,25 @@ def _read(content: bytes, identity: int, epoch: int) -> _ScanResult:
     """
     file = _Sectors(content, identity)
     records: list[bytes] = []
-    last = at = BLOCK
-    while at < len(content):
-        record = _read_record(file, at // SECTOR, _tag(epoch, len(records)))
+    last = offset = BLOCK
+    while offset < len(content):
+        record = _read_record(file, offset // SECTOR, _tag(epoch, len(records)))
         if record is None:
             break
         records.append(record)
-        last, at = at, at + _size_on_disk(len(record))
+        last, offset = offset, offset + _size_on_disk(len(record))
     expected, next_epoch = _tag(epoch, len(records)), _tag(epoch + 1, 0)
-    behind = range(at // SECTOR, len(content) // SECTOR)
-    if any(file.is_intact(sector) for sector in behind if file.tags[sector] > expected):
-        if any(file.is_intact(sector) for sector in behind if file.tags[sector] >= next_epoch):
+    later_sectors = range(offset // SECTOR, len(content) // SECTOR)
+    if any(file.is_intact(sector) for sector in later_sectors if file.tags[sector] > expected):
+        if any(file.is_intact(sector) for sector in later_sectors if file.tags[sector] >= next_epoch):
             raise JournalCorruptError(
                 "it is ahead of the database; a commit may have been lost, or the database replaced with "
                 "an older copy"
             )
         raise JournalCorruptError(f"record {len(records)} is corrupt, but later records exist")
-    touched = [sector for sector in behind if file.tags[sector] == expected]
-    torn = -(-(touched[-1] + 1) * SECTOR // BLOCK) * BLOCK - at if touched else 0
-    return _ScanResult(records, last, at, torn)
+    torn_sectors = [sector for sector in later_sectors if file.tags[sector] == expected]
+    torn = -(-(torn_sectors[-1] + 1) * SECTOR // BLOCK) * BLOCK - offset if torn_sectors else 0
+    return _ScanResult(records, last, offset, torn)
 
 
 class _Sectors:
@@ -274,8 +274,8 @@ class _Sectors:
     def is_intact(self, sector: int) -> bool:
         """Return whether the sector matches its checksum."""
         checksum = crc32(_TAG.pack(self.tags[sector]), crc32(self.content(sector), self._seed))
-        found: int = _CRC.unpack_from(self._content, sector * SECTOR + _CONTENT)[0]
-        return found == checksum
+        stored: int = _CRC.unpack_from(self._content, sector * SECTOR + _CONTENT)[0]
+        return stored == checksum
 
     def belongs_to(self, sector: int, tag: int) -> bool:
         """Return whether the sector belongs to the record with ``tag``, rather than being blank or older.
@@ -309,18 +309,18 @@ def _read_record(file: _Sectors, first: int, tag: int) -> bytes | None:
     return b"".join(map(file.content, sectors))[_LENGTH.size : _LENGTH.size + length]
 
 
-def _tag(epoch: int, number: int) -> int:
-    return epoch << _NUMBER_BITS | number
+def _tag(epoch: int, sequence: int) -> int:
+    return epoch << _SEQUENCE_BITS | sequence
 
 
 def _encode_sectors(record: bytes, identity: int, tag: int) -> bytes:
     """Split ``record`` into checksummed sectors, without padding it to a block boundary."""
-    seed, end = crc32(identity.to_bytes(8, "little")), _TAG.pack(tag)
+    seed, packed_tag = crc32(identity.to_bytes(8, "little")), _TAG.pack(tag)
     record = record.ljust(-(-len(record) // _CONTENT) * _CONTENT, b"\0")
     pieces: list[bytes] = []
-    for at in range(0, len(record), _CONTENT):
-        content = record[at : at + _CONTENT]
-        pieces += (content, _CRC.pack(crc32(end, crc32(content, seed))), end)
+    for offset in range(0, len(record), _CONTENT):
+        content = record[offset : offset + _CONTENT]
+        pieces += (content, _CRC.pack(crc32(packed_tag, crc32(content, seed))), packed_tag)
     return b"".join(pieces)
 
 

@@ -57,9 +57,9 @@ class Block(NamedTuple):
 
     def encoded(self, first: int, last: int) -> Iterator[bytes]:
         """Yield the encoded entries from ``first`` to ``last``, inclusive."""
-        begin, end = first - self.first, last - self.first + 1
-        position = _BLOCK_HEADER + 4 * len(self.lengths) + sum(self.lengths[:begin])
-        for length in self.lengths[begin:end]:
+        start, stop = first - self.first, last - self.first + 1
+        position = _BLOCK_HEADER + 4 * len(self.lengths) + sum(self.lengths[:start])
+        for length in self.lengths[start:stop]:
             yield self.value[position : position + length]
             position += length
 
@@ -76,7 +76,9 @@ class Block(NamedTuple):
             except CorruptStoreError as error:
                 raise CorruptStoreError(f"log entry {index} cannot be decoded: {error}") from error
             if log.index != index:
-                raise CorruptStoreError(f"log entry {index} contains the data of entry {log.index}")
+                raise CorruptStoreError(
+                    f"the log record for entry {index} contains the data of entry {log.index}"
+                )
             yield log
 
 
@@ -98,23 +100,26 @@ def encode_batch(logs: Sequence[Log]) -> EncodedBatch:
     """Encode ``logs`` as blocks.
 
     Raises:
-        ConfigError: The indexes do not ascend from 1.
+        ConfigError: The indexes are not strictly increasing, or are outside the range 1 to ``MAX_INDEX``.
     """
     batch = EncodedBatch([], [], [])
     block: list[bytes] = []
     size = previous = 0
-    run_from = logs[0].index if logs else 0
+    run_start = logs[0].index if logs else 0
     for log in logs:
         index, encoded = log.index, log.encoded
         if index != previous + 1 or size >= BLOCK_BYTES:
             if not previous < index <= MAX_INDEX:
-                raise ConfigError(f"entry {index} cannot follow entry {previous}: indexes must ascend from 1")
+                raise ConfigError(
+                    f"cannot store log entry {index}: its index must be between {previous + 1} and "
+                    f"{MAX_INDEX}, because indexes are positive and strictly increasing within a batch"
+                )
             if block:
                 batch.items.append(encode_block(previous, block))
                 block, size = [], 0
             if index != previous + 1 and previous:
-                batch.runs.append((run_from, previous))
-                run_from = index
+                batch.runs.append((run_start, previous))
+                run_start = index
         block.append(encoded)
         size += len(encoded)
         previous = index
@@ -122,7 +127,7 @@ def encode_batch(logs: Sequence[Log]) -> EncodedBatch:
             batch.configurations.append(index)
     if block:
         batch.items.append(encode_block(previous, block))
-        batch.runs.append((run_from, previous))
+        batch.runs.append((run_start, previous))
     return batch
 
 
@@ -144,21 +149,26 @@ def read_block(key: bytes, value: bytes) -> Block:
     """
     if len(key) != _INDEX.size or len(value) < _BLOCK_HEADER:
         raise CorruptStoreError(
-            f"the log contains a malformed record with a {len(key)}-byte key and a {len(value)}-byte value"
+            f"a log record has a {len(key)}-byte key and a {len(value)}-byte value; expected a key of "
+            f"{_INDEX.size} bytes and a value of at least {_BLOCK_HEADER} bytes"
         )
     last = int.from_bytes(key, "big")
     if _CRC.unpack_from(value)[0] != crc32(memoryview(value)[_CRC.size :], crc32(key)):
-        raise CorruptStoreError(f"the block of log entries that ends with {last} does not match its checksum")
+        raise CorruptStoreError(f"the log record that ends at index {last} does not match its checksum")
     tag, count = _TAG_AND_COUNT.unpack_from(value, _CRC.size)
     if tag != PROTOBUF_TAG:
-        raise CorruptStoreError(f"the block of log entries that ends with {last} has the unknown codec {tag}")
+        raise CorruptStoreError(
+            f"the log record that ends at index {last} uses unknown codec tag {tag} (expected "
+            f"{PROTOBUF_TAG}, protobuf)"
+        )
     return Block(last - count + 1, last, struct.unpack_from(f"<{count}I", value, _BLOCK_HEADER), value)
 
 
 class Append(NamedTuple):
-    """Blocks that were appended to the log without changing any existing entry.
+    """The content of a journal record: blocks that extend the log without changing any existing entry.
 
     Attributes:
+        first: The index of the first entry.
         items: The key and value of each block, ascending and without gaps.
         configurations: The indexes of the configuration entries in these blocks.
         committed: The commit index that was stored with them.
@@ -192,23 +202,27 @@ def decode_append(record: bytes) -> Append:
     try:
         committed, first, count = _APPEND_HEADER.unpack_from(record)
         configurations = struct.unpack_from(f"<{count}Q", record, _APPEND_HEADER.size)
-        at = _APPEND_HEADER.size + 8 * count
+        offset = _APPEND_HEADER.size + 8 * count
         items: list[tuple[bytes, bytes]] = []
-        while at < len(record):
-            key = record[at : at + _INDEX.size]
-            begin = at + _INDEX.size + _LENGTH.size
-            at = begin + _LENGTH.unpack_from(record, at + _INDEX.size)[0]
-            items.append((key, record[begin:at]))
+        while offset < len(record):
+            key = record[offset : offset + _INDEX.size]
+            value_start = offset + _INDEX.size + _LENGTH.size
+            offset = value_start + _LENGTH.unpack_from(record, offset + _INDEX.size)[0]
+            items.append((key, record[value_start:offset]))
     except struct.error as error:
-        raise CorruptStoreError(f"cannot decode a record of {len(record)} bytes: {error}") from error
+        raise CorruptStoreError(
+            f"cannot decode a record of {len(record)} bytes in the journal: {error}"
+        ) from error
     index = first
     for key, value in items:
         block = read_block(key, value)
         if block.first != index:
-            raise CorruptStoreError(f"a record contains entry {block.first}, but entry {index} was expected")
+            raise CorruptStoreError(
+                f"a block in a journal record starts with entry {block.first}, but entry {index} was expected"
+            )
         index = block.last + 1
     if not items:
-        raise CorruptStoreError("a record contains no entries")
+        raise CorruptStoreError(f"the journal record that starts at index {first} contains no entries")
     return Append(first, items, list(configurations), committed)
 
 
@@ -225,7 +239,7 @@ def read_stable(key: bytes, record: bytes) -> bytes:
     """
     value = record[_CRC.size :]
     if len(record) < _CRC.size or _CRC.unpack_from(record)[0] != crc32(value, crc32(key)):
-        raise CorruptStoreError(f"the stable value {key[1:]!r} does not match its checksum")
+        raise CorruptStoreError(f"the value of the stable store key {key[1:]!r} does not match its checksum")
     return value
 
 

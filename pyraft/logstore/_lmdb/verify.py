@@ -29,8 +29,8 @@ _P_META = 0x08
 _MAGIC = 0xBEEFC0DE
 _VERSION = 1  # LMDB 0.9, which is what lib_version=0 writes
 
-# Two findings of lmdb's verifier: the actual and required page counts of one large value, and the counted and
-# recorded totals of overflow pages in a database.
+# Patterns for two findings of lmdb's verifier. The first gives the actual and required page counts of one
+# large value. The second gives the counted and recorded totals of overflow pages in a database.
 _VALUE_PAGES = re.compile(r"(.+) DB: overflow page \d+ header mp_pages (\d+) != OVPAGES\(\d+\)=(\d+)")
 _ALL_PAGES = re.compile(r"(.+) DB: walked (\d+) overflow pages, record says (\d+)")
 
@@ -80,11 +80,11 @@ def _verify_pages(path: Path) -> list[str]:
     """Return the problems found in the pages that are in use. Reads the file without mapping it."""
     try:
         # A leaked page, which is neither in use nor free, wastes space but loses no data.
-        found = [one for one in verify(str(path)) if "a leak" not in one]  # type: ignore[no-untyped-call]
+        findings = [finding for finding in verify(str(path)) if "a leak" not in finding]  # type: ignore[no-untyped-call]
     except VerifyError as error:
         # The verifier cannot read files from 32-bit machines, so assume that those are intact.
         return [str(error)] if sys.maxsize > 2**32 else []
-    return _without_spare_pages(found)
+    return _without_spare_pages(findings)
 
 
 def _without_spare_pages(findings: list[str]) -> list[str]:
@@ -97,28 +97,34 @@ def _without_spare_pages(findings: list[str]) -> list[str]:
     spare: Counter[str] = Counter()
     for value in filter(None, map(_VALUE_PAGES.fullmatch, findings)):
         spare[value[1]] += int(value[2]) - int(value[3])
-    sound = {
+    consistent = {
         database[1]
         for database in filter(None, map(_ALL_PAGES.fullmatch, findings))
         if int(database[3]) - int(database[2]) == spare[database[1]] > 0
     }
 
-    def is_harmless(found: str) -> bool:
-        pages = _VALUE_PAGES.fullmatch(found) or _ALL_PAGES.fullmatch(found)
-        return pages is not None and pages[1] in sound
+    def is_harmless(finding: str) -> bool:
+        pages = _VALUE_PAGES.fullmatch(finding) or _ALL_PAGES.fullmatch(finding)
+        return pages is not None and pages[1] in consistent
 
-    return [found for found in findings if not is_harmless(found)]
+    return [finding for finding in findings if not is_harmless(finding)]
 
 
 def _check_pair(path: Path, even: _Meta, odd: _Meta) -> None:
-    """Reject a pair of meta pages that LMDB cannot have written, because it would silently use the older one.
+    """Reject a pair of meta pages that LMDB cannot have written.
 
-    Commits are numbered consecutively and alternate between the two pages, and the file never shrinks.
+    If the newer page is corrupt, LMDB silently uses the older one and loses the last commit. In an intact
+    file, commits are numbered consecutively and alternate between the two pages, and the last page number
+    never decreases.
     """
     older, newer = sorted((even, odd), key=lambda meta: meta.transaction)
-    fits = newer.transaction == older.transaction + 1 and odd.transaction % 2 == 1
+    is_consecutive = newer.transaction == older.transaction + 1 and odd.transaction % 2 == 1
     is_new = newer.transaction == 0
-    if not (fits or is_new) or even.page_bytes != odd.page_bytes or newer.last_page < older.last_page:
+    if (
+        not (is_consecutive or is_new)
+        or even.page_bytes != odd.page_bytes
+        or newer.last_page < older.last_page
+    ):
         raise CorruptStoreError(
             f"the two meta pages of {path} are inconsistent (commits {even.transaction} and "
             f"{odd.transaction}), so one of them is corrupt. {REJOIN}."

@@ -116,8 +116,8 @@ def decode_meta(data: bytes) -> tuple[SnapshotMeta, int]:
 
 
 def _check_meta_crc(data: bytes, fields: Any) -> None:
-    before, _, _ = data.rpartition(_META_CRC_PREFIX)
-    if _field(fields, _META_CRC, str) != _base64_of_crc(before):
+    covered, _, _ = data.rpartition(_META_CRC_PREFIX)
+    if _field(fields, _META_CRC, str) != _base64_of_crc(covered):
         raise ValueError(
             f"its contents do not match the checksum in {_META_CRC}. If the file was edited on purpose, "
             "remove that key"
@@ -154,10 +154,10 @@ def _encode_peers(configuration: Configuration) -> bytes:
 
 
 def _check_peers(data: bytes, configuration: Configuration) -> None:
-    """Check that ``Peers`` agrees with ``Configuration``. In a file without MetaCRC, nothing else detects a
-    bit flip.
+    """Check that ``Peers`` agrees with ``Configuration``.
 
-    Only the number of voters is compared, because Go's transports may write different addresses to ``Peers``.
+    In a file without ``MetaCRC``, nothing else detects a bit flip in the membership. Only the number of
+    voters is compared, because Go's transports may write different addresses to ``Peers``.
     """
     ids = [server.id for server in configuration.servers]
     if len(set(ids)) < len(ids):
@@ -194,10 +194,10 @@ def _field(fields: Any, key: str, kind: type) -> Any:
     return value
 
 
-def _number(fields: Any, key: str, largest: int = _MAX_UINT64) -> int:
+def _number(fields: Any, key: str, maximum: int = _MAX_UINT64) -> int:
     value: int = _field(fields, key, int)
-    if not 0 <= value <= largest:
-        raise ValueError(f"{key} must be between 0 and {largest}, got {str(value)[:40]}")
+    if not 0 <= value <= maximum:
+        raise ValueError(f"{key} must be between 0 and {maximum}, got {str(value)[:40]}")
     return value
 
 
@@ -217,8 +217,9 @@ class MetaFile(NamedTuple):
 
     @property
     def sort_key(self) -> tuple[int, int, str]:
-        """A key that sorts from oldest to newest. As in hashicorp/raft, ties are broken by comparing IDs as
-        strings.
+        """A key that sorts from oldest to newest.
+
+        As in hashicorp/raft, ties are broken by comparing IDs as strings.
         """
         return self.meta.term, self.meta.index, self.meta.id
 
@@ -230,9 +231,10 @@ def sort_key_from_id(id: str) -> tuple[int, int, str]:
 
 
 def next_timestamp(taken: Sequence[str], now: int) -> int:
-    """Return ``now``, or a higher timestamp than all those in ``taken`` if the clock was set back.
+    """Return the timestamp for a new snapshot ID: ``now``, or a later one if ``taken`` requires it.
 
-    The result also sorts last as a string, even if a clock that was reset to 1970 yields fewer digits.
+    The result exceeds every timestamp in ``taken``, even if the clock was set back. It also sorts last as a
+    string, even if a clock that was reset to 1970 yields fewer digits.
     """
     width = max(map(len, [str(now), *taken]))
     latest = max((int(digits.ljust(width, "0")) for digits in taken), default=-1)
@@ -244,9 +246,9 @@ def temporary_path(folder: Path) -> Path:
     return folder.with_name(folder.name + UNFINISHED)
 
 
-def folders_in(home: Path) -> Sequence[str]:
-    """Return the sorted names of the subdirectories of ``home``."""
-    with os.scandir(home) as entries:
+def folders_in(root: Path) -> Sequence[str]:
+    """Return the sorted names of the subdirectories of ``root``."""
+    with os.scandir(root) as entries:
         return sorted(entry.name for entry in entries if entry.is_dir(follow_symlinks=False))
 
 
@@ -290,13 +292,15 @@ def open_file(path: Path) -> FileIO:
 
 
 def drop(folder: Path) -> None:
-    """Delete a complete snapshot. It is renamed first, so that a crash cannot leave a partial one under its
+    """Delete a complete snapshot.
+
+    The directory is renamed first, so that a crash cannot leave a partly deleted snapshot under its final
     name.
     """
-    aside = temporary_path(folder)
+    temporary = temporary_path(folder)
     try:
-        os.rename(folder, aside)
+        os.rename(folder, temporary)
     except FileNotFoundError:
         return  # Another thread deleted it first.
     sync_directory(folder.parent)
-    shutil.rmtree(aside)
+    shutil.rmtree(temporary)

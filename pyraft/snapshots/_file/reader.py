@@ -1,4 +1,4 @@
-"""Read the data of a snapshot, and never reach the end of a corrupt file without an error.
+"""Read the data of a snapshot, raising an error before the last bytes of a corrupt file are returned.
 
 A snapshot is verified in full before its first byte is returned, because a state machine cannot undo a
 restore. It is verified again while it is read, because a failing disk may return different bytes the second
@@ -32,26 +32,26 @@ class ExpectedFile:
         self._remedy = remedy
 
     def make_verifier(self) -> Callable[[bytes], None]:
-        """Return a function that verifies the file chunk by chunk. Pass it empty bytes at the end of the
-        file.
+        """Return a function that verifies the file chunk by chunk.
 
-        The function raises CorruptStoreError for the chunk that completes a corrupt file, so the caller never
-        passes on the last bytes of one.
+        Call the function with each chunk, and then with ``b""`` at the end of the file. It raises
+        CorruptStoreError for the chunk that completes a corrupt file, so the caller never passes on that
+        file's last bytes.
         """
-        seen = crc = 0
+        bytes_read = crc = 0
 
-        def take(piece: bytes) -> None:
-            nonlocal seen, crc
-            seen += len(piece)
-            if seen > self._size:
+        def verify(chunk: bytes) -> None:
+            nonlocal bytes_read, crc
+            bytes_read += len(chunk)
+            if bytes_read > self._size:
                 raise self._corrupt(f"it is longer than the {self._size} bytes that were written")
-            if not piece and seen < self._size:
-                raise self._corrupt(f"it ends after {seen} of {self._size} bytes")
-            crc = crc64(piece, crc)
-            if seen == self._size and crc != self._crc:
+            if not chunk and bytes_read < self._size:
+                raise self._corrupt(f"it ends after {bytes_read} of {self._size} bytes")
+            crc = crc64(chunk, crc)
+            if bytes_read == self._size and crc != self._crc:
                 raise self._corrupt(f"its checksum is {crc:016x} instead of {self._crc:016x}")
 
-        return take
+        return verify
 
     def _corrupt(self, finding: str) -> CorruptStoreError:
         return CorruptStoreError(f"{self.path} is corrupt: {finding}. {self._remedy}.")
@@ -67,8 +67,8 @@ def check(file: io.FileIO, expected: ExpectedFile) -> None:
         CorruptStoreError: The size or the checksum is wrong.
     """
     verify = expected.make_verifier()
-    while piece := file.read(PIECE_BYTES):
-        verify(piece)
+    while chunk := file.read(PIECE_BYTES):
+        verify(chunk)
     verify(b"")
     file.seek(0)
 
@@ -92,9 +92,9 @@ class _CheckedFile(io.RawIOBase):
 
     def readinto(self, buffer: WriteableBuffer) -> int:
         view = memoryview(buffer).cast("B")
-        piece = self._next(len(view))
-        view[: len(piece)] = piece
-        return len(piece)
+        chunk = self._next(len(view))
+        view[: len(chunk)] = chunk
+        return len(chunk)
 
     def readall(self) -> bytes:
         return b"".join(iter(lambda: self._next(PIECE_BYTES), b""))
@@ -105,7 +105,7 @@ class _CheckedFile(io.RawIOBase):
 
     def _next(self, size: int) -> bytes:
         with disk_errors(f"cannot read {self._path}"):
-            piece = self._file.read(size) or b""
+            chunk = self._file.read(size) or b""
         if size:  # An empty read of size 0 does not mean the end of the file.
-            self._verify(piece)
-        return piece
+            self._verify(chunk)
+        return chunk

@@ -103,8 +103,8 @@ class FileSink(SnapshotSink):
         try:
             sync_directory(self._folder.parent)
         except OSError as error:
-            # Never raise StoreFullError here: it promises that the snapshot is gone, which is unknown after
-            # the rename.
+            # Never raise StoreFullError here. That error guarantees that the snapshot was not stored, and
+            # after the rename it may have been.
             raise StorageError(
                 f"cannot complete the snapshot {self._folder}: {error}. It may or may not exist after a "
                 "restart"
@@ -135,12 +135,12 @@ class FileSink(SnapshotSink):
         self._size += len(data)
 
     @contextmanager
-    def _abort_on_error(self, what: str) -> Iterator[None]:
+    def _abort_on_error(self, action: str) -> Iterator[None]:
         try:
             try:
                 yield
             except OSError as error:
-                raise _disk_error(f"cannot {what} the snapshot {self._folder}", error) from error
+                raise _disk_error(f"cannot {action} the snapshot {self._folder}", error) from error
         except BaseException as error:  # Even an interrupt may leave a partial chunk in the file.
             if not isinstance(error, RaftError):
                 self._abort(StorageError(f"the snapshot {self.id} was not completed: {error!r}"))
@@ -184,10 +184,10 @@ def _write_new(path: Path, content: bytes) -> None:
         os.close(fd)
 
 
-def _disk_error(failed: str, error: OSError) -> StorageError:
+def _disk_error(message: str, error: OSError) -> StorageError:
     if error.errno in DISK_FULL:
-        return StoreFullError(f"{failed}: {error}. The partial snapshot was discarded. Free up disk space")
+        return StoreFullError(f"{message}: {error}. The partial snapshot was discarded. Free up disk space")
     return StorageError(
-        f"{failed}: {error}. The partial snapshot was discarded. Check the kernel log, and if the disk is "
+        f"{message}: {error}. The partial snapshot was discarded. Check the kernel log, and if the disk is "
         "failing, move this server to another disk"
     )

@@ -20,9 +20,9 @@ from .codec import INSTALL_SNAPSHOT, PIPELINE, Method, decode_install_snapshot_r
 
 _PING = "/grpc.health.v1.Health/Check"
 ACCEPTS_EARLY_RESPONSE = ("pyraft-takes-early-answer", "1")
-"""Metadata by which a snapshot sender announces that it can read a response before it has sent the last byte.
+"""The gRPC metadata with which a snapshot sender announces that it can read an early response.
 
-Go senders cannot.
+An early response arrives before the sender has sent the last byte. Go senders cannot read one.
 """
 
 
@@ -36,7 +36,7 @@ class _GrpcClientOwner(Protocol):
     def encode_cached(
         self, request: AppendEntriesRequest, encode: Callable[[AppendEntriesRequest], bytes]
     ) -> bytes: ...
-    def _convert_error(self, what: str, error: grpc.RpcError) -> RaftError: ...
+    def _convert_error(self, label: str, error: grpc.RpcError) -> RaftError: ...
 
 
 class _Channel:
@@ -54,7 +54,13 @@ class _Channel:
 
 
 class PeerChannels:
-    """The control and bulk connections to one address."""
+    """The control connection (votes and heartbeats) and bulk connection (entries and snapshots) to one
+    address.
+
+    Attributes:
+        timeouts: The number of consecutive RPCs that timed out.
+        silent_since: The time of the first of those timeouts.
+    """
 
     def __init__(self, address: str, new_channel: Callable[[str], grpc.Channel]) -> None:
         self.address = address
@@ -65,11 +71,10 @@ class PeerChannels:
         self._new_channel = new_channel
         self._control = _Channel(new_channel(address))
         self._bulk = _Channel(new_channel(address))
-        self._ping_future: Any = (
-            None  # Keep a reference: gRPC cancels an RPC whose future is garbage collected.
-        )
+        # Keep a reference: gRPC cancels an RPC whose future is garbage collected.
+        self._ping_future: Any = None
         self.tls: Tls | None = None  # The settings that the channels were created with.
-        self._old: list[grpc.Channel] = []
+        self._previous_channels: list[grpc.Channel] = []
 
     @property
     def is_in_use(self) -> bool:
@@ -85,7 +90,7 @@ class PeerChannels:
 
     def renew(self) -> None:
         """Open new channels with the current certificates. RPCs in flight continue on the previous channels."""
-        old, self._old = self._old, [self._control.channel, self._bulk.channel]
+        old, self._previous_channels = self._previous_channels, [self._control.channel, self._bulk.channel]
         self._control, self._bulk = (_Channel(self._new_channel(self.address)) for _ in range(2))
         for channel in old:
             channel.close()
@@ -116,7 +121,7 @@ class PeerChannels:
         """Close all channels, failing the RPCs and streams in flight."""
         for stream in list(self.streams):
             stream._stop_sending()
-        for channel in (self._control.channel, self._bulk.channel, *self._old):
+        for channel in (self._control.channel, self._bulk.channel, *self._previous_channels):
             channel.close()
 
     def join(self, timeout: float) -> None:
@@ -136,7 +141,7 @@ class GrpcPipeline(AppendPipeline):
     ) -> None:
         self._transport = transport
         self._connections = connections
-        self._what = f"pipeline to {peer.id} at {peer.address}"
+        self._label = f"pipeline to {peer.id} at {peer.address}"
         self._on_reply = on_reply
         self._on_error = on_error
         self._ended = False
@@ -153,7 +158,7 @@ class GrpcPipeline(AppendPipeline):
 
     def send(self, request: AppendEntriesRequest) -> None:
         if self._ended or self._closed:
-            raise TransportError(f"{self._what}: the pipeline is {'closed' if self._closed else 'broken'}")
+            raise TransportError(f"{self._label}: the pipeline is {'closed' if self._closed else 'broken'}")
         self._outbox.put(self._transport.encode_cached(request, PIPELINE.encode_request))
 
     def close(self) -> None:
@@ -184,12 +189,12 @@ class GrpcPipeline(AppendPipeline):
         try:
             for _ in self._call:
                 pass
-            error: RaftError = TransportError(f"{self._what}: the peer closed the stream")
+            error: RaftError = TransportError(f"{self._label}: the peer closed the stream")
         except grpc.RpcError as cause:
             if self._failure is not None:
-                error = TransportError(f"{self._what}: invalid response: {self._failure}")
+                error = TransportError(f"{self._label}: invalid response: {self._failure}")
             else:
-                error = self._transport._convert_error(self._what, cause)
+                error = self._transport._convert_error(self._label, cause)
             error.__cause__ = cause
         finally:
             self._stop_sending()
@@ -230,8 +235,10 @@ class GrpcUpload:
         self._outbox.put(None)
 
     def _messages(self, first: bytes) -> Iterator[bytes]:
-        """Yield the messages to gRPC's sender thread, which requests the next one once the previous one is
-        written.
+        """Yield the messages to gRPC's sender thread.
+
+        That thread requests a message only after it has written the previous one, which provides flow
+        control.
         """
         message: bytes | None = first
         while message is not None:
@@ -241,13 +248,13 @@ class GrpcUpload:
 
     def _done(self, call: Any) -> None:
         """Pass the outcome of the RPC to the sender. Called on gRPC's polling thread."""
-        what = self._sender.what
+        label = self._sender.what
         try:
             response = decode_install_snapshot_response(call.result())
         except grpc.FutureCancelledError:
             return  # Canceled by run(), which reports the reason.
         except grpc.RpcError as cause:
-            error = self._transport._convert_error(what, cause)
+            error = self._transport._convert_error(label, cause)
             error.__cause__ = cause
             self._sender.finish(error)
         except TransportError as error:

@@ -2,6 +2,11 @@
 
 This module has the table of RPC methods and the codecs for all messages except AppendEntries, which is in
 ``entries``. Only these two modules import the generated ``raft_transport_pb2``.
+
+Some of pyraft's extensions have names of their own on the wire. ``Standing`` requests a peer's term, log
+position and configuration, and ``first_members`` is the initial configuration. ``Ask`` is the application RPC
+behind ``Raft.ask``, and ``refusal`` is the reason why it was rejected. ``lineage`` holds log checksums, and
+``foreign`` reports a log with another history.
 """
 
 from __future__ import annotations
@@ -348,8 +353,10 @@ def encode_install_snapshot(request: InstallSnapshotRequest) -> bytes:
 
 
 def decode_install_snapshot(data: bytes) -> tuple[InstallSnapshotRequest, bytes]:
-    """Decode the first message of a snapshot stream into the request and the initial data, which may be
-    empty.
+    """Decode the first message of a snapshot stream.
+
+    Returns:
+        The request, and the snapshot data in that message, which may be empty.
 
     Raises:
         TransportError: The message is malformed, or its size, version or configuration is invalid.
@@ -368,8 +375,8 @@ def decode_install_snapshot(data: bytes) -> tuple[InstallSnapshotRequest, bytes]
             decode_configuration(message.configuration) if has_configuration else decode_peers(message.peers)
         )
     except CorruptStoreError as error:
-        what = "configuration" if has_configuration else "peers"
-        raise TransportError(f"failed to decode {what}: {error}") from error
+        field = "configuration" if has_configuration else "peers"
+        raise TransportError(f"failed to decode {field}: {error}") from error
     request = InstallSnapshotRequest(
         decode_header(message, message.leader),
         message.term,
@@ -385,7 +392,9 @@ def decode_install_snapshot(data: bytes) -> tuple[InstallSnapshotRequest, bytes]
 
 
 def encode_snapshot_chunk(data: bytes) -> bytes:
-    """Encode a data message of a snapshot stream."""
+    """Encode a data message of a snapshot stream: an ``InstallSnapshotRequest`` with only ``data`` (field
+    10).
+    """
     return b"\x52" + uvarint(len(data)) + data
 
 
@@ -416,4 +425,6 @@ def decode_install_snapshot_response(data: bytes) -> InstallSnapshotResponse:
 
 def check_size(size: int) -> None:
     if not 0 <= size <= _MAX_SNAPSHOT_BYTES:
-        raise TransportError(f"invalid snapshot size: {size} bytes")
+        raise TransportError(
+            f"invalid snapshot size: {size} bytes (must be between 0 and {_MAX_SNAPSHOT_BYTES})"
+        )

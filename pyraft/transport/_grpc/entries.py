@@ -3,6 +3,10 @@
 The leader encodes each entry once, when it appends the entry, so a request is assembled by concatenating its
 own fields with the already encoded entries. The receiver parses a request twice: once for its fields, and
 once as ``RawEntries``, which yields the entries as the raw bytes that the log store writes.
+
+The byte literals in the encoders are protobuf tags, ``field_number << 3 | wire_type``, for the fields in
+raft_transport.proto. Field numbers from 1001 are pyraft extensions: ``lineage`` holds log checksums,
+``promised_ms`` is the duration of a lease grant, and ``foreign`` reports a log with another history.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ from .. import raft_transport_pb2 as pb
 
 _MIN_ENTRY_BYTES = 6
 """The minimum encoded size of an entry that has an index and a term."""
-_UNCHECKED_ENTRIES = 256
+_UNCHECKED_ENTRIES = 256  # This many entries are accepted regardless of the message size.
 _LOG_TYPES = {int(member): member for member in LogType}
 
 _MAX_HEADER_BYTES = 4096
@@ -95,6 +99,7 @@ def _raw_entries(data: bytes) -> Sequence[bytes]:
     return entries
 
 
+LINEAGE = uvarint(1001 << 3 | 2)
 _LEASE = uvarint(1002 << 3)
 _HINT_INDEX, _HINT_TERM, _FOREIGN = uvarint(1001 << 3), uvarint(1002 << 3), uvarint(1003 << 3)
 _PROMISED_MS = uvarint(1004 << 3)
@@ -159,21 +164,21 @@ def decode_header(message: Any, sender: bytes = b"") -> RpcHeader:
 
 @lru_cache(maxsize=256)
 def _header_values(id_: bytes, addr: bytes, protocol_version: int) -> RpcHeader:
-    # Headers are cached, and a peer could send a new one each time.
+    # Limit the size, because headers are cached and a peer could fill the cache with large ones.
     if len(id_) + len(addr) > _MAX_HEADER_BYTES:
-        raise TransportError(f"the sender's ID and address are too long: {len(id_) + len(addr)} bytes")
+        raise TransportError(
+            f"the sender's ID and address are too long: {len(id_) + len(addr)} bytes (limit: "
+            f"{_MAX_HEADER_BYTES})"
+        )
     try:
         return RpcHeader((id_ or addr).decode(), addr.decode(), protocol_version)
     except UnicodeDecodeError as error:
         raise TransportError(f"the sender's ID or address is not UTF-8: {error}") from error
 
 
-def parse(kind: Any, data: bytes, name: str = "") -> Any:
+def parse(message_type: Any, data: bytes, name: str = "") -> Any:
     try:
-        return kind.FromString(data)
+        return message_type.FromString(data)
     except DecodeError as error:
-        name = name or kind.DESCRIPTOR.name
+        name = name or message_type.DESCRIPTOR.name
         raise TransportError(f"failed to parse {len(data)} bytes as {name}: {error}") from error
-
-
-LINEAGE = uvarint(1001 << 3 | 2)

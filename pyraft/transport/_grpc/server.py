@@ -180,8 +180,9 @@ class InboundSnapshot:
 
 
 def drain(receiver: SnapshotReceiver) -> None:
-    """Read and discard the rest of a snapshot, for a sender that reads the response only after sending all
-    data.
+    """Read and discard the rest of a snapshot.
+
+    This is necessary if the sender reads the response only after it has sent all data.
     """
     try:
         while receiver.read(_DRAIN_BYTES):

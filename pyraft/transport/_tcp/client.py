@@ -26,7 +26,7 @@ from .reader import MessageReader
 _log = logging.getLogger(__name__)
 
 
-FOREVER = 1e6
+FOREVER = 1e6  # Seconds (about 11 days); stands in for no timeout.
 _UNSUPPORTED_AFTER_CLOSES = 2
 _UNSUPPORTED_SECONDS = 10.0
 """How long to stop sending pyraft's extension RPCs to a peer that repeatedly closed the connection on them."""
@@ -82,10 +82,10 @@ class _PooledConnection:
         return read_result(self.reader, call)
 
     def _fill(self, in_message: bool) -> bytes:
-        left = self._deadline - self._runtime.now()
-        if left <= 0:
+        remaining = self._deadline - self._runtime.now()
+        if remaining <= 0:
             raise TimeoutError("timed out waiting for the response")
-        return self.connection.receive(left)
+        return self.connection.receive(remaining)
 
 
 class ConnectionPool:
@@ -99,25 +99,27 @@ class ConnectionPool:
         self._lock = self._runtime.lock()
         self._closed = False
         self.used_at = 0.0
-        self._used: set[TcpConnection] = set()
+        self._active: set[TcpConnection] = set()
         self._idle: list[_PooledConnection] = []
-        # Both lists are indexed by Call.is_newer: 0 for extensions that all pyraft versions support, 1 for
-        # newer ones.
+        # Both lists are indexed by RpcType.is_newer: 0 for extensions that all pyraft versions support, and 1
+        # for newer ones.
         self._closes = [0, 0]
         self._unsupported_until = [0.0, 0.0]
 
     @property
     def is_in_use(self) -> bool:
-        return bool(self._used)
+        return bool(self._active)
 
     def is_unsupported(self, call: RpcType) -> bool:
-        """Return whether the peer recently appeared not to support ``call``, so that it is too early to
-        retry.
+        """Return whether the peer recently appeared not to support ``call``.
+
+        The caller should then fail the RPC without sending it.
         """
         now = self._runtime.now()
         return any(
-            self._closes[kind] >= _UNSUPPORTED_AFTER_CLOSES and now < self._unsupported_until[kind]
-            for kind in range(1 + call.is_newer)
+            self._closes[generation] >= _UNSUPPORTED_AFTER_CLOSES
+            and now < self._unsupported_until[generation]
+            for generation in range(1 + call.is_newer)
         )
 
     def record_close(self, call: RpcType) -> None:
@@ -148,11 +150,11 @@ class ConnectionPool:
             with self._lock:
                 if not self._idle:
                     break
-                client = self._idle.pop()
-                self._used.add(client.connection)
-            if client.connection.is_idle:
-                return client
-            self.release(client, False)
+                pooled = self._idle.pop()
+                self._active.add(pooled.connection)
+            if pooled.connection.is_idle:
+                return pooled
+            self.release(pooled, False)
             self.reset_support()  # The peer closed the connection, so it may have restarted.
         connection = self.new()
         try:
@@ -162,22 +164,22 @@ class ConnectionPool:
             raise
         return _PooledConnection(self._runtime, connection)
 
-    def release(self, client: _PooledConnection, reusable: bool) -> None:
+    def release(self, pooled: _PooledConnection, reusable: bool) -> None:
         """Return a connection to the pool, or close it.
 
         Args:
             reusable: Whether exactly one complete response was received, and no other data.
         """
         with self._lock:
-            self._used.discard(client.connection)
+            self._active.discard(pooled.connection)
             keep = reusable and not self._closed and len(self._idle) < self._transport._max_pool
             if keep:
-                self._idle.append(client)
+                self._idle.append(pooled)
         if not keep:
-            client.connection.close()
+            pooled.connection.close()
 
     def new(self, timeout: float = 0.0) -> TcpConnection:
-        """Create an unconnected connection that ``close`` will abort.
+        """Create a ``TcpConnection`` that is not yet connected, and register it so that ``close`` aborts it.
 
         Args:
             timeout: Seconds without progress after which sending fails. Never less than the transport's
@@ -189,7 +191,7 @@ class ConnectionPool:
         with self._lock:
             if self._closed:
                 raise ConnectionAbortedError("the connections to the peer were closed")
-            self._used.add(connection)
+            self._active.add(connection)
         return connection
 
     def connect(self, connection: TcpConnection, deadline: float) -> None:
@@ -198,20 +200,20 @@ class ConnectionPool:
 
     def drop(self, connection: TcpConnection) -> None:
         with self._lock:
-            self._used.discard(connection)
+            self._active.discard(connection)
         connection.close()
 
     def close(self) -> None:
         """Abort the active connections and close the idle ones."""
         with self._lock:
             self._closed = True
-            used, idle = list(self._used), self._idle
+            active, idle = list(self._active), self._idle
             self._idle = []
         self._lookup.close()
-        for connection in used:
+        for connection in active:
             connection.abort()
-        for client in idle:
-            client.connection.close()
+        for pooled in idle:
+            pooled.connection.close()
 
     def join(self, timeout: float) -> None:
         """Do nothing: the pool's threads are the transport's workers, which the transport joins."""
@@ -229,29 +231,29 @@ class TcpPipeline(AppendPipeline):
         self._transport = transport
         self._runtime = transport._runtime
         self._pool = pool
-        self._what = f"pipeline to {peer.id} at {peer.address}"
+        self._label = f"pipeline to {peer.id} at {peer.address}"
         self._on_reply = on_reply
         self._on_error = on_error
         self._lock = self._runtime.lock()
         self._ended = False
         self._closed = False
-        self._waiting: list[bytes] | None = []  # Requests queued until the connection is established.
+        self._queued: list[bytes] | None = []  # Requests queued until the connection is established.
         self._sent_at: deque[float] = deque()
         self._last_response_at = self._runtime.now()
         try:
             self._connection = pool.new()
         except OSError as error:
-            raise TransportError(f"{self._what}: {transport._close_reason(str(error))}") from error
+            raise TransportError(f"{self._label}: {transport._close_reason(str(error))}") from error
 
     def send(self, request: AppendEntriesRequest) -> None:
         if self._ended or self._closed:
-            raise TransportError(f"{self._what}: the pipeline is {'closed' if self._closed else 'broken'}")
+            raise TransportError(f"{self._label}: the pipeline is {'closed' if self._closed else 'broken'}")
         data = self._transport.encode_cached(request, encode_request)
         self._sent_at.append(self._runtime.now())
-        if self._waiting is not None:
+        if self._queued is not None:
             with self._lock:
-                if self._waiting is not None:
-                    self._waiting.append(data)
+                if self._queued is not None:
+                    self._queued.append(data)
                     return
         self._connection.put(data)
 
@@ -271,18 +273,18 @@ class TcpPipeline(AppendPipeline):
         except TransportError as error:
             reason = f"invalid response: {error}"
         except Exception as error:
-            _log.exception("%s: the response callback failed", self._what)
+            _log.exception("%s: the response callback failed", self._label)
             reason = f"the response callback failed: {error!r}"
         self._ended = True
         self._pool.drop(self._connection)
         if not self._closed:
-            self._on_error(TransportError(f"{self._what}: {transport._close_reason(reason)}"))
+            self._on_error(TransportError(f"{self._label}: {transport._close_reason(reason)}"))
 
     def _open(self) -> None:
         with self._lock:
-            for data in self._waiting or ():
+            for data in self._queued or ():
                 self._connection.put(data)
-            self._waiting = None  # Clear this last, so that new requests cannot overtake the queued ones.
+            self._queued = None  # Clear this last, so that new requests cannot overtake the queued ones.
 
     def _read(self) -> str:
         """Pass each response to ``on_reply``, and return the reason why the stream ended."""
@@ -332,7 +334,7 @@ class TcpUpload:
         self._outbox: SimpleQueue[bytes | None] = SimpleQueue()
         self._ack_due_since: float | None = None
         try:
-            # Longer than for other RPCs, because the peer's disk may stall.
+            # Use a longer send timeout than for other RPCs, because the peer's disk may stall.
             self._connection = pool.new(timeout)
         except OSError as error:
             raise TransportError(f"{sender.what}: {transport._close_reason(str(error))}") from error
@@ -345,16 +347,17 @@ class TcpUpload:
             self._outbox.put(None)
 
     def check_connection(self) -> None:
-        """Fail the upload if the connection is dead. Called several times per second by the thread in
-        ``run``.
+        """Fail the upload if the connection is dead.
+
+        The thread in ``run`` calls this method several times per second.
         """
-        silent, now = self._connection.seconds_without_ack(), self._transport._runtime.now()
-        if silent is None:
+        unacked_seconds, now = self._connection.seconds_without_ack(), self._transport._runtime.now()
+        if unacked_seconds is None:
             self._ack_due_since = None
             return
         if self._ack_due_since is None:
             self._ack_due_since = now  # Earlier silence does not count, because no acknowledgment was due.
-        if min(silent, now - self._ack_due_since) >= DEAD_SECONDS:
+        if min(unacked_seconds, now - self._ack_due_since) >= DEAD_SECONDS:
             self._fail(
                 f"the connection is dead: no TCP acknowledgment from the peer's host for {DEAD_SECONDS:g} s"
             )

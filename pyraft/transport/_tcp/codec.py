@@ -9,7 +9,9 @@ one type, and empty values are encoded as nil. The decoder accepts whatever Go a
 unknown and missing keys, the newer string types, and structs encoded as arrays in Go's field order.
 
 pyraft extends the protocol with extra keys, which Go ignores, and with extra RPC types, on which a Go server
-closes the connection.
+closes the connection. Go's RPC types are 0 to 4, and the extensions start at 0x70: ``Standing`` requests a
+peer's term, log position and configuration, ``ReadIndex`` serves linearizable reads, and ``Ask`` is the
+application RPC behind ``Raft.ask``.
 """
 
 from __future__ import annotations

@@ -30,10 +30,11 @@ from ..base import PossibleProtocolMismatchError
 RECEIVE_BYTES = 64 * 1024
 _MAX_TIMEOUT = 10_000_000.0
 _TCP_INFO = struct.Struct("=3xB20xI28xI")
-"""Fields of Linux's struct tcp_info: unanswered probes, unacknowledged packets, milliseconds since the last
-ACK.
+"""Three fields of Linux's ``struct tcp_info``.
+
+They are the unanswered probes, the unacknowledged packets and the milliseconds since the last ACK.
 """
-_TCP_RTO_MAX_MS = 44
+_TCP_RTO_MAX_MS = 44  # The number of a Linux socket option that the socket module does not define.
 _MAX_RTO_MS = 5000
 """The maximum retransmission timeout, which can be set on Linux 6.15 and later.
 
@@ -87,9 +88,9 @@ class TcpConnection:
             OSError: Connecting failed for every address.
         """
         failure: OSError = OSError("the host has no addresses")
-        for number, (family, kind, protocol, _, address) in enumerate(addresses):
-            left = deadline - self._runtime.now()
-            if left <= 0:
+        for attempt, (family, kind, protocol, _, address) in enumerate(addresses):
+            remaining = deadline - self._runtime.now()
+            if remaining <= 0:
                 raise TimeoutError("connection timed out")
             sock = socket.socket(family, kind, protocol)
             with self._lock:
@@ -99,7 +100,7 @@ class TcpConnection:
                 self._sock = sock
             try:
                 # Split the time, because this address may silently drop packets.
-                sock.settimeout(left / (len(addresses) - number))
+                sock.settimeout(remaining / (len(addresses) - attempt))
                 sock.connect(address)
                 _reject_self_connection(sock)
                 self._prepare(sock)
@@ -220,18 +221,19 @@ class TcpConnection:
     def _write(self) -> None:
         while True:
             with self._lock:
-                piece = self._backlog.popleft() if self._backlog and not self._aborted else None
-                if piece is None:
+                chunk = self._backlog.popleft() if self._backlog and not self._aborted else None
+                if chunk is None:
                     break
             try:
-                self._send_all(piece)
+                self._send_all(chunk)
             except OSError:
                 self.abort()
         self._write_ended()
 
     def send(self, data: bytes, deadline: float = inf) -> None:
-        """Send ``data`` and block until the socket has accepted all of it. The caller must be the only
-        sender.
+        """Send ``data`` and block until the socket has accepted all of it.
+
+        No other thread may send on the connection at the same time.
 
         Raises:
             OSError: The connection failed, made no progress for its timeout, or did not finish by
@@ -251,22 +253,22 @@ class TcpConnection:
 
     def _send_all(self, data: bytes | memoryview) -> None:
         assert self._sock is not None
-        left = memoryview(data)
-        while left:
-            left = left[self._sock.send(left) :]
+        unsent = memoryview(data)
+        while unsent:
+            unsent = unsent[self._sock.send(unsent) :]
 
     def _send_by(self, deadline: float, data: bytes) -> None:
         assert self._sock is not None
-        left = memoryview(data)
+        unsent = memoryview(data)
         # Fast path: small messages are accepted at once, with no timeout to set.
         with suppress(BlockingIOError):
-            left = left[self._sock.send(left, socket.MSG_DONTWAIT) :]
-        while left:
+            unsent = unsent[self._sock.send(unsent, socket.MSG_DONTWAIT) :]
+        while unsent:
             seconds = deadline - self._runtime.now()
             if seconds <= 0:
                 raise TimeoutError("timed out sending the request")
             set_timeout(self._sock, socket.SO_SNDTIMEO, min(seconds, self._timeout))
-            left = left[self._sock.send(left) :]
+            unsent = unsent[self._sock.send(unsent) :]
 
     def _write_ended(self) -> None:
         with self._lock:
@@ -337,12 +339,12 @@ def listen(host: str, port: int) -> socket.socket:
     Raises:
         TransportError: The address cannot be bound.
     """
-    where = f"{host}:{port}"
+    bind = f"{host}:{port}"
     try:
         dual_stack = host in ("", "::") and socket.has_dualstack_ipv6()
         name = "::" if dual_stack else host or None
-        found = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        family, kind, protocol, _, address = found[0]
+        addresses = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        family, kind, protocol, _, address = addresses[0]
         sock = socket.socket(family, kind, protocol)
         try:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -355,14 +357,16 @@ def listen(host: str, port: int) -> socket.socket:
             raise
     except OSError as error:
         raise TransportError(
-            f"cannot listen on {where}: {error.strerror or error}. If another process is using the port, "
+            f"cannot listen on {bind}: {error.strerror or error}. If another process is using the port, "
             f"find it with `ss -ltnp 'sport = :{port}'` and stop it, or choose another address"
         ) from error
     return sock
 
 
 class TlsConnection(TcpConnection):
-    """A ``Connection`` encrypted with TLS. ``handshake`` must complete before any data is sent or received."""
+    """A ``TcpConnection`` encrypted with TLS. ``handshake`` must complete before any data is sent or
+    received.
+    """
 
     def __init__(
         self,
@@ -410,10 +414,10 @@ class TlsConnection(TcpConnection):
             super().send(self._outgoing.read())
             if done:
                 return
-            left = deadline - self._runtime.now()
-            if left <= 0:
+            remaining = deadline - self._runtime.now()
+            if remaining <= 0:
                 raise TimeoutError("TLS handshake timed out")
-            data = super().receive(left)
+            data = super().receive(remaining)
             if not data:
                 raise _HandshakeAbortedError("the peer closed the connection during the TLS handshake")
             self._incoming.write(data)
@@ -454,7 +458,8 @@ class TlsConnection(TcpConnection):
             super().send(encrypted, deadline)
         except (ConnectionResetError, BrokenPipeError):
             # The peer may have rejected this side's certificate, which it reports only after the handshake.
-            # Reading raises its TLS alert, which is a more useful error.
+            # In that case, receive() raises an SSLError with the peer's TLS alert, which is a more useful
+            # error.
             with suppress(TimeoutError, ConnectionResetError):
                 self.receive(_TLS_ALERT_SECONDS)
             raise

@@ -72,11 +72,11 @@ def pack_entries(
         # value.
         if appended_at is None or appended_at != log._appended_at or length != len(data) or term != log.term:
             term, appended_at, length = log.term, log._appended_at, len(data)
-            instant = pack_time(log.appended_at)
-            before = _BEFORE_TIME + raw_header(len(instant)) + instant + _BEFORE_DATA + raw_header(length)
+            timestamp = pack_time(log.appended_at)
+            before = _BEFORE_TIME + raw_header(len(timestamp)) + timestamp + _BEFORE_DATA + raw_header(length)
             after = _BEFORE_TERM + pack(term) + _AFTER_TERM
-        number = _INDEX_32.pack(0xCE, index) if index > 0xFFFF else _INDEX_16.pack(0xCD, index)
-        parts += (before, data, _BEFORE_INDEX, number, after)
+        packed_index = _INDEX_32.pack(0xCE, index) if index > 0xFFFF else _INDEX_16.pack(0xCD, index)
+        parts += (before, data, _BEFORE_INDEX, packed_index, after)
     return b"".join(parts)
 
 
@@ -96,8 +96,7 @@ def unpack_commands(
     unpack_time: Callable[[bytes], int],
     pack: Callable[[int], bytes],
 ) -> tuple[list[Log], int]:
-    """Decode the commands of ``term`` at the start of ``block``, and return them and the number of bytes
-    consumed.
+    """Decode the consecutive commands of ``term`` at the start of ``block``.
 
     Decoding stops at the first entry that is incomplete or deviates from the expected layout. The general
     msgpack reader handles that entry.
@@ -106,6 +105,9 @@ def unpack_commands(
         max_entries: The maximum number of entries to decode.
         unpack_time: Decodes a 15-byte, version 1 Go timestamp. Must not raise.
         pack: Encodes an integer.
+
+    Returns:
+        The entries, and the number of bytes consumed.
     """
     logs: list[Log] = []
     after = _BEFORE_TERM + pack(term) + _AFTER_TERM
@@ -135,9 +137,9 @@ def unpack_commands(
         # A run of commands of equal length follows; unpack it with a single call.
         run_start = len(logs)
         run = memoryview(block)[position:][: size * min(max_entries - run_start, (end - position) // size)]
-        form = _entry_struct(len(before), length, index_bytes, len(after))
-        for same, data, same_between, index, tail in form.iter_unpack(run):
-            if same != before or same_between != between or tail != after:
+        layout = _entry_struct(len(before), length, index_bytes, len(after))
+        for entry_before, data, entry_between, index, entry_after in layout.iter_unpack(run):
+            if entry_before != before or entry_between != between or entry_after != after:
                 break
             logs.append(Log(index, term, COMMAND, data, b"", appended_at, encode(index, COMMAND, data, b"")))
         position += size * (len(logs) - run_start)
@@ -145,8 +147,10 @@ def unpack_commands(
 
 
 def _batch_prefix(block: bytes, position: int) -> bytes:
-    """Return the entry prefix up to the data header, which a batch shares, or ``b""`` if it is not at
-    ``position``.
+    """Return the bytes of the entry at ``position`` that precede its data header.
+
+    These bytes include the timestamp and are the same for all entries of a batch. Return ``b""`` if the entry
+    does not have the expected layout.
     """
     end = position + len(_BEFORE_TIME_15) + _TIME_BYTES + len(_BEFORE_DATA)
     head = block[position:end]

@@ -23,13 +23,17 @@ A Go leader limits a message by entry count and not by size, and would resend a 
 """
 
 _MIN_ENTRY_BYTES = 64
-"""The size that each entry counts toward the message limit. The keys of a map-encoded entry alone are longer."""
+"""The minimum size that an entry counts toward the message limit.
+
+This limits the number of entries. A map-encoded entry, with its keys and timestamp, is larger anyway.
+"""
 _MAX_CONTAINER_LENGTH = 64
 _MAX_BATCH_FAILURES = 4
-"""How often the batch decoder may fail per message before it is skipped. Each attempt copies the buffered
-data.
+"""The number of failures after which the batch decoder is skipped for the rest of a message.
+
+Each attempt copies the buffered data.
 """
-_UNCHECKED_CONTAINERS = 256
+_UNCHECKED_CONTAINERS = 256  # This many lists and maps are accepted regardless of the message size.
 _MIN_CONTAINER_BYTES = 16
 """The minimum average size of a list or map. A Go struct is larger, even when it is encoded as an array."""
 _FIRST_BUFFER_BYTES = 16 * 1024
@@ -176,7 +180,10 @@ class MessageReader:
         """
         is_map, count = self.header()
         if count is None or count > _MAX_CONTAINER_LENGTH:
-            raise MalformedError(f"invalid number of struct fields: {count}")
+            raise MalformedError(
+                f"invalid number of struct fields in an AppendEntries request: {count} (limit: "
+                f"{_MAX_CONTAINER_LENGTH})"
+            )
         fields: Fields = {}
         for position in range(count):
             name = self.value() if is_map else APPEND_FIELDS[min(position, len(APPEND_FIELDS) - 1)]
@@ -190,16 +197,16 @@ class MessageReader:
         if is_map:
             raise MalformedError("expected an array of entries, got a map")
         entries: list[Fields | Log] = []
-        count, tries = count or 0, _MAX_BATCH_FAILURES
+        count, attempts_left = count or 0, _MAX_BATCH_FAILURES
         while len(entries) < count:
             if len(entries) * _MIN_ENTRY_BYTES > self._max_message_bytes:
                 raise MalformedError(f"too many entries in one message: {count}")
             fields = self.fields(LOG_FIELDS)
             entries.append(fields)
-            if tries and len(entries) < count:
+            if attempts_left and len(entries) < count:
                 commands = self._commands_after(fields, count - len(entries))
                 entries += commands
-                tries -= not commands
+                attempts_left -= not commands
         return entries
 
     def _commands_after(self, fields: Fields, max_entries: int) -> list[Log]:

@@ -1,4 +1,8 @@
-"""Encoding and decoding of requests and individual log entries in hashicorp/raft's msgpack format."""
+"""Encoding and decoding of requests and individual log entries in hashicorp/raft's msgpack format.
+
+Among the keys that pyraft adds, ``Lineage`` holds log checksums and ``FirstMembers`` is the initial
+configuration. See ``codec`` for the ``Standing`` and ``Ask`` RPCs.
+"""
 
 from __future__ import annotations
 
@@ -181,7 +185,7 @@ def encode_install_snapshot(request: InstallSnapshotRequest, early_response: boo
     header = request.header
     addr = header.addr or None
     with_configuration = request.snapshot_version > 0
-    fields: list[tuple[str, Any]] = [
+    before_size: list[tuple[str, Any]] = [
         ("Addr", addr),
         ("Configuration", encode_configuration(request.configuration) if with_configuration else None),
         ("ConfigurationIndex", request.configuration_index if with_configuration else 0),
@@ -193,15 +197,16 @@ def encode_install_snapshot(request: InstallSnapshotRequest, early_response: boo
         ("Peers", encode_peers(request.configuration)),
         ("ProtocolVersion", header.protocol_version),
     ]
-    later: list[tuple[str, Any]] = [("SnapshotVersion", request.snapshot_version)]
+    after_size: list[tuple[str, Any]] = [("SnapshotVersion", request.snapshot_version)]
     if early_response:
-        later.append(("TakesEarlyAnswer", True))
-    later.append(("Term", request.term))
-    count = len(fields) + 1 + len(later)
+        after_size.append(("TakesEarlyAnswer", True))
+    after_size.append(("Term", request.term))
+    count = len(before_size) + 1 + len(after_size)
     parts = [bytes((0x80 | count,)) if count < 16 else b"\xde" + count.to_bytes(2, "big")]
-    parts += [pack(name) + pack(value) for name, value in fields]
+    parts += [pack(name) + pack(value) for name, value in before_size]
+    # Size is a signed integer in Go, so it needs its own encoding.
     parts.append(pack("Size") + pack_int(request.size))
-    parts += [pack(name) + pack(value) for name, value in later]
+    parts += [pack(name) + pack(value) for name, value in after_size]
     return b"\x02" + b"".join(parts)
 
 
@@ -259,7 +264,9 @@ def accepts_early_response(fields: Fields) -> bool:
 
 def _check_size(size: int) -> None:
     if not 0 <= size <= _MAX_SNAPSHOT_BYTES:
-        raise TransportError(f"invalid snapshot size: {size} bytes")
+        raise TransportError(
+            f"invalid snapshot size: {size} bytes (must be between 0 and {_MAX_SNAPSHOT_BYTES})"
+        )
 
 
 def encode_standing_request(request: StandingRequest) -> bytes:

@@ -1,4 +1,9 @@
-"""Encoding and decoding of responses in hashicorp/raft's msgpack format."""
+"""Encoding and decoding of responses in hashicorp/raft's msgpack format.
+
+Among the keys that pyraft adds, ``PromisedMs`` is the duration of a lease grant, ``Foreign`` reports a log
+with another history, ``FirstMembers`` is the initial configuration, and ``Refusal`` is the reason why an
+application RPC was rejected. See ``codec`` for the ``Standing`` and ``Ask`` RPCs.
+"""
 
 from __future__ import annotations
 

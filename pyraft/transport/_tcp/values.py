@@ -54,7 +54,7 @@ APPEND_FIELDS = (
     b"PrevLogTerm",
     b"Entries",
     b"LeaderCommitIndex",
-    b"",
+    b"",  # A placeholder name for any additional items in an array-encoded request.
 )
 LOG_FIELDS = (b"Index", b"Term", b"Type", b"Data", b"Extensions", b"AppendedAt")
 
@@ -98,9 +98,12 @@ def get_header(fields: Fields, sender: bytes = b"") -> RpcHeader:
 
 @lru_cache(maxsize=256)
 def _make_header(id_: bytes, addr: bytes, protocol_version: int) -> RpcHeader:
-    # Headers are cached, and a peer could send a new one each time.
+    # Limit the size, because headers are cached and a peer could fill the cache with large ones.
     if len(id_) + len(addr) > _MAX_HEADER_BYTES:
-        raise TransportError(f"the sender's ID and address are too long: {len(id_) + len(addr)} bytes")
+        raise TransportError(
+            f"the sender's ID and address are too long: {len(id_) + len(addr)} bytes (limit: "
+            f"{_MAX_HEADER_BYTES})"
+        )
     try:
         return RpcHeader(id_.decode(), addr.decode(), protocol_version)
     except UnicodeDecodeError as error:
