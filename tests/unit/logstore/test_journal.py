@@ -86,7 +86,7 @@ def test_space_is_reclaimed_in_next_epoch(path):
     assert count == SIZE // BLOCK - 1
     assert file.used == SIZE - BLOCK
 
-    file.begin(2)
+    file.start_epoch(2)
     assert file.can_fit(100)
     append(file, b"later")
     file.close()
@@ -278,7 +278,7 @@ def test_version_1_journal_with_zeroed_free_space_is_usable(path):
 def test_database_older_than_journal_is_detected(path):
     file = opened(path)
     append(file, b"of the first epoch")
-    file.begin(2)
+    file.start_epoch(2)
     append(file, b"of the second")
     file.close()
     with pytest.raises(JournalCorruptError, match="ahead of the database"):
@@ -289,7 +289,7 @@ def test_records_from_previous_epoch_are_ignored(path):
     file = opened(path)
     for record in (b"one", b"two"):
         append(file, record)
-    file.begin(2)
+    file.start_epoch(2)
     file.close()
     assert reopened(path, epoch=2) == []
 

@@ -371,7 +371,7 @@ def test_invalid_field_fails_request_but_stream_continues(fields):
     with pytest.raises(TransportError) as raised:
         call.decode_request(got)
     assert not isinstance(raised.value, tcp_reader.MalformedError)
-    stream.begin()
+    stream.start_message()
     call, got = wire.read_request(stream)
     assert call.decode_request(got) == REQUESTS["timeoutnow"]
 
@@ -524,5 +524,5 @@ def test_entries_and_snapshots_decode_with_pure_python_msgpack(monkeypatch, step
         assert type(piece) is bytes
         received += piece
         if not piece:
-            stream.begin()
+            stream.start_message()
     assert received == state
