@@ -271,8 +271,8 @@ def test_newer_snapshot_from_the_same_sender_replaces_the_older(make, handler):
 
 
 def test_stalled_sender_times_out(make, handler, monkeypatch):
-    patience = partial(_snapshot_stream.SnapshotReceiver, patience=0.05)
-    monkeypatch.setattr(grpc_server, "SnapshotReceiver", patience)
+    receiver = partial(_snapshot_stream.SnapshotReceiver, timeout=0.05)
+    monkeypatch.setattr(grpc_server, "SnapshotReceiver", receiver)
     server, never = make(handler), threading.Event()
 
     def messages():
