@@ -23,26 +23,26 @@ STORE = Suite(
         (
             "no erase",
             "logstore/_lmdb/journal.py",
-            "if found.torn:",
+            "if scan.torn:",
             "if False:",
         ),
         (
             "erase one block only",
             "logstore/_lmdb/journal.py",
-            "self._write(self._blank * (found.torn // SECTOR), found.end)",
-            "self._write(self._blank * (BLOCK // SECTOR), found.end)",
+            "self._write(self._blank * (scan.torn // SECTOR), scan.end)",
+            "self._write(self._blank * (BLOCK // SECTOR), scan.end)",
         ),
         (
             "last not written again",
             "logstore/_lmdb/journal.py",
-            "if sync and found.records:",
+            "if sync and scan.records:",
             "if False:",
         ),
         (
             "wrong last",
             "logstore/_lmdb/journal.py",
-            "        last, at = at, at + _size",
-            "        last, at = last, at + _size",
+            "        last, offset = offset, offset + _size",
+            "        last, offset = last, offset + _size",
         ),
         (
             "newer epoch not told",
@@ -53,13 +53,13 @@ STORE = Suite(
         (
             "holes accepted",
             "logstore/_lmdb/journal.py",
-            "if any(file.is_intact(sector) for sector in behind if file.tags[sector] > expected):",
+            "if any(file.is_intact(sector) for sector in later_sectors if file.tags[sector] > expected):",
             "if False:",
         ),
         (
             "crc of sectors not looked at",
             "logstore/_lmdb/journal.py",
-            "        return found == checksum",
+            "        return stored == checksum",
             "        return True",
         ),
         (
@@ -131,7 +131,7 @@ STORE = Suite(
         (
             "commit of the tail forgotten",
             "logstore/_lmdb/database.py",
-            "if takes_over or content.committed != before.committed:",
+            "if tail_moved or content.committed != before.committed:",
             "if content.committed != before.committed:",
         ),
         (
@@ -209,7 +209,7 @@ STORE = Suite(
         (
             "number not counted",
             "logstore/_lmdb/journal.py",
-            "        self._number += 1\n",
+            "        self._next_sequence += 1\n",
             "",
         ),
         (
@@ -239,25 +239,25 @@ STORE = Suite(
         (
             "number at reopening from 0",
             "logstore/_lmdb/journal.py",
-            "self._number, self.used = len(found.records), found.end - BLOCK",
-            "self._number, self.used = 0, found.end - BLOCK",
+            "self._next_sequence, self.used = len(scan.records), scan.end - BLOCK",
+            "self._next_sequence, self.used = 0, scan.end - BLOCK",
         ),
         (
             "epoch kept",
             "logstore/_lmdb/journal.py",
-            "self._epoch, self._number, self.used = epoch, 0, 0",
-            "self._number, self.used = 0, 0",
+            "self._epoch, self._next_sequence, self.used = epoch, 0, 0",
+            "self._next_sequence, self.used = 0, 0",
         ),
         (
             "begin keeps number",
             "logstore/_lmdb/journal.py",
-            "self._epoch, self._number, self.used = epoch, 0, 0",
+            "self._epoch, self._next_sequence, self.used = epoch, 0, 0",
             "self._epoch, self.used = epoch, 0",
         ),
         (
             "identity not looked at",
             "logstore/_lmdb/journal.py",
-            "if found != identity:",
+            "if stored_identity != identity:",
             "if False:",
         ),
         (
@@ -315,7 +315,7 @@ STORE = Suite(
         (
             "configurations of the tail forgotten",
             "logstore/_lmdb/database.py",
-            "if takes_over or content.configurations != before.configurations:",
+            "if tail_moved or content.configurations != before.configurations:",
             "if content.configurations != before.configurations:",
         ),
         (
@@ -343,7 +343,7 @@ STORE = Suite(
         (
             "no room check",
             "logstore/lmdb_store.py",
-            "if not self._journal.can_fit(size) or not environment.can_fit_tail(tail):",
+            "if not self._journal.can_fit(size) or not environment.can_fit_tail(tail_bytes):",
             "if not self._journal.can_fit(size):",
         ),
         (
@@ -465,8 +465,8 @@ LANES = Suite(
         (
             "a lane lost with a sleeper that is gone",
             "runtime/wakeups.py",
-            ("            if sleeper.wake():\n                return\n"),
-            ("            sleeper.wake()\n            return\n"),
+            ("            if waiter.wake():\n                return\n"),
+            ("            waiter.wake()\n            return\n"),
         ),
         (
             "the next not woken by who was woken",
@@ -499,8 +499,8 @@ LANES = Suite(
         (
             "one look is enough",
             "runtime/threads.py",
-            (" or left <= interval:\n                return False\n"),
-            (":\n                return False\n            if left <= interval: return True\n"),
+            (" or remaining <= interval:\n                return False\n"),
+            (":\n                return False\n            if remaining <= interval: return True\n"),
         ),
         (
             "an interrupt keeps the lane",
@@ -648,8 +648,8 @@ CALLERS = Suite(
         (
             "callers always hurried",
             "core/leader/append.py",
-            "        if lasted > _SLOW_CALLERS[0] + _SLOW_CALLERS[1] * len(node.proposals):\n",
-            "        if lasted > 0:\n",
+            "        if elapsed > _SLOW_CALLERS[0] + _SLOW_CALLERS[1] * len(node.proposals):\n",
+            "        if elapsed > 0:\n",
         ),
         (
             "many callers are slow callers",
@@ -882,7 +882,7 @@ RECOVERY = Suite(
         (
             "nothing is unreadable",
             "snapshots/file_store.py",
-            "return [(term, index) for term, index, id in ages if (term, index, id) > newest]",
+            "return [(term, index) for term, index, id in sort_keys if (term, index, id) > newest]",
             "return []",
         ),
         (
@@ -900,7 +900,7 @@ RECOVERY = Suite(
         (
             "a list while snapshots are completed",
             "snapshots/file_store.py",
-            "if dropping is self._deletion_marker:",
+            "if marker is self._deletion_marker:",
             "if True:",
         ),
         (
@@ -1002,8 +1002,8 @@ DISSERTATION = Suite(
         (
             "a round ends before its target",
             "core/leader/membership.py",
-            "if session.match_index < current.target:",
-            "if session.match_index < current.target - 1:",
+            "if replication.match_index < current.target:",
+            "if replication.match_index < current.target - 1:",
         ),
         (
             "one round more",
@@ -1160,7 +1160,7 @@ DISSERTATION = Suite(
             "who catches up counts for somebody else",
             "core/leader/inflight.py",
             "        commit = leader_commit_index(state.commit_index, matched, self.first_of_term)",
-            "        foreign_logs = [p.session.match_index for id, p in self._peers.by_id.items()\n"
+            "        foreign_logs = [p.replication.match_index for id, p in self._peers.by_id.items()\n"
             "                     if state.configuration.find(id) is None]\n"
             "        if foreign_logs:\n"
             "            matched[-1] = max(matched[-1], *foreign_logs, 0)\n"
@@ -1326,8 +1326,8 @@ RESTORES = Suite(
         (
             "a disputed leader is still the leader",
             "core/context.py",
-            "        self.state.leader = None\n        snapshot, disputed = self.state.log.snapshot",
-            "        snapshot, disputed = self.state.log.snapshot",
+            "        self.state.leader = None\n        snapshot, diverged = self.state.log.snapshot",
+            "        snapshot, diverged = self.state.log.snapshot",
         ),
         (
             "a whole request counts as committed where its beginning is",
@@ -1357,8 +1357,8 @@ SLOW_LINKS = Suite(
         (
             "a slow link gets no more patience",
             "core/replication/flow_control.py",
-            "        return 2 * self._session.leadership.config.election_timeout * self.slowness\n",
-            "        return 2 * self._session.leadership.config.election_timeout\n",
+            "        return 2 * self._replication.leadership.config.election_timeout * self.slowness\n",
+            "        return 2 * self._replication.leadership.config.election_timeout\n",
         ),
         (
             "a slow link gets as much at once as any",
@@ -1545,8 +1545,8 @@ STATE_MACHINES = Suite(
         (
             "loan tokens tell who asked first",
             "store/semaphores.py",
-            "self.granted[ticket] = _GrantState(asker, item, index)",
-            "self.granted[ticket] = _GrantState(asker, item, ticket)",
+            "self.granted[ticket] = _GrantState(requester, item, index)",
+            "self.granted[ticket] = _GrantState(requester, item, ticket)",
         ),
         (
             "loan jumps the line",
@@ -1565,8 +1565,8 @@ STATE_MACHINES = Suite(
         (
             "loan comes back as new",
             "store/semaphores.py",
-            "lent.item._replace(attempt=lent.item.attempt + 1)",
-            "lent.item",
+            "grant.item._replace(attempt=grant.item.attempt + 1)",
+            "grant.item",
         ),
         (
             "loan shelves stay",
@@ -1577,8 +1577,8 @@ STATE_MACHINES = Suite(
         (
             "store writes half",
             "store/store.py",
-            "                return _conflict(found)",
-            "                puts = {key: value for key, value in puts.items() if key not in found}",
+            "                return _conflict(mismatches)",
+            "                puts = {key: value for key, value in puts.items() if key not in mismatches}",
         ),
         (
             "store forgets who is bound",

@@ -35,8 +35,8 @@ RULES = Suite(
         (
             "an item comes back behind all others",
             "store/semaphores.py",
-            "_replace(attempt=lent.item.attempt + 1)",
-            "_replace(attempt=lent.item.attempt + 1, position=ticket)",
+            "_replace(attempt=grant.item.attempt + 1)",
+            "_replace(attempt=grant.item.attempt + 1, position=ticket)",
         ),
         (
             "an item that is done comes back",
@@ -160,7 +160,7 @@ NEW_CLUSTERS = Suite(
         (
             "all sessions of one id are one",
             "store/sessions.py",
-            " and ttl in (0, found.ttl)",
+            " and ttl in (0, state.ttl)",
             "",
         ),
         (

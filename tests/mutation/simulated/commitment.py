@@ -38,21 +38,24 @@ MUTANTS = [
     Mutant(
         "match-taken-from-the-end-of-the-peers-log",
         "core/replication/append_entries.py",
-        "                self._to_main(PeerMatched(session, request.prev_log_entry + len(request.entries), took))",
-        "                self._to_main(PeerMatched(session, response.last_log, took))",
+        "                self._to_main(\n"
+        "                    PeerMatched(replication, request.prev_log_entry + "
+        "len(request.entries), round_trip_s)\n"
+        "                )",
+        "                self._to_main(PeerMatched(replication, response.last_log, round_trip_s))",
         "Figure 2: matchIndex is known to be replicated; the rest of a log may be leftovers (etcd #5571)",
     ),
     Mutant(
         "refusal-counted-as-a-match",
         "core/replication/append_entries.py",
-        "            is_awaited = session.record_response(sent_at)\n            if response.success:\n",
-        "            is_awaited = session.record_response(sent_at)\n            if response:\n",
+        "            is_awaited = replication.record_response(sent_at)\n            if response.success:\n",
+        "            is_awaited = replication.record_response(sent_at)\n            if response:\n",
         "Figure 2, Rules for Servers, Leaders: matchIndex moves if successful (hashicorp/raft C18)",
         also=(
             # Behind the no-op, as Figure 2 has it; ours begins at what is known to be committed.
             Edit(
                 "core/replication/progress.py",
-                "self.next = self._first = session.next_index\n",
+                "self.next = self._first = replication.next_index\n",
                 "self.next = self._first = log.last.index + 2\n",
             ),
         ),
@@ -60,8 +63,11 @@ MUTANTS = [
     Mutant(
         "match-taken-from-what-was-sent-since",
         "core/replication/append_entries.py",
-        "                self._to_main(PeerMatched(session, request.prev_log_entry + len(request.entries), took))",
-        "                self._to_main(PeerMatched(session, session.next_index - 1, took))",
+        "                self._to_main(\n"
+        "                    PeerMatched(replication, request.prev_log_entry + "
+        "len(request.entries), round_trip_s)\n"
+        "                )",
+        "                self._to_main(PeerMatched(replication, replication.next_index - 1, round_trip_s))",
         "Figure 2: matchIndex is what this answer proves (nextIndex - 1 is a classic of students' Rafts)",
         threads=True,
     ),

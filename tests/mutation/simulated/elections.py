@@ -162,8 +162,10 @@ MUTANTS = [
             ),
             Edit(
                 "core/roles/candidate.py",
-                "                got = ask_peer(node.transport, voter, request, node.config.election_timeout)\n",
-                "                got = ask_peer(node.transport, voter, request, 10 * node.config.election_timeout)\n",
+                "                received = ask_peer(node.transport, voter, request, "
+                "node.config.election_timeout)\n",
+                "                received = ask_peer(node.transport, voter, request, 10 * "
+                "node.config.election_timeout)\n",
             ),
         ),
     ),
@@ -184,10 +186,10 @@ MUTANTS = [
     Mutant(
         "higher-term-ignored-by-the-leader",
         "core/leader/leader.py",
-        "case HigherTermSeen(replication=session) if session.alive and not self._peers.is_leaving(\n"
-        "                    session\n"
+        "case HigherTermSeen(replication=replication) if (\n"
+        "                    replication.alive and not self._peers.is_leaving(replication)\n"
         "                ):",
-        "case HigherTermSeen(session=session) if not self._leadership.alive:",
+        "case HigherTermSeen(replication=replication) if not self._leadership.alive:",
         "§5.1: a leader that learns of a higher term steps down",
     ),
     Mutant(

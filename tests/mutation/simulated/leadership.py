@@ -61,7 +61,7 @@ MUTANTS = [
     Mutant(
         "transfer-watched-without-an-end",
         "core/context.py",
-        "            until = deadline if watch is None else min(deadline, watch.deadline)\n",
+        "            until = deadline if transfer is None else min(deadline, transfer.deadline)\n",
         "            until = deadline\n",
         "5: the deadline of somebody else's wait is lost in a loop",
     ),

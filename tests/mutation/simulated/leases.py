@@ -60,8 +60,8 @@ MUTANTS = [
     Mutant(
         "lease-counted-from-the-promise",
         "core/replication/heartbeat.py",
-        "            session.lease_granted_until = requested_at + seconds\n",
-        "            session.lease_granted_until = self._runtime.through_sleep() + 2 * "
+        "            replication.lease_granted_until = requested_at + seconds\n",
+        "            replication.lease_granted_until = self._runtime.through_sleep() + 2 * "
         "response.promised_ms / 1000\n",
         "dissertation §6.4.1: from when the heartbeat was sent, and never longer than the others wait",
     ),

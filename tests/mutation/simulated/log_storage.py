@@ -40,7 +40,7 @@ MUTANTS = [
     Mutant(
         "foreign-log-believed-by-index-and-term",
         "core/state/foreign_logs.py",
-        "        return None if mark is None else _describe_checkpoint(mark)\n",
+        "        return None if checkpoint is None else _describe_checkpoint(checkpoint)\n",
         "        return None\n",
         "§5.3: Log Matching holds within one cluster, and every young one has entries 1 and 2 of terms 1 and 2",
     ),
@@ -104,8 +104,8 @@ MUTANTS = [
     Mutant(
         "replaced-entries-taken-for-another-clusters",
         "core/state/node_log.py",
-        "                if term == mark.term and value != mark.value:\n",
-        "                if value != mark.value:\n",
+        "                if term == checkpoint.term and value != checkpoint.value:\n",
+        "                if value != checkpoint.value:\n",
         "8: a crash between a received snapshot and dropping a diverged log leaves a server that cannot"
         " start",
     ),

@@ -51,15 +51,15 @@ MUTANTS = [
     Mutant(
         "followers-keep-the-configuration-they-began-with",
         "core/rpc_handlers.py",
-        "        state.activate_configurations(special)\n",
+        "        state.activate_configurations(non_commands)\n",
         "        pass\n",
         "dissertation §4.1: a configuration is used as soon as it is in the log",
     ),
     Mutant(
         "restart-forgets-changes-of-members",
         "core/state/node_state.py",
-        "    if not log.first_index:\n        return found\n",
-        "    if not log.first_index or snapshot is not None:\n        return found\n",
+        "    if not log.first_index:\n        return configurations\n",
+        "    if not log.first_index or snapshot is not None:\n        return configurations\n",
         "dissertation §4.1: the latest configuration in the log, not the snapshot's",
     ),
     Mutant(
@@ -115,8 +115,10 @@ MUTANTS = [
     Mutant(
         "removed-server-deposes-the-leader",
         "core/leader/leader.py",
-        "if session.alive and not self._peers.is_leaving(\n                    session\n                ):",
-        "if session.alive:",
+        "if (\n"
+        "                    replication.alive and not self._peers.is_leaving(replication)\n"
+        "                ):",
+        "if replication.alive:",
         "4: who is told of its removal may have stood for election meanwhile",
     ),
     Mutant(
@@ -138,7 +140,8 @@ MUTANTS = [
         "removed-voter-never-stands",
         "core/state/node_state.py",
         "        return self.is_voter or was_voter\n",
-        "        return self.is_voter or (was_voter and known.latest.find(self.server_id) is not None)\n",
+        "        return self.is_voter or (was_voter and configurations.latest.find(self.server_id) "
+        "is not None)\n",
         "2: a server that alone holds its uncommitted removal does not stand, and the others cannot win",
     ),
     Mutant(
@@ -151,11 +154,11 @@ MUTANTS = [
     Mutant(
         "moved-voter-counts-as-just-heard",
         "core/leader/peers.py",
-        "                contact = known.session.contact\n"
-        "                known.stop()\n"
+        "                contact = existing.replication.contact\n"
+        "                existing.stop()\n"
         "                self.start(server)\n"
-        "                self.by_id[server.id].session.contact = contact\n",
-        "                known.stop()\n                self.start(server)\n",
+        "                self.by_id[server.id].replication.contact = contact\n",
+        "                existing.stop()\n                self.start(server)\n",
         "3: a change of address counts as an answer, so a deposed leader that thaws serves stale reads",
     ),
     Mutant(

@@ -167,8 +167,8 @@ MUTANTS = [
     Mutant(
         "command-larger-than-a-batch-blocks-the-queue",
         "core/state/proposals.py",
-        "if count and (count >= max_count or size + more > max_bytes):",
-        "if count >= max_count or size + more > max_bytes:",
+        "if count and (count >= max_count or size + proposal_size > max_bytes):",
+        "if count >= max_count or size + proposal_size > max_bytes:",
         "1: a command above max_append_bytes is never taken, and all commands behind it wait with it",
     ),
     Mutant(

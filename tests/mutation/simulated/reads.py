@@ -41,8 +41,9 @@ MUTANTS = [
     Mutant(
         "read-that-does-not-wait-for-the-state-machine",
         "core/apply/fsm_runner.py",
-        "            if read.target > self.applied_index:\n                later.append(read)\n",
-        "            if read.target > self.applied_index + 1_000_000:\n                later.append(read)\n",
+        "            if read.target > self.applied_index:\n                still_waiting.append(read)\n",
+        "            if read.target > self.applied_index + 1_000_000:\n"
+        "                still_waiting.append(read)\n",
         "dissertation §6.4, step 4: wait until the state machine has got that far",
     ),
     Mutant(
@@ -102,8 +103,8 @@ MUTANTS = [
     Mutant(
         "answer-of-an-earlier-round-taken",
         "core/read_index.py",
-        "            if answer is not None and answer.round is this_round:\n",
-        "            if answer is not None:\n",
+        "            if outcome is not None and outcome.round is this_round:\n",
+        "            if outcome is not None:\n",
         "3: after one round ran out of time reads get the answer to an earlier question, and are stale",
     ),
     Mutant(
@@ -148,8 +149,8 @@ MUTANTS = [
     Mutant(
         "deadlines-of-reads-between-rounds-forgotten",
         "core/read_index.py",
-        "        left = [*self._waiting, *self._in_round, *self._confirmed]\n",
-        "        left = [*self._in_round, *self._confirmed]\n",
+        "        pending = [*self._waiting, *self._in_round, *self._confirmed]\n",
+        "        pending = [*self._in_round, *self._confirmed]\n",
         "5: once one read has timed out at a server without a leader, the others wait beyond their timeouts",
     ),
 ]

@@ -41,14 +41,14 @@ MUTANTS = [
     Mutant(
         "old-request-truncates",
         "core/rpc_handlers.py",
-        "    missing = list(request.entries[known:])\n",
+        "    missing = list(request.entries[stored_count:])\n",
         "    missing = list(request.entries)\n",
         "Figure 2, AppendEntries, step 3: only an entry that conflicts is deleted (etcd, LogCabin tests)",
     ),
     Mutant(
         "truncation-below-the-commit-index",
         "core/rpc_handlers.py",
-        "    missing = list(request.entries[known:])\n",
+        "    missing = list(request.entries[stored_count:])\n",
         "    missing = list(request.entries)\n",
         "hashicorp/raft E8: nothing keeps truncation above the commit index",
         also=(
@@ -88,10 +88,10 @@ MUTANTS = [
     Mutant(
         "entries-encoded-anew",
         "core/rpc_handlers.py",
-        "    missing = list(request.entries[known:])\n",
+        "    missing = list(request.entries[stored_count:])\n",
         "    missing = [\n"
         "        Log(e.index, e.term, e.type, e.data, e.extensions, node.runtime.wall_time_ns())\n"
-        "        for e in request.entries[known:]\n"
+        "        for e in request.entries[stored_count:]\n"
         "    ]\n",
         "log.py: an entry is encoded once, by the leader that appends it; §5.3: identical logs",
     ),
@@ -127,15 +127,17 @@ MUTANTS = [
     Mutant(
         "deposed-leader-shows-a-mix-of-two-logs",
         "core/replication/append_entries.py",
-        "        if not self._session.alive:\n            return None\n        self.needs_snapshot =",
+        "        if not self._replication.alive:\n            return None\n        self.needs_snapshot =",
         "        self.needs_snapshot =",
         "hashicorp/raft D16: prev read before and entries after the suffix was replaced",
         also=(
             Edit(
                 "core/replication/append_entries.py",
-                "        if not self._session.may_send(self._runtime.now(), leadership.config.election_timeout):\n",
-                "        may_send = self._session.may_send(self._runtime.now(), leadership.config.election_timeout)\n"
-                "        if self._session.alive and not may_send:\n",
+                "        if not self._replication.may_send(self._runtime.now(), "
+                "leadership.config.election_timeout):\n",
+                "        may_send = self._replication.may_send(self._runtime.now(), "
+                "leadership.config.election_timeout)\n"
+                "        if self._replication.alive and not may_send:\n",
             ),
         ),
         threads=True,
@@ -143,7 +145,7 @@ MUTANTS = [
     Mutant(
         "answered-requests-stay-in-flight",
         "core/replication/append_entries.py",
-        "        self._session.in_flight = len(stream.outstanding)\n        now = self._runtime.now()\n",
+        "        self._replication.in_flight = len(stream.outstanding)\n        now = self._runtime.now()\n",
         "        now = self._runtime.now()\n",
         "7: a number is set where requests go out and not where answers come in",
     ),
@@ -167,24 +169,24 @@ MUTANTS = [
     Mutant(
         "requests-of-a-closed-stream-stay-in-flight",
         "core/replication/replicator.py",
-        "        self._session.in_flight = 0\n",
+        "        self._replication.in_flight = 0\n",
         "",
         "7: status shows requests in flight to a peer for which nothing is under way",
     ),
     Mutant(
         "checksum-of-a-later-piece-sent-with-a-repeated-one",
         "core/replication/append_entries.py",
-        "known = value if index == prev.index else checksum.at(prev.index)",
-        "known = value if index >= prev.index else checksum.at(prev.index)",
+        "prev_checksum = value if index == prev.index else checksum.at(prev.index)",
+        "prev_checksum = value if index >= prev.index else checksum.at(prev.index)",
         "1: a follower that is served from the store and needs a piece again is taken for one of "
         "another cluster",
     ),
     Mutant(
         "failed-heartbeats-never-forgiven",
         "core/replication/heartbeat.py",
-        "                self._observe(ResumedHeartbeatObservation(session.peer.id))\n"
+        "                self._observe(ResumedHeartbeatObservation(replication.peer.id))\n"
         "            self._failures = 0\n",
-        "                self._observe(ResumedHeartbeatObservation(session.peer.id))\n",
+        "                self._observe(ResumedHeartbeatObservation(replication.peer.id))\n",
         "4: a peer that was away once gets heartbeats so seldom that an idle leader who needs it "
         "loses its lease",
     ),
@@ -192,7 +194,7 @@ MUTANTS = [
         "heartbeats-count-as-answers-to-entries",
         "core/replication/flow_control.py",
         "        return max(self.in_flight[0].at, self.last_response_at)\n",
-        "        return max(self.in_flight[0].at, self.last_response_at, self._session.contact)\n",
+        "        return max(self.in_flight[0].at, self.last_response_at, self._replication.contact)\n",
         "6: a server that was away for a moment never gets the last entries that were lost on their "
         "way to it",
     ),

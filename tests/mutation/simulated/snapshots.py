@@ -37,9 +37,10 @@ MUTANTS = [
     Mutant(
         "snapshot-counts-before-it-is-durable",
         "core/snapshot/snapshotter.py",
-        "        began = self._node.runtime.now()\n        self._is_persisting = True\n",
+        "        started_at = self._node.runtime.now()\n        self._is_persisting = True\n",
         "        self._node.inbox.put(SnapshotTaken(captured, lambda: None))  # type: ignore[arg-type]\n"
-        "        began = self._node.runtime.now()\n        self._is_persisting = True\n",
+        "        started_at = self._node.runtime.now()\n"
+        "        self._is_persisting = True\n",
         "§7: only once the snapshot is written may the log before it go",
     ),
     Mutant(
@@ -90,8 +91,8 @@ MUTANTS = [
     Mutant(
         "peer-counted-beyond-its-snapshot",
         "core/replication/replicator.py",
-        "        self._to_main(PeerMatched(session, meta.index))\n",
-        "        self._to_main(PeerMatched(session, self._entries.last.index))\n",
+        "        self._to_main(PeerMatched(replication, meta.index))\n",
+        "        self._to_main(PeerMatched(replication, self._entries.last.index))\n",
         "Figure 13: a snapshot proves what it covers",
     ),
     Mutant(
