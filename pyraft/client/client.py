@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from types import TracebackType
@@ -121,7 +122,7 @@ class Client:
         return future
 
     def list(
-        self, prefix: str = "", *, after: str = "", limit: int = 1000, max_age: float = 0.0
+        self, prefix: str = "", *, after: str = "", limit: int | None = None, max_age: float = 0.0
     ) -> RaftFuture[list[Entry]]:
         """Read the keys that start with ``prefix``, and return a future of their entries in key order.
 
@@ -131,27 +132,31 @@ class Client:
         Args:
             prefix: The prefix to match. The default matches all keys.
             after: Return only keys that sort after this one.
-            limit: The maximum number of entries.
+            limit: The maximum number of entries. By default, all matching keys are returned.
             max_age: The acceptable staleness in seconds, as for ``get``.
+
+        Raises:
+            ReadTimeoutError: Through the future, if the client's timeout expired before the last page arrived.
         """
         for name, text in (("prefix", prefix), ("after", after)):
             if text != "":
                 commands.check_key(name, text)
-        if type(limit) is not int or limit < 1:
-            raise ConfigError(f"limit must be a positive integer, got {limit!r:.80}")
+        if limit is not None and (type(limit) is not int or limit < 1):
+            raise ConfigError(f"limit must be a positive integer or None, got {limit!r:.80}")
+        max_entries = sys.maxsize if limit is None else limit
         age, deadline = checked_max_age(max_age), self._context.deadline()
         future = self._context.new_future("list")
         entries: list[Entry] = []
 
         def request_page() -> None:
             last = entries[-1].key if entries else after
-            count = min(limit - len(entries), _MAX_PAGE_ENTRIES)
+            count = min(max_entries - len(entries), _MAX_PAGE_ENTRIES)
             self._context.read(["list", prefix, last, count], age, future.chain_callback(on_page), deadline)
 
         def on_page(page: Any) -> None:
             rows, has_more, *_ = page
             entries.extend(Entry(*entry) for entry in rows)
-            if has_more and rows and len(entries) < limit:
+            if has_more and rows and len(entries) < max_entries:
                 request_page()
             else:
                 future.finish(entries)
@@ -176,7 +181,13 @@ class Client:
         context.check_usable()
         new_future = partial(context.new_future, "watch")
         stream = WatchStream(
-            context.runtime, context.new_transport(), context.endpoints, prefix, cursor, new_future
+            context.runtime,
+            context.new_transport(),
+            context.endpoints,
+            prefix,
+            cursor,
+            context.timeout,
+            new_future,
         )
         context.register_stream(stream)
         return Watch(self, stream)

@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from ..context import ClientContext
 
 
-_POPITEM_CANDIDATES = 100
+_PAGE_KEYS = 100
+"""The number of keys that ``popitem`` and ``clear`` read at a time."""
 _MISSING = object()
 _MAX_INDEX = 1 << 64
 """An index that no log ever reaches."""
@@ -57,7 +58,7 @@ class KeyValueClient(Protocol):
     def get(self, key: str) -> RaftFuture[Entry | None]:
         """Read a key."""
 
-    def list(self, prefix: str, *, limit: int) -> RaftFuture[list[Entry]]:
+    def list(self, prefix: str, *, after: str = "", limit: int) -> RaftFuture[list[Entry]]:
         """Read the first keys that start with ``prefix``."""
 
     def put(self, key: str, value: bytes, *, expect: int | None) -> RaftFuture[int]:
@@ -75,6 +76,12 @@ class ReplicatedDict(MutableMapping[str, Any]):
     Reads use a local cache, which reflects this mapping's own writes immediately and other clients' writes
     shortly afterward. Writes block until they are committed. Each read decodes a new object, so assign a
     modified value back to store it.
+
+    If the codec cannot decode a value, reading that value raises the codec's error, which names the key. The
+    key can still be tested with ``in``, assigned and deleted.
+
+    While no server is reachable, reads return the cached values, and a warning is logged after the client's
+    ``timeout``.
     """
 
     def __init__(self, client: KeyValueClient, core: ClientContext, prefix: str, codec: Codec) -> None:
@@ -96,7 +103,10 @@ class ReplicatedDict(MutableMapping[str, Any]):
         entry = self._entries().get(self._prefix + key) if isinstance(key, str) else None
         if entry is None:
             raise KeyError(key)
-        return self._codec.decode(entry.value)
+        return self._decode(entry)
+
+    def __contains__(self, key: object) -> bool:
+        return isinstance(key, str) and self._prefix + key in self._entries()
 
     def __iter__(self) -> Iterator[str]:
         return iter(sorted(key[len(self._prefix) :] for key in [*self._entries()]))
@@ -143,7 +153,7 @@ class ReplicatedDict(MutableMapping[str, Any]):
             except ConflictError:
                 entry = self._client.get(self._full_key(key)).result()
                 if entry is not None:
-                    return self._codec.decode(entry.value)
+                    return self._decode(entry)
 
     def pop(self, key: str, default: Any = _MISSING) -> Any:
         """Remove ``key`` and return its value, or ``default`` if it is missing.
@@ -156,7 +166,7 @@ class ReplicatedDict(MutableMapping[str, Any]):
         self._check_can_block()
         full_key = self._full_key(key)
         while (entry := self._client.get(full_key).result()) is not None:
-            value = self._codec.decode(entry.value)
+            value = self._decode(entry)
             with suppress(ConflictError):  # Retry if another client changed the key.
                 self._cache.record_delete(
                     full_key, self._client.write({}, [full_key], {full_key: entry.revision}).result()
@@ -173,11 +183,25 @@ class ReplicatedDict(MutableMapping[str, Any]):
             KeyError: The mapping is empty.
         """
         self._check_can_block()
-        while candidates := self._client.list(self._prefix, limit=_POPITEM_CANDIDATES).result():
+        while candidates := self._client.list(self._prefix, limit=_PAGE_KEYS).result():
             for key in [entry.key[len(self._prefix) :] for entry in candidates]:
                 with suppress(KeyError):  # Another client removed the key first.
                     return key, self.pop(key)
         raise KeyError("popitem(): mapping is empty")
+
+    def clear(self) -> None:
+        """Delete all keys without decoding their values.
+
+        The keys are deleted in batches, so a key that another client adds during the call may remain.
+        """
+        self._check_can_block()
+        last = ""
+        while page := self._client.list(self._prefix, after=last, limit=_PAGE_KEYS).result():
+            keys = [entry.key for entry in page]
+            if revision := self._client.write({}, keys).result():
+                for key in keys:
+                    self._cache.record_delete(key, revision)
+            last = keys[-1]
 
     def items(self) -> ItemsView[str, Any]:
         """Return a view of the items. Each iteration sees a consistent snapshot in key order."""
@@ -202,9 +226,27 @@ class ReplicatedDict(MutableMapping[str, Any]):
         """
         self._entries()
         prefix_length = len(self._prefix)
-        return [
-            (entry.key[prefix_length:], self._codec.decode(entry.value)) for entry in self._cache.snapshot()
-        ]
+        return [(entry.key[prefix_length:], self._decode(entry)) for entry in self._cache.snapshot()]
+
+    def _decode(self, entry: Entry) -> Any:
+        """Decode the value of ``entry``. An error keeps its class, which callers may catch, and names the key."""
+        try:
+            return self._codec.decode(entry.value)
+        except Exception as error:
+            # The message omits the value, which may be a secret.
+            text = (
+                f"failed to decode the value of key {entry.key!r:.200} ({len(entry.value)} bytes) with the "
+                f"codec {type(self._codec).__name__}; overwrite or delete the key"
+            )
+            if isinstance(error, KeyError):  # Callers, including ``get``, would take the key to be missing.
+                raise ValueError(f"{text}: {error!r}") from error
+            if type(error) is json.JSONDecodeError:
+                raise json.JSONDecodeError(f"{text}: {error.msg}", error.doc, error.pos) from None
+            if isinstance(error, UnicodeDecodeError):
+                error.reason = f"{error.reason}: {text}"
+            else:
+                error.add_note(text)
+            raise
 
     def _full_key(self, key: Any) -> str:
         if not isinstance(key, str):
@@ -249,7 +291,9 @@ class MappingCache(ChangeStream):
     """The cached keys under a prefix. The mapping's own writes are added before the watch reports them."""
 
     def __init__(self, context: ClientContext, prefix: str) -> None:
-        super().__init__(context.runtime, context.new_transport(), context.endpoints, prefix)
+        super().__init__(
+            context.runtime, context.new_transport(), context.endpoints, prefix, None, context.timeout
+        )
         self.is_ready = False
         self._lock = context.runtime.lock()
         self._ready = context.new_future("loading a mapping")
@@ -272,7 +316,7 @@ class MappingCache(ChangeStream):
                 self._ready.result(timeout)
             except TimeoutError as error:
                 raise ReadTimeoutError(
-                    f"failed to load the mapping: no server sent its keys within {timeout:g} s"
+                    f"failed to load the mapping: no server sent its keys within {timeout:g} s. {self.last_error}"
                 ) from error
         if self._is_ended:
             reason = "the mapping is closed" if self._error is None else f"its watch failed: {self._error}"

@@ -25,6 +25,8 @@ class Watch:
     The first batch is a full snapshot, unless the watch resumes from a cursor. A watch survives the failure,
     partition or removal of a server. If the consumer falls behind, updates are coalesced: it receives one
     batch with the latest value of each changed key. Iteration ends when the watch or its client is closed.
+
+    If no server serves the watch for the client's ``timeout``, the watch logs a warning and keeps retrying.
     """
 
     def __init__(self, client: object, feed: WatchStream) -> None:
@@ -81,9 +83,13 @@ class ChangeStream(EventStream):
         transport: HttpTransport,
         endpoints: EndpointPool,
         prefix: str,
-        after: str | None = None,
+        after: str | None,
+        timeout: float,
     ) -> None:
-        super().__init__(runtime, transport, endpoints, "pyraft-client-watch")
+        description = f"the watch of prefix {prefix!r:.200}"
+        super().__init__(
+            runtime, transport, endpoints, "pyraft-client-watch", description=description, warn_after=timeout
+        )
         self._target = f"/v1/watch?prefix={quote(prefix, safe='')}"
         self._last_event_id = after
         self._pieces: list[dict[str, Any]] = []
@@ -134,13 +140,14 @@ class WatchStream(ChangeStream):
         endpoints: EndpointPool,
         prefix: str,
         after: str | None,
+        timeout: float,
         new_future: Callable[[], ClientFuture[Changes | None]],
     ) -> None:
-        super().__init__(runtime, transport, endpoints, prefix, after)
+        super().__init__(runtime, transport, endpoints, prefix, after, timeout)
         self.cursor = after
         self._lock = runtime.lock()
         self._new_future = new_future
-        self._pending: Changes | None = None
+        self._pending = PendingChanges()
         self._pending_cursor = self._next_cursor = after
         self._next: ClientFuture[Changes | None] | None = None
         self._is_ended = False
@@ -155,8 +162,7 @@ class WatchStream(ChangeStream):
             future = self._next
             if future is None:
                 future = self._next = self._new_future()
-                if self._pending is not None:
-                    changes, self._pending = self._pending, None
+                if (changes := self._pending.take()) is not None:
                     self._next_cursor = self._pending_cursor
                     future.finish(changes)
                 elif self._is_ended:
@@ -185,21 +191,40 @@ class WatchStream(ChangeStream):
                 future, self._next_cursor = self._next, self._last_event_id
             else:
                 self._pending_cursor = self._last_event_id
-                self._pending = changes if self._pending is None else coalesce(self._pending, changes)
+                self._pending.add(changes)
                 return
         future.finish(changes)
 
 
-def coalesce(first: Changes, second: Changes) -> Changes:
-    """Return one batch with the same effect as applying both batches in order."""
-    if second.is_full:
-        return second
-    deleted = {*second.deletes}
-    puts = {key: entry for key, entry in first.puts.items() if key not in deleted} | second.puts
-    if first.is_full:
-        return Changes(second.index, puts, [], True)
-    deletes = [key for key in first.deletes if key not in second.puts and key not in deleted]
-    return Changes(second.index, puts, deletes + second.deletes, False)
+class PendingChanges:
+    """Undelivered batches, coalesced in place so that adding one costs time proportional to its own size."""
+
+    def __init__(self) -> None:
+        self._index: int | None = None
+        self._puts: dict[str, Entry] = {}
+        self._deletes: dict[str, None] = {}  # An ordered set.
+        self._is_full = False
+
+    def add(self, changes: Changes) -> None:
+        """Append ``changes`` to the pending batches."""
+        if changes.is_full:
+            self._puts, self._deletes, self._is_full = {}, {}, True
+        self._index = changes.index
+        for key in changes.deletes:
+            self._puts.pop(key, None)
+            if not self._is_full:
+                self._deletes[key] = None
+        for key in changes.puts:
+            self._deletes.pop(key, None)
+        self._puts.update(changes.puts)
+
+    def take(self) -> Changes | None:
+        """Remove the pending batches and return one with the same effect, or None if there are none."""
+        if self._index is None:
+            return None
+        changes = Changes(self._index, self._puts, [*self._deletes], self._is_full)
+        self._index, self._puts, self._deletes, self._is_full = None, {}, {}, False
+        return changes
 
 
 def checked_cursor(after: Any) -> str | None:

@@ -155,3 +155,58 @@ def test_invalid_write_leaves_the_mapping_unchanged(clients):
 
     with pytest.raises(WouldDeadlockError):
         asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("value", "kind"),
+    [(b"red", json.JSONDecodeError), (b"", json.JSONDecodeError), (b"\x80abc", UnicodeDecodeError)],
+)
+def test_undecodable_value_is_reported_with_its_key_and_can_be_cleared(clients, value, kind):
+    clients[0].write({"plain/colour": value, "plain/size": b"7"}).result()
+    table = clients[0].mapping("plain/")
+    for read in (
+        lambda: table["colour"],
+        lambda: table.get("colour"),
+        lambda: [*table.items()],
+        lambda: [*table.values()],
+        lambda: table.pop("colour"),
+        lambda: table.setdefault("colour", 1),
+        table.popitem,
+    ):
+        with pytest.raises(kind) as raised:
+            read()
+        assert "'plain/colour'" in str(raised.value)
+    assert "colour" in table and table["size"] == 7
+    table.clear()
+    assert len(table) == 0 and clients[1].list("plain/").result() == []
+
+
+@pytest.mark.parametrize(("raised", "expected"), [(KeyError, ValueError), (EOFError, EOFError)])
+def test_error_of_a_custom_codec_names_the_key_and_is_not_taken_for_a_missing_key(clients, raised, expected):
+    class Failing:
+        encode = bytes
+
+        def decode(self, data):
+            raise raised(data)
+
+    clients[0].put("custom/a", b"?").result()
+    table = clients[0].mapping("custom/", Failing())
+    for read in (lambda: table.get("a"), table.popitem):
+        with pytest.raises(expected, match="'custom/a'"):
+            read()
+
+
+def test_large_prefix_is_listed_and_cleared_completely(clients):
+    client, keys = clients[0], [f"many/{number:04}" for number in range(2500)]
+    client.write(dict.fromkeys([*keys, "manyother"], b"1")).result()
+
+    def listed(*args, **options):
+        return [entry.key for entry in client.list(*args, **options).result()]
+
+    assert listed("many/") == listed("many/", max_age=5) == keys
+    assert listed("many/", after=keys[99]) == keys[100:]
+    assert listed("many/", limit=1001) == keys[:1001]
+    assert {*keys} < {*listed()}
+    table = client.mapping("many/")
+    table.clear()
+    assert len(table) == 0 and listed("many") == ["manyother"]
