@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import sys
+import time
 from argparse import Namespace
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
-from types import FrameType
 
 from ..client import Client, Hold
 from ..client.context import ClientRuntime
@@ -35,7 +38,7 @@ _FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 def lock(options: Namespace) -> int:
     """Run the program while holding the lock, and return its exit code.
 
-    Exit with 1 if the wait times out, or with 4 if the lock is lost.
+    Exit with 1 if the wait times out, or with 4 if the lock is lost or the program was stopped.
     """
     runtime = ClientRuntime()
     new_transport = partial(SocketTransport, runtime, read_token(options), tls_contexts(options))
@@ -55,6 +58,12 @@ def lock(options: Namespace) -> int:
                 code = _run(options.program, hold, options.ttl)
                 if hold.is_lost:
                     raise ExitError(UNKNOWN, f"lost lock {options.name!r}; the program was stopped")
+                if code is None:
+                    raise ExitError(
+                        UNKNOWN,
+                        f"failed to renew lock {options.name!r} in time; the program was stopped and may not "
+                        "have finished",
+                    )
                 return code
     except LockTimeoutError as error:
         raise ExitError(NEGATIVE, str(error)) from error
@@ -68,123 +77,108 @@ def lock(options: Namespace) -> int:
         raise ExitError(NEGATIVE, str(error)) from error
 
 
-def _run(program: list[str], hold: Hold, ttl: float) -> int:
-    """Run ``program``, and stop it before the lock can expire."""
-    command = [sys.executable, "-I", "-S", os.path.join(os.path.dirname(__file__), "lock_exec.py")]
-    command += [str(os.getpid()), *program]
+def _run(program: list[str], hold: Hold, ttl: float) -> int | None:
+    """Run ``program`` and return its exit code, or None if it was stopped because the lock could expire."""
     # Both variables hold the fencing token. Existing scripts read the older name, PYRAFT_TOKEN_OF_LOCK.
     token = str(hold.token)
     environment = {**os.environ, "PYRAFT_FENCING_TOKEN": token, "PYRAFT_TOKEN_OF_LOCK": token}
-    with _SignalForwarder() as forwarder:
-        process = subprocess.Popen(command, env=environment, process_group=0)  # noqa: S603  (the user chose the program)
-        forwarder.attach(process)
-        return _supervise(process, hold, ttl)
+    channel, remote = socket.socketpair()
+    command = [sys.executable, "-I", "-S", os.path.join(os.path.dirname(__file__), "lock_exec.py")]
+    command += [str(remote.fileno()), *program]
+    with channel, _forward_signals(channel):
+        with remote:
+            # In its own process group, the supervisor survives a signal that kills this process's group.
+            supervisor = subprocess.Popen(  # noqa: S603  (the user chose the program)
+                command, env=environment, process_group=0, pass_fds=[remote.fileno()]
+            )
+        try:
+            return _supervise(supervisor, channel, hold, ttl)
+        finally:
+            _disconnect(channel)
+            supervisor.wait()
 
 
-def _supervise(process: subprocess.Popen[bytes], hold: Hold, ttl: float) -> int:
-    hold.when_lost(partial(_signal, process, signal.SIGKILL))
-    is_terminating = False
+def _supervise(
+    supervisor: subprocess.Popen[bytes], channel: socket.socket, hold: Hold, ttl: float
+) -> int | None:
+    hold.when_lost(partial(_disconnect, channel))
+    deadline = _extend_deadline(channel, hold, ttl)
+    group = 0
+    with suppress(OSError, ValueError):  # The supervisor sends no pid if the program fails to start.
+        group = int(channel.recv(64))
+    is_stopped = False
+    with _foreground(group):
+        while True:
+            with suppress(subprocess.TimeoutExpired):
+                supervisor.wait(_POLL_INTERVAL)
+            # If this process was paused, the supervisor may have killed the program in the meantime.
+            is_overdue = time.monotonic() >= deadline
+            if (code := supervisor.returncode) is not None:
+                break
+            if not is_stopped and (is_overdue or hold.remaining < ttl * _TERMINATE_FRACTION):
+                is_stopped = True
+                _send(channel, f"signal {signal.SIGTERM:d}")
+                print_safely("pyraft: failed to renew the lock; stopping the program", sys.stderr)
+            deadline = _extend_deadline(channel, hold, ttl)
+    if code < 0:  # The supervisor itself was killed.
+        _signal_group(group, signal.SIGKILL)
+        code = 128 - code
+    return None if is_stopped or is_overdue else code
+
+
+def _extend_deadline(channel: socket.socket, hold: Hold, ttl: float) -> float:
+    """Tell the supervisor when to kill the program unless the lock is renewed, and return that time."""
+    deadline = time.monotonic() + hold.remaining - ttl * _KILL_FRACTION
+    _send(channel, f"deadline {deadline}")
+    return deadline
+
+
+def _send(channel: socket.socket, message: str) -> None:
+    with suppress(OSError):  # The supervisor has exited, or is already killing the program.
+        channel.send(f"{message}\n".encode(), socket.MSG_DONTWAIT)
+
+
+def _disconnect(channel: socket.socket) -> None:
+    """Make the supervisor kill the program and its descendants, if the program is still running."""
+    with suppress(OSError):
+        channel.shutdown(socket.SHUT_WR)
+
+
+@contextmanager
+def _forward_signals(channel: socket.socket) -> Iterator[None]:
+    """Forward signals to the program, including those that arrive while it starts."""
+    previous = {
+        number: signal.signal(number, lambda number, frame: _send(channel, f"signal {number:d}"))
+        for number in _FORWARDED
+    }
     try:
-        with _Foreground(process):
-            while True:
-                try:
-                    code = process.wait(_POLL_INTERVAL)
-                    return 128 - code if code < 0 else code  # A shell reports signal N as 128 + N.
-                except subprocess.TimeoutExpired:
-                    pass
-                if _is_suspended(process):
-                    _signal(process, signal.SIGCONT)
-                    print_safely(
-                        "pyraft: resuming the suspended program, because it holds a lock that others may "
-                        "be waiting for",
-                        sys.stderr,
-                    )
-                if hold.remaining < ttl * _KILL_FRACTION:
-                    _signal(process, signal.SIGKILL)
-                elif hold.remaining < ttl * _TERMINATE_FRACTION and not is_terminating:
-                    is_terminating = True
-                    _signal(process, signal.SIGTERM)
-                    print_safely("pyraft: failed to renew the lock; stopping the program", sys.stderr)
+        yield
     finally:
-        if process.poll() is None:
-            _signal(process, signal.SIGKILL)
-            process.wait()
-
-
-class _SignalForwarder:
-    """A context manager that forwards signals to the program, including those that arrive while it starts.
-
-    Otherwise, Ctrl-C would make this process release the lock and leave the program running.
-    """
-
-    def __init__(self) -> None:
-        self._process: subprocess.Popen[bytes] | None = None
-        self._pending: list[int] = []
-
-    def __enter__(self) -> _SignalForwarder:
-        self._previous_handlers = {number: signal.signal(number, self._on_signal) for number in _FORWARDED}
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        for number, handler in self._previous_handlers.items():
+        for number, handler in previous.items():
             signal.signal(number, handler)
 
-    def attach(self, process: subprocess.Popen[bytes]) -> None:
-        """Start forwarding to ``process``, and deliver the signals received so far."""
-        self._process = process
-        for number in self._pending:
-            _signal(process, number)
 
-    def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        if self._process is None:
-            self._pending.append(number)
-        else:
-            _signal(self._process, number)
-
-
-class _Foreground:
-    """A context manager that puts the program in the terminal's foreground, so that it gets input and Ctrl-C."""
-
-    def __init__(self, process: subprocess.Popen[bytes]) -> None:
-        self._process = process
-        self._has_terminal = os.isatty(0) and os.tcgetpgrp(0) == os.getpgrp()
-
-    def __enter__(self) -> None:
-        self._set_foreground(self._process.pid)
+@contextmanager
+def _foreground(group: int) -> Iterator[None]:
+    """Put the program in the terminal's foreground, so that it gets input and Ctrl-C."""
+    if not (group and os.isatty(0) and os.tcgetpgrp(0) == os.getpgrp()):
+        yield
+        return
+    # While this process is in the background, SIGTTOU would suspend it when it uses the terminal.
+    previous_handler = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+    try:
+        with suppress(OSError):  # The program has exited, or the terminal is gone.
+            os.tcsetpgrp(0, group)
         # The program may have been stopped for reading the terminal from the background.
-        if self._has_terminal:
-            _signal(self._process, signal.SIGCONT)
-
-    def __exit__(self, *error: object) -> None:
-        self._set_foreground(os.getpgrp())
-
-    def _set_foreground(self, group: int) -> None:
-        if self._has_terminal:
-            previous_handler = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
-            try:
-                os.tcsetpgrp(0, group)
-            except OSError:
-                pass  # The program has exited, or the terminal is gone.
-            signal.signal(signal.SIGTTOU, previous_handler)
+        _signal_group(group, signal.SIGCONT)
+        yield
+    finally:
+        with suppress(OSError):
+            os.tcsetpgrp(0, os.getpgrp())
+        signal.signal(signal.SIGTTOU, previous_handler)
 
 
-def _is_suspended(process: subprocess.Popen[bytes]) -> bool:
-    """Return whether the program was suspended with Ctrl-Z.
-
-    The program is not the shell's child, so the shell would neither notice the suspension nor resume it.
-    """
-    if not hasattr(os, "waitid"):  # macOS lacks it before Python 3.13.
-        return False
-    try:
-        stopped = os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOHANG)
-    except ChildProcessError:  # The program has exited.
-        return False
-    return stopped is not None and stopped.si_status == signal.SIGTSTP
-
-
-def _signal(process: subprocess.Popen[bytes], number: int) -> None:
-    """Send a signal to the program's entire process group."""
-    try:
-        os.killpg(process.pid, number)
-    except (ProcessLookupError, PermissionError):
-        pass  # The program has exited.
+def _signal_group(group: int, number: int) -> None:
+    if group:
+        with suppress(ProcessLookupError, PermissionError):  # The program has exited.
+            os.killpg(group, number)

@@ -1,32 +1,177 @@
-"""The launcher that ``pyraft lock`` uses to execute a program so that it dies with the lock's holder."""
+"""The supervisor that ``pyraft lock`` places between itself and the program.
+
+The supervisor is a separate process, so that it can kill the program and everything that the program started
+even if ``pyraft lock`` is killed or paused. The two communicate in lines over a socket:
+
+- The supervisor sends the program's pid, which is also the ID of the program's process group.
+- ``pyraft lock`` sends ``signal NUMBER`` for the group, and ``deadline TIME`` by ``time.monotonic``.
+- When the deadline passes or the socket closes, the supervisor kills all processes.
+
+On Linux, the supervisor finds every descendant of the program. Elsewhere, it sees only the process group.
+
+This file runs as a script, and must not import pyraft.
+"""
 
 from __future__ import annotations
 
 import os
+import select
 import signal
+import subprocess
 import sys
+import time
+from contextlib import suppress
+from math import inf
 
-_PR_SET_PDEATHSIG, _SIGKILL = 1, 9
+_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+_POLL_INTERVAL = 0.02
+_TERMINATE_SECONDS, _KILL_SECONDS = 2.0, 30.0
+"""Seconds after the exit of an interrupted program until its remaining processes get SIGTERM and SIGKILL."""
 
 
-def main(parent: str, program: list[str]) -> None:
-    """Replace this process with ``program``, unless the process with the pid ``parent`` has already exited."""
-    if sys.platform == "linux":  # On other systems, the program survives if `pyraft lock` is killed.
+def main(channel: int, command: list[str]) -> int:
+    """Run ``command``, and return its exit code as a shell would report it."""
+    # A service manager signals all processes at once. Use a handler, because the program would inherit SIG_IGN.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
+        signal.signal(number, lambda number, frame: None)
+    _prctl(_PR_SET_CHILD_SUBREAPER, 1)  # Orphans become children of this process instead of init.
+    try:
+        process = subprocess.Popen(  # noqa: S603  (the user chose the program; no shell is involved)
+            command, process_group=0, preexec_fn=lambda: _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        )
+    except OSError as error:
+        # As in a shell, 127 means "not found" and 126 means "not executable".
+        is_missing = isinstance(error, FileNotFoundError) or _is_missing_from_path(command[0])
+        _report(f"failed to run {command[0]!r}: {'command not found' if is_missing else error.strerror}")
+        return 127 if is_missing else 126
+    signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # This process writes to the terminal from the background.
+    with suppress(OSError):
+        os.write(channel, b"%d\n" % process.pid)
+    code = process.returncode = _Supervisor(channel, process.pid).run()
+    return 128 - code if code < 0 else code
+
+
+def _is_missing_from_path(name: str) -> bool:
+    """Return whether a search of PATH finds no such file. ``exec`` reports EACCES for an unreadable directory."""
+    return os.sep not in name and not any(os.path.isfile(os.path.join(d, name)) for d in os.get_exec_path())
+
+
+class _Supervisor:
+    """The state of a running program and its descendants."""
+
+    def __init__(self, channel: int, pid: int) -> None:
+        self._channel = channel
+        self._pid = pid
+        self._unparsed = b""
+        self._deadline = inf
+        self._is_connected = True
+        self._signals: set[int] = set()  # The signals that have been sent to the process group.
+        self._code: int | None = None
+
+    def run(self) -> int:
+        """Wait until the lock may be released, and return the exit code, or -N if signal N ended the program."""
+        self._reap()
+        while self._code is None:
+            self._poll()
+            self._reap()
+        # A program that finishes undisturbed may have started a daemon on purpose.
+        if self._code < 0 or self._signals:
+            self._stop_remaining()
+        return self._code
+
+    def _stop_remaining(self) -> None:
+        """Wait for the processes that an interrupted program left behind, such as the current step of a script."""
+        started = time.monotonic()
+        for pid, group in _descendants():
+            if group != self._pid:  # Signals for the program's group have not reached this process.
+                _kill(pid, signal.SIGTERM)
+        while self._reap():
+            elapsed = time.monotonic() - started
+            if elapsed > _KILL_SECONDS:
+                self._kill_all()
+            elif elapsed > _TERMINATE_SECONDS and signal.SIGTERM not in self._signals:
+                self._signal_group(signal.SIGTERM)
+            self._poll()
+
+    def _poll(self) -> None:
+        """Wait briefly for messages from ``pyraft lock``, and enforce the deadline."""
+        if select.select([self._channel] if self._is_connected else [], [], [], _POLL_INTERVAL)[0]:
+            data = b""
+            with suppress(OSError):
+                data = os.read(self._channel, 1 << 16)
+            self._is_connected = bool(data)
+            *lines, self._unparsed = (self._unparsed + data).split(b"\n")
+            for kind, value in map(bytes.split, lines):
+                if kind == b"signal":
+                    self._signal_group(int(value))
+                else:
+                    self._deadline = float(value)
+        if not self._is_connected or time.monotonic() >= self._deadline or signal.SIGKILL in self._signals:
+            self._kill_all()
+
+    def _reap(self) -> bool:
+        """Collect the children that have exited, and return whether any process remains."""
+        while True:
+            try:
+                pid, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
+            except ChildProcessError:
+                return sys.platform != "linux" and _kill(-self._pid, 0)
+            if not pid:
+                return True
+            if not os.WIFSTOPPED(status):
+                if pid == self._pid:
+                    self._code = os.waitstatus_to_exitcode(status)
+            elif os.WSTOPSIG(status) == signal.SIGTSTP:
+                # The program is not the shell's child, so the shell would not notice Ctrl-Z or resume it.
+                _kill(-self._pid, signal.SIGCONT)
+                _report(
+                    "resuming the suspended program, because it holds a lock that others may be waiting for"
+                )
+
+    def _signal_group(self, number: int) -> None:
+        self._signals.add(number)
+        _kill(-self._pid, number)
+
+    def _kill_all(self) -> None:
+        self._signal_group(signal.SIGKILL)
+        for pid, _ in _descendants():
+            _kill(pid, signal.SIGKILL)
+
+
+def _descendants() -> list[tuple[int, int]]:
+    """Return the pid and the process group of each descendant of this process. Empty without Linux's /proc."""
+    children: dict[int, list[tuple[int, int]]] = {}
+    with suppress(OSError):
+        for name in filter(str.isdecimal, os.listdir("/proc")):
+            with suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb") as file:
+                _, parent, group, *_ = file.read().rpartition(b")")[2].split()
+                children.setdefault(int(parent), []).append((int(name), int(group)))
+    found = children.pop(os.getpid(), [])
+    for pid, _ in found:  # The list grows during the iteration.
+        found.extend(children.pop(pid, ()))
+    return found
+
+
+def _kill(pid: int, number: int) -> bool:
+    """Signal a process, or a group if ``pid`` is negative. Return whether the signal was sent."""
+    try:
+        os.kill(pid, number)
+    except (ProcessLookupError, PermissionError):
+        return False
+    return True
+
+
+def _prctl(option: int, value: int) -> None:
+    if sys.platform == "linux":
         import ctypes
 
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, _SIGKILL)
-        if os.getppid() != int(parent):
-            sys.exit(1)
-    # Python ignores these signals, and the program would inherit that.
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):
-        signal.signal(number, signal.SIG_DFL)
-    try:
-        os.execvp(program[0], program)  # noqa: S606  (the user chose the program; no shell is involved)
-    except OSError as error:
-        print(f"pyraft: failed to run {program[0]!r}: {error.strerror}", file=sys.stderr)
-        # As in a shell, 127 means "not found" and 126 means "not executable".
-        sys.exit(127 if isinstance(error, FileNotFoundError) else 126)
+        ctypes.CDLL(None).prctl(option, ctypes.c_ulong(value))
+
+
+def _report(message: str) -> None:
+    with suppress(OSError):
+        os.write(2, f"pyraft: {message}\n".encode(errors="backslashreplace"))
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], sys.argv[2:])
+    sys.exit(main(int(sys.argv[1]), sys.argv[2:]))

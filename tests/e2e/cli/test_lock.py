@@ -129,7 +129,6 @@ def test_ctrl_c_during_child_startup_stops_the_child(server, monkeypatch):
     assert started[0].poll() is not None
 
 
-@pytest.mark.skipif(not hasattr(os, "waitid"), reason="needs os.waitid to detect a stopped child")
 def test_ctrl_z_resumes_the_child_so_it_does_not_block_the_terminal_and_lock(server):
     program = "print('begun', flush=True); print(input()[::-1], flush=True)"
     command = [sys.executable, "-m", "pyraft", "lock", "z", "--", sys.executable, "-c", program]
@@ -147,3 +146,76 @@ def test_ctrl_z_resumes_the_child_so_it_does_not_block_the_terminal_and_lock(ser
                     printed += os.read(terminal, 1 << 16)
                 except OSError:
                     pytest.fail(f"the process exited: {printed}")
+
+
+linux_only = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tracks all descendants")
+
+
+def script(step):
+    """Return a shell script that runs the Python code ``step`` as a child process."""
+    return ["sh", "-c", '"$0" -c "import os, signal, sys, time\n$1"; echo finished', sys.executable, step]
+
+
+@linux_only
+@pytest.mark.parametrize(
+    ("number", "setup"),
+    [(signal.SIGKILL, ""), (signal.SIGUSR1, "os.setsid()"), (signal.SIGSTOP, "")],
+    ids=["killed", "step in its own session", "paused"],
+)
+def test_steps_of_a_script_do_not_outlive_the_lock(server, number, setup):
+    step = f"{setup}\nprint(os.getpid(), flush=True); time.sleep(100)"
+    with start(server, f"steps-{number}", "--ttl", "2", "--", *script(step)) as process:
+        pid = process.stdout.readline()
+        process.send_signal(number)
+        eventually(lambda: has_ended(pid), "the step is killed")
+        process.send_signal(signal.SIGCONT)
+        assert process.wait(WAIT_TIMEOUT) == (4 if number == signal.SIGSTOP else -number)
+
+
+@linux_only
+@pytest.mark.parametrize("setup", ["", "os.setsid()"], ids=["same group", "own session"])
+def test_lock_is_held_until_a_step_has_finished_handling_sigterm(server, setup):
+    step = f"""{setup}
+signal.signal(signal.SIGTERM, lambda *_: os.write(1, b"terminating\\n"))
+signal.signal(signal.SIGUSR1, lambda *_: sys.exit())
+print(os.getpid(), os.getppid(), flush=True)
+time.sleep(100)"""
+    with start(server, "slow", "--", *script(step)) as process:
+        pid, shell = process.stdout.readline().split()
+        process.terminate()
+        assert process.stdout.readline() == "terminating\n"
+        eventually(lambda: has_ended(shell), "the shell exits")
+        assert main(["lock", "--servers", server.clients, "slow", "--wait", "0.2", "--", "true"]) == 1
+        os.kill(int(pid), signal.SIGUSR1)
+        assert process.wait(WAIT_TIMEOUT) == 128 + signal.SIGTERM
+
+
+def test_daemon_of_a_program_that_finished_keeps_running(server):
+    code, pid, _ = run(server, "daemon", "--", "sh", "-c", "sleep 100 >/dev/null 2>&1 & echo $!")
+    assert code == 0
+    assert not has_ended(pid)
+    os.kill(int(pid), signal.SIGKILL)
+
+
+def test_stopped_program_exits_with_4_however_it_ends(tmp_path):
+    handlers = ["lambda *_: sys.exit(0)", "lambda *_: sys.exit(7)", "signal.SIG_DFL", "signal.SIG_IGN"]
+    step = (
+        "import os, signal, sys, time; signal.signal(15, {}); print(os.getpid(), flush=True); time.sleep(100)"
+    )
+    with running(tmp_path, size=1) as (server,):
+        options = ["job", "--slots", "4", "--ttl", "3", "--timeout", "2", "--", sys.executable, "-c"]
+        processes = [start(server, *options, step.format(handler)) for handler in handlers]
+        pids = [process.stdout.readline() for process in processes]
+    for process, pid in zip(processes, pids, strict=True):
+        with process:
+            assert process.wait(WAIT_TIMEOUT) == 4
+            assert has_ended(pid)
+
+
+def test_missing_program_exits_with_127_even_if_a_path_entry_is_unusable(server, tmp_path, monkeypatch):
+    (tmp_path / "unreadable").mkdir(mode=0)
+    (tmp_path / "loop").symlink_to("loop")  # Unlike a missing permission, this stops root too.
+    (tmp_path / "not-executable").touch()
+    monkeypatch.setenv("PATH", f"{tmp_path}/unreadable:{tmp_path}/loop:{tmp_path}")
+    for program, code in ("no-such-program", 127), ("not-executable", 126):
+        assert main(["lock", "--servers", server.clients, "path", "--", program]) == code
