@@ -21,9 +21,9 @@ _BASH = """\
 {cases}
     esac
     COMPREPLY=($(compgen -W "$words" -- "$word"))
-    [[ ${{#COMPREPLY[@]}} -gt 0 ]] || COMPREPLY=($(compgen -f -- "$word"))
 }}
-complete -F _pyraft pyraft"""
+# If no word matches, the shell completes file names itself, with the correct quoting.
+complete -o default -F _pyraft pyraft"""
 
 
 def completion(options: Namespace) -> int:
