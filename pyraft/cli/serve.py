@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import logging
 import os
@@ -16,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ..config import Config
-from ..errors import ConfigError, CorruptStoreError, RaftError, StorageError
+from ..errors import ConfigError, CorruptStoreError, RaftError, StorageError, StoreFullError
 from ..logstore._lmdb.directory import IDENTITY
 from .exit_codes import CORRUPT, NEGATIVE, SUCCESS, USAGE, ExitError
 from .output import print_out, printable, strip_quotes
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 _MAX_OPEN_FILES = 8192
 _POLL_INTERVAL = 0.2
+_EXHAUSTED = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM}
+"""Errors that mean that a resource ran out, and leave the stored data intact."""
 
 _DEFAULTS: dict[str, Any] = {
     field.name: field.default for field in fields(Config) if field.name != "local_id"
@@ -111,10 +114,18 @@ def serve(options: Namespace) -> int:
     except RaftError as error:
         raise ExitError(NEGATIVE, _with_cli_advice(str(error))) from error
     if failure is not None:
-        raise ExitError(
-            CORRUPT if isinstance(failure, StorageError) else NEGATIVE, f"the server stopped: {failure}"
-        )
+        raise ExitError(_exit_code(failure), f"the server stopped: {failure}")
     return SUCCESS
+
+
+def _exit_code(failure: BaseException) -> int:
+    """Return the exit code for a failed server. A service manager does not restart it after ``CORRUPT``."""
+    cause: BaseException | None = failure
+    while cause is not None and not isinstance(cause, CorruptStoreError):
+        if isinstance(cause, StoreFullError) or (isinstance(cause, OSError) and cause.errno in _EXHAUSTED):
+            return NEGATIVE
+        cause = cause.__cause__
+    return CORRUPT if isinstance(failure, StorageError) else NEGATIVE
 
 
 def _warn_if_root(directory: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import socket
@@ -16,6 +17,7 @@ from pyraft import Config
 from pyraft.cli.exit_codes import USAGE, ExitError
 from pyraft.cli.main import make_parser
 from pyraft.cli.serve import (
+    _exit_code,
     _LogFormatter,
     _open,
     _warn_if_join_missing,
@@ -24,6 +26,7 @@ from pyraft.cli.serve import (
     parse_members,
 )
 from pyraft.configuration import Configuration
+from pyraft.errors import CorruptStoreError, StorageError, StoreFullError
 from tests.support.terminals import in_terminal
 
 
@@ -214,3 +217,18 @@ def test_sighup_stops_only_a_process_attached_to_a_terminal(has_terminal, how, o
                 printed += piece
         assert process.wait(100) == 0, printed
     assert printed.decode().split("\r\n")[:-1] == output
+
+
+@pytest.mark.parametrize(
+    ("failure", "cause", "code"),
+    [
+        (StoreFullError(), None, 1),
+        (StorageError(), StoreFullError(), 1),
+        (StorageError(), OSError(errno.EDQUOT, "quota exceeded"), 1),
+        (StorageError(), OSError(errno.EIO, "I/O error"), 5),
+        (CorruptStoreError(), None, 5),
+    ],
+)
+def test_full_disk_is_not_reported_as_corruption(failure, cause, code):
+    failure.__cause__ = cause
+    assert _exit_code(failure) == code
