@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import logging
 import os
+import resource
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -86,7 +87,7 @@ class LMDBStore(LogStore, StableStore):
 
         Args:
             map_size: The initial size of the memory map, in bytes. It is doubled as needed, so it is not a
-                limit.
+                limit. The default is reduced if the process has a limited address space (``ulimit -v``).
             sync: Whether to fsync each write. Use False only in tests: a power failure can then undo votes
                 and acknowledged entries, which can corrupt the cluster.
             server_id: The ID of the server that owns the store. The first ID given is recorded permanently.
@@ -98,6 +99,8 @@ class LMDBStore(LogStore, StableStore):
             StorageError: The directory is in use, or cannot be read or written.
             CorruptStoreError: Files are missing, truncated or corrupt.
         """
+        if map_size == DEFAULT_MAP_SIZE:
+            map_size = _default_map_size()
         map_size = checked_map_size(map_size, max_map_size)
         self._path = Path(path)
         self.directory = str(self._path.absolute())
@@ -402,6 +405,12 @@ class LMDBStore(LogStore, StableStore):
         if content.epoch != self._content.epoch:
             self._journal.start_epoch(content.epoch)
         self._content = content
+
+
+def _default_map_size() -> int:
+    """Return ``DEFAULT_MAP_SIZE``, or a small share of a limited address space, which the application needs too."""
+    limit, _ = resource.getrlimit(resource.RLIMIT_AS)
+    return DEFAULT_MAP_SIZE if limit == resource.RLIM_INFINITY else min(DEFAULT_MAP_SIZE, limit // 64)
 
 
 def _warn_if_network_file_system(directory: Path) -> None:

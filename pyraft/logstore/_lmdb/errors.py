@@ -60,8 +60,8 @@ def open_errors(directory: StoreDirectory, map_size: int) -> Iterator[None]:
         raise corrupt(file, error) from error
     except (lmdb.MemoryError, MemoryError) as error:
         raise StorageError(
-            f"cannot map {map_size} bytes for {file}: {error}. Use a smaller map_size, or raise the address "
-            "space limit of this process (ulimit -v)."
+            f"cannot map {map_size} bytes for {file}: {error}. Raise the address space limit of this "
+            "process (ulimit -v), or, if you create the LMDBStore yourself, pass a smaller map_size."
         ) from error
     except lmdb.Error as error:
         is_full = isinstance(error, lmdb.MapFullError) or _is_disk_full(error, directory.path)

@@ -715,11 +715,26 @@ store.close()
 def test_map_size_beyond_address_space_is_explained(path):
     limit = (2 << 30, resource.RLIM_INFINITY)
     out = run(
-        "try: LMDBStore(sys.argv[1])\nexcept StorageError as error: print(error)",
+        "try: LMDBStore(sys.argv[1], map_size=4 << 30)\nexcept StorageError as error: print(error)",
         path,
         preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_AS, limit),
     )
     assert "smaller map_size" in out
+
+
+def test_default_map_fits_a_limited_address_space_and_grows(path):
+    LMDBStore(path).close()  # The file now records the full default size.
+    out = run(
+        """
+store = LMDBStore(sys.argv[1], sync=False)
+initial = store.stats()["map_size"]
+store.store_logs([Log(index, 1, data=bytes(1 << 20)) for index in range(1, 21)])
+print(initial >> 20, store.stats()["map_size"] >> 20)
+""",
+        path,
+        preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_AS, (1 << 30, resource.RLIM_INFINITY)),
+    )
+    assert out == "16 32\n"
 
 
 FILL_THE_DISK = """
