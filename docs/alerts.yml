@@ -9,11 +9,19 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has no leader and cannot accept writes. It has probably lost quorum; run pyraft status."
       - alert: PyraftIsGone
-        expr: absent(pyraft_is_leader)
+        # A job counts as a cluster if it had pyraft metrics within the last day. After that day, the ALERTS
+        # term keeps the alert firing for as long as the job has targets. The last term covers a Prometheus
+        # that has never scraped a member.
+        expr: |
+          (
+            max by (job) (max_over_time(pyraft_is_leader[1d]))
+            or (max by (job) (ALERTS{alertname="PyraftIsGone"}) and on (job) up)
+          ) unless on (job) pyraft_is_leader
+          or absent_over_time(pyraft_is_leader[1d])
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: "Prometheus cannot scrape any pyraft member."
+          summary: "Prometheus cannot scrape any member of {{ or $labels.job \"any pyraft cluster\" }}. Check that the members are running."
       - alert: PyraftIsSlow
         expr: histogram_quantile(0.99, sum by (job, le) (rate(pyraft_commit_seconds_bucket[5m]))) > 1
         for: 10m
