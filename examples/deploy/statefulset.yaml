@@ -89,10 +89,16 @@ spec:
             - |
               case ",$MEMBERS" in
                 *",$POD_NAME="*) set -- --members "$MEMBERS" ;;
-                *) set -- --join "pyraft-0.$DOMAIN:7000" --address "$POD_NAME.$DOMAIN:7000" ;;
+                *) set -- --join "pyraft-0.$DOMAIN:7000" --advertise "$POD_NAME.$DOMAIN:7000" ;;
               esac
-              exec pyraft serve /var/lib/pyraft/data --id "$POD_NAME" --clients "$POD_NAME.$DOMAIN:7100" \
-                --host pyraft-clients --host "pyraft-clients.$NAMESPACE.svc.cluster.local" --tokens /etc/pyraft/tokens "$@"
+              # Accept every form in which cluster DNS resolves the two services and this pod.
+              for name in pyraft-clients pyraft "$POD_NAME.pyraft"; do
+                set -- "$@" --host "$name" --host "$name.$NAMESPACE" --host "$name.$NAMESPACE.svc" \
+                  --host "$name.${DOMAIN#pyraft.}"
+              done
+              # Listen on all interfaces: `kubectl port-forward` and sidecars connect to 127.0.0.1.
+              exec pyraft serve /var/lib/pyraft/data --id "$POD_NAME" --address 0.0.0.0:7000 --clients 0.0.0.0:7100 \
+                --tokens /etc/pyraft/tokens "$@"
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}

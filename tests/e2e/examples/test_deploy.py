@@ -9,6 +9,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -16,8 +17,10 @@ import pytest
 import yaml
 
 from pyraft.cli.main import make_parser
+from pyraft.cli.serve import parse_members
+from pyraft.server import Server
 from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.ports import free_ports
+from tests.support.ports import free_addresses, free_ports
 
 PROJECT = Path(__file__).parents[3]
 DEPLOY = PROJECT / "examples" / "deploy"
@@ -149,6 +152,15 @@ def test_dockerfile_copies_existing_files_and_runs_pyraft():
     assert user is not None and int(user[1]) == POD["securityContext"]["runAsUser"]
 
 
+def test_docker_example_mounts_the_directory_of_the_token_file():
+    """A bind mount of the file itself would hide edits that replace the file, such as a revocation."""
+    readme = (DEPLOY / "README.md").read_text()
+    (target,) = re.findall(r'-v "\$PWD/[^:]+:([^:]+):ro"', readme)
+    (tokens,) = re.findall(r"--tokens (/\S+)", readme)
+
+    assert Path(tokens).parent == Path(target)
+
+
 # Kubernetes
 
 
@@ -190,6 +202,48 @@ def pod_environment(pod):
     return found
 
 
+def pod_options(pod, program):
+    """Return the options with which ``pod`` would run ``pyraft serve``."""
+    program.write_text('#!/bin/sh\nprintf "%s\\n" "$@"\n')
+    variables = {**pod_environment(pod), "PATH": f"{program.parent}{os.pathsep}{os.defpath}"}
+    arguments = subprocess.check_output([*CONTAINER["command"], *CONTAINER["args"]], env=variables, text=True)
+    return make_parser().parse_args(arguments.splitlines())
+
+
+@pytest.mark.parametrize("pod", ["pyraft-0", "pyraft-3"])
+def test_pod_listens_on_loopback_for_port_forward_and_sidecars(pod, program):
+    options = pod_options(pod, program)
+
+    assert (options.address, options.clients) == ("0.0.0.0:7000", "0.0.0.0:7100")
+    advertised = options.advertise or parse_members(options.members)[pod]
+    assert advertised == f"{pod}.pyraft.default.svc.cluster.local:7000"
+
+
+def test_pod_accepts_every_dns_name_of_its_services(program, tmp_path):
+    services = [name for kind, name in MANIFESTS if kind == "Service"]
+    suffixes = ["", ".default", ".default.svc", ".default.svc.cluster.local"]
+    names = [name + suffix for name in [*services, "pyraft-0.pyraft"] for suffix in suffixes]
+    hosts = pod_options("pyraft-0", program).host
+    (address,) = free_addresses(1)
+
+    with Server(
+        tmp_path / "data",
+        id="n1",
+        address=address,
+        clients="127.0.0.1:0",
+        bootstrap={"n1": address},
+        hosts=hosts,
+    ) as server:
+
+        def status(name):
+            with closing(HTTPConnection(server.clients, timeout=WAIT_TIMEOUT)) as connection:
+                connection.request("GET", "/v1/keys", headers={"Host": f"{name}:7100"})
+                return connection.getresponse().status
+
+        assert {name: status(name) for name in names} == dict.fromkeys(names, 200)
+        assert status("pyraft-clients.example.org") == 421
+
+
 def can_mount_hosts_file():
     """Return whether a process can mount a private /etc/hosts."""
     try:
@@ -213,6 +267,7 @@ def test_pod_command_bootstraps_cluster_and_second_pod_joins(program, tokens, tm
 
     def start(pod):
         replacements = {
+            "0.0.0.0": addresses[pod],  # the pods share one network namespace here
             ":7000": f":{members}",
             ":7100": f":{clients}",
             "/var/lib/pyraft": str(tmp_path / pod),
