@@ -222,7 +222,11 @@ _TEXTS: dict[str, Callable[[Any], str]] = {
         "the method on the object inside Raft.read"
     ),
     "UnknownQuery": lambda _: "the server has no query with this name and these arguments",
-    "NotANumber": lambda _: "the key's value is not a 64-bit integer, or the result would overflow",
+    "NotANumber": lambda _: (
+        "the key's value is not a 64-bit integer, or the result would overflow. The value must be decimal "
+        "digits with an optional minus sign, without spaces or a trailing newline. If it came from echo or a "
+        "file, store it again without the newline"
+    ),
     "NeedsSession": lambda _: (
         "ephemeral keys, locks and queue items require a session. Send the command with a session"
     ),

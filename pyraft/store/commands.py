@@ -7,8 +7,8 @@ invalid command that reaches the log anyway changes nothing and fails with ``Bad
 The encoded verbs of ``enqueue``, ``acquire``, ``release`` and ``ack`` are "stock", "take", "back" and "done".
 A ``shelf`` is the name of a lock or queue, and a ticket identifies one ``acquire`` request.
 
-A new verb or field must not be used until every server supports it. Otherwise the servers that reject it
-would diverge from those that apply it.
+A new verb needs a cluster version in ``VERB_VERSIONS``, and an existing verb must not get new fields. Otherwise
+the servers that reject a command would diverge from those that apply it.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from ..config import MAX_MESSAGE_BYTES
 from ..errors import CommandTooLargeError, ConfigError
 from .codec import pack, unpack
 from .limits import check_limits
+from .versions import INITIAL_VERSION, KEY_LIFETIMES
 
 VERSION = 1
 # The maximum sizes and counts in one command.
@@ -29,6 +30,10 @@ MOST_KEYS = 10_000
 MOST_SLOTS = 1_000_000
 LARGEST_NUMBER = (1 << 63) - 1
 _SMALL_BYTES = 4096  # Commands up to this size are decoded without a scan; see check_cost.
+
+VERB_VERSIONS = {"replace": KEY_LIFETIMES}
+"""The cluster version that each verb requires, if it is above 1."""
+_PREFIX_VERSIONS = {pack(VERSION) + pack(verb): version for verb, version in VERB_VERSIONS.items()}
 
 
 def write(
@@ -57,6 +62,18 @@ def write(
             f"deletes must be a list of keys, got {_short_repr(deletes)}. For a single key, use [key]"
         )
     return _encode("write", _as_dict("puts", puts), list(deletes), _as_dict("expect", expect), bound)
+
+
+def replace(key: str, value: bytes, revision: int) -> bytes:
+    """Encode a command that changes the value of a key and keeps its lifetime. It requires cluster version 2.
+
+    An ephemeral key stays with its session, and a key with a TTL expires at its original time. The result of
+    the command is the new revision.
+
+    Args:
+        revision: The revision that the key must have. Otherwise the command fails with ConflictError.
+    """
+    return _encode("replace", key, value, revision)
 
 
 def add(key: str, amount: int = 1) -> bytes:
@@ -124,6 +141,14 @@ def check(data: bytes) -> None:
     """
     check_cost(data)
     decode(data)
+
+
+def required_version(data: bytes) -> int:
+    """Return the cluster version that an encoded command requires, without decoding it."""
+    for prefix, version in _PREFIX_VERSIONS.items():
+        if data.startswith(prefix, 1):  # The first byte is the header of the array.
+            return version
+    return INITIAL_VERSION
 
 
 def check_cost(data: bytes) -> None:
@@ -206,6 +231,13 @@ def _check_write(command: list[Any]) -> None:
         _check_number(f"the revision of {_short_repr(key)}", revision, 0)
 
 
+def _check_replace(command: list[Any]) -> None:
+    _expect_fields(command, 5)
+    check_key("key", command[2])
+    _check_size(_checked_length(command[2], command[3]))
+    _check_number("revision", command[4], 1)
+
+
 def _check_add(command: list[Any]) -> None:
     _expect_fields(command, 4)
     check_key("key", command[2])
@@ -239,6 +271,7 @@ _CHECKS: dict[str, Callable[[list[Any]], None]] = {
     "take": _check_acquire,
     "back": _check_ticket,
     "done": _check_ticket,
+    "replace": _check_replace,
 }
 
 

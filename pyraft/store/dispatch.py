@@ -9,6 +9,7 @@ from .limits import check_limits
 from .replicated import Replicated, check_call, run_query
 from .sessions import Sessions
 from .store import Store
+from .versions import INITIAL_VERSION
 
 
 def check_command(fsm: FSM, data: bytes) -> None:
@@ -36,6 +37,11 @@ def check_command_limits(fsm: FSM, data: bytes) -> None:
         commands.check_cost(data)
     elif isinstance(inner, Replicated):
         check_limits(data)
+
+
+def required_version(fsm: FSM, data: bytes) -> int:
+    """Return the cluster version that a command requires."""
+    return commands.required_version(data) if isinstance(_unwrap(fsm), Store) else INITIAL_VERSION
 
 
 def answer_query(fsm: FSM, question: bytes) -> bytes:

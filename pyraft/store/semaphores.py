@@ -236,6 +236,10 @@ class SemaphoreTable:
             self._grant_or_delete(name, index)
         return bool(tickets)
 
+    def has_tickets(self, session: int) -> bool:
+        """Return whether a session holds or waits for anything."""
+        return bool(self._tickets_by_session.get(session))
+
     def get_grant(self, name: str, ticket: int) -> Grant | None:
         """Return the grant for a ticket, or None if the ticket is waiting or unknown."""
         semaphore = self._semaphores.get(name)

@@ -3,6 +3,11 @@
 The table starts with the line ``pyraft-sessions-1``. Length-prefixed msgpack values follow: the session limit
 and the number of sessions, and then each session in order of ID. An empty table with the default limit is
 omitted, unless the inner snapshot itself starts with that line.
+
+A cluster version above 1 is the third field of the first value. Releases without cluster versions fail to read
+such a table, which keeps them from diverging. A different first line would not: they would pass the entire
+snapshot to the inner state machine, which may accept anything. A ``Store`` does not, and quotes the first bytes
+in its error, so its snapshots additionally start with the line ``upgrade-pyraft``.
 """
 
 from __future__ import annotations
@@ -16,8 +21,11 @@ from ..fsm import FSMSnapshot
 from ..snapshots.base import SnapshotSink
 from .codec import pack, unpack
 from .session_table import SessionState, SessionTable
+from .store_snapshot import StoreSnapshot
+from .versions import INITIAL_VERSION, MAX_VERSION, NewerFormatError
 
 MAGIC = b"pyraft-sessions-1\n"
+_UPGRADE_NOTICE = b"upgrade-pyraft\n"
 _LENGTH_BYTES = 8
 
 
@@ -26,7 +34,10 @@ def wrap_snapshot(table: SessionTable, captured: FSMSnapshot | bytes) -> FSMSnap
     if table.is_pristine() and isinstance(captured, bytes) and not captured.startswith(MAGIC):
         return captured
     sessions = [(id, *session.serialize()) for id, session in table.open.items()]
-    return SessionsSnapshot([table.max_sessions, len(sessions)], sessions, table.is_pristine(), captured)
+    header = [table.max_sessions, len(sessions)]
+    if table.version > INITIAL_VERSION:
+        header.append(table.version)
+    return SessionsSnapshot(header, sessions, table.is_pristine(), captured)
 
 
 class SessionsSnapshot(FSMSnapshot):
@@ -58,6 +69,8 @@ class SessionsSnapshot(FSMSnapshot):
             sink.write(self._inner)
 
     def _pieces(self) -> Iterator[bytes]:
+        if len(self._header) > 2 and isinstance(self._inner, StoreSnapshot):
+            yield _UPGRADE_NOTICE
         yield MAGIC
         for value in (self._header, *sorted(self._sessions, key=lambda session: cast(int, session[0]))):
             packed = pack(value)
@@ -107,18 +120,27 @@ class _DisambiguatingSink(SnapshotSink):
         self._sink.cancel()
 
 
-def read(source: BinaryIO) -> tuple[SessionTable, BinaryIO]:
+def read(source: BinaryIO, is_store: bool = True) -> tuple[SessionTable, BinaryIO]:
     """Read the session table, and return it with a stream of the inner snapshot.
+
+    Args:
+        is_store: Whether the inner state machine is a ``Store``. Other snapshots may start with any bytes.
 
     Raises:
         CorruptStoreError: The session table is truncated or corrupt.
+        NewerFormatError: The snapshot has a cluster version that this code does not support.
     """
     first = _read_up_to(source, len(MAGIC))
+    if is_store and first.startswith(_UPGRADE_NOTICE):
+        first = first.removeprefix(_UPGRADE_NOTICE) + _read_up_to(source, len(_UPGRADE_NOTICE))
     if first != MAGIC:
         return SessionTable(), cast(BinaryIO, BufferedReader(_PrefixedReader(first, source)))
     try:
-        max_sessions, count = _read_value(source)
-        table = SessionTable(max_sessions)
+        max_sessions, count, *rest = _read_value(source)
+        version = rest[0] if rest else INITIAL_VERSION
+        if version > MAX_VERSION:
+            raise NewerFormatError("the snapshot", version)
+        table = SessionTable(max_sessions, version)
         for _ in range(count):
             id, ttl, next, results = _read_value(source)
             table.add(id, SessionState(ttl, next, results))

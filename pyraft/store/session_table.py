@@ -16,6 +16,7 @@ from typing import Any
 from ..errors import SessionEndedError
 from .codec import OUT_OF_ORDER, RESULT_DISCARDED, TOO_MANY_UNACKNOWLEDGED, command_error, pack_refusal
 from .extensions import Do
+from .versions import INITIAL_VERSION, KEY_LIFETIMES
 
 DEFAULT_MAX_SESSIONS = 10_000
 """The default limit on open sessions. All servers must agree on the limit, so only a log entry can change it."""
@@ -120,14 +121,16 @@ class SessionTable:
     Attributes:
         max_sessions: The limit on client sessions. The limit on sessions without a client is ten times as
             high.
+        version: The cluster version.
         open: The sessions. Modify it only through ``add`` and ``remove``.
         changes: The number of additions and removals.
         repeated: The number of deduplicated retries, for metrics.
         ended: The number of ended sessions for each cause in ``END_REASONS``, for metrics.
     """
 
-    def __init__(self, max_sessions: int = DEFAULT_MAX_SESSIONS) -> None:
+    def __init__(self, max_sessions: int = DEFAULT_MAX_SESSIONS, version: int = INITIAL_VERSION) -> None:
         self.max_sessions = max_sessions
+        self.version = version
         self.open: dict[int, SessionState] = {}
         self.changes = 0
         self.repeated = 0
@@ -161,11 +164,16 @@ class SessionTable:
             self.ended[reason if session.next else TTL] += 1
         return True
 
+    @property
+    def without_client(self) -> int:
+        """The number of sessions that have no client."""
+        return len(self.open) - self._clients
+
     def is_full(self, for_client: bool) -> bool:
         """Return whether the limit on client sessions, or on sessions without a client, has been reached."""
         if for_client:
             return self._clients >= self.max_sessions
-        return len(self.open) - self._clients >= 10 * self.max_sessions
+        return self.without_client >= 10 * self.max_sessions
 
     def admit(self, do: Do) -> ResultSlot | bytes | None:
         """Decide whether to apply a command.
@@ -179,6 +187,10 @@ class SessionTable:
         if session is None or do.answered_below > session.next:
             # If the client acknowledges commands that were never applied here, a backup was restored after it
             # sent them.
+            return pack_refusal(SessionEndedError(do.session))
+        if not session.next and self.version >= KEY_LIFETIMES:
+            # An unused session is removed at the end of a batch, so the result must not reveal whether it is
+            # still here.
             return pack_refusal(SessionEndedError(do.session))
         if do.number > session.next:
             return pack_refusal(command_error(OUT_OF_ORDER, session.next))
@@ -194,4 +206,4 @@ class SessionTable:
 
     def is_pristine(self) -> bool:
         """Return whether the table is in its initial state, so that a snapshot can omit it."""
-        return not self.open and self.max_sessions == DEFAULT_MAX_SESSIONS
+        return not self.open and self.max_sessions == DEFAULT_MAX_SESSIONS and self.version == INITIAL_VERSION

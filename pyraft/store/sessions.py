@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from math import inf, nextafter
 from typing import Any, BinaryIO, NamedTuple
 
@@ -16,16 +16,7 @@ from .semaphores import delay_grants
 from .session_snapshot import read, wrap_snapshot
 from .session_table import CLIENT, MAX_RESULT_BYTES, SILENCE, ResultSlot, SessionState, SessionTable
 from .store import Store
-
-FORMAT = 1
-"""The entry format that this version supports.
-
-If the log sets a higher format, the server stops so that it cannot diverge.
-"""
-
-
-class NewerFormatError(Exception):
-    """The log uses a newer entry format, which this version would apply incorrectly."""
+from .versions import INITIAL_VERSION, KEY_LIFETIMES, LIMIT_NAME, MAX_VERSION, NewerFormatError
 
 
 class _Admitted(NamedTuple):
@@ -69,8 +60,24 @@ class Sessions(ConfigurationStore, BackupRewriter):
         _check_inner(fsm)
         self.fsm = fsm
         self._is_batching = isinstance(fsm, BatchingFSM)
+        self._store = fsm if isinstance(fsm, Store) else None
         self._table = SessionTable()
         self._epoch = 0
+
+    @property
+    def cluster_version(self) -> int:
+        """The cluster version at the last applied entry. Thread-safe."""
+        return self._table.version
+
+    @property
+    def wanted_version(self) -> int:
+        """The cluster version that the current state would benefit from. Thread-safe.
+
+        This property is internal. The leader raises the cluster version to it as soon as it can.
+        """
+        table = self._table
+        is_filling_up = self._store is not None and table.without_client > table.max_sessions // 10
+        return KEY_LIFETIMES if is_filling_up else INITIAL_VERSION
 
     @property
     def open(self) -> Mapping[int, float]:
@@ -136,10 +143,12 @@ class Sessions(ConfigurationStore, BackupRewriter):
     def restore(self, source: BinaryIO) -> None:
         """Replace the sessions and the inner state. A snapshot taken without sessions leaves none open."""
         self._epoch += 1
-        table, rest = read(source)
+        table, rest = read(source, is_store=self._store is not None)
         self.fsm.restore(rest)
         table.inherit_counters(self._table)
         self._table = table
+        if self._store is not None:
+            self._store._cluster_version = table.version
 
     def restore_backup(self, source: BinaryIO, index: int) -> bool:
         """Restore a backup, close its client sessions, and return whether that changed the restored state.
@@ -149,12 +158,18 @@ class Sessions(ConfigurationStore, BackupRewriter):
         The clients of those sessions have kept working since the backup was taken, so their next requests
         would refer to grants and results that the restored state never had. In a ``Store``, locks and queue
         items that an earlier holder may still rely on remain held until that holder's TTL has passed.
+
+        The cluster keeps its version. The members may not support the backup's version if it is higher, and
+        clients may rely on the current version if the backup's is lower.
         """
-        store = self.fsm if isinstance(self.fsm, Store) else None
+        store, version = self._store, self.cluster_version
         replaced_ttls = self.open
         replaced = [] if store is None else store._capture_semaphores()
         self.restore(source)
         table = self._table
+        has_other_version = table.version != version
+        if has_other_version:
+            self._switch_version(version)
         clients = {id: session.ttl for id, session in table.open.items() if session.next}
         for id, ttl in clients.items():
             # The session is not removed, because its client may rely on it for one more TTL. It accepts no
@@ -163,16 +178,16 @@ class Sessions(ConfigurationStore, BackupRewriter):
             table.remove(id)
             table.add(id, SessionState(nextafter(ttl, inf), 0))
         if store is None:
-            return bool(clients)
+            return has_other_version or bool(clients)
         restored = store._capture_semaphores()
         semaphores = delay_grants(restored, table, replaced, replaced_ttls, index)
         store._replace_semaphores(semaphores)
-        return bool(clients) or semaphores != restored
+        return has_other_version or bool(clients) or semaphores != restored
 
     def is_fatal(self, error: Exception) -> bool:
         """Return whether ``error`` must stop the server.
 
-        A log format that is too new is fatal. The inner state machine decides about all other errors.
+        A cluster version that is too new is fatal. The inner state machine decides about all other errors.
         """
         return isinstance(error, NewerFormatError) or self.fsm.is_fatal(error)
 
@@ -239,6 +254,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
         self._table.add(log.index, SessionState(do.ttl, 0))
         self._apply_pending([command], results)
         if _is_success(results[0]):
+            self._remove_unused([log.index])
             return results[0]
         ended = self._end(log.index, 0, log)  # A failed command leaves nothing for its session to own.
         return ended if isinstance(ended, Exception) else results[0]
@@ -266,18 +282,37 @@ class Sessions(ConfigurationStore, BackupRewriter):
         return pack_answer(True)
 
     def _set_limit(self, name: str, value: int) -> Any:
-        if name == "format":
-            if value > FORMAT:
-                return NewerFormatError(
-                    f"the log uses entry format {value}, but this version of pyraft supports only format "
-                    f"{FORMAT}. Upgrade this server"
-                )
+        if name == LIMIT_NAME:
+            if value > MAX_VERSION:
+                return NewerFormatError("the log", value)
+            if value > self._table.version:
+                self._switch_version(value)
             return pack_answer(True)
         if name == "sessions":
             self._table.max_sessions = value
             return pack_answer(True)
         set_limit = getattr(self.fsm, "set_limit", None)
         return pack_answer(bool(set_limit and set_limit(name, value)))
+
+    def _switch_version(self, version: int) -> None:
+        self._table.version = version
+        if self._store is not None:
+            self._store._cluster_version = version
+        self._remove_unused(list(self._table.open))
+
+    def _remove_unused(self, ids: Iterable[int]) -> None:
+        """Remove those of the sessions that have no client and own nothing in the ``Store``.
+
+        Such a session can never own anything again. If it stayed until its TTL had passed, a key that is
+        rewritten often would exhaust the session limit.
+        """
+        store, table = self._store, self._table
+        if store is None or table.version < KEY_LIFETIMES:
+            return
+        for id in ids:
+            session = table.open.get(id)
+            if session is not None and not session.next and store._is_unused(id):
+                table.remove(id)
 
     # Calling the inner state machine
 
@@ -296,6 +331,8 @@ class Sessions(ConfigurationStore, BackupRewriter):
             else:
                 outcomes[command.position] = result
         commands.clear()
+        if self._store is not None:
+            self._remove_unused(self._store._pop_emptied_sessions())
 
     def _results(self, logs: list[Log]) -> list[tuple[Any, Exception | None]]:
         if isinstance(self.fsm, BatchingFSM):

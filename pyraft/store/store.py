@@ -16,7 +16,7 @@ from ..log import Log
 from . import store_snapshot
 from .changes import OVERHEAD, ChangeHistory, Changes, Entry, Page, Sizes
 from .codec import command_error, pack_answer, pack_refusal
-from .commands import LARGEST_NUMBER, decode
+from .commands import LARGEST_NUMBER, VERB_VERSIONS, decode
 from .extensions import session_of
 from .semaphores import (
     MAX_TICKETS,
@@ -29,7 +29,8 @@ from .semaphores import (
     serialize_semaphore,
 )
 from .session_table import MAX_RESULT_BYTES
-from .table import KeyTable, PageLimits
+from .table import Cell, KeyTable, PageLimits
+from .versions import INITIAL_VERSION
 
 _log = logging.getLogger(__name__)
 
@@ -71,6 +72,7 @@ class Store(BatchingFSM):
         self._index = 0
         self._replaced_index = 0  # The index before the most recent restore.
         self._epoch = 0
+        self._cluster_version = INITIAL_VERSION  # Set by ``Sessions``, which also stores it in snapshots.
         self._table = KeyTable({})
         self._semaphores = SemaphoreTable()
         self._history = ChangeHistory(recent_bytes)
@@ -136,6 +138,17 @@ class Store(BatchingFSM):
         with self._lock:
             self._semaphores = semaphores
 
+    def _pop_emptied_sessions(self) -> list[int]:
+        """Return the sessions that have lost their last key since the previous call, for ``Sessions``."""
+        emptied, self._table.emptied_sessions = self._table.emptied_sessions, []
+        return emptied
+
+    def _is_unused(self, session: int) -> bool:
+        """Return whether ending ``session`` would change nothing, for ``Sessions``."""
+        if type(self).session_ended is not Store.session_ended:
+            return False  # A subclass may keep state of its own for the session.
+        return not self._table.has_keys(session) and not self._semaphores.has_tickets(session)
+
     # Reads
 
     @property
@@ -153,6 +166,11 @@ class Store(BatchingFSM):
         with self._lock:  # Without the lock, a caller that reads two keys could see half of a command.
             cell = self._table.cells.get(key)
         return Entry(key, cell[0], cell[1]) if cell else None
+
+    def _get_cell(self, key: str) -> Cell | None:
+        """Return the value, revision and session of ``key``, for the gateway."""
+        with self._lock:
+            return self._table.cells.get(key)
 
     def page(self, prefix: str = "", after: str = "", limit: int = 1000, most_bytes: int = 4 << 20) -> Page:
         """Return the first keys, in sorted order, that start with ``prefix`` and are greater than ``after``.
@@ -277,6 +295,8 @@ class Store(BatchingFSM):
             command = decode(log.data)
         except (ConfigError, CommandTooLargeError):
             return command_error("BadCommand")
+        if VERB_VERSIONS.get(command[1], INITIAL_VERSION) > self._cluster_version:
+            return command_error("BadCommand")  # The result on a member that does not know the verb.
         return _VERBS[command[1]](self, log, *command[2:])
 
     def _write(
@@ -300,6 +320,15 @@ class Store(BatchingFSM):
             self._put(key, value, log.index, session)
         deleted = [key for key in deletes if self._delete(key, log.index)]
         return log.index if puts or deleted or not deletes else 0
+
+    def _replace(self, log: Log, key: str, value: bytes, revision: int) -> Any:
+        _, found, session = self._table.cells.get(key, (b"", 0, 0))
+        if found != revision:
+            return ConflictError({key: found})
+        if self._is_full(self._table.growth({key: value}, [])):
+            return StateFullError()
+        self._put(key, value, log.index, session)
+        return log.index
 
     def _add(self, log: Log, key: str, amount: int) -> Any:
         cell = self._table.cells.get(key)
@@ -376,6 +405,7 @@ class Store(BatchingFSM):
 # The handler for each encoded verb. In the handlers, ``shelf`` is the name of a lock or queue.
 _VERBS: dict[str, Callable[..., Any]] = {
     "write": Store._write,
+    "replace": Store._replace,
     "add": Store._add,
     "stock": Store._enqueue,
     "take": Store._acquire,

@@ -37,11 +37,13 @@ class KeyTable:
     Attributes:
         cells: The cell of each key.
         bytes: The approximate size of all keys and values.
+        emptied_sessions: The sessions that have lost their last key. The owner of the table clears the list.
     """
 
     def __init__(self, cells: dict[str, Cell]) -> None:
         self.cells = cells
         self.bytes = sum(_size(key, cell[0]) for key, cell in cells.items())
+        self.emptied_sessions: list[int] = []
         self._order = SortedKeys(cells)
         self._keys_by_session: dict[int, set[str]] = {}
         for key, (_, _, session) in cells.items():
@@ -78,6 +80,10 @@ class KeyTable:
     def ephemeral_keys(self, session: int) -> list[str]:
         """Return the ephemeral keys of a session, sorted."""
         return sorted(self._keys_by_session.get(session, ()))
+
+    def has_keys(self, session: int) -> bool:
+        """Return whether a session has any ephemeral keys."""
+        return session in self._keys_by_session
 
     def growth(self, puts: dict[str, bytes], deletes: list[str]) -> int:
         """Return the number of bytes by which these changes would grow the table."""
@@ -120,6 +126,7 @@ class KeyTable:
             keys.discard(key)
             if not keys:
                 del self._keys_by_session[session]
+                self.emptied_sessions.append(session)
 
 
 def _size(key: str, value: bytes) -> int:

@@ -21,13 +21,15 @@ from ...raft import Raft
 from ...runtime import Runtime, ThreadRuntime
 from ...store import Sessions, Store, extensions
 from ...store.codec import pack, unpack
-from ...store.dispatch import check_command_limits
+from ...store.dispatch import check_command_limits, required_version
+from ...store.versions import INITIAL_VERSION, MAX_VERSION
 from .counters import RequestCounters
 from .forwarder import Forwarder
 from .membership import JoinHandler, change_members
 from .overview import Overview
 from .proposals import (
     NOT_LEADER,
+    OK,
     UNKNOWN_PROPOSAL,
     VERSION,
     ApplyCommand,
@@ -48,6 +50,7 @@ from .proposals import (
 from .reads import run_reads
 from .sessions import EXTENSION_BYTES, EncodedResults, OpenedSession, SessionHandler, pack_request
 from .tracing import Tracing
+from .versions import version_too_low
 
 T = TypeVar("T")
 
@@ -71,6 +74,8 @@ class Gateway:
             gateway, and None until then.
         upload_directory: The ``directory`` argument.
         overview: The cluster overview that the dashboard displays.
+        versions: The control of the cluster version, or None if the state machine is not wrapped in
+            ``Sessions``. This attribute is internal.
         requests: The request counters that ``/metrics`` exports.
         tracing: The command tracer, or None unless the application set up OpenTelemetry before creating the
             gateway.
@@ -116,6 +121,7 @@ class Gateway:
         self._sessions = (
             SessionHandler(raft, fsm, self._runtime, self.index) if isinstance(fsm, Sessions) else None
         )
+        self.versions = None if self._sessions is None else self._sessions.versions
         self._leader_clients: tuple[tuple[str | None, int], str | None] = (None, 0), None
         self._forwarder = Forwarder(
             raft, self._runtime, f"pyraft-{self._id}-forward", self._execute_or_forward
@@ -455,6 +461,10 @@ class Gateway:
             "write": round(metrics["log_write_latest_seconds"], 6),
             "late": round(metrics["main_lateness_seconds"], 6),
             "clock_ahead": 0.0,
+            "cluster_version": self.fsm.cluster_version
+            if isinstance(self.fsm, Sessions)
+            else INITIAL_VERSION,
+            "max_cluster_version": INITIAL_VERSION if self.versions is None else MAX_VERSION,
             "problems": [to_cli_advice(text) for text in (*status.problems, *about.get("problems", ()))],
             "unreachable": {id: to_cli_advice(text) for id, text in unreachable.items()},
         }
@@ -491,9 +501,11 @@ class Gateway:
         try:
             proposal = decode_proposal(fields)
             if isinstance(proposal, ApplyCommand):
+                if self._await_version(fields, proposal.command, done):
+                    return
                 future = self._apply_command(proposal)
             elif isinstance(proposal, ChangeMembers):
-                future = change_members(self.raft, self._join_handler, proposal)
+                future = self._change_members(proposal)
             elif self._sessions is None:
                 raise ConfigError(UNKNOWN_PROPOSAL)
             else:
@@ -508,6 +520,33 @@ class Gateway:
             self.tracing.follow(fields, [future])
         is_encoded = self._sessions is not None and isinstance(proposal, ApplyCommand)
         future.add_done_callback(lambda _: done(to_outcome(future, is_encoded)))
+
+    def _change_members(self, change: ChangeMembers) -> RaftFuture[Any]:
+        start = partial(change_members, self.raft, self._join_handler, change)
+        if self.versions is None or change.verb not in ("add", "add-nonvoter", "join") or not change.address:
+            return start()
+        return self.versions.add_if_supported(change.id, change.address, start)
+
+    def _await_version(
+        self, fields: WireProposal, command: bytes, done: Callable[[ProposalOutcome], None]
+    ) -> bool:
+        """If a command requires a higher cluster version, execute it once that is reached, and return True."""
+        version = required_version(self.fsm, command)
+        if self.versions is None or version <= self.versions.current:
+            return False
+        attempt = self.versions.require(version)
+
+        def resume(_: object) -> None:
+            error = attempt.exception()
+            if error is None:
+                self._execute(fields, done)
+            elif isinstance(error, UnsupportedProtocolError):
+                done(ProposalOutcome(OK, version_too_low(error)))
+            else:  # The command was not submitted, so a retry is safe.
+                done(ProposalOutcome(NOT_LEADER, str(error)))
+
+        attempt.add_done_callback(resume)
+        return True
 
     def _apply_command(self, proposal: ApplyCommand) -> RaftFuture[Any]:
         command, ttl = proposal

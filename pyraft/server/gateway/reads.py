@@ -81,6 +81,8 @@ def _targets_foreign_session(sessions: Sessions, read: Any) -> bool:
 
 def _read_from_store(store: Store, read: Any) -> Any:
     match read:
+        case ["get", str(key), "session", *_]:  # An older member responds as it does to a plain "get".
+            return store._get_cell(key)
         case ["get", str(key), *_]:
             entry = store.get(key)
             return None if entry is None else [entry.value, entry.revision]

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 from typing import NamedTuple
 
 from ...errors import AbortedByRestoreError, NotAppliedError, RaftError
@@ -100,7 +100,9 @@ class _Stop:
 class SessionExpiry:
     """The session expiry thread. ``record_activity`` and ``is_alive`` may be called from any thread."""
 
-    def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime) -> None:
+    def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime, on_tick: Callable[[], None]) -> None:
+        """Start the thread, which also calls ``on_tick`` periodically while this server is the leader."""
+        self._on_tick = on_tick
         self._raft = raft
         self._sessions = sessions
         self._runtime = runtime
@@ -178,6 +180,7 @@ class SessionExpiry:
                 self._confirm_state()
             self._sync_sessions()
             self._confirm_leadership(self._pop_timed_out(now))
+            self._on_tick()
 
     def _reset(self, term: int) -> None:
         """Discard all tracking, because activity recorded in another term cannot justify an expiry."""
@@ -224,6 +227,9 @@ class SessionExpiry:
                 if id not in self._tracked or self._tracked[id].ttl != ttl:
                     tracked = self._tracked[id] = _TrackedSession(ttl, now)
                     heappush(self._queue, (tracked.expires_at, id))
+            if len(self._queue) > 2 * len(self._tracked):  # Ended sessions would stay for their entire TTL.
+                self._queue = [item for item in self._queue if item[1] in self._tracked]
+                heapify(self._queue)
 
     def _pop_timed_out(self, now: float) -> list[int]:
         """Pop and return the sessions that have been inactive for their entire TTL."""

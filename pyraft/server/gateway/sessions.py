@@ -13,6 +13,9 @@ from ...raft import Raft
 from ...runtime import Runtime
 from ...store import Sessions, check_command, extensions, pack_answer, pack_refusal
 from ...store.codec import pack, unpack_request, was_not_admitted
+from ...store.dispatch import required_version
+from ...store.versions import INITIAL_VERSION
+from .futures import when_all_done
 from .proposals import (
     INVALID_COMMAND,
     NOT_APPLIED,
@@ -24,9 +27,11 @@ from .proposals import (
     ProposalOutcome,
     SessionBatch,
     SessionProposal,
+    classify_error,
     to_outcome,
 )
 from .session_expiry import SessionExpiry
+from .versions import ClusterVersions, explain_rejection
 
 VERSION = 1
 MIN_TTL, MAX_TTL = 0.1, 86_400.0
@@ -77,7 +82,11 @@ def pack_request(number: int, answered_below: int, commands: Sequence[bytes | tu
 
 
 class SessionHandler:
-    """The executor of session proposals on the leader. Its methods are thread-safe and never block."""
+    """The executor of session proposals on the leader. Its methods are thread-safe and never block.
+
+    Attributes:
+        versions: The control of the cluster version.
+    """
 
     def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime, index: Callable[[], int]) -> None:
         """Start the session expiry thread.
@@ -87,7 +96,8 @@ class SessionHandler:
         """
         self._raft = raft
         self._sessions = sessions
-        self._expiry = SessionExpiry(raft, sessions, runtime)
+        self.versions = ClusterVersions(raft, sessions, runtime)
+        self._expiry = SessionExpiry(raft, sessions, runtime, self.versions.raise_if_wanted)
         self._index = index
         self._lock = runtime.lock()
         self._in_flight: dict[int, tuple[int, int]] = {}
@@ -214,6 +224,31 @@ class SessionHandler:
         if invalid is not None:
             done(invalid)
             return []
+        version = max(required_version(self._sessions, command) for command, _ in request.commands)
+        if version == INITIAL_VERSION:
+            return self._submit(session, request, done)
+        attempt = self.versions.require(version)
+        if attempt.done():
+            return self._submit(session, request, done, attempt)
+        self._expiry.record_activity(session)
+
+        def resume(_: object) -> None:
+            try:
+                self._submit(session, request, done, attempt)
+            except RaftError as error:
+                done(ProposalOutcome(classify_error(error), str(error)))
+
+        attempt.add_done_callback(resume)
+        return []
+
+    def _submit(
+        self,
+        session: int,
+        request: _CommandBatch,
+        done: OutcomeCallback,
+        attempt: RaftFuture[Any] | None = None,
+    ) -> list[RaftFuture[bytes]]:
+        """Append the commands. ``attempt`` is the completed attempt to reach the version that they require."""
         self._reserve(session, request)
         # Record the activity first: an expiry that was decided earlier then precedes these commands in the
         # log.
@@ -230,12 +265,12 @@ class SessionHandler:
 
         def finish() -> None:
             self._release(session, request)
-            done(self._outcome(futures))
+            done(self._outcome(futures, attempt))
 
-        _when_all_done(futures, finish)
+        when_all_done(futures, finish)
         return futures
 
-    def _outcome(self, futures: list[RaftFuture[bytes]]) -> ProposalOutcome:
+    def _outcome(self, futures: list[RaftFuture[bytes]], attempt: RaftFuture[Any] | None) -> ProposalOutcome:
         """Return the results of the commands, stopping at the first command that has no result.
 
         If not even the first command has a result, return the failure of the batch.
@@ -251,7 +286,7 @@ class SessionHandler:
             size += len(outcome.data)
             if results and size > MAX_BATCH_BYTES:
                 break  # The remaining results are stored, and the client requests them again.
-            results.append(outcome.data)
+            results.append(outcome.data if attempt is None else explain_rejection(outcome.data, attempt))
         return ProposalOutcome(OK, pack_answer([self._index(), results]))
 
     def _find_invalid_command(self, session: int, request: _CommandBatch) -> ProposalOutcome | None:
@@ -316,22 +351,6 @@ def _batch_failure(first: ProposalOutcome, futures: list[RaftFuture[bytes]]) -> 
     if any(_has_result(outcome) or outcome.kind == UNKNOWN for outcome in later):
         return ProposalOutcome(UNKNOWN, "some of the commands may have been applied; resend them")
     return first
-
-
-def _when_all_done(futures: list[RaftFuture[bytes]], callback: Callable[[], None]) -> None:
-    """Call ``callback`` once all futures are done.
-
-    The last future is checked first, because it nearly always finishes last.
-    """
-
-    def check(_: Any = None) -> None:
-        for future in reversed(futures):
-            if not future.done():
-                future.add_done_callback(check)
-                return
-        callback()
-
-    check()
 
 
 def _decode_batch(body: bytes) -> _CommandBatch:

@@ -27,6 +27,7 @@ from pyraft import (
 from pyraft.store import commands, pack_answer, pack_refusal, read_answer, session_of
 from pyraft.store.codec import was_not_admitted
 from pyraft.store.extensions import do, end_session, open_session, set_limit
+from pyraft.store.versions import MAX_VERSION
 from pyraft.testing import check_fsm
 from tests.unit.store.logs import feed, state_of
 
@@ -346,7 +347,7 @@ def test_session_count_is_limited(cluster):
 
 
 def test_entry_with_newer_format_stops_server_with_advice(cluster):
-    log = Log(5, 1, extensions=set_limit("format", 2))
+    log = Log(5, 1, extensions=set_limit("format", MAX_VERSION + 1))
     try:
         error = cluster.fsm.apply(log)
     except Exception as raised:

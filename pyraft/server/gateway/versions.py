@@ -1,0 +1,193 @@
+"""Raise the cluster version when a feature needs it and every member supports it.
+
+The version is not raised earlier, because older releases cannot run in the cluster afterward. Safety does not
+depend on this module: a member that is too old stops by itself (see ``pyraft.store.versions``). The checks here
+keep that from happening.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from math import inf
+from typing import Any
+
+from ...errors import CommandFailedError, ConfigError, NotAppliedError, RaftError, UnsupportedProtocolError
+from ...futures import RaftFuture
+from ...log import Log
+from ...raft import Raft
+from ...runtime import Runtime
+from ...store import Sessions, pack_refusal
+from ...store.codec import command_error, pack, unpack
+from ...store.versions import INITIAL_VERSION, raise_version
+from .futures import then
+from .proposals import VERSION
+
+_log = logging.getLogger(__name__)
+
+_PROBE_TIMEOUT = 1.0
+_RETRY_SECONDS = 1.0
+_UNKNOWN_COMMAND = pack_refusal(command_error("BadCommand"))
+
+
+class ClusterVersions:
+    """The leader's control of the cluster version. Its methods are thread-safe and never block."""
+
+    def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime) -> None:
+        self._raft = raft
+        self._sessions = sessions
+        self._runtime = runtime
+        self._id = raft.status().id
+        self._lock = runtime.lock()
+        self._attempts: dict[int, RaftFuture[Any]] = {}  # The latest attempt to reach each version.
+        self._retry_at = -inf
+        self._logged_error = ""
+
+    @property
+    def current(self) -> int:
+        """The cluster version that this server has applied."""
+        return self._sessions.cluster_version
+
+    def require(self, version: int) -> RaftFuture[Any]:
+        """Return a future that resolves once this server has applied at least ``version``.
+
+        Call this method on the leader. If the version is lower, the leader asks all members, including
+        non-voters, and raises it if they all support it. Concurrent calls share one attempt.
+
+        Raises:
+            UnsupportedProtocolError: Through the future, if members are too old or do not respond. The
+                message names them.
+            RaftError: Through the future, for the same reasons as ``Raft.apply``.
+        """
+        future: RaftFuture[Any] = RaftFuture(self._runtime)
+        if self.current >= version:
+            future.try_set_result(None)
+            return future
+        with self._lock:
+            attempt = self._attempts.get(version)
+            if attempt is not None and not attempt.done():
+                return attempt
+            self._attempts[version] = future
+        try:
+            self._poll_and_raise(version, future)
+        except RaftError as error:  # The server is shut down.
+            future.try_set_exception(error)
+        return future
+
+    def raise_if_wanted(self) -> None:
+        """Try to reach ``Sessions.wanted_version``. The leader calls this method periodically."""
+        wanted, now = self._sessions.wanted_version, self._runtime.now()
+        if wanted > self.current and now >= self._retry_at:
+            self._retry_at = now + _RETRY_SECONDS
+            attempt = self.require(wanted)
+            attempt.add_done_callback(lambda _: self._log_obstacle(attempt.exception()))
+
+    def add_if_supported(self, id: str, address: str, add: Callable[[], RaftFuture[Any]]) -> RaftFuture[Any]:
+        """Call ``add`` and return its outcome, unless the server at ``address`` is too old for the cluster.
+
+        A server that does not respond is added, because it may be started later.
+
+        Raises:
+            ConfigError: Through the future, if the server reports a version that is too low.
+        """
+        version = self.current
+        if version == INITIAL_VERSION or id == self._id:
+            return add()
+        probe = self._probe(id, address)
+
+        def check_and_add() -> RaftFuture[Any]:
+            supported = _reported_version(probe)
+            if supported is not None and supported < version:
+                raise ConfigError(
+                    f"cannot add {id!r}: the cluster version is {version}, but the server at {address!r} "
+                    f"supports only version {supported}. Upgrade pyraft on that server"
+                )
+            return add()
+
+        outcome: RaftFuture[Any] = RaftFuture(self._runtime)
+        then([probe], check_and_add, outcome)
+        return outcome
+
+    def _probe(self, id: str, address: str | None = None) -> RaftFuture[bytes]:
+        return self._raft.ask(id, pack([VERSION, "who"]), _PROBE_TIMEOUT, address)
+
+    def _poll_and_raise(self, version: int, future: RaftFuture[Any]) -> None:
+        members = self._raft.status().configuration.servers
+        probes = {member.id: self._probe(member.id) for member in members if member.id != self._id}
+
+        def propose() -> RaftFuture[Any]:
+            if self._raft.status().configuration.servers != members:
+                raise NotAppliedError("the membership changed while the cluster version was being raised")
+            reports = {id: _reported_version(probe) for id, probe in probes.items()}
+            if obstacles := _describe_obstacles(version, reports):
+                raise UnsupportedProtocolError(
+                    f"cluster version {version} is required, but the cluster is at version "
+                    f"{self.current}: {obstacles}"
+                )
+            _log.info("raising the cluster version to %d, which every member supports", version)
+            return self._raft.apply_log(Log(extensions=raise_version(version)), 0)
+
+        then(list(probes.values()), propose, future)
+
+    def _log_obstacle(self, error: BaseException | None) -> None:
+        if isinstance(error, UnsupportedProtocolError) and str(error) != self._logged_error:
+            self._logged_error = str(error)
+            _log.warning("failed to raise the cluster version: %s; retrying", error)
+
+
+def explain_rejection(result: bytes, attempt: RaftFuture[Any]) -> bytes:
+    """Return the result of a command that needs a newer version, with the reason if it was rejected.
+
+    Such a command is appended even if ``attempt``, the future of ``require``, has failed. Members of every
+    release then reject it in the same way, and it uses up its sequence number. If the leader rejected it
+    instead, the client would reuse the number, and a delayed copy of the command could still be applied.
+    """
+    if result != _UNKNOWN_COMMAND:
+        return result
+    reason = attempt.exception() or "the cluster version was too low when it was applied; send it again"
+    return version_too_low(reason)
+
+
+def version_too_low(reason: object) -> bytes:
+    """Encode the result of a command that was rejected because of the cluster version."""
+    return pack_refusal(CommandFailedError("ClusterVersionTooLow", f"the command changed nothing: {reason}"))
+
+
+def supported_version(description: Mapping[str, Any]) -> int:
+    """Return the highest cluster version that a member supports, according to its ``Gateway.describe``."""
+    version = description.get("max_cluster_version")
+    return version if type(version) is int else INITIAL_VERSION
+
+
+def summarize_versions(members: Iterable[Mapping[str, Any]]) -> dict[str, int | None]:
+    """Return the version fields of ``/v1/status``. The highest usable version is None if a member is silent."""
+    members = list(members)
+    is_known = members and all(member["answers"] for member in members)
+    return {
+        "cluster_version": max(
+            (member.get("cluster_version", INITIAL_VERSION) for member in members), default=INITIAL_VERSION
+        ),
+        "max_cluster_version": min(map(supported_version, members)) if is_known else None,
+    }
+
+
+def _reported_version(probe: RaftFuture[bytes]) -> int | None:
+    """Return the version in the response to a completed probe, or None if there was no response."""
+    try:
+        description = unpack(probe.result())
+    except (UnsupportedProtocolError, ConfigError):  # The server runs, but has no gateway.
+        return INITIAL_VERSION
+    except RaftError:
+        return None
+    return supported_version(description) if isinstance(description, dict) else INITIAL_VERSION
+
+
+def _describe_obstacles(version: int, reports: Mapping[str, int | None]) -> str:
+    outdated = [id for id, supported in reports.items() if supported is not None and supported < version]
+    silent = [id for id, supported in reports.items() if supported is None]
+    advice = []
+    if outdated:
+        advice.append(f"upgrade pyraft on {', '.join(outdated)}")
+    if silent:
+        advice.append(f"restart or remove {', '.join(silent)} (no response)")
+    return "; ".join(advice)

@@ -1,0 +1,38 @@
+"""The cluster version, which gates every change to how the built-in state machines apply an entry.
+
+A cluster starts at version 1. The entry ``raise_version(n)`` switches all members to version ``n`` at the same
+log index, and snapshots record the result. A member that does not support ``n`` stops at that entry, or at such
+a snapshot, so it cannot diverge. The leader proposes the entry only after every member has reported that it
+supports ``n``; see ``pyraft.server.gateway.versions``.
+"""
+
+from __future__ import annotations
+
+from .extensions import set_limit
+
+INITIAL_VERSION = 1
+"""The version of a new cluster, and the highest version of a member that does not report one."""
+
+KEY_LIFETIMES = 2
+"""The version that adds ``commands.replace``, and ends a TTL as soon as it no longer applies to any key."""
+
+MAX_VERSION = KEY_LIFETIMES
+"""The highest cluster version that this code supports."""
+
+LIMIT_NAME = "format"
+"""The replicated limit that holds the version. Every release stops if it is higher than the release supports."""
+
+
+class NewerFormatError(Exception):
+    """The log or a snapshot has a cluster version that this code would apply incorrectly."""
+
+    def __init__(self, source: str, version: int) -> None:
+        super().__init__(
+            f"{source} has cluster version {version}, but this release of pyraft supports only versions up "
+            f"to {MAX_VERSION}. Upgrade this server"
+        )
+
+
+def raise_version(version: int) -> bytes:
+    """Encode an extension that raises the cluster version. It has no effect if the version is already higher."""
+    return set_limit(LIMIT_NAME, version)
