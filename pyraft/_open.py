@@ -15,6 +15,7 @@ from .errors import ConfigError
 from .fsm import FSM
 from .logstore._lmdb.directory import store_exists
 from .logstore.lmdb_store import LMDBStore
+from .runtime.fs import check_directory_path
 from .snapshots.base import SnapshotStore
 from .snapshots.file_store import RETAIN, FileSnapshotStore, check_retain
 from .transport.base import Transport, check_newcomers
@@ -58,6 +59,7 @@ def open_components(
     Raises:
         ConfigError, StorageError, TransportError: As described in ``Raft.open``. Nothing is left open.
     """
+    check_directory_path(path)
     config = _config_for(id, config)
     if not isinstance(fsm, FSM):
         raise ConfigError(f"fsm must be an instance of pyraft.FSM, got {fsm!r}")

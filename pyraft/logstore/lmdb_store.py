@@ -33,7 +33,7 @@ from ..errors import (
     StorageError,
 )
 from ..log import Log
-from ..runtime.fs import network_file_system
+from ..runtime.fs import check_directory_path, network_file_system
 from ._lmdb.database import Database, LogContent, with_tail
 from ._lmdb.directory import IDENTITY, FileMonitor, StoreDirectory
 from ._lmdb.environment import Environment, Transaction, checked_map_size
@@ -95,12 +95,13 @@ class LMDBStore(LogStore, StableStore):
                 StoreFullError.
 
         Raises:
-            ConfigError: A size is out of range, or the directory belongs to another server.
+            ConfigError: The path is blank, a size is out of range, or the directory belongs to another server.
             StorageError: The directory is in use, or cannot be read or written.
             CorruptStoreError: Files are missing, truncated or corrupt.
         """
         if map_size == DEFAULT_MAP_SIZE:
             map_size = _default_map_size()
+        check_directory_path(path)
         map_size = checked_map_size(map_size, max_map_size)
         self._path = Path(path)
         self.directory = str(self._path.absolute())

@@ -17,7 +17,7 @@ import lmdb
 
 from ..errors import REJOIN, CorruptStoreError, LogNotFoundError, StorageError
 from ..log import Log
-from ..runtime.fs import disk_errors
+from ..runtime.fs import check_directory_path, disk_errors
 from ._lmdb.database import LogContent, read_entries, tail_blocks, with_tail
 from ._lmdb.directory import StoppedDirectory
 from ._lmdb.journal import JournalCorruptError, read_records
@@ -44,6 +44,7 @@ class StoppedStore(LogStore, StableStore):
             StorageError: A server is using the directory, or it cannot be read.
             CorruptStoreError: Files are missing, truncated or corrupt.
         """
+        check_directory_path(path)
         self._directory = StoppedDirectory(Path(path).absolute())
         self.directory = str(self._directory.path)
         self.server_id = self._directory.server_id

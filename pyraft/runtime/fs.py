@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ..errors import StorageError, StoreFullError
+from ..errors import ConfigError, StorageError, StoreFullError
 
 DISK_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 
@@ -103,6 +103,15 @@ def occupy_standard_streams() -> None:
         except OSError:
             # open() returns the lowest free descriptor, which is this one.
             os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)
+
+
+def check_directory_path(path: str | os.PathLike[str]) -> None:
+    """Raise ConfigError if ``path`` is empty or blank, which would put the data in the working directory."""
+    if not os.fspath(path).strip():
+        raise ConfigError(
+            f"the path of the data directory is empty or blank, got {os.fspath(path)!r}. Check for an unset "
+            "variable, or pass '.' to use the working directory"
+        )
 
 
 def make_directory(path: Path) -> None:

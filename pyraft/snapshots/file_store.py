@@ -25,7 +25,13 @@ from typing import BinaryIO
 
 from ..configuration import Configuration
 from ..errors import ConfigError, RaftError, StorageError
-from ..runtime.fs import disk_errors, make_directory, occupy_standard_streams, sync_directory
+from ..runtime.fs import (
+    check_directory_path,
+    disk_errors,
+    make_directory,
+    occupy_standard_streams,
+    sync_directory,
+)
 from ..runtime.process import ForkGuard
 from ..transport.base import Transport
 from ._file.meta import (
@@ -85,9 +91,10 @@ class FileSnapshotStore(SnapshotStore):
             read_only: Whether to leave the directory unchanged, for inspecting a stopped server.
 
         Raises:
-            ConfigError: ``retain`` is out of range.
+            ConfigError: The path is blank, or ``retain`` is out of range.
             StorageError: The directory cannot be read or written, or a snapshot belongs to another user.
         """
+        check_directory_path(path)
         check_retain(retain)
         self._root = Path(path).absolute() / FOLDER
         self.directory = str(self._root)
