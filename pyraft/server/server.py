@@ -338,10 +338,15 @@ def _check_extra() -> None:
 
 
 def _http_server(app: App, reloader: CredentialReloader) -> uvicorn.Server:
-    import uvicorn
+    # The HTTP thread would otherwise import these modules on first use, while the application is running.
+    import concurrent.futures.thread  # noqa: F401
 
+    import uvicorn.loops.asyncio
+
+    from .http.metrics import import_prometheus
     from .http.protocol import HttpProtocol
 
+    import_prometheus()
     config = uvicorn.Config(
         app,
         loop="asyncio",

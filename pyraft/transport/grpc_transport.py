@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, BinaryIO
 
@@ -64,6 +65,11 @@ from .admin import AdminService
 from .base import AppendPipeline, IncomingRpc, RpcHandler
 from .network import NetworkTransport, StreamLimiter, check_advertised, grpc_bind, grpc_target
 from .tls import Certificates, Tls
+
+# gRPC imports this module for its first channel, which a background thread opens. The import creates loggers,
+# which would break an application that iterates over the table of loggers at that moment.
+with suppress(ImportError):  # The module is private, so a later version may not have it.
+    import grpc._channel
 
 _log = logging.getLogger(__name__)
 

@@ -6,6 +6,7 @@ it.
 
 from __future__ import annotations
 
+import encodings.idna  # noqa: F401  (otherwise the first DNS lookup imports it on a background thread)
 import json
 import os
 import selectors

@@ -31,6 +31,9 @@ class Backups:
 
     def start(self, target: str | BinaryIO, future: SnapshotFuture) -> None:
         """Start a backup to the path or file ``target``. ``future`` resolves to the snapshot metadata."""
+        # Import on the caller's thread, so that the backup thread finds the module already loaded.
+        from ...snapshots import backup_file  # noqa: F401
+
         taken = SnapshotFuture(self._node.runtime)
         taken.add_done_callback(partial(self._on_snapshot_taken, target, future, taken))
         self._snapshotter.request(taken)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 from ...metrics import (
@@ -80,6 +81,12 @@ def _state_values(gateway: Gateway) -> tuple[int | None, ...]:
     if not isinstance(sessions, Sessions):
         return (*store_values, None, None)
     return (*store_values, len(sessions.open), sessions.repeated)
+
+
+def import_prometheus() -> None:
+    """Import prometheus_client if it is installed, so that the first scrape imports nothing."""
+    with suppress(ImportError):
+        import prometheus_client.core  # noqa: F401
 
 
 def exposition(gateway: Gateway) -> Response:
