@@ -15,7 +15,7 @@ Source: dissertation §6.4.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Sequence
-from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR, signature
+from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
 from math import inf
 from typing import Any, NamedTuple
 
@@ -24,6 +24,7 @@ from ..errors import ConfigError, RaftError, ReadTimeoutError, UnsupportedProtoc
 from ..fsm import FSM
 from ..futures import RaftFuture
 from ..messages import ReadIndexRequest, ReadIndexResponse, Response
+from ..runtime.introspection import signature
 from ..runtime.threads import Inbox, Runtime
 from ..transport.base import ask_peer
 from .apply.fsm_runner import FsmRunner

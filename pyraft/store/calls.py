@@ -14,6 +14,7 @@ from inspect import Parameter
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, cast
 
 from ..errors import ConfigError
+from ..runtime.introspection import signature
 from .codec import pack, unpack
 from .limits import check_limits
 
@@ -39,7 +40,7 @@ class MethodSpec:
     def __init__(self, kind: Literal["command", "query"], method: Callable[..., Any]) -> None:
         self.kind = kind
         self.name = method.__name__
-        self.signature = inspect.signature(method)
+        self.signature = signature(method)
         self.parameters = list(self.signature.parameters.values())[1:]
         self.positional = sum(parameter.kind is not Parameter.KEYWORD_ONLY for parameter in self.parameters)
         self._check(method)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from threading import RLock
@@ -23,7 +24,9 @@ from .codec import (
     unpack,
 )
 from .limits import check_limits
-from .replicated_state import SUPPORTED_TYPES, Attributes, is_method, unpack_state
+from .replicated_state import SUPPORTED_TYPES, Attributes, describe_drift, is_method, unpack_state
+
+_log = logging.getLogger(__name__)
 
 _MAGIC = b"pyraft-replicated-1\n"
 _ATOMS = (type(None), bool, int, float, str, bytes)
@@ -65,7 +68,8 @@ class Replicated(FSM):
 
     Attributes may hold None, bool, int, float, str, bytes, list, dict, tuple and set. Other values raise
     ConfigError. Snapshots include every attribute. If a new version of the class adds an attribute, restoring
-    an older snapshot gives it the value set by ``__init__``.
+    an older snapshot gives it the value set by ``__init__``. If it renames or removes an attribute or changes
+    its type, the stored value is restored unchanged, and a warning is logged.
 
     Upgrade all servers before using a new command. A server that finds an unknown command in the log stops
     with an error.
@@ -151,7 +155,17 @@ class Replicated(FSM):
         except (ValueError, TypeError) as error:
             raise CorruptStoreError(f"the snapshot is truncated or corrupt: {error}") from error
         with self._replicated.lock:
-            self._attach().replace(self, state)
+            attributes = self._attach()
+            attributes.replace(self, state)
+            drift = describe_drift(type(self), attributes.initial_types, state)
+        if drift:
+            _log.warning(
+                "the snapshot does not match this version of %s: %s. The stored values were restored unchanged. "
+                "If this server runs an older version, upgrade it. Otherwise keep the old attributes, or add a "
+                "@command that converts or deletes them and call it once all servers are upgraded",
+                type(self).__name__,
+                "; ".join(drift),
+            )
 
     def store_configuration(self, index: int, configuration: Configuration) -> None:
         """Mark the object as used by a server, which rejects direct calls even before the first command."""

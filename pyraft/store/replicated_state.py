@@ -14,7 +14,7 @@ A restored server must be identical to one that applied every entry, which plain
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial, reduce
 from hashlib import blake2b
@@ -26,6 +26,7 @@ from typing import Any
 import msgpack
 
 from ..errors import ConfigError
+from ..runtime.introspection import assigned_attributes
 from .codec import UNSTORABLE_ATTRIBUTE, UNSUPPORTED_TYPE
 from .nesting import Container, describe_container, pack_nested, unpack_nested
 
@@ -77,6 +78,7 @@ class Attributes:
         initial = dict(_instance_attributes(owner))
         self._names = list(initial)
         self._initial = pack_state(initial)
+        self.initial_types = {name: type(value) for name, value in initial.items()}
 
     def pack(self, owner: object) -> bytes:
         """Serialize the current state of ``owner``.
@@ -114,6 +116,50 @@ class Attributes:
             for name, value, packed in _class_attributes(self._class)
             if packed != before.get(name, packed)
         }
+
+
+def describe_drift(kind: type, initial: Mapping[str, type], state: Mapping[str, Any]) -> list[str]:
+    """Describe each attribute in ``state`` that this version of the class cannot have produced.
+
+    The caller only reports these. Changing the restored state would make this server diverge from those that
+    apply the log or run an older version.
+
+    Commands may create attributes and assign values of any type, so ``__init__`` alone does not describe the
+    state. An attribute that the class's code assigns is therefore accepted.
+
+    Args:
+        kind: The class.
+        initial: The type of each attribute's initial value.
+        state: The attributes in the snapshot.
+    """
+    suspects = [name for name, value in state.items() if not _is_compatible(initial.get(name), type(value))]
+    if not suspects:
+        return []
+    members = [(name, member) for base in kind.__mro__ for name, member in vars(base).items()]
+    assigned, is_dynamic = assigned_attributes(member for name, member in members if name != "__init__")
+    initialized, _ = assigned_attributes(member for name, member in members if name == "__init__")
+    # If a class computes attribute names, only a new attribute suggests that an unknown one was renamed.
+    may_create_any = is_dynamic and initial.keys() <= state.keys()
+    found = []
+    for name in suspects:
+        if name in assigned:
+            continue
+        if name in initial:
+            if not is_dynamic:
+                stored, expected = type(state[name]).__name__, initial[name].__name__
+                found.append(f"{name!r} has type {stored} in the snapshot but {expected} in the class")
+        elif not (may_create_any or name in initialized or _is_class_attribute(kind, name)):
+            found.append(f"{name!r} is in the snapshot but the class does not define it")
+    return found
+
+
+def _is_compatible(expected: type | None, stored: type) -> bool:
+    return stored is expected or {stored, expected} <= {bool, int, float}
+
+
+def _is_class_attribute(kind: type, name: str) -> bool:
+    """Return whether the class has a default, a slot or a property called ``name``."""
+    return hasattr(kind, name) and not callable(getattr(kind, name))
 
 
 def is_method(owner: object, name: str) -> bool:

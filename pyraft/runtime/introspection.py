@@ -1,0 +1,73 @@
+"""Inspect the application's functions without running them."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dis import get_instructions
+from itertools import pairwise
+from types import CodeType, FunctionType
+from typing import Any
+
+_DYNAMIC_NAMES = frozenset({"setattr", "vars", "__dict__"})
+"""Code that uses one of these names can assign attributes whose names do not appear in it."""
+
+_LIBRARIES = sys.stdlib_module_names | {"pyraft"}
+
+
+def signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return the signature of ``function`` without evaluating its annotations.
+
+    Since Python 3.14, annotations are evaluated lazily, so they may use names that are not defined at run time.
+    """
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, annotation_format=Format.STRING)
+    return inspect.signature(function)
+
+
+def assigned_attributes(members: Iterable[object]) -> tuple[set[str], bool]:
+    """Return the attributes that the code of ``members`` assigns, and whether it can also assign others.
+
+    Augmented assignments such as ``+=`` are left out: they neither create an attribute nor replace its type.
+    """
+    names: set[str] = set()
+    is_dynamic = False
+    for code in _reachable_code(members):
+        is_dynamic = is_dynamic or not _DYNAMIC_NAMES.isdisjoint(code.co_names)
+        instructions = (step for step in get_instructions(code) if step.opname != "EXTENDED_ARG")
+        for previous, step in pairwise(instructions):
+            if step.opname == "STORE_ATTR" and previous.opname != "SWAP":
+                names.add(step.argval)
+    return names, is_dynamic
+
+
+def _reachable_code(members: Iterable[object]) -> Iterator[CodeType]:
+    """Yield the application's code in ``members``, in the functions that they wrap, and in those that they call."""
+    stack: list[tuple[object, dict[str, Any]]] = [(member, {}) for member in members]
+    seen: set[int] = set()
+    while stack:
+        item, scope = stack.pop()
+        if id(item) in seen:
+            continue
+        seen.add(id(item))
+        inner: list[object] = []
+        if isinstance(item, CodeType):
+            yield item
+            called = [scope.get(name) for name in item.co_names]
+            inner = [*item.co_consts, *(value for value in called if isinstance(value, FunctionType))]
+        elif isinstance(item, FunctionType):
+            scope = item.__globals__
+            if str(scope.get("__name__")).partition(".")[0] not in _LIBRARIES:
+                inner.append(item.__code__)
+            for cell in item.__closure__ or ():
+                with suppress(ValueError):  # The cell is empty.
+                    inner.append(cell.cell_contents)
+        elif isinstance(item, property):
+            inner = [item.fget, item.fset]
+        elif isinstance(item, staticmethod | classmethod):
+            inner = [item.__func__]
+        stack += [(value, scope) for value in inner]
