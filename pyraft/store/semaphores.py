@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from heapq import heapify, heappop, heappush
-from itertools import count, islice
+from itertools import count, islice, takewhile
 from typing import Any, NamedTuple
 
 from .changes import OVERHEAD
@@ -141,8 +141,9 @@ class Semaphore:
         self.waiters: OrderedDict[int, Requester] = OrderedDict()
         self.granted: dict[int, _GrantState] = {}
 
-    def grant_available(self, index: int) -> None:
-        """Grant available items to the waiters in FIFO order, with ``index`` as the fencing token."""
+    def grant_available(self, index: int) -> list[int]:
+        """Grant available items in FIFO order, with ``index`` as the fencing token, and return the tickets."""
+        tickets = []
         while self.waiters and (self.free or self.unused < self.slots):
             if self.free:
                 item = heappop(self.free)
@@ -151,6 +152,8 @@ class Semaphore:
                 self.unused += 1
             ticket, requester = self.waiters.popitem(last=False)
             self.granted[ticket] = _GrantState(requester, item, index)
+            tickets.append(ticket)
+        return tickets
 
     def end(self, ticket: int, is_acked: bool) -> int:
         """End a valid ticket, and return the number of bytes freed.
@@ -179,6 +182,18 @@ class Semaphore:
         return not self.waiters and not self.granted and (self.slots > 0 or not self.free)
 
 
+_Timeline = OrderedDict[tuple[str, int], int]
+"""The log index at which each key was added, oldest first. Keys from a snapshot are in no particular order."""
+
+
+def _added_after(timeline: _Timeline, index: int) -> list[tuple[str, int]]:
+    """Return the keys that were added after ``index``, without visiting the older ones.
+
+    ``index`` must be 0, or at least the index of the snapshot that the timeline was restored from.
+    """
+    return [key for key, _ in takewhile(lambda entry: entry[1] > index, reversed(timeline.items()))]
+
+
 class SemaphoreTable:
     """All semaphores, by name. Not thread-safe.
 
@@ -192,6 +207,7 @@ class SemaphoreTable:
         self.tickets = 0
         self._semaphores: dict[str, Semaphore] = {}
         self._tickets_by_session: dict[int, set[tuple[str, int]]] = {}
+        self._grants_by_session: dict[int, _Timeline] = {}
 
     def slots(self, name: str) -> int | None:
         """Return the number of slots of a lock, 0 for a queue, or None if the name is not in use."""
@@ -204,7 +220,7 @@ class SemaphoreTable:
         item = Item(index, content, 1)
         heappush(semaphore.free, item)
         self.bytes += _size(item)
-        semaphore.grant_available(index)
+        self._grant_or_delete(name, index)
 
     def acquire(self, name: str, slots: int, requester: Requester, index: int) -> None:
         """Add a request with the ticket ``index`` to the wait queue, and grant it if an item is available."""
@@ -214,7 +230,7 @@ class SemaphoreTable:
         semaphore.waiters[index] = requester
         self._tickets_by_session.setdefault(requester.session, set()).add((name, index))
         self.tickets += 1
-        semaphore.grant_available(index)
+        self._grant_or_delete(name, index)
 
     def end(self, name: str, ticket: int, session: int, index: int, is_acked: bool) -> bool:
         """Release or acknowledge a ticket. Return False if the session no longer has it."""
@@ -246,11 +262,10 @@ class SemaphoreTable:
         state = semaphore.granted.get(ticket) if semaphore else None
         return state and Grant(name, ticket, state.token, state.item.content, state.item.attempt)
 
-    def session_grants(self, session: int) -> list[Grant]:
-        """Return the grants of a session, sorted by name and ticket."""
-        grants = (
-            self.get_grant(name, ticket) for name, ticket in sorted(self._tickets_by_session.get(session, ()))
-        )
+    def session_grants(self, session: int, after: int = 0) -> list[Grant]:
+        """Return the grants that a session received after the log index ``after``, sorted by name and ticket."""
+        keys = _added_after(self._grants_by_session.get(session, OrderedDict()), after)
+        grants = (self.get_grant(name, ticket) for name, ticket in sorted(keys))
         return [grant for grant in grants if grant]
 
     def holders(self, name: str) -> list[Holder]:
@@ -276,15 +291,22 @@ class SemaphoreTable:
         self.bytes -= self._semaphores[name].end(ticket, is_acked)
         tickets = self._tickets_by_session[session]
         tickets.remove((name, ticket))
+        if session in self._grants_by_session:
+            self._grants_by_session[session].pop((name, ticket), None)
         if not tickets:
             del self._tickets_by_session[session]
+            self._grants_by_session.pop(session, None)
         self.tickets -= 1
 
     def _grant_or_delete(self, name: str, index: int) -> None:
         semaphore = self._semaphores[name]
-        semaphore.grant_available(index)
+        for ticket in semaphore.grant_available(index):
+            self._record_grant(name, ticket, semaphore.granted[ticket])
         if semaphore.is_idle():
             del self._semaphores[name]
+
+    def _record_grant(self, name: str, ticket: int, grant: _GrantState) -> None:
+        self._grants_by_session.setdefault(grant.requester.session, OrderedDict())[name, ticket] = grant.token
 
     # Snapshots
 
@@ -312,6 +334,7 @@ class SemaphoreTable:
         semaphore.waiters.update((ticket, Requester(session, note)) for ticket, session, note in waiters)
         for ticket, session, note, token, *item in granted:
             semaphore.granted[ticket] = _GrantState(Requester(session, note), Item(*item), token)
+            self._record_grant(name, ticket, semaphore.granted[ticket])
         for ticket, requester in [
             *semaphore.waiters.items(),
             *((held, state.requester) for held, state in semaphore.granted.items()),

@@ -8,7 +8,7 @@ from functools import partial
 from heapq import nlargest
 from itertools import islice
 from threading import Lock
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, NamedTuple
 
 from ..errors import CommandTooLargeError, ConfigError, ConflictError, StateFullError
 from ..fsm import BatchingFSM
@@ -43,6 +43,13 @@ _RESULT_OVERHEAD = 100
 """An upper bound on the bytes that an ``acquire`` result needs in addition to its item."""
 _SAFE_CONFLICT_KEYS = 1000
 """This many keys always fit in a stored result, even at the maximum key length."""
+
+
+class StoreCursor(NamedTuple):
+    """The state that a local reader has seen. The default precedes every state."""
+
+    epoch: int = 0
+    log_index: int = 0
 
 
 class Store(BatchingFSM):
@@ -231,6 +238,16 @@ class Store(BatchingFSM):
         """Return the locks and queue items that a session holds, sorted by name and ticket."""
         with self._lock:
             return self._semaphores.session_grants(session)
+
+    def _new_grants(self, session: int, cursor: StoreCursor) -> tuple[list[Grant], StoreCursor]:
+        """Return a session's grants since ``cursor``, or all after a restore, and the next cursor."""
+        with self._lock:
+            after, cursor = self._advance(cursor)
+            return self._semaphores.session_grants(session, after), cursor
+
+    def _advance(self, cursor: StoreCursor) -> tuple[int, StoreCursor]:
+        """Return the log index after which to read, and the cursor for the next read."""
+        return cursor.log_index if cursor.epoch == self._epoch else 0, StoreCursor(self._epoch, self._index)
 
     def holders(self, shelf: str) -> list[Holder]:
         """Return the holders of the lock or queue named ``shelf``, oldest grant first."""

@@ -92,7 +92,8 @@ def _read_from_store(store: Store, read: Any) -> Any:
         case ["holders", str(semaphore), *_]:
             return [list(holder) for holder in store.holders(semaphore)]
         case ["loans", int(session), _, list(tickets), *_]:
-            return [list(grant) for grant in store.grants(session) if grant.ticket in tickets]
+            wanted = {ticket for ticket in tickets if isinstance(ticket, int)}
+            return [list(grant) for grant in store.grants(session) if grant.ticket in wanted]
         case ["loans", int(session), *_]:
             return [list(grant) for grant in store.grants(session)]
     raise ConfigError("this member does not recognize the read, or its arguments are invalid")

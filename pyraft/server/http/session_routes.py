@@ -15,6 +15,7 @@ from math import inf
 from ...errors import ConfigError, SessionEndedError
 from ...store import Grant, Sessions, Store
 from ...store.codec import pack, unpack_request
+from ...store.store import StoreCursor
 from ..gateway.gateway import Gateway
 from ..gateway.reads import check_reads, is_query
 from ..gateway.sessions import MAX_TTL, VERSION, EncodedResults
@@ -109,18 +110,17 @@ async def serve_grants(
 async def _follow(
     store: Store, sessions: Sessions, watches: Watches, session: int, ttl: float, send: Send
 ) -> None:
-    sent: set[int] | None = None  # The tickets that have been sent to the client.
+    cursor, is_first = StoreCursor(), True
     while not watches.is_closed:
         changed = watches.changed
-        grants = store.grants(session)
+        grants, cursor = store._new_grants(session, cursor)
         if not sessions.is_open(session, ttl=ttl):
             await send(_event({"ended": True}))
             return
-        unsent = grants if sent is None else [grant for grant in grants if grant.ticket not in sent]
-        if unsent or sent is None:
-            for event in _grant_events(unsent, is_full=sent is None):
+        if grants or is_first:
+            for event in _grant_events(grants, is_full=is_first):
                 await send(event)
-        sent = {grant.ticket for grant in grants}
+        is_first = False
         if not await watches.wait_for_change(changed, send):
             return
 

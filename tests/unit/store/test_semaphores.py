@@ -8,6 +8,7 @@ import pytest
 from pyraft import CommandFailedError, ConflictError, Sessions, StateFullError, Store
 from pyraft.store import Holder, Lending, Loan, commands, read_answer, semaphores
 from pyraft.store.extensions import do, end_session, open_session
+from pyraft.store.store import StoreCursor
 from tests.unit.store.logs import state_of
 from tests.unit.store.test_sessions import Cluster
 
@@ -302,3 +303,31 @@ def test_conflict_on_many_long_keys_is_truncated_and_still_a_conflict(clients):
         clients.send(ann, commands.write({"x": b"1"}, expect=expect))
     assert refused.value.found == dict.fromkeys([*expect][:1000], 0)
     assert clients.store.get("x") is None
+
+
+def test_finding_a_new_grant_visits_neither_waiters_nor_older_grants(clients, monkeypatch):
+    ann = clients.open()
+    tickets = [clients.send(ann, commands.acquire("door", 100))[0] for _ in range(300)]
+    grants, cursor = clients.store._new_grants(ann, StoreCursor())
+    assert [grant.ticket for grant in grants] == tickets[:100]
+    visited, get_grant = [], semaphores.SemaphoreTable.get_grant
+    monkeypatch.setattr(
+        semaphores.SemaphoreTable, "get_grant", lambda *args: visited.append(args[2]) or get_grant(*args)
+    )
+
+    clients.send(ann, commands.release("door", tickets[0]))
+    grants, cursor = clients.store._new_grants(ann, cursor)
+
+    assert [grant.ticket for grant in grants] == visited == [tickets[100]]
+    assert clients.store._new_grants(ann, cursor)[0] == []
+
+
+def test_grant_that_arrives_in_a_snapshot_is_reported_as_new(clients):
+    ann = clients.open()
+    clients.send(ann, commands.acquire("z", 1))
+    _, cursor = clients.store._new_grants(ann, StoreCursor())
+    clients.send(ann, commands.acquire("a", 1))
+
+    clients.fsm.restore(io.BytesIO(state_of(clients.fsm)))
+
+    assert "a" in [grant.shelf for grant in clients.store._new_grants(ann, cursor)[0]]
