@@ -58,6 +58,7 @@ def _print_status(cluster: dict[str, Any]) -> None:
             "MEMBERS",
             "PID",
             "VERSION",
+            "CLUSTER",
         ),
         [_row(member, last_index) for member in cluster["members"]],
     )
@@ -80,7 +81,7 @@ def _row(member: dict[str, Any], last_index: int) -> list[object]:
     # The field "answers" is True if the member responded, False if it did not, and None if that is unknown.
     if not member["answers"]:
         role = "no answer" if member["answers"] is False else "unknown"
-        return [member["id"], role, *(None,) * 7, member["address"], None, None]
+        return [member["id"], role, *(None,) * 7, member["address"], None, None, None]
     role = member["role"] if member["suffrage"] == "voter" else f"{member['role']}, {member['suffrage']}"
     since_contact = member.get("heard")
     return [
@@ -96,6 +97,8 @@ def _row(member: dict[str, Any], last_index: int) -> list[object]:
         member["address"],
         member.get("pid"),
         member.get("version"),
+        # The cluster version that the member has applied, and the highest one that it supports.
+        f"{member.get('cluster_version', 1)}/{member.get('max_cluster_version', 1)}",
     ]
 
 

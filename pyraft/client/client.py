@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 from weakref import finalize
 
-from ..errors import ConfigError, ConflictError, NotAppliedError
+from ..errors import CommandFailedError, ConfigError, ConflictError, NotAppliedError
 from ..futures import RaftFuture
 from ..store import commands
 from ..store.calls import MARK, encode_call
@@ -265,6 +265,9 @@ class Client:
         The client reads the key and writes it back with compare-and-set. It starts over after a conflict, so
         ``change`` may be called more than once.
 
+        An ephemeral key stays with its session, and a key with a TTL still expires at its original time.
+        Updating such a key requires cluster version 2.
+
         Args:
             key: The key to update.
             change: A function from the current value to the new one. It receives None if the key does not
@@ -273,6 +276,8 @@ class Client:
 
         Raises:
             NotAppliedError: Through the future, if every attempt until the timeout had a conflict.
+            CommandFailedError: Through the future, with the kind "ClusterVersionTooLow", if the key is
+                ephemeral or has a TTL and members must be upgraded first.
         """
         commands.check_key("key", key)
         if not callable(change):
@@ -282,20 +287,32 @@ class Client:
 
         def read() -> None:
             context.read(
-                ["get", key],
+                ["get", key, "session"],
                 0.0,
                 future.chain_callback(lambda current: context.updater.submit(partial(write, current))),
                 deadline,
             )
 
         def write(current: list[Any] | None) -> None:
-            value, revision = current or (None, 0)
+            value, revision, *session = current or (None, 0)  # An older server does not report the session.
             try:
                 new_value = change(value)
+                if any(session) and new_value is not None:
+                    context.send(commands.replace(key, new_value, revision), on_replaced, deadline=deadline)
+                    return
                 puts, deletes = ({}, [key]) if new_value is None else ({key: new_value}, [])
                 context.send(commands.write(puts, deletes, {key: revision}), on_written, deadline=deadline)
             except Exception as error:
                 future.finish(None, error)
+
+        def on_replaced(revision: Any, error: BaseException | None) -> None:
+            if type(error) is ConfigError and "'replace'" in str(error):  # The leader does not know the verb.
+                error = CommandFailedError(
+                    "ClusterVersionTooLow",
+                    f"cannot update {key!r:.200}, which is ephemeral or has a TTL: upgrade pyraft on the "
+                    "leader and on every other member that `pyraft status` shows at cluster version 1/1",
+                )
+            on_written(revision, error)
 
         def on_written(revision: Any, error: BaseException | None) -> None:
             if not isinstance(error, ConflictError):

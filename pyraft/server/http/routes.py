@@ -18,6 +18,7 @@ from ..gateway.gateway import Gateway
 from ..gateway.health import DOWN, assess
 from ..gateway.reads import NO_STORE
 from ..gateway.sessions import MIN_TTL
+from ..gateway.versions import summarize_versions
 from .auth import ADMIN, READ, WRITE
 from .backup import BackupStreams
 from .dashboard import serve_overview, serve_page
@@ -315,6 +316,7 @@ async def _status(gateway: Gateway, request: Request, name: str) -> Response:
             "asked": local["id"],
             "headline": health.headline,
             "wrong": health.wrong,
+            **summarize_versions(members),
             "members": members,
         },
     )

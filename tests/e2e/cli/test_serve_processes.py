@@ -37,11 +37,13 @@ class Process:
         self.command.append("--until-eof")  # Do not outlive the tests.
         self.process = None
 
+    def command_line(self):
+        return [sys.executable, "-m", "pyraft", *self.command]
+
     def start(self):
         with self.log.open("ab") as log:
-            command = [sys.executable, "-m", "pyraft", *self.command]
             self.process = subprocess.Popen(
-                command,
+                self.command_line(),
                 stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=log,

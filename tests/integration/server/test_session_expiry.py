@@ -25,7 +25,7 @@ class Scenario:
         believed: For each session, the time until which its client relies on it.
     """
 
-    def __init__(self, size, seed, config):
+    def __init__(self, size, seed, config, store=None):
         scenario = self
 
         class RecordingStore(Store):
@@ -34,7 +34,9 @@ class Scenario:
                 super().session_ended(session, log)
 
         self.ends, self.believed, self.gateways = {}, {}, {}
-        self.cluster = SimCluster(size, seed, fsm=lambda: Sessions(RecordingStore()), config=config)
+        self.cluster = SimCluster(
+            size, seed, fsm=lambda: Sessions((store or RecordingStore)()), config=config
+        )
 
     def gateway(self, server=None):
         server = server or self.cluster.leader()
@@ -87,8 +89,8 @@ class Scenario:
 
 
 @contextmanager
-def scenario(size=3, seed=7, config=QUICK):
-    scenario = Scenario(size, seed, config)
+def scenario(size=3, seed=7, config=QUICK, store=None):
+    scenario = Scenario(size, seed, config, store)
     with scenario.cluster as cluster:
         cluster.leader()
         cluster.run(1)
