@@ -93,10 +93,12 @@ def test_a_new_cluster_restores_the_backup(released, tmp_path):
     def locks_and_items(state):
         return sorted((name, token, item) for _, name, _, token, item, _ in state["grants"])
 
+    def counts(state):
+        rows = (row for row, _ in state["semaphores"])
+        return [(name, slots, free, granted) for name, slots, free, granted, _ in rows if free or granted]
+
     assert restored["keys"] == backup["keys"]
     # A restore ends the backup's sessions: it drops their waiters and moves their grants to placeholder sessions.
     assert locks_and_items(restored) == locks_and_items(backup) != []
-    assert [counts[:4] for counts, _ in restored["semaphores"]] == [
-        counts[:4] for counts, _ in backup["semaphores"]
-    ]
+    assert counts(restored) == counts(backup) != []
     assert not {grant[0] for grant in restored["grants"]} & {session for session, _ in backup["sessions"]}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import runpy
+import shutil
 import subprocess
 import sys
 import zipfile
@@ -34,20 +35,17 @@ def import_pyraft(package: Path, choice: str | None) -> subprocess.CompletedProc
     environment = {name: value for name, value in os.environ.items() if name != "PYRAFT_PURE"}
     if choice is not None:
         environment["PYRAFT_PURE"] = choice
-    program = "import pyraft.errors; print(pyraft.errors.__file__)"
+    program = "import pyraft.log; print(pyraft.log.__file__)"
     return subprocess.run(
         [sys.executable, "-c", program], cwd=package, env=environment, capture_output=True, text=True
     )
 
 
 def test_pyraft_pure_selects_the_python_source(tmp_path):
-    for name in ("__init__", "errors", "core/__init__", "core/runtime/__init__", "core/runtime/compiled"):
-        copy = tmp_path / "pyraft" / f"{name}.py"
-        copy.parent.mkdir(parents=True, exist_ok=True)
-        copy.write_text((PROJECT / "pyraft" / f"{name}.py").read_text())
-    (tmp_path / "pyraft" / f"errors{EXTENSION_SUFFIXES[0]}").write_text("no machine code")
+    shutil.copytree(PROJECT / "pyraft", tmp_path / "pyraft", ignore=shutil.ignore_patterns("__pycache__"))
+    (tmp_path / "pyraft" / f"log{EXTENSION_SUFFIXES[0]}").write_text("no machine code")
 
-    assert "errors.py" in import_pyraft(tmp_path, "1").stdout
+    assert "log.py" in import_pyraft(tmp_path, "1").stdout
     for choice in (None, "", "0"):
         assert "ImportError" in import_pyraft(tmp_path, choice).stderr  # Python tried the fake extension.
 

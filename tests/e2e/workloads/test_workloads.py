@@ -67,7 +67,7 @@ def turn(at: float, attempt: int, was_done: bool | None, item: bytes = b"a") -> 
         ([], "never delivered"),
         ([turn(1, 1, False)], "never completed"),
         ([turn(1, 1, True), turn(2, 2, True)], "taken again"),
-        ([turn(1, 1, False), turn(2, 1, True)], "attempts"),
+        ([turn(1, 1, False), turn(2, 1, True)], "decreasing attempt numbers"),
         ([turn(1, 1, True), turn(2, 1, True, b"c")], "rejected"),
     ],
 )

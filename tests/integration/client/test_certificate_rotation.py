@@ -49,7 +49,7 @@ def test_client_reloads_rotated_certificate_files(cert_dirs):
         with Client(server.clients, tls=Tls.from_files(*(home / "second" / file for file in FILES))) as other:
             eventually(lambda: other.get("count").exception() is None, "the server uses the new certificates")
         client._context.session._transport.interrupt()
-        client._context.session._transport._drop()  # force a reconnect, as a server restart would
+        client._context.session._transport._disconnect()  # force a reconnect, as a server restart would
         assert client.add("count").result() == 2
         assert client.get("count").result().value == b"2"
 

@@ -181,7 +181,7 @@ def test_failed_watch_raises_after_delivering_buffered_changes(store):
     watch = store.watch("fails")
     waiting = watch._stream.next()  # like a coroutine whose await was canceled
     assert waiting.result(WAIT_TIMEOUT).is_whole
-    watch._stream.fail(ConfigError("no more"))
+    watch._stream.on_rejection(ConfigError("no more"))
     assert next(watch).is_whole
     with pytest.raises(ConfigError, match="no more"):
         next(watch)

@@ -80,7 +80,7 @@ def test_release_succeeds_at_the_pending_command_limit(clients, monkeypatch):
     hold = one.lock("full").acquire().result()
     wire, proceed = one._context.session._transport, threading.Event()
     ask_server = wire.request
-    monkeypatch.setattr(wire, "ask", lambda *request: proceed.wait(WAIT_TIMEOUT) and ask_server(*request))
+    monkeypatch.setattr(wire, "request", lambda *request: proceed.wait(WAIT_TIMEOUT) and ask_server(*request))
     futures = []
     with pytest.raises(NotAppliedError, match="already has 3 pending commands"):
         while True:

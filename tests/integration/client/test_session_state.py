@@ -271,7 +271,7 @@ def test_call_that_races_with_close_does_not_hang(monkeypatch):
             check()
             core.close()
 
-        monkeypatch.setattr(core, "check", check_and_close)
+        monkeypatch.setattr(core, "check_usable", check_and_close)
         try:
             assert call(client).result(WAIT_TIMEOUT) is None
         except NotAppliedError as error:

@@ -567,11 +567,11 @@ IN_A_CHILD = """
 import asyncio, logging, os, sys, time
 logging.basicConfig(level=logging.ERROR)
 from pyraft import Config, ForkedProcessError, Raft, RaftError, WouldDeadlockError
-from tests.support.clusters import Gated, eventually
+from tests.support.clusters import GatedRecorder, eventually
 {imports}
 
 directory = sys.argv[1]
-fsm = Gated()
+fsm = GatedRecorder()
 raft = Raft.open(
     directory, id="n1", fsm=fsm, config=Config(heartbeat_timeout=.05, election_timeout=.05, leader_lease_timeout=.05),
     {arguments}
@@ -608,7 +608,7 @@ if child == 0:
             assert "Wait in the parent" in str(error), error
         raft.state, raft.stats(), raft.leader_id
         try:
-            Raft.open(directory, id="n1", fsm=Gated(), {arguments})
+            Raft.open(directory, id="n1", fsm=GatedRecorder(), {arguments})
             raise AssertionError("the parent's directory was opened a second time")
         except RaftError as error:
             pass

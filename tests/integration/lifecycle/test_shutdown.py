@@ -548,7 +548,7 @@ def test_blocked_callback_fails_shutdown_and_other_futures_resolve(how_many):
 SCRIPT = """
 import sys, time
 from pyraft import Config, FSM, Raft
-from tests.support.clusters import Cluster, Gated, Recorder, config
+from tests.support.clusters import Cluster, GatedRecorder, Recorder, config
 from pathlib import Path
 
 kind, ending, directory = sys.argv[1:]
@@ -556,7 +556,7 @@ cluster = Cluster(
     root=Path(directory) if kind == "gRPC and LMDB" else None,
     over_grpc=kind == "gRPC and LMDB",
     settings=config(0.3),
-    fsm=Gated if ending == "while the FSM hangs" else Recorder,
+    fsm=GatedRecorder if ending == "while the FSM hangs" else Recorder,
 )
 leader = cluster.start().leader()
 future = leader.raft.apply(b"x")

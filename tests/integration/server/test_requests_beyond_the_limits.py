@@ -68,7 +68,7 @@ class Prices(Replicated):
 
 def test_a_result_that_json_cannot_express_is_reported_as_applied(tmp_path):
     with running(tmp_path, 1, fsm=Prices()) as (server,):
-        for call in (encode_call(Prices.nest, 1000), encode_call(Prices.stamp)):
+        for call in (encode_call(Prices.nest, 100_000), encode_call(Prices.stamp)):
             answer = send_http(server, "POST", "/v1/apply?timeout=30", call)
             assert "the command was applied, but its result" in answer.body.decode()
 

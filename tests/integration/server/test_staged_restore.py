@@ -147,7 +147,7 @@ def test_expiry_in_flight_is_not_forgotten_during_a_slow_staged_restore(staged):
     late = RaftFuture(keeper._runtime)
     late.try_set_exception(ReadTimeoutError("the state machine is busy"))
 
-    keeper._begin(_StateConfirmed(keeper._term, gateway.epoch, late))
+    keeper._on_state_confirmed(_StateConfirmed(keeper._term, gateway.epoch, late))
 
     assert keeper._expiring == {session}
 

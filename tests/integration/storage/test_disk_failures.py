@@ -316,7 +316,7 @@ ON_A_REAL_DISK = """
 import subprocess, sys
 from pathlib import Path
 from pyraft import LeadershipLostError, RaftState, StoreFullError
-from tests.support.clusters import PATIENCE, Cluster, config
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, config
 
 root, role = Path(sys.argv[1]), sys.argv[2]
 def mount(id, options):
@@ -333,14 +333,14 @@ with Cluster(root=root, settings=config(1.0)) as cluster:
     mount(victim.id, ["-o", "remount,size=1m"])
 
     futures = cluster.push(leader, until=lambda: victim.raft.state is RaftState.SHUTDOWN)
-    assert victim.raft.wait_stopped(timeout=PATIENCE)
+    assert victim.raft.wait_stopped(timeout=WAIT_TIMEOUT)
     failure = victim.raft.failure
     assert type(failure) is StoreFullError, failure
     assert "not enough disk space" in str(failure) and str(root / victim.id) in str(failure), failure
     if role == "leader":
         lost = [f.exception() for f in futures if isinstance(f.exception(), LeadershipLostError)]
         assert lost and lost[0].__cause__ is failure, futures[-1].exception()
-    victim.raft.shutdown().result(timeout=PATIENCE)
+    victim.raft.shutdown().result(timeout=WAIT_TIMEOUT)
     cluster.write(5, among=[id for id in cluster.members if id != victim.id])
 
     # The disk is still full: the server fails with the same error and its data stays intact.
@@ -348,9 +348,9 @@ with Cluster(root=root, settings=config(1.0)) as cluster:
         cluster.start(victim.id)
         # The missed entries may fit into the last pages, so keep writing until nothing fits.
         cluster.push(cluster.leader(), until=lambda: victim.raft.state is RaftState.SHUTDOWN)
-        assert victim.raft.wait_stopped(timeout=PATIENCE)
+        assert victim.raft.wait_stopped(timeout=WAIT_TIMEOUT)
         failure = victim.raft.failure
-        victim.raft.shutdown().result(timeout=PATIENCE)
+        victim.raft.shutdown().result(timeout=WAIT_TIMEOUT)
     except StoreFullError as error:
         failure = error
         cluster.network._transports[victim.address].close()

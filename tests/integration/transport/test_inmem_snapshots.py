@@ -161,7 +161,7 @@ def test_restarted_receiver_does_not_resume_a_partial_snapshot(network, servers)
 
     sender = threading.Thread(target=run, daemon=True)
     sender.start()
-    while not servers["n2"]._open:
+    while not servers["n2"]._in_flight:
         sender.join(0.001)
     servers["n2"].close()
     again = InmemTransport(network, "n2")

@@ -318,7 +318,7 @@ def test_listener_backs_off_and_retries_when_accept_fails(make, caplog):
     server = make()
     server._listener = Exhausted(server._listener, failures=3)
     pauses = SimpleQueue()
-    wait, server._over.wait = server._over.wait, lambda seconds: pauses.put(seconds) or wait(0.001)
+    wait, server._stopped.wait = server._stopped.wait, lambda seconds: pauses.put(seconds) or wait(0.001)
 
     server.serve(Answering())
 

@@ -278,7 +278,7 @@ def test_read_round_restarted_by_every_request_is_detected(cluster, monkeypatch)
 
     def put_off(rounds, answers):
         now = rounds._node.runtime.now()
-        rounds._asked = [asked._replace(at=now) for asked in rounds._asked]
+        rounds._pending = [asked._replace(at=now) for asked in rounds._pending]
         ask(rounds, answers)
 
     monkeypatch.setattr(ReadIndexRounds, "_confirm", put_off)

@@ -44,7 +44,7 @@ def test_healthy_cluster_passes_all_leadership_checks(cluster, offices):
 
 def test_followers_that_ignore_heartbeats_are_detected(cluster, offices, monkeypatch):
     monkeypatch.setattr(
-        Follower, "_election_at", lambda follower: follower._timer_started_at + follower._patience
+        Follower, "_election_at", lambda follower: follower._timer_started_at + follower._timeout
     )
 
     with pytest.raises(Violation, match="office: the cluster is idle, but a server campaigned in each of 4"):

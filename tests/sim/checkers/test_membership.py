@@ -51,9 +51,9 @@ def assert_violation(cluster, invariant, text, seconds=3.0):
 
 
 def skip_quorum_confirmation(rounds):
-    asked, rounds._asked = rounds._asked, []
+    asked, rounds._pending = rounds._pending, []
     for one in asked:
-        one.answer(one.commit)
+        one.callback(one.commit)
 
 
 @pytest.mark.parametrize(

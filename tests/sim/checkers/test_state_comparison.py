@@ -57,7 +57,7 @@ def test_states_from_streamed_snapshots_are_compared(fsm):
                 cluster.check()
         else:
             cluster.check()
-            captured = [fsm.captured for fsm in Streams.made if hasattr(fsm, "capture")]
+            captured = [fsm.captured for fsm in Streams.made if hasattr(fsm, "captured")]
             assert captured
             assert all(state.released for state in captured)
 

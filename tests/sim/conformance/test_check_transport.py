@@ -207,7 +207,7 @@ class SendsAfterClose(Broken):
 
 class LeavesCallersWaiting(Broken):
     def close(self):
-        self._in_flight = {one for one in self._in_flight if not hasattr(one, "answered")}
+        self._in_flight = {one for one in self._in_flight if not hasattr(one, "done")}
         super().close()
 
 
@@ -294,7 +294,7 @@ class LosesTheSender(Broken):
 class ReturnsThePreviousResponse(Broken):
     def call(self, peer, request, timeout):
         answer = super().call(peer, request, timeout)
-        before, self.before = getattr(self, "previous_index", answer), answer
+        before, self.before = getattr(self, "before", answer), answer
         return before
 
 

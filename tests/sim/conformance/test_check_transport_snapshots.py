@@ -171,7 +171,7 @@ def pair():
 
     yield make
     for transport in made:
-        for stream in list(transport._open):
+        for stream in list(transport._in_flight):
             stream.fail("the test is over")
 
 

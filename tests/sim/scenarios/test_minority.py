@@ -20,5 +20,5 @@ def test_server_without_a_quorum_logs_the_unreachable_peers_once_a_minute(caplog
     assert 3 <= len(lines) <= 4
     for line in lines[1:]:
         assert line.startswith("no leader for")
-        assert "n2 at n2:7000 is missing" in line
-        assert "n3 at n3:7000 is missing" in line
+        assert "n2 (n2:7000) has been unreachable" in line
+        assert "n3 (n3:7000) has been unreachable" in line

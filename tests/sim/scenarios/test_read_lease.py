@@ -73,7 +73,7 @@ def campaign_and_read(cluster, voter, leader):
 def former_leader_releases_its_lease_late(cluster, monkeypatch):
     former = cluster.leader()
     term, (leader, voter) = former.raft.term, _others(cluster, former)
-    until = hold_after_clock_read(cluster, voter, "answer_heartbeat", 0.6)
+    until = hold_after_clock_read(cluster, voter, "handle_heartbeat_fast", 0.6)
     former.raft.leadership_transfer(leader.id)
     cluster.run_until(lambda: _has_committed_as_leader(leader, term))
     cluster.block(leader, former)  # the leader's lease now depends only on the voter's grant
@@ -96,7 +96,7 @@ def stale_contact_is_recorded_during_a_heartbeat(cluster, monkeypatch):
     other, voter = _others(cluster, leader)
     cluster.block(leader, other)
     cluster.run(0.3)
-    until = hold_after_clock_read(cluster, voter, "heard_leader", 0.2)
+    until = hold_after_clock_read(cluster, voter, "record_leader_contact", 0.2)
     leader.raft.barrier()
     cluster.scheduler.wait_until(lambda: until)
     hold(cluster, leader, "-beat-")

@@ -541,7 +541,7 @@ def test_runtime_restores_lost_lanes(monkeypatch, is_command):
     runtime = ThreadRuntime()
     made = []
     in_thread(lambda: made.append(runtime.caller_signal(is_command)))()
-    lanes = made[0]._lanes
+    lanes = made[0]._chain
     lanes._free.clear()
     waiting = in_thread(lambda: made[0].wait())
     eventually(lambda: hasattr(made[0], "_waiting"), "the waiter is asleep")

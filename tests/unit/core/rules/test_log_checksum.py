@@ -291,12 +291,12 @@ def test_snapshot_never_mixes_own_and_adopted_checksums(held):
         own = ours.encode_prefix(end)
         threads = [
             lambda: results.append(ours.encode_prefix(end)),
-            lambda: ours.adopt(end, theirs.lineage(end)),
+            lambda: ours.adopt(end, theirs.encode(end)),
         ]
         if not at_line(line, *(threads if held == "snapshot" else reversed(threads))):
             return False
-        assert results[0] in (own, theirs.upto(end), b""), decode_checksums(results[0])
-        assert ours.encode_prefix(end) == theirs.upto(end) != own
+        assert results[0] in (own, theirs.encode_prefix(end), b""), decode_checksums(results[0])
+        assert ours.encode_prefix(end) == theirs.encode_prefix(end) != own
         return True
 
     assert len(list(itertools.takewhile(described_with_a_switch_at, itertools.count()))) > 10

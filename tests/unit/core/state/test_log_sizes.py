@@ -53,12 +53,12 @@ def test_small_entries_are_tracked_to_within_64_kib():
 def test_truncated_entries_are_no_longer_counted():
     log = grown(0, *[100 * KB] * 10)
 
-    log.cut(6)
+    log.truncate(6)
     grow(log, 6, 100 * KB)
 
     assert log.suffix_start(0) == 7
     assert log.suffix_start(10**12) == 0
-    log.cut(1)
+    log.truncate(1)
     assert log.bytes_after(0) == 0
 
 
