@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 from argparse import Namespace
-from typing import Any
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, BinaryIO
 from urllib.parse import urlencode
 
 from ..client.http.retry import error_text
@@ -18,10 +20,10 @@ from .output import ProgressLine, confirm, format_size, print_json, print_out, p
 
 _IDLE_TIMEOUT = 600.0
 """Seconds that a transfer may stall. A server may need minutes to write or load a state of many gigabytes."""
-_RESTORE_EXIT_CODES = EXIT_CODES | {307: NOT_APPLIED, 404: USAGE, 422: CORRUPT}
+_RESTORE_EXIT_CODES = EXIT_CODES | {404: USAGE, 422: CORRUPT}
 """The exit code for each HTTP status of a restore.
 
-307 means that the leader has changed, 404 that the server is too old, and 422 that the backup is corrupt.
+404 means that the server is too old, and 422 that the backup is corrupt.
 """
 
 
@@ -77,8 +79,15 @@ def restore(options: Namespace) -> int:
         "Replace the data?",
     )
     size = os.path.getsize(options.file)
-    with open(options.file, "rb") as file, ProgressLine("restore", size) as progress:
-        response = client.upload(endpoint, "/v1/backup", progress.wrap(file), size, _IDLE_TIMEOUT)
+
+    @contextmanager
+    def open_backup() -> Iterator[BinaryIO]:
+        with open(options.file, "rb") as file, ProgressLine("restore", size) as progress:
+            yield progress.wrap(file)
+
+    response = client.upload_to_leader(
+        cluster, endpoint, "/v1/backup?forward=true", open_backup, size, _IDLE_TIMEOUT
+    )
     if response.status >= 300:
         raise ExitError(exit_code_for(response.status, _RESTORE_EXIT_CODES), error_text(response))
     if options.json:

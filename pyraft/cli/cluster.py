@@ -1,6 +1,6 @@
 """The CLI's requests to a cluster.
 
-They use the client's HTTP layer and retry policy, but no session. Failures are translated into exit codes.
+They use the client's HTTP layer and retry policy. Failures are translated into exit codes.
 """
 
 from __future__ import annotations
@@ -11,16 +11,17 @@ import sys
 import time
 from argparse import Namespace
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from http.client import HTTPResponse, RemoteDisconnected
 from itertools import count
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 from .._addresses import client_address, split_address
 from ..client.http.endpoints import EndpointPool, parse_endpoints
-from ..client.http.retry import RetryPolicy, error_text, is_retryable
+from ..client.http.retry import AttemptTimeout, RetryPolicy, error_text, is_retryable
 from ..client.http.transport import (
     CONNECT_SECONDS,
     Endpoint,
@@ -32,7 +33,7 @@ from ..client.http.transport import (
     new_nonce,
     parse_events,
 )
-from ..errors import ConfigError, NotDeliveredError, TransportError
+from ..errors import ConfigError, NotDeliveredError, OutcomeUnknownError, TransportError
 from ..runtime import ThreadRuntime
 from .exit_codes import NEGATIVE, NOT_APPLIED, UNKNOWN, USAGE, ExitError
 from .output import print_safely, printable, strip_quotes
@@ -50,6 +51,8 @@ DEFAULT_SECONDS = 10.0
 _RETRY_DELAY = 0.2
 _GRACE_SECONDS = 2.0
 """Time for the response to arrive after the server's own timeout has expired."""
+_MIN_PROBE_SECONDS, _PROBE_SECONDS = 0.5, 1.0
+"""The initial time that a server gets to show that it responds: with a short ``--timeout``, and otherwise."""
 _WATCH_IDLE_TIMEOUT = 15.0
 """Seconds of silence after which a watch reconnects. A server sends a keepalive every 5 seconds."""
 _IDENTITY_FIELDS = ("run", "pid", "clients")
@@ -61,7 +64,8 @@ EXIT_CODES = {
     501: USAGE,  # The cluster runs a custom state machine without keys, locks or queues.
 }
 """The exit code for each HTTP status."""
-_RESOURCE_PREFIXES = ("/v1/keys/", "/v1/members/")
+_MAY_BE_APPLIED = ". The request may have been applied"
+_RESOURCE_PREFIXES = ("/v1/keys/", "/v1/keys?key=", "/v1/members/")
 """Under these paths, 404 means that the key or member does not exist. Elsewhere it means an unknown route."""
 
 
@@ -73,12 +77,12 @@ def exit_code_for(status: int, codes: Mapping[int, int] = EXIT_CODES) -> int:
     return codes.get(status, UNKNOWN if status >= 500 else USAGE)
 
 
-class ClusterClient:
-    """A client for the servers listed in ``--servers``.
+class RejectedError(ExitError):
+    """A request was rejected for a reason that a retry cannot fix."""
 
-    Requests have no session, so a write is retried only if it provably was not applied: it was never sent, or
-    a server rejected it. Any other failure of a write exits with UNKNOWN.
-    """
+
+class ClusterClient:
+    """A client for the servers listed in ``--servers``."""
 
     def __init__(self, options: Namespace) -> None:
         """Read ``--servers``, ``--timeout``, ``--token`` and the TLS options.
@@ -94,6 +98,9 @@ class ClusterClient:
         self._endpoints = EndpointPool(map(str, endpoints), False, self._runtime, in_order=True)
         self._retry = RetryPolicy(self._endpoints, self._runtime, "cli", fail_fast=True)
         self._timeout: float = options.timeout or DEFAULT_SECONDS
+        probe_seconds = min(max(self._timeout / 3, _MIN_PROBE_SECONDS), _PROBE_SECONDS)
+        self._probe_timeout = AttemptTimeout(probe_seconds, max(self._timeout, probe_seconds), self._runtime)
+        self._responsive: Endpoint | None = None  # The server that responded to the latest request.
         self._hint = ""
         if options.servers == DEFAULT_SERVERS:
             self._hint = (
@@ -115,6 +122,9 @@ class ClusterClient:
     ) -> HttpResponse:
         """Send a request, with failover, and return the successful response.
 
+        A write is retried only if it provably was not applied: it was never sent, or a server rejected it.
+        Any other failure of a write exits with UNKNOWN.
+
         Args:
             min_timeout: Seconds that a reachable server may take, even if less of ``--timeout`` remains.
 
@@ -124,12 +134,10 @@ class ClusterClient:
         is_write = method != "GET"
 
         def attempt(endpoint: Endpoint, remaining: float) -> HttpResponse:
-            seconds = max(remaining, 0.1, min_timeout)
-            target = f"{path}{'&' if '?' in path else '?'}timeout={seconds:.3f}"
-            request = HttpRequest(method, target, body, headers or {}, wants_receipt=is_write)
-            response = self._send(endpoint, request, seconds + _GRACE_SECONDS)
+            request = HttpRequest(method, path, body, headers or {}, wants_receipt=is_write)
+            response = self._send_with_timeout(endpoint, request, max(remaining, min_timeout))
             if is_write:
-                self._check_origin(endpoint, response, returns_number="?add=" in path)
+                self._check_origin(endpoint, response, returns_number=bool(re.search("[?&]add=", path)))
             # A web server that is not pyraft responded. Treat it like a server that denies access.
             elif response.status == 200 and _is_html(response):
                 raise StatusError(
@@ -141,9 +149,107 @@ class ClusterClient:
 
         return self._with_failover(path, attempt, can_repeat=not is_write)
 
+    def post_idempotent(
+        self, path: str, body: bytes, decode: Callable[[Endpoint, HttpResponse], T], *, is_write: bool
+    ) -> T:
+        """POST a request that is safe to repeat, with failover, and return the decoded response.
+
+        Args:
+            decode: Decodes a response with status 200. If it raises OutcomeUnknownError, the request is retried.
+            is_write: Whether the request changes data, so that a lost response leaves the outcome unknown.
+
+        Raises:
+            ExitError: The request was rejected, timed out, or has an unknown outcome.
+        """
+        may_be_applied = False
+
+        def attempt(endpoint: Endpoint, remaining: float) -> T:
+            nonlocal may_be_applied
+            try:
+                request = HttpRequest("POST", path, body, wants_receipt=True)
+                response = self._send_with_timeout(endpoint, request, remaining)
+                if response.status == 200:
+                    return decode(endpoint, response)
+                if is_write:
+                    self._check_origin(endpoint, response)
+            except NotDeliveredError:
+                raise
+            except (TransportError, OutcomeUnknownError, ExitError) as error:
+                if not is_write and not isinstance(error, TransportError):
+                    raise RejectedError(USAGE, str(error)) from error
+                may_be_applied = is_write
+                raise TransportError(_explain(error).removesuffix(_MAY_BE_APPLIED)) from error
+            may_be_applied |= is_write and exit_code_for(response.status) == UNKNOWN
+            if response.status == 410:
+                raise ExitError(NOT_APPLIED, "the session has expired, or a backup was restored")
+            raise StatusError(response)
+
+        try:
+            return self._with_failover(path, attempt)
+        except ExitError as error:
+            # A rejection of the last attempt says nothing about an earlier one whose response was lost.
+            if may_be_applied:
+                raise ExitError(UNKNOWN, f"{error}{_MAY_BE_APPLIED}") from error
+            raise
+
+    def try_once(self, method: str, path: str) -> None:
+        """Send a request to the server that responded last, if any, and ignore the outcome."""
+        if self._responsive is not None:
+            with suppress(TransportError):
+                self._send(self._responsive, HttpRequest(method, path), _PROBE_SECONDS)
+
+    def check_path_is_preserved(self, name: str) -> None:
+        """Verify that ``name`` reaches the server unchanged as part of a URL path.
+
+        Raises:
+            ExitError: A proxy rewrites the path, or no server responded.
+        """
+        if is_safe_in_path(name):
+            return
+        prefix = f"/v1/{new_nonce()}/"
+
+        def attempt(endpoint: Endpoint, remaining: float) -> None:
+            request = HttpRequest("GET", prefix + quote(name, safe=""))
+            response = self._send(endpoint, request, max(remaining, _GRACE_SECONDS))
+            if is_retryable(response):
+                raise StatusError(response)
+            # Every version quotes an unknown path in its 404.
+            if not error_text(response).endswith(repr(prefix + name)):
+                raise ExitError(
+                    USAGE,
+                    f"a proxy at {endpoint} would change {name!r} in the request's path. Nothing was changed. "
+                    "Use a member's own client address in --servers",
+                )
+
+        self._with_failover(prefix, attempt)
+
     def get_json(self, path: str) -> Any:
         """GET ``path`` with failover, and return the decoded body."""
         return json.loads(self.request("GET", path).body)
+
+    def _send_with_timeout(self, endpoint: Endpoint, request: HttpRequest, seconds: float) -> HttpResponse:
+        """Send a request that tells the server how long it may take."""
+        seconds = max(seconds, 0.1)
+        target = f"{request.target}{'&' if '?' in request.target else '?'}timeout={seconds:.3f}"
+        return self._send(endpoint, replace(request, target=target), seconds + _GRACE_SECONDS)
+
+    def _probe(self, endpoint: Endpoint) -> None:
+        """Verify that ``endpoint`` responds at all, unless it has just done so.
+
+        A paused or swapped-out server still accepts connections. A request sent there would use up the
+        timeout, and a write would be left with an unknown outcome.
+
+        Raises:
+            NotDeliveredError: The server did not respond.
+        """
+        if endpoint == self._responsive:
+            return
+        try:
+            self._send(endpoint, HttpRequest("GET", "/v1/health"), self._probe_timeout.start())
+        except TransportError as error:
+            self._probe_timeout.record_failure()
+            raise NotDeliveredError(_explain(error)) from error
+        self._responsive = endpoint
 
     def _send(self, endpoint: Endpoint, request: HttpRequest, seconds: float) -> HttpResponse:
         # Use a new connection. If the server closed a reused one just as a write was sent, the outcome would
@@ -159,31 +265,36 @@ class ClusterClient:
         Every server gets one attempt, even if an earlier one used up the timeout.
         """
         deadline = time.monotonic() + self._timeout
-        code, last_error, denial, hint = NOT_APPLIED, "", "", self._hint
+        last_error, denial, hint = "", "", self._hint
         for attempts in count(1):
             endpoint = self._retry.endpoint
             try:
-                result = attempt(endpoint, deadline - time.monotonic())
+                if len(self._endpoints.all) > 1:
+                    self._probe(endpoint)
+                # Leave time for a retry: a load balancer may have chosen a server that is paused or cut off.
+                share = 0.5 if can_repeat and attempts == 1 else 1.0
+                result = attempt(endpoint, share * (deadline - time.monotonic()))
             except StatusError as rejection:
                 response = rejection.response
                 self._exit_if_final(endpoint, path, response, can_repeat)
                 if response.is_denial:
                     denial = f"{endpoint}: {error_text(response)}"
                 else:
-                    code, last_error, hint = exit_code_for(response.status), error_text(response), ""
+                    last_error, hint = error_text(response), ""
             except TransportError as error:
-                code, last_error = NOT_APPLIED, _explain(error)
+                last_error, self._responsive = _explain(error), None
                 if not can_repeat and not isinstance(error, NotDeliveredError):
-                    raise ExitError(UNKNOWN, f"{last_error}. The request may have been applied") from error
+                    raise ExitError(UNKNOWN, last_error + _MAY_BE_APPLIED) from error
                 self._retry.record_unreachable(endpoint)
             else:
                 self._retry.record_success()
+                self._responsive = endpoint
                 return result
             is_first_pass = attempts < len(self._endpoints.all)
             if not is_first_pass and time.monotonic() >= deadline:
                 break
             self._retry.rotate(0.0 if is_first_pass else min(_RETRY_DELAY, deadline - time.monotonic()))
-        raise ExitError(code, ". ".join(filter(None, (last_error + hint, denial))))
+        raise ExitError(NOT_APPLIED, ". ".join(filter(None, (last_error + hint, denial))))
 
     def _exit_if_final(
         self, endpoint: Endpoint, path: str, response: HttpResponse, can_repeat: bool = True
@@ -192,7 +303,7 @@ class ClusterClient:
             raise ExitError(NEGATIVE, error_text(response))
         if self._retry.is_final(endpoint, response, can_repeat=can_repeat):
             source = f"{endpoint}: " if response.is_denial else ""
-            raise ExitError(exit_code_for(response.status), source + error_text(response))
+            raise RejectedError(exit_code_for(response.status), source + error_text(response))
 
     def _check_origin(self, endpoint: Endpoint, response: HttpResponse, returns_number: bool = False) -> None:
         """Exit with UNKNOWN unless the response to a write comes from a server rather than a proxy.
@@ -207,8 +318,8 @@ class ClusterClient:
         if not is_genuine:
             raise ExitError(
                 UNKNOWN,
-                f"{endpoint} returned status {response.status}, possibly from a proxy: {error_text(response)}. The "
-                "request may have been applied",
+                f"{endpoint} returned status {response.status}, possibly from a proxy: {error_text(response)}"
+                + _MAY_BE_APPLIED,
             )
 
     def _is_from_old_server(self, endpoint: Endpoint, response: HttpResponse) -> bool:
@@ -239,6 +350,7 @@ class ClusterClient:
             with ExitStack() as stack:
 
                 def attempt(endpoint: Endpoint, remaining: float) -> HTTPResponse:
+                    self._probe(endpoint)  # Even a single server, because ``idle_timeout`` is long.
                     return stack.enter_context(
                         self._new_transport().download(endpoint, HttpRequest("GET", path), idle_timeout)
                     )
@@ -247,36 +359,78 @@ class ClusterClient:
         except TransportError as error:
             raise ExitError(NOT_APPLIED, str(error)) from error
 
-    def upload(
-        self, endpoint: Endpoint, path: str, body: BinaryIO, size: int, idle_timeout: float
+    def upload_to_leader(
+        self,
+        cluster: dict[str, Any],
+        endpoint: Endpoint,
+        path: str,
+        open_body: Callable[[], AbstractContextManager[BinaryIO]],
+        size: int,
+        idle_timeout: float,
     ) -> HttpResponse:
-        """Send ``size`` bytes of ``body`` to one server, once, and return its response or rejection.
+        """Upload ``size`` bytes to the result of ``find_leader``, and return the final response or rejection.
+
+        The upload is repeated only if it provably was not applied.
 
         Raises:
-            ExitError: The server is unreachable, or the outcome is unknown.
+            ExitError: No server accepted the upload in time, or the outcome is unknown.
+        """
+        deadline, hint = time.monotonic() + self._timeout, ""
+        while True:
+            try:
+                with open_body() as body:
+                    response = self._upload(endpoint, path, body, size, idle_timeout)
+            except NotDeliveredError as error:
+                last_error = f"{_explain(error)}. Nothing was changed"
+            else:
+                if response.status != 307 and not is_retryable(response):
+                    return response
+                last_error = error_text(response)
+                # Older members redirect instead of forwarding. If the leader's own address is unusable, keep
+                # trying this one, because a load balancer may choose the leader next.
+                if response.status == 307:
+                    try:
+                        leader = self._advertised_endpoint(cluster, response.details.get("leader"))
+                    except ExitError as error:
+                        hint = f". {error}"
+                    else:
+                        if leader != endpoint:
+                            endpoint = leader
+                            continue
+            if time.monotonic() >= deadline:
+                raise ExitError(NOT_APPLIED, last_error + hint)
+            time.sleep(_RETRY_DELAY)
+
+    def _upload(
+        self, endpoint: Endpoint, path: str, body: BinaryIO, size: int, idle_timeout: float
+    ) -> HttpResponse:
+        """Upload ``body`` once. The response, if it is retryable, proves that nothing was applied.
+
+        Raises:
+            NotDeliveredError: The server did not receive the entire body.
+            ExitError: The outcome is unknown.
         """
         try:
             response = self._new_transport().upload(endpoint, path, body, size, idle_timeout)
         except StatusError as rejection:
             # A server never applies an incomplete body, so even a proxy's rejection is definite.
             return rejection.response
-        except NotDeliveredError as error:
-            raise ExitError(NOT_APPLIED, f"{_explain(error)}. Nothing was changed") from error
+        except NotDeliveredError:
+            raise
         except TransportError as error:
-            raise ExitError(
-                UNKNOWN, f"{_explain(error)}. The request may have been applied, or may still be"
-            ) from error
+            raise ExitError(UNKNOWN, f"{_explain(error)}{_MAY_BE_APPLIED}, or may still be") from error
         self._check_origin(endpoint, response)
+        if exit_code_for(response.status) == UNKNOWN:
+            raise ExitError(UNKNOWN, error_text(response))
         return response
 
     def find_leader(self) -> tuple[dict[str, Any], Endpoint]:
-        """Return the cluster's status and the leader's endpoint.
+        """Return the cluster's status and the address in ``--servers`` that is closest to the leader.
 
-        An address from ``--servers`` is preferred over the one that the leader advertises.
+        That is the leader's own address if it is listed, and otherwise one at which a member responded.
 
         Raises:
-            ExitError: There is no leader, the leader is unreachable, or the servers belong to different
-                clusters.
+            ExitError: There is no leader, or the servers belong to different clusters.
         """
         deadline = time.monotonic() + self._timeout
         while True:
@@ -290,41 +444,38 @@ class ClusterClient:
                     NOT_APPLIED, f"{status.get('headline', 'the cluster has no leader')}; see `pyraft status`"
                 )
             time.sleep(_RETRY_DELAY)
-        leader_endpoint = None
+        closest = self._retry.endpoint
         for endpoint in self._endpoints.all:
             if (member := self._member_status(endpoint)) is not None:
                 _check_same_cluster(status, endpoint, member)
                 if member["id"] == leader["id"]:
-                    leader_endpoint = endpoint
-        if leader_endpoint is not None:
-            return status, leader_endpoint
-        try:
-            endpoint = Endpoint(
-                *split_address(client_address(leader.get("clients"), leader["address"]), "clients")
-            )
-            self._send(endpoint, HttpRequest("GET", "/v1/health"), CONNECT_SECONDS)
-        except (ConfigError, TransportError) as error:
-            raise ExitError(
-                NOT_APPLIED,
-                f"leader {leader['id']} is unreachable: {_explain(error)}. Add its address to --servers",
-            ) from error
-        # Through a tunnel or from a container, the advertised address may lead to an unrelated local server.
-        member = self._member_status(endpoint)
-        if member is None or member["id"] != leader["id"]:
-            raise ExitError(
-                NOT_APPLIED,
-                f"leader {leader['id']} advertises {endpoint}, but a different server responds there. Add the "
-                "leader's address to --servers. Nothing was changed",
-            )
-        _check_same_cluster(status, endpoint, member)
-        return status, endpoint
+                    closest = endpoint
+        return status, closest
+
+    def _advertised_endpoint(self, cluster: dict[str, Any], id: object) -> Endpoint:
+        """Return the client address that the leader ``id`` advertises.
+
+        Raises:
+            ExitError: From this host, the address does not lead to that member.
+        """
+        with suppress(ConfigError, StopIteration):
+            leader = next(member for member in cluster["members"] if member["id"] == id)
+            address = client_address(leader.get("clients"), leader["address"])
+            endpoint = Endpoint(*split_address(address, "clients"))
+            # Through a tunnel or from a container, the address may lead to an unrelated local server.
+            member = self._member_status(endpoint)
+            if member is not None and member["id"] == id:
+                _check_same_cluster(cluster, endpoint, member)
+                return endpoint
+        raise ExitError(
+            NOT_APPLIED, f"Leader {id} is unreachable at its advertised address. Add its address to --servers"
+        )
 
     def _member_status(self, endpoint: Endpoint) -> dict[str, Any] | None:
         """Return the status of the member at ``endpoint``, or None if no member responds there."""
         with suppress(TransportError):
-            status = self._send(
-                endpoint, HttpRequest("GET", "/v1/status?alone"), CONNECT_SECONDS + _GRACE_SECONDS
-            ).details
+            seconds = min(max(self._timeout / 2, _PROBE_SECONDS), CONNECT_SECONDS + _GRACE_SECONDS)
+            status = self._send(endpoint, HttpRequest("GET", "/v1/status?alone"), seconds).details
             if "id" in status:
                 return status
         return None
@@ -406,11 +557,23 @@ def _explain(error: Exception) -> str:
     return str(error)
 
 
-def key_path(key: str) -> str:
-    """Return the URL path of a key."""
-    if not key:
-        raise ExitError(USAGE, "the key must not be empty")
-    return f"/v1/keys/{quote(checked_text('the key', key), safe='/')}"
+def is_safe_in_path(name: str) -> bool:
+    """Return whether proxies leave ``name`` unchanged in a URL path.
+
+    Percent-encoding does not help: nginx, for example, decodes a path and then merges slashes and resolves
+    ``.`` and ``..``. Other proxies decode twice, convert backslashes, or drop ``;`` parameters and trailing dots.
+    """
+    return name.isprintable() and not re.search(r"[\\%;?#]|(^|[/. ])(/|$)", name)
+
+
+def key_target(key: str, **parameters: object) -> str:
+    """Return the URL path and query for a request about ``key``. Parameters that are None are omitted."""
+    path, query = "/v1/keys", {name: value for name, value in parameters.items() if value is not None}
+    if is_safe_in_path(key):
+        path += f"/{quote(key)}"
+    else:
+        query = {"key": key, **query}
+    return f"{path}?{urlencode(query)}" if query else path
 
 
 def checked_text(description: str, text: str) -> str:

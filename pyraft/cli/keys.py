@@ -9,30 +9,59 @@ from urllib.parse import urlencode
 
 from ..client.http.transport import HttpResponse
 from ..config import MAX_MESSAGE_BYTES
-from .cluster import ClusterClient, checked_text, key_path
-from .exit_codes import SUCCESS, USAGE, ExitError
+from .cluster import ClusterClient, checked_text, is_safe_in_path, key_target
+from .exit_codes import NEGATIVE, SUCCESS, USAGE, ExitError
 from .output import print_bytes, print_json, print_out, print_streaming, print_table, printable
 
 _MAX_VALUE_CHARACTERS = 60
+_MIN_TTL = 0.1
 
 
 def get(options: Namespace) -> int:
-    response = ClusterClient(options).request(
-        "GET", f"{key_path(options.key)}?{urlencode({'max_age': options.max_age})}"
-    )
-    if options.json:
-        print_json({"key": options.key, "revision": _revision(response), **_as_json(response.body)})
+    client, key = ClusterClient(options), _checked_key(options)
+    if is_safe_in_path(key):
+        response = client.request("GET", key_target(key, max_age=options.max_age))
+        value, revision = response.body, _revision(response)
     else:
-        print_bytes(response.body)
+        value, revision = _get_by_prefix(client, key, options.max_age)
+    if options.json:
+        print_json({"key": key, "revision": revision, **_as_json(value)})
+    else:
+        print_bytes(value)
     return SUCCESS
 
 
+def _get_by_prefix(client: ClusterClient, key: str, max_age: float) -> tuple[bytes, int]:
+    """Return the value and revision of ``key`` without ``?key=``, which older servers ignore.
+
+    A key sorts before all other keys that start with it.
+    """
+    from base64 import b64decode
+
+    page = client.get_json(f"/v1/keys?{urlencode({'prefix': key, 'limit': 1, 'max_age': max_age})}")
+    for entry in page["keys"]:
+        if entry["key"] == key:
+            value = entry["value"].encode() if "value" in entry else b64decode(entry["value_base64"])
+            return value, entry["revision"]
+    raise _not_found(key)
+
+
 def put(options: Namespace) -> int:
+    # Import late: only writes need msgpack and the store.
+    from ..store import commands, extensions
+    from .session import apply_once
+
     value = _read_stdin() if options.value == "-" else options.value.encode("utf-8", "surrogateescape")
-    path = key_path(options.key) + (f"?{urlencode({'ttl': options.ttl})}" if options.ttl is not None else "")
-    response = ClusterClient(options).request("PUT", path, value, _expectation(options))
+    client, key, ttl, revision = ClusterClient(options), _checked_key(options), options.ttl, None
+    # The route for keys reports an invalid TTL.
+    if ttl is None or _MIN_TTL <= ttl <= extensions.LONGEST_TTL:
+        revision = apply_once(
+            client, lambda: commands.write({key: value}, expect=_expected(options), bound=bool(ttl)), ttl
+        )
+    if revision is None:
+        revision = _revision(client.request("PUT", key_target(key, ttl=ttl), value, _precondition(options)))
     if options.json:
-        print_json({"key": options.key, "revision": _revision(response)})
+        print_json({"key": key, "revision": revision})
     return SUCCESS
 
 
@@ -51,17 +80,30 @@ def _read_stdin() -> bytes:
 
 
 def delete(options: Namespace) -> int:
-    ClusterClient(options).request("DELETE", key_path(options.key), headers=_expectation(options))
+    from ..store import commands
+    from .session import apply_once
+
+    client, key = ClusterClient(options), _checked_key(options)
+    revision = apply_once(client, lambda: commands.write(deletes=[key], expect=_expected(options)))
+    if revision is None:
+        client.request("DELETE", key_target(key), headers=_precondition(options))
+    elif revision == 0:
+        raise _not_found(key)
     if options.json:
-        print_json({"key": options.key, "deleted": True})
+        print_json({"key": key, "deleted": True})
     return SUCCESS
 
 
 def add(options: Namespace) -> int:
-    response = ClusterClient(options).request("POST", f"{key_path(options.key)}?add={options.amount}")
-    number = int(response.body)
+    from ..store import commands
+    from .session import apply_once
+
+    client, key = ClusterClient(options), _checked_key(options)
+    number = apply_once(client, lambda: commands.add(key, options.amount))
+    if number is None:
+        number = int(client.request("POST", key_target(key, add=options.amount)).body)
     if options.json:
-        print_json({"key": options.key, "value": number})
+        print_json({"key": key, "value": number})
     else:
         print_out(str(number))
     return SUCCESS
@@ -139,7 +181,21 @@ def _as_json(value: bytes) -> dict[str, str]:
         return {"value_base64": b64encode(value).decode()}
 
 
-def _expectation(options: Namespace) -> dict[str, str]:
+def _checked_key(options: Namespace) -> str:
+    if not options.key:
+        raise ExitError(USAGE, "the key must not be empty")
+    return checked_text("the key", options.key)
+
+
+def _not_found(key: str) -> ExitError:
+    return ExitError(NEGATIVE, f"key {key!r:.200} not found")
+
+
+def _expected(options: Namespace) -> dict[str, int]:
+    return {} if options.expect is None else {options.key: options.expect}
+
+
+def _precondition(options: Namespace) -> dict[str, str]:
     if options.expect is None:
         return {}
     return {"if-match": f'"{options.expect}"'} if options.expect else {"if-none-match": "*"}

@@ -166,8 +166,10 @@ def _change_member(
     path = f"/v1/members/{quote(checked_text('the id', options.id), safe='')}{suffix}"
     checked_text("the address", address)
     min_timeout = 0.0 if options.timeout else min_timeout  # An explicit --timeout takes precedence.
+    client = ClusterClient(options)
+    client.check_path_is_preserved(options.id)
     try:
-        ClusterClient(options).request(method, path, address.encode(), min_timeout=min_timeout)
+        client.request(method, path, address.encode(), min_timeout=min_timeout)
     except ExitError as error:
         if error.code != UNKNOWN:
             raise

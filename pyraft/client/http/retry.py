@@ -6,6 +6,7 @@ one server at a time, so another server may accept the request.
 
 from __future__ import annotations
 
+import re
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -232,7 +233,9 @@ def is_from_server(response: HttpResponse) -> bool:
 
 
 def error_text(response: HttpResponse) -> str:
-    """Return the error text of a server, or the start of a proxy's error page."""
+    """Return the error text of a server, or the title or start of a proxy's error page."""
+    if title := re.match(rb"(?is)\s*<.*?<title>([^<]+)</title>", response.body[:2000]):
+        return f"status {response.status} ({title[1].decode(errors='replace').strip():.200})"
     reason = response.details.get("error") or response.body[:200].decode(errors="replace").strip()
     return str(reason or f"status {response.status}")
 

@@ -581,6 +581,9 @@ class Gateway:
                 return pack(None)
             case [1, "join", str(id), str(address), *_]:
                 return self._handle_join(id, address)
+            case [1, "restore" | "upload", *_] as fields if self.transfers is not None:
+                response: bytes = self.transfers.handle_rpc(self, fields)
+                return response
         raise ConfigError("this member does not recognize the request; it may be running an older version")
 
     def _handle_join(self, id: str, address: str) -> RaftFuture[bytes]:

@@ -2,17 +2,23 @@
 
 An upload is spooled to an unnamed temporary file before the restore starts. A slow client therefore does not
 block the cluster, and a killed server leaves no file behind.
+
+A follower can forward an upload over the member port, because the leader's client port may be unreachable. It
+spools the upload and sends ``[1, "restore", its id, upload id, size, timeout]``. The leader fetches the backup
+with ``[1, "upload", upload id, offset]`` until it gets an empty chunk, restores it, and responds with
+``[outcome kind, error text, HTTP status or 0]``.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import suppress
 from math import inf
 from tempfile import TemporaryFile, gettempdir
-from typing import BinaryIO, cast
+from typing import Any, BinaryIO, cast
 from urllib.parse import quote
 
 from ..._addresses import client_address
@@ -20,6 +26,7 @@ from ...errors import (
     ConfigError,
     NothingNewToSnapshotError,
     NotLeaderError,
+    OutcomeUnknownError,
     RaftError,
     SnapshotFailedError,
     StorageError,
@@ -28,7 +35,9 @@ from ...errors import (
 from ...futures import RaftFuture, SnapshotFuture
 from ...snapshots.backup_file import backup_bytes, backup_pieces
 from ...snapshots.base import SnapshotMeta
+from ...store.codec import pack, unpack
 from ..gateway.gateway import Gateway
+from ..gateway.proposals import OK, VERSION, ProposalOutcome, classify_error
 from .messages import HttpError, Request, Response, json_response
 
 MAX_TRANSFERS = 4
@@ -36,10 +45,17 @@ _CHUNK_BYTES = 512 * 1024
 _SPARE_BYTES = 256 * 1024 * 1024
 """Disk space that an upload must leave free, so that the log can keep growing."""
 _MAX_RESTORE_SECONDS = 3600.0
+_CHUNK_SECONDS = 20.0
+"""Seconds that the leader waits for each chunk of a forwarded upload."""
+_TERM_CHECK_SECONDS = 2.0
+"""Seconds between a follower's checks that the leader to which it forwarded an upload is still in its term."""
 
 
 class BackupStreams:
-    """The backup downloads and uploads of one server. Its methods run on the server's event loop."""
+    """The backup downloads and uploads of one server.
+
+    Its methods run on the server's event loop, except for ``handle_rpc`` and the restore that it performs.
+    """
 
     def __init__(self, directory: str | None = None, spare_bytes: int = _SPARE_BYTES) -> None:
         """Configure where uploads are spooled.
@@ -51,6 +67,8 @@ class BackupStreams:
         self._directory = directory
         self._spare_bytes = spare_bytes
         self._count = 0
+        # The spooled uploads that the leader has not fetched completely, by upload id.
+        self._forwarded: dict[bytes, BinaryIO] = {}
 
     async def snapshot(self, gateway: Gateway, request: Request) -> Response:
         """Take a snapshot, and respond with its index, term and size."""
@@ -91,37 +109,100 @@ class BackupStreams:
                 self._count -= 1
 
     async def restore(self, gateway: Gateway, request: Request) -> Response:
-        """Replace the cluster's state with the backup in the request body. A follower redirects to the
-        leader.
+        """Replace the cluster's state with the backup in the request body.
+
+        A follower redirects to the leader, or forwards the backup if the query has ``forward=true``.
         """
         timeout = request.seconds("timeout", _MAX_RESTORE_SECONDS, _MAX_RESTORE_SECONDS)
-        await _require_leader(gateway, request)
+        forward = request.query.get("forward", "false")
+        if forward not in ("true", "false"):
+            raise HttpError(400, f"forward must be true or false, got {forward!r:.80}")
+        status = gateway.raft.status()
+        if forward == "false" or status.leader_id is None:
+            await _require_leader(gateway, request)
+        content_length = request.header("content-length") or "0"
+        size = int(content_length) if content_length.isdecimal() and len(content_length) < 20 else 0
         self._check_capacity()
         self._count += 1
         try:
-            await self._restore(gateway, request, timeout)
+            if forward == "false" or status.leader_id == status.id:
+                await self._restore(gateway, _body_chunks(request), size, timeout)
+            else:
+                await self._forward(gateway, request, size, timeout)
+        except NotLeaderError:
+            await _require_leader(gateway, request)
+            raise
         finally:
             self._count -= 1
         return Response(204)
 
-    async def _restore(self, gateway: Gateway, request: Request, timeout: float) -> None:
+    async def _forward(self, gateway: Gateway, request: Request, size: int, timeout: float) -> None:
+        """Spool the upload, and have the leader fetch and restore it."""
+        upload = os.urandom(16)
+        with await asyncio.to_thread(self._new_file) as file:
+            await self._receive(_body_chunks(request), size, file)
+            status = gateway.raft.status()
+            if status.leader_id in (None, status.id):
+                raise _not_restored("the leader changed during the upload")
+            self._forwarded[upload] = file
+            try:
+                rpc = pack([VERSION, "restore", status.id, upload, file.tell(), timeout])
+                reply = gateway.raft.ask(status.leader_id or "", rpc, 2 * _MAX_RESTORE_SECONDS)
+                kind, text, http_status, *_ = unpack(await _await_in_term(gateway, reply, status.term))
+            except RaftError as error:
+                # Whichever side removes the upload first decides: without the end of the backup, the leader
+                # cannot restore it.
+                if self._forwarded.pop(upload, None) is None:
+                    raise OutcomeUnknownError(
+                        f"leader {status.leader_id} received the backup but did not respond ({error}). The "
+                        "backup may have been restored, or may still be"
+                    ) from error
+                await _require_leader(gateway, request)  # The leader may be too old to fetch uploads.
+                raise _not_restored(f"failed to forward the backup: {error}") from error
+            finally:
+                self._forwarded.pop(upload, None)
+        if http_status:
+            raise HttpError(http_status, f"leader {status.leader_id}: {text}")
+        if kind != OK:
+            ProposalOutcome(kind, text).result()  # Raises the leader's error.
+
+    def handle_rpc(self, gateway: Gateway, fields: list[Any]) -> bytes:
+        """Respond to another member's RPC about a forwarded upload. Blocks the RPC's own thread."""
+        match fields:
+            case [1, "upload", bytes(upload), int(offset), *_] if file := self._forwarded.get(upload):
+                file.seek(offset)
+                chunk = file.read(_CHUNK_BYTES)
+                with suppress(KeyError):  # The upload may have been canceled during the read.
+                    if not chunk:
+                        del self._forwarded[upload]
+                    return chunk
+            case [1, "restore", str(member), bytes(upload), int(size), float(timeout), *_]:
+                try:
+                    asyncio.run(self._restore(gateway, _fetch_chunks(gateway, member, upload), size, timeout))
+                except HttpError as error:
+                    return pack([OK, str(error), error.status])
+                except RaftError as error:
+                    return pack([classify_error(error), str(error), 0])
+                return pack([OK, "", 0])
+        raise ConfigError("the forwarded upload was canceled")
+
+    async def _restore(
+        self, gateway: Gateway, chunks: AsyncIterator[bytes], size: int, timeout: float
+    ) -> None:
         file = await asyncio.to_thread(self._new_file)
         restored: RaftFuture[None] | None = None
         try:
-            await self._receive(request, file)
+            await self._receive(chunks, size, file)
             file.seek(0)
             restored = gateway.raft.restore(file, timeout=timeout)
             await restored
-        except NotLeaderError:
-            await _require_leader(gateway, request)
-            raise
         except SnapshotFailedError as error:
             raise HttpError(422, str(error)) from error
         except StoreFullError as error:
             raise HttpError(507, str(error)) from error
         # Another restore or a membership change is in progress, so the client may retry.
         except ConfigError as error:
-            raise HttpError(503, f"{error}. Nothing was changed", {"retry-after": "1"}) from error
+            raise _not_restored(str(error)) from error
         finally:
             if restored is None:
                 file.close()
@@ -134,22 +215,17 @@ class BackupStreams:
         except OSError as error:
             raise _spool_error(error) from error
 
-    async def _receive(self, request: Request, file: BinaryIO) -> None:
-        """Write the request body to ``file``.
+    async def _receive(self, chunks: AsyncIterator[bytes], size: int, file: BinaryIO) -> None:
+        """Write a backup to ``file``. ``size`` is its announced size, or 0 if that is unknown.
 
         The disk must have space for the backup twice: once in ``file`` and once as a snapshot.
         """
-        content_length = request.header("content-length") or "0"
-        size = int(content_length) if content_length.isdecimal() and len(content_length) < 20 else 0
         await asyncio.to_thread(self._check_disk, 2 * size)
-        buffer, written = bytearray(), 0
-        while not request.is_complete:
-            buffer += await request.next_chunk()
-            if len(buffer) >= _CHUNK_BYTES or request.is_complete:
-                written += len(buffer)
-                await asyncio.to_thread(self._check_disk, len(buffer) + written)
-                await asyncio.to_thread(_write, file, bytes(buffer))
-                buffer.clear()
+        written = 0
+        async for chunk in chunks:
+            written += len(chunk)
+            await asyncio.to_thread(self._check_disk, len(chunk) + written)
+            await asyncio.to_thread(_write, file, chunk)
 
     def _check_disk(self, needed_bytes: int) -> None:
         with suppress(FileNotFoundError):  # A missing directory is reported when the file is written.
@@ -170,6 +246,45 @@ class BackupStreams:
                 "or retry later",
                 {"retry-after": "5", "connection": "close"},
             )
+
+
+async def _body_chunks(request: Request) -> AsyncIterator[bytes]:
+    """Yield the request body in chunks that are large enough to write efficiently."""
+    buffer = bytearray()
+    while not request.is_complete:
+        buffer += await request.next_chunk()
+        if len(buffer) >= _CHUNK_BYTES or request.is_complete:
+            yield bytes(buffer)
+            buffer.clear()
+
+
+async def _fetch_chunks(gateway: Gateway, member: str, upload: bytes) -> AsyncIterator[bytes]:
+    """Yield the chunks of an upload that ``member`` has spooled."""
+    offset = 0
+    while True:
+        try:
+            chunk = await gateway.raft.ask(member, pack([VERSION, "upload", upload, offset]), _CHUNK_SECONDS)
+        except RaftError as error:
+            raise _not_restored(f"failed to fetch the backup from {member}: {error}") from error
+        if not chunk:
+            return
+        offset += len(chunk)
+        yield chunk
+
+
+async def _await_in_term(gateway: Gateway, reply: RaftFuture[bytes], term: int) -> bytes:
+    """Wait for the leader's reply, but give up once the term has ended, because the leader may be paused."""
+    while not reply.done():
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_TERM_CHECK_SECONDS):
+                await reply
+        if not reply.done() and gateway.raft.term != term:
+            raise OutcomeUnknownError("its term has ended")
+    return reply.result()
+
+
+def _not_restored(reason: str) -> HttpError:
+    return HttpError(503, f"{reason}. Nothing was changed", {"retry-after": "1"})
 
 
 def _write(file: BinaryIO, data: bytes) -> None:

@@ -83,6 +83,12 @@ def find_route(request: Request) -> tuple[Route, str]:
     if not path.startswith(_PREFIX):
         raise HttpError(404, f"unknown path {request.path!r:.200}: API paths start with {_PREFIX}")
     resource, _, name = path.removeprefix(_PREFIX).partition("/")
+    # Proxies normalize paths but not queries, so a key such as "/a" or "a/../b" can be given as a parameter.
+    if resource == "keys" and "key" in request.query:
+        key = request.query.pop("key")
+        if name or not key:
+            raise HttpError(400, "give exactly one non-empty key, either in the path or as ?key=")
+        name = key
     if name and resource in _NAMED_RESOURCES:
         resource = f"{resource}/"
         id, _, verb = name.rpartition("/")
@@ -379,7 +385,7 @@ _ROUTES: dict[str, dict[str, Route]] = {
     "members//lead": {"POST": Route(_transfer_leadership, ADMIN)},
     "members//join": {"POST": Route(_join, ADMIN)},
     "snapshot": {"POST": Route(_snapshot, ADMIN)},
-    "backup": {"GET": Route(_backup, ADMIN), "PUT": Route(_restore, ADMIN)},
+    "backup": {"GET": Route(_backup, ADMIN), "PUT": Route(_restore, ADMIN, ("forward", "timeout"))},
     "status": {"GET": Route(_status, READ)},
     "overview": {"GET": Route(serve_overview, READ)},
     "metrics": {"GET": Route(_metrics, READ)},

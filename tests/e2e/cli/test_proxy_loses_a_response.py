@@ -46,7 +46,10 @@ class Proxy:
     Attributes:
         forwards_writes: If false, drop writes, which the client cannot distinguish from a lost response.
         is_old: Whether to strip the receipt parameter, so that the server responds like the first release.
+        allows_sessions: If false, reject sessions, so that the CLI cannot retry a write.
     """
+
+    allows_sessions = True
 
     def __init__(self, server):
         self.server, self.writes = server, []
@@ -55,6 +58,8 @@ class Proxy:
     def respond(self, method, path, body, headers):
         if self.is_old:
             path = re.sub(r"receipt=\w+", "", path)
+        if path.startswith("/v1/sessions") and not self.allows_sessions:
+            return 404, b"", {}
         is_write = method != "GET"
         if is_write:
             self.writes.append(path)
@@ -62,7 +67,7 @@ class Proxy:
             answer = send_http(self.server, method, path, body, **headers)
         if is_write and self.error:
             return *self.error, {"content-type": "application/json", "x-content-type-options": "nosniff"}
-        kept = ("etag", "content-type", "pyraft-receipts")
+        kept = ("etag", "content-type", "pyraft-receipts", "pyraft-state")
         return (
             answer.status,
             answer.body,
@@ -111,6 +116,7 @@ def server(tmp_path_factory):
 @pytest.fixture
 def proxy(server):
     with Proxy(server).running() as proxy:
+        proxy.allows_sessions = False
         yield proxy
 
 
@@ -134,9 +140,10 @@ def test_every_write_is_sent_once(proxy, arguments, tmp_path, monkeypatch, capsy
     assert not capsys.readouterr().out
 
 
+@pytest.mark.parametrize("allows_sessions", [False, True])
 @pytest.mark.parametrize("is_old", [False, True])
-def test_the_servers_own_rejections_keep_their_exit_codes(proxy, is_old):
-    proxy.is_old = is_old
+def test_the_servers_own_rejections_keep_their_exit_codes(proxy, is_old, allows_sessions):
+    proxy.is_old, proxy.allows_sessions = is_old, allows_sessions
     assert proxy.run("put", "taken", "y", "--expect", "0") == 1
     assert proxy.run("delete", "missing") == 1
     assert proxy.run("add", "taken") == 1

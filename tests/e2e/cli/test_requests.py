@@ -26,7 +26,8 @@ from tests.support.ports import free_ports
 def proxy(*statuses, body=b"", kind="application/json", length=None, missing=0):
     """Run a fake proxy that responds with each status in turn and then repeats the last. Yield its address.
 
-    With the body ``REFUSAL`` it acts as a cluster member, and adds a receipt if the request asks for one.
+    With the body ``REFUSAL`` it acts as a cluster member, and adds a receipt if the request asks for one. It
+    has no sessions, and health checks do not use up a status.
     """
     remaining = [*statuses]
 
@@ -39,6 +40,8 @@ def proxy(*statuses, body=b"", kind="application/json", length=None, missing=0):
             self.do_GET()
 
         def do_GET(self):
+            if self.path == "/v1/health":
+                return self.send_error(503)
             status, content = remaining.pop(0) if len(remaining) > 1 else remaining[0], body
             if body is REFUSAL and (nonce := re.search(r"receipt=(\w+)", self.path)):
                 content = json.dumps(json.loads(body) | {"receipt": f"{nonce[1]} {status}"}).encode()
@@ -66,7 +69,7 @@ def proxy(*statuses, body=b"", kind="application/json", length=None, missing=0):
 
 
 @pytest.mark.parametrize(
-    ("status", "code"), [(301, 2), (307, 2), (429, 3), (502, 4), (503, 3), (504, 4), (524, 4)]
+    ("status", "code"), [(301, 2), (307, 2), (429, 3), (502, 3), (503, 3), (504, 3), (524, 3)]
 )
 def test_proxy_response_is_not_treated_as_success(status, code):
     with proxy(status) as address:
@@ -98,6 +101,13 @@ def test_backup_truncated_by_a_proxy_is_discarded(whole, tmp_path, capsys):
         assert main(["backup", str(tmp_path / "b.backup"), "--servers", address]) == 3
     assert "pyraft: " in capsys.readouterr().err
     assert os.listdir(tmp_path) == ["a.backup"]
+
+
+def test_a_read_reports_the_title_of_a_proxys_error_page(capsys):
+    page = b"<html>\r\n<head><title>502 Bad Gateway</title></head>\r\n<body></body>\r\n</html>"
+    with proxy(502, body=page, kind="text/html") as address:
+        assert main(["list", "--servers", address, "--timeout", "0.05"]) == 3
+    assert capsys.readouterr().err == "pyraft: status 502 (502 Bad Gateway)\n"
 
 
 def test_html_response_is_not_treated_as_a_result(capsys):

@@ -35,7 +35,7 @@ def restore(clusters, tmp_path, capsys):
     assert main(["backup", file, "--servers", clusters[0][0].clients]) == 0
 
     def restore(*servers, code):
-        assert main(["restore", file, "--yes", "--servers", ",".join(servers)]) == code
+        assert main(["restore", file, "--yes", "--servers", ",".join(servers), "--timeout", "2"]) == code
         return capsys.readouterr().err
 
     return restore
@@ -61,7 +61,11 @@ def test_restore_through_a_tunnel_does_not_reach_a_local_cluster(clusters, resto
     gateway = first._app.gateway
     about = gateway._about
     monkeypatch.setattr(gateway, "_about", lambda: {**about(), "clients": other.clients})
-    message = restore(second.clients, code=2)
+    restore(second.clients, code=0)
+    assert value_in(clusters[1]) == b"staging"
+
+    # A leader without an App cannot fetch an upload, like one of the first release, so n2 redirects.
+    monkeypatch.setattr(gateway, "transfers", None)
+    message = restore(second.clients, code=3)
     assert f"n1 at {other.clients} is not in the same cluster as n2" in message
     assert value_in(clusters[1]) == b"staging"
-    restore(second.clients, first.clients, code=0)

@@ -1,0 +1,87 @@
+"""Exactly-once writes for the CLI, each in a short-lived client session.
+
+The session deduplicates retries, so a write whose response was lost is simply sent again. The key travels in
+the request body, where no proxy changes it.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from typing import Any
+
+from ..client.http.codec import decode_fields, decode_result
+from ..client.http.transport import Endpoint, HttpResponse
+from ..errors import (
+    CommandFailedError,
+    CommandTooLargeError,
+    ConfigError,
+    ConflictError,
+    NotAppliedError,
+    OutcomeUnknownError,
+    StateFullError,
+)
+from ..store.codec import pack
+from .cluster import ClusterClient, RejectedError
+from .exit_codes import NEGATIVE, NOT_APPLIED, UNKNOWN, USAGE, ExitError
+
+_SESSION_SECONDS = 70.0
+"""The session's TTL. It exceeds the longest ``--timeout``, so the session needs no keepalives."""
+
+
+def apply_once(client: ClusterClient, encode: Callable[[], bytes], ttl: float | None = None) -> int | None:
+    """Apply a key-value store command exactly once, and return its result.
+
+    Args:
+        encode: Returns the encoded command.
+        ttl: Seconds after which the command's ephemeral keys expire.
+
+    Returns:
+        None if the command was not sent because no session is available for it: the state machine has no
+        sessions or no keys, the session limit is reached, access is denied, or the command is too large.
+
+    Raises:
+        ExitError: The command is invalid, failed, timed out, or has an unknown outcome.
+    """
+    try:
+        command = encode()
+    except (ConfigError, CommandTooLargeError) as error:
+        raise ExitError(USAGE, str(error)) from error
+    # A recreated cluster reuses session ids, so the servers also identify a session by its exact TTL.
+    session_ttl = _SESSION_SECONDS + random.SystemRandom().random()
+    try:
+        id, max_bytes = client.post_idempotent(
+            f"/v1/sessions?ttl={session_ttl!r}", b"", _decode_session, is_write=False
+        )
+    except RejectedError:
+        return None
+    try:
+        if len(command) > max_bytes:
+            return None
+        body = pack([1, 1, 1, [[command, ttl] if ttl else command], session_ttl])
+        result, failure = client.post_idempotent(f"/v1/sessions/{id}", body, _decode_outcome, is_write=True)
+    finally:
+        client.try_once("DELETE", f"/v1/sessions/{id}?ttl={session_ttl!r}")
+    if failure is not None:
+        raise ExitError(_exit_code(failure), str(failure)) from failure
+    return int(result)
+
+
+def _decode_session(endpoint: Endpoint, response: HttpResponse) -> tuple[int, int]:
+    """Return the session's id and the maximum size of a key-value store command in it."""
+    _, id, max_bytes, *_ = decode_fields(endpoint, response, 3)
+    # A custom state machine must never receive such a command.
+    return id, 0 if response.headers.get("pyraft-state") == "other" else max_bytes
+
+
+def _decode_outcome(endpoint: Endpoint, response: HttpResponse) -> tuple[Any, Exception | None]:
+    match decode_fields(endpoint, response, 3):
+        case [_, _, [bytes(result)], *_]:
+            return decode_result(result)
+    raise OutcomeUnknownError(f"{endpoint} returned no result")
+
+
+def _exit_code(failure: Exception) -> int:
+    if isinstance(failure, ConflictError | CommandFailedError):
+        return NEGATIVE
+    return NOT_APPLIED if isinstance(failure, NotAppliedError | StateFullError) else UNKNOWN
