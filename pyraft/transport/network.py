@@ -6,6 +6,7 @@ the number of inbound streams. The functions validate and convert addresses.
 
 from __future__ import annotations
 
+import ipaddress  # noqa: F401  (otherwise an address check imports it on a background thread)
 import logging
 import socket
 from abc import abstractmethod
