@@ -205,7 +205,7 @@ def pyraft_status(servers):
 _SIGNAL_AT_A_BAD_TIME = """
 import signal, sys, threading
 from types import SimpleNamespace
-from pyraft.cli import serving
+from pyraft.cli import serve
 from pyraft.cli.main import main
 
 class Event(threading.Event):
@@ -214,7 +214,7 @@ class Event(threading.Event):
             signal.raise_signal(signal.SIGTERM)
         return super().wait(timeout)
 
-serving.threading = SimpleNamespace(Event=Event, Thread=threading.Thread)
+serve.threading = SimpleNamespace(Event=Event, Thread=threading.Thread)
 sys.exit(main(["serve", *sys.argv[1:]]))
 """
 
