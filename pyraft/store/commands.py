@@ -110,7 +110,8 @@ def acquire(shelf: str, slots: int = 0, note: bytes = b"") -> bytes:
 def release(shelf: str, ticket: int) -> bytes:
     """Encode a command that releases a lock, requeues an item or cancels a waiting request.
 
-    The result of the command is whether the ticket was still valid.
+    The result of the command is whether the ticket was still valid. Without a session, the command instead ends
+    the backoff of the queue item at the position ``ticket``; the leader uses it for that.
     """
     return _encode("back", shelf, ticket)
 

@@ -3,6 +3,10 @@
 A semaphore has a set of items and a FIFO wait queue, and grants each item to at most one session at a time.
 The items of a lock are its permits, which become available again when they are released. The items of a queue
 are removed when they are acknowledged. The API calls the name of a semaphore ``shelf``.
+
+A queue item that is released without an acknowledgment has failed. After its first failure it keeps its
+position. From cluster version 2 on, each later failure sets it aside until the leader resumes it at the end of
+the queue. At its old position, a few items that fail slowly could occupy every worker despite the delay.
 """
 
 from __future__ import annotations
@@ -15,9 +19,13 @@ from typing import Any, NamedTuple
 
 from .changes import OVERHEAD
 from .session_table import SessionState, SessionTable
+from .versions import QUEUE_BACKOFF
 
 MAX_TICKETS = 100_000
 """The maximum number of grants and waiting requests across all semaphores."""
+
+FIRST_DELAYED_ATTEMPT = 3
+"""The first delivery of a queue item that is preceded by a backoff."""
 
 
 class Item(NamedTuple):
@@ -81,7 +89,7 @@ class SemaphoreInfo(NamedTuple):
     slots: int
     """The maximum number of concurrent holders of the lock, or 0 for a queue."""
     free: int
-    """The number of available permits or queue items."""
+    """The number of available permits or queue items, including items that are backing off."""
     lent: int
     waiting: int
     holders: list[Requester]
@@ -103,6 +111,7 @@ class SemaphoreSnapshot(NamedTuple):
     free: list[Item]
     waiters: list[tuple[int, Requester]]
     granted: list[tuple[int, _GrantState]]
+    delayed: list[Item]
 
     def sessions(self) -> Iterator[int]:
         """Yield the session of every holder and every waiter."""
@@ -112,9 +121,17 @@ class SemaphoreSnapshot(NamedTuple):
     def with_grants_of(self, other: SemaphoreSnapshot) -> SemaphoreSnapshot:
         """Return a copy of this queue in which each free item that ``other`` has granted is also granted."""
         grants = {(grant.item.position, grant.item.content): grant for _, grant in other.granted}
+        # An item that has backed off has changed its position, so only its content identifies it.
+        moved = {
+            grant.item.content: grant
+            for grant in grants.values()
+            if grant.item.attempt >= FIRST_DELAYED_ATTEMPT
+        }
         free, granted = [], [*self.granted]
         for item in self.free:
             grant = grants.get((item.position, item.content))
+            if grant is None and item.content in moved:
+                grant = moved[item.content]._replace(item=item)
             if grant is None:
                 free.append(item)
             else:
@@ -140,6 +157,7 @@ class Semaphore:
         self.free: list[Item] = []  # A heap.
         self.waiters: OrderedDict[int, Requester] = OrderedDict()
         self.granted: dict[int, _GrantState] = {}
+        self.delayed: dict[int, Item] = {}  # The queue items that are backing off, by position.
 
     def grant_available(self, index: int) -> list[int]:
         """Grant available items in FIFO order, with ``index`` as the fencing token, and return the tickets."""
@@ -155,11 +173,11 @@ class Semaphore:
             tickets.append(ticket)
         return tickets
 
-    def end(self, ticket: int, is_acked: bool) -> int:
+    def end(self, ticket: int, is_acked: bool, backs_off: bool) -> int:
         """End a valid ticket, and return the number of bytes freed.
 
         A waiter leaves the wait queue. A granted item returns to its original position, unless it is a queue
-        item that was acknowledged.
+        item that was acknowledged or that ``backs_off``.
         """
         grant = self.granted.pop(ticket, None)
         if grant is None:
@@ -167,19 +185,23 @@ class Semaphore:
         elif is_acked and not self.slots:
             return _size(grant.item)
         else:
-            heappush(self.free, grant.item._replace(attempt=grant.item.attempt + 1))
+            item = grant.item._replace(attempt=grant.item.attempt + 1)
+            if backs_off:
+                self.delayed[item.position] = item
+            else:
+                heappush(self.free, item)
         return 0
 
     def summarize(self, name: str, limit: int) -> SemaphoreInfo:
         """Return a summary that lists a limited number of holders and waiters."""
-        free = self.slots - len(self.granted) if self.slots else len(self.free)
+        free = self.slots - len(self.granted) if self.slots else len(self.free) + len(self.delayed)
         holders = [grant.requester for grant in islice(self.granted.values(), limit)]
         waiters = list(islice(self.waiters.values(), limit))
         return SemaphoreInfo(name, self.slots, free, len(self.granted), len(self.waiters), holders, waiters)
 
     def is_idle(self) -> bool:
         """Return whether the semaphore has no holders, waiters or queue items, and can therefore be deleted."""
-        return not self.waiters and not self.granted and (self.slots > 0 or not self.free)
+        return not self.waiters and not self.granted and (self.slots > 0 or not (self.free or self.delayed))
 
 
 _Timeline = OrderedDict[tuple[str, int], int]
@@ -200,9 +222,13 @@ class SemaphoreTable:
     Attributes:
         bytes: The approximate size of all queue items.
         tickets: The number of grants plus the number of waiting requests.
+        failing: The name and position of each queue item that would have backed off at a higher cluster
+            version. It is not part of the replicated state.
     """
 
     def __init__(self) -> None:
+        self.failing: set[tuple[str, int]] = set()
+        self._delayed: _Timeline = OrderedDict()
         self.bytes = 0
         self.tickets = 0
         self._semaphores: dict[str, Semaphore] = {}
@@ -232,22 +258,36 @@ class SemaphoreTable:
         self.tickets += 1
         self._grant_or_delete(name, index)
 
-    def end(self, name: str, ticket: int, session: int, index: int, is_acked: bool) -> bool:
+    def end(self, name: str, ticket: int, session: int, index: int, is_acked: bool, version: int) -> bool:
         """Release or acknowledge a ticket. Return False if the session no longer has it."""
         if (name, ticket) not in self._tickets_by_session.get(session, ()):
             return False
-        self._end_ticket(name, ticket, session, is_acked)
+        self._end_ticket(name, ticket, session, index, is_acked, version)
         self._grant_or_delete(name, index)
         return True
 
-    def end_session(self, session: int, index: int) -> bool:
+    def resume(self, name: str, position: int, index: int) -> bool:
+        """Move an item that is backing off to the end of its queue. Return False if there is no such item."""
+        if self._delayed.pop((name, position), None) is None:
+            return False
+        semaphore = self._semaphores[name]
+        heappush(semaphore.free, semaphore.delayed.pop(position)._replace(position=index))
+        self._grant_or_delete(name, index)
+        return True
+
+    def delayed_items(self, after: int) -> list[tuple[str, Item]]:
+        """Return the items whose current backoff started after the log index ``after``, with their queues."""
+        keys = _added_after(self._delayed, after)
+        return [(name, self._semaphores[name].delayed[position]) for name, position in keys]
+
+    def end_session(self, session: int, index: int, version: int) -> bool:
         """End all tickets of a session, and return whether it had any.
 
         Items are granted again only after all tickets have ended, so that none goes back to the same session.
         """
         tickets = sorted(self._tickets_by_session.get(session, ()))
         for name, ticket in tickets:
-            self._end_ticket(name, ticket, session, False)
+            self._end_ticket(name, ticket, session, index, False, version)
         for name in dict.fromkeys(name for name, _ in tickets):
             self._grant_or_delete(name, index)
         return bool(tickets)
@@ -287,8 +327,20 @@ class SemaphoreTable:
         """Return a new list of all semaphores with their names."""
         return list(self._semaphores.items())
 
-    def _end_ticket(self, name: str, ticket: int, session: int, is_acked: bool) -> None:
-        self.bytes -= self._semaphores[name].end(ticket, is_acked)
+    def _end_ticket(
+        self, name: str, ticket: int, session: int, index: int, is_acked: bool, version: int
+    ) -> None:
+        semaphore, backs_off = self._semaphores[name], False
+        grant = None if semaphore.slots else semaphore.granted.get(ticket)
+        if grant is not None and grant.item.attempt + 1 >= FIRST_DELAYED_ATTEMPT:
+            key = name, grant.item.position
+            self.failing.discard(key)
+            backs_off = not is_acked and version >= QUEUE_BACKOFF
+            if backs_off:
+                self._delayed[key] = index
+            elif not is_acked:
+                self.failing.add(key)
+        self.bytes -= semaphore.end(ticket, is_acked, backs_off)
         tickets = self._tickets_by_session[session]
         tickets.remove((name, ticket))
         if session in self._grants_by_session:
@@ -320,17 +372,21 @@ class SemaphoreTable:
                 [*semaphore.free],
                 [*semaphore.waiters.items()],
                 [*semaphore.granted.items()],
+                [*semaphore.delayed.values()],
             )
             for name, semaphore in self._semaphores.items()
         ]
 
     def restore_semaphore(self, fields: Any) -> None:
         """Add a semaphore from its snapshot representation."""
-        name, slots, unused, free, waiters, granted = fields
+        name, slots, unused, free, waiters, granted, *delayed = fields
         semaphore = self._semaphores[name] = Semaphore(slots)
         semaphore.unused = unused
         semaphore.free = [Item(*item) for item in free]
         heapify(semaphore.free)
+        for position, content, attempt in delayed:
+            semaphore.delayed[position] = Item(position, content, attempt)
+            self._delayed[name, position] = position
         semaphore.waiters.update((ticket, Requester(session, note)) for ticket, session, note in waiters)
         for ticket, session, note, token, *item in granted:
             semaphore.granted[ticket] = _GrantState(Requester(session, note), Item(*item), token)
@@ -342,9 +398,8 @@ class SemaphoreTable:
             self._tickets_by_session.setdefault(requester.session, set()).add((name, ticket))
             self.tickets += 1
         if not slots:
-            self.bytes += sum(
-                map(_size, [*semaphore.free, *(grant.item for grant in semaphore.granted.values())])
-            )
+            held = (grant.item for grant in semaphore.granted.values())
+            self.bytes += sum(map(_size, [*semaphore.free, *semaphore.delayed.values(), *held]))
 
 
 def serialize_semaphore(semaphore: SemaphoreSnapshot) -> list[Any]:
@@ -353,7 +408,9 @@ def serialize_semaphore(semaphore: SemaphoreSnapshot) -> list[Any]:
     granted = [
         [ticket, *grant.requester, grant.token, *grant.item] for ticket, grant in sorted(semaphore.granted)
     ]
-    return [semaphore.name, semaphore.slots, semaphore.unused, sorted(semaphore.free), waiters, granted]
+    # Delayed items follow the six fields of cluster version 1, which never has any.
+    free, delayed = sorted(semaphore.free), sorted(semaphore.delayed)
+    return [semaphore.name, semaphore.slots, semaphore.unused, free, waiters, granted, *delayed]
 
 
 def _size(item: Item) -> int:
@@ -406,6 +463,8 @@ def delay_grants(
     ids = (id for id in count(first) if id not in table.open)
     placeholders: dict[float, int] = {}
     result = []
+    # End every backoff, because the cluster may have a version that does not support it.
+    restored = [queue._replace(free=queue.free + queue.delayed, delayed=[]) for queue in restored]
     for semaphore in _merge(restored, replaced):
         if semaphore.granted:
             delay = delays[semaphore.name]
@@ -413,8 +472,8 @@ def delay_grants(
                 placeholders[delay] = next(ids)
                 table.add(placeholders[delay], SessionState(delay, 0))
             result.append(semaphore.held_by(placeholders[delay]))
-        elif semaphore.free:  # A queue with items has no waiters.
-            result.append(semaphore)
+        elif semaphore.free:
+            result.append(semaphore._replace(waiters=[]))
     return result
 
 

@@ -16,7 +16,7 @@ from .semaphores import delay_grants
 from .session_snapshot import read, wrap_snapshot
 from .session_table import CLIENT, MAX_RESULT_BYTES, SILENCE, ResultSlot, SessionState, SessionTable
 from .store import Store
-from .versions import INITIAL_VERSION, KEY_LIFETIMES, LIMIT_NAME, MAX_VERSION, NewerFormatError
+from .versions import INITIAL_VERSION, KEY_LIFETIMES, LIMIT_NAME, MAX_VERSION, QUEUE_BACKOFF, NewerFormatError
 
 
 class _Admitted(NamedTuple):
@@ -75,6 +75,8 @@ class Sessions(ConfigurationStore, BackupRewriter):
 
         This property is internal. The leader raises the cluster version to it as soon as it can.
         """
+        if self._store is not None and self._store._has_failing_items():
+            return QUEUE_BACKOFF
         table = self._table
         is_filling_up = self._store is not None and table.without_client > table.max_sessions // 10
         return KEY_LIFETIMES if is_filling_up else INITIAL_VERSION

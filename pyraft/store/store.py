@@ -22,6 +22,7 @@ from .semaphores import (
     MAX_TICKETS,
     Grant,
     Holder,
+    Item,
     Requester,
     SemaphoreInfo,
     SemaphoreSnapshot,
@@ -104,7 +105,7 @@ class Store(BatchingFSM):
             self._index = log.index
             for key in self._table.ephemeral_keys(session):
                 self._delete(key, log.index)
-            self._semaphores.end_session(session, log.index)
+            self._semaphores.end_session(session, log.index, self._cluster_version)
         self._notify_watchers()
 
     def set_limit(self, name: str, value: int) -> bool:
@@ -244,6 +245,16 @@ class Store(BatchingFSM):
         with self._lock:
             after, cursor = self._advance(cursor)
             return self._semaphores.session_grants(session, after), cursor
+
+    def _new_delayed_items(self, cursor: StoreCursor) -> tuple[list[tuple[str, Item]], StoreCursor]:
+        """Return the queue items that started to back off since ``cursor``, and the next cursor."""
+        with self._lock:
+            after, cursor = self._advance(cursor)
+            return self._semaphores.delayed_items(after), cursor
+
+    def _has_failing_items(self) -> bool:
+        """Return whether a queue item keeps failing and cannot back off at the current cluster version."""
+        return bool(self._semaphores.failing)
 
     def _advance(self, cursor: StoreCursor) -> tuple[int, StoreCursor]:
         """Return the log index after which to read, and the cursor for the next read."""
@@ -385,9 +396,13 @@ class Store(BatchingFSM):
         return [log.index, 0, b"", grant.attempt] if _is_too_large(result, grant.item) else result
 
     def _end(self, log: Log, shelf: str, ticket: int, is_acked: bool) -> bool:
-        return self._semaphores.end(shelf, ticket, session_of(log), log.index, is_acked)
+        return self._semaphores.end(
+            shelf, ticket, session_of(log), log.index, is_acked, self._cluster_version
+        )
 
     def _release(self, log: Log, shelf: str, ticket: int) -> bool:
+        if not session_of(log):  # The leader ends a backoff, and passes the item's position as the ticket.
+            return self._semaphores.resume(shelf, ticket, log.index)
         return self._end(log, shelf, ticket, False)
 
     def _ack(self, log: Log, shelf: str, ticket: int) -> bool:

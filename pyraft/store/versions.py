@@ -16,6 +16,9 @@ INITIAL_VERSION = 1
 KEY_LIFETIMES = 2
 """The version that adds ``commands.replace``, and ends a TTL as soon as it no longer applies to any key."""
 
+QUEUE_BACKOFF = 2
+"""The version from which a queue item backs off after its second failure."""
+
 MAX_VERSION = KEY_LIFETIMES
 """The highest cluster version that this code supports."""
 

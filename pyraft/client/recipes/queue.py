@@ -46,7 +46,12 @@ class Job(Hold):
         return self._end(commands.ack(self._name, self._ticket), check)
 
     def requeue(self) -> RaftFuture[None]:
-        """Return the item to its original position in the queue, so that it is delivered again."""
+        """Return the item to the queue, so that it is delivered again.
+
+        After its first delivery, the item returns to its original position immediately. After each later one,
+        it returns to the end of the queue after a delay that doubles from 0.5 up to 30 seconds. The delay
+        requires cluster version 2.
+        """
         return self.release()
 
     def give_back(self) -> RaftFuture[None]:

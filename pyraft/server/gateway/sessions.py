@@ -11,7 +11,7 @@ from ...futures import RaftFuture
 from ...log import Log
 from ...raft import Raft
 from ...runtime import Runtime
-from ...store import Sessions, check_command, extensions, pack_answer, pack_refusal
+from ...store import Sessions, Store, check_command, extensions, pack_answer, pack_refusal
 from ...store.codec import pack, unpack_request, was_not_admitted
 from ...store.dispatch import required_version
 from ...store.versions import INITIAL_VERSION
@@ -30,6 +30,7 @@ from .proposals import (
     classify_error,
     to_outcome,
 )
+from .queue_backoff import QueueBackoff
 from .session_expiry import SessionExpiry
 from .versions import ClusterVersions, explain_rejection
 
@@ -97,10 +98,16 @@ class SessionHandler:
         self._raft = raft
         self._sessions = sessions
         self.versions = ClusterVersions(raft, sessions, runtime)
-        self._expiry = SessionExpiry(raft, sessions, runtime, self.versions.raise_if_wanted)
+        self._backoff = QueueBackoff(raft, sessions.fsm, runtime) if isinstance(sessions.fsm, Store) else None
+        self._expiry = SessionExpiry(raft, sessions, runtime, self._on_leader_tick)
         self._index = index
         self._lock = runtime.lock()
         self._in_flight: dict[int, tuple[int, int]] = {}
+
+    def _on_leader_tick(self) -> None:
+        self.versions.raise_if_wanted()
+        if self._backoff is not None:
+            self._backoff.tick()
 
     def stop(self) -> None:
         """Stop the session expiry thread."""

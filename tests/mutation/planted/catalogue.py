@@ -1557,9 +1557,10 @@ STATE_MACHINES = Suite(
         (
             "loan to a session that ends",
             "store/semaphores.py",
-            "self._end_ticket(name, ticket, session, False)\n        for",
-            "self._end_ticket(name, ticket, session, False)\n"
-            "            self._semaphores[name].grant_available(index)\n"
+            "self._end_ticket(name, ticket, session, index, False, version)\n        for",
+            "self._end_ticket(name, ticket, session, index, False, version)\n"
+            "            for granted in self._semaphores[name].grant_available(index):\n"
+            "                self._record_grant(name, granted, self._semaphores[name].granted[granted])\n"
             "        for",
         ),
         (
