@@ -56,9 +56,10 @@ def _print_status(cluster: dict[str, Any]) -> None:
             "LATE",
             "CLIENTS",
             "MEMBERS",
+            "CLUSTER",
+            # These two stay last, because scripts count from the end: other cells may contain spaces.
             "PID",
             "VERSION",
-            "CLUSTER",
         ),
         [_row(member, last_index) for member in cluster["members"]],
     )
@@ -95,10 +96,10 @@ def _row(member: dict[str, Any], last_index: int) -> list[object]:
         _milliseconds(member.get("late")),
         member.get("clients"),
         member["address"],
-        member.get("pid"),
-        member.get("version"),
         # The cluster version that the member has applied, and the highest one that it supports.
         f"{member.get('cluster_version', 1)}/{member.get('max_cluster_version', 1)}",
+        member.get("pid"),
+        member.get("version"),
     ]
 
 
