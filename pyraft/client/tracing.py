@@ -32,7 +32,10 @@ def find_tracer() -> Tracer | None:
 
 def trace_headers(span: SpanContext) -> dict[str, str]:
     """Return the headers that make a request a child of ``span`` (https://www.w3.org/TR/trace-context/)."""
-    return {"traceparent": f"00-{span.trace_id:032x}-{span.span_id:016x}-{span.trace_flags:02x}"}
+    headers = {"traceparent": f"00-{span.trace_id:032x}-{span.span_id:016x}-{span.trace_flags:02x}"}
+    if span.trace_state:
+        headers["tracestate"] = span.trace_state.to_header()
+    return headers
 
 
 class ClientTracing:

@@ -346,15 +346,18 @@ def _http_server(app: App, reloader: CredentialReloader) -> uvicorn.Server:
     from .http.metrics import import_prometheus
     from .http.protocol import HttpProtocol
 
+    class EmbeddedConfig(uvicorn.Config):  # type: ignore[misc]
+        def configure_logging(self) -> None:
+            """Leave logging alone: uvicorn's loggers and level names are shared by the whole process."""
+
     import_prometheus()
-    config = uvicorn.Config(
+    config = EmbeddedConfig(
         app,
         loop="asyncio",
         http=HttpProtocol,
         ws="none",
         lifespan="off",
-        log_config=None,
-        access_log=False,
+        workers=1,  # Otherwise uvicorn reads the host application's WEB_CONCURRENCY.
         proxy_headers=False,
         server_header=False,
         timeout_keep_alive=_KEEP_ALIVE_SECONDS,

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Iterable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ...client.tracing import trace_headers
@@ -20,7 +20,7 @@ from ...store.codec import pack
 
 if TYPE_CHECKING:
     from opentelemetry.context import Context
-    from opentelemetry.trace import Tracer
+    from opentelemetry.trace import SpanContext, Tracer
 
     from ...raft import Raft
     from ...runtime import Inbox, Runtime, Task
@@ -44,7 +44,7 @@ class LogStep(NamedTuple):
 
 
 class _Traced(NamedTuple):
-    """A range of entries that belongs to the span ``parent``."""
+    """A range of entries that belongs to the span ``parent``, in the format of ``_encode_span``."""
 
     first: int
     last: int
@@ -93,22 +93,53 @@ class Tracing:
         self._inbox.put(_Stop())
         self._task.join(5.0)
 
-    def request(self, name: str, traceparent: str | None) -> AbstractContextManager[Any]:
-        """Return a context manager for the span of an HTTP request, continuing the trace in ``traceparent``."""
+    @contextmanager
+    def request(
+        self, method: str, route: str, scheme: str, version: str, header: Callable[[str], str | None]
+    ) -> Iterator[Callable[[int], None]]:
+        """Open the span of an HTTP request, and yield a function that records the response's status.
+
+        The span follows OpenTelemetry's semantic conventions for HTTP servers: only a 5xx status is an error.
+        It contains neither the actual path nor error messages, because both can include keys.
+
+        Args:
+            route: The request's path, with any key or id replaced by ``*``.
+            version: The HTTP version, such as "1.1".
+            header: A function that returns the value of a request header.
+        """
         from opentelemetry import trace
 
         parent = None
         # If a span is already active, middleware has started it, and it becomes the parent.
         if not trace.get_current_span().get_span_context().is_valid:
-            parent = _parent_context(traceparent or "")
-        attributes = {"pyraft.server": self._id}
-        span: AbstractContextManager[Any] = self._tracer.start_as_current_span(
-            name, parent, trace.SpanKind.SERVER, attributes
-        )
-        return span
+            parent = _parent_context(header("traceparent") or "", header("tracestate") or "")
+        attributes = {
+            "pyraft.server": self._id,
+            "http.request.method": method,
+            "http.route": route,
+            "url.path": route,
+            "url.scheme": scheme,
+            "network.protocol.version": version,
+        }
+        with self._tracer.start_as_current_span(
+            f"{method} {route}",
+            parent,
+            trace.SpanKind.SERVER,
+            attributes,
+            record_exception=False,
+            set_status_on_exception=False,
+        ) as span:
+
+            def record_status(status: int) -> None:
+                span.set_attribute("http.response.status_code", status)
+                if status >= 500:
+                    span.set_attribute("error.type", str(status))
+                    span.set_status(trace.StatusCode.ERROR)
+
+            yield record_status
 
     def mark(self, fields: WireProposal) -> WireProposal:
-        """Return the proposal with the caller's ``traceparent`` appended, if the current span is sampled.
+        """Return the proposal with the current span appended, if that span is sampled.
 
         Members that do not trace ignore the additional field.
         """
@@ -117,7 +148,7 @@ class Tracing:
         span = trace.get_current_span().get_span_context()
         if not span.is_valid or not span.trace_flags.sampled:
             return fields
-        return [*fields, trace_headers(span)["traceparent"]]
+        return [*fields, _encode_span(span)]
 
     def follow(self, fields: WireProposal, futures: Sequence[RaftFuture[Any]]) -> None:
         """Trace the commands that the leader submitted for a proposal. ``futures`` must be in log order."""
@@ -134,7 +165,7 @@ class Tracing:
         futures[-1].add_done_callback(done)
 
     def receive(self, traced: Sequence[Any]) -> None:
-        """Queue the ``[first, last, traceparent]`` ranges received from the leader."""
+        """Queue the ``[first, last, parent]`` ranges received from the leader."""
         for fields in traced:
             match fields:
                 case [int(first), int(last), str(parent), *_]:
@@ -169,10 +200,10 @@ class Tracing:
     def _on_applied(self, applied: _Applied) -> None:
         """Create the leader's commit span, and notify every member so that it adds its own spans."""
         first, last, _ = applied.entries
-        traceparent = self._create_span("pyraft commit", applied.entries, applied.started, applied.ended)
-        if traceparent is None:
+        commit_span = self._create_span("pyraft commit", applied.entries, applied.started, applied.ended)
+        if commit_span is None:
             return
-        traced = _Traced(first, last, traceparent)
+        traced = _Traced(first, last, commit_span)
         self._on_traced(traced)
         for member in self._raft.status().configuration.servers:
             if member.id in self._pending_notifications:
@@ -230,7 +261,7 @@ class Tracing:
             self._create_span(f"pyraft {step.name}", entries, step.started, step.ended)
 
     def _create_span(self, name: str, entries: _Traced, started: int, ended: int) -> str | None:
-        context = _parent_context(entries.parent)
+        context = _decode_span(entries.parent)
         if context is None:
             return None
         attributes = {"pyraft.server": self._id, "pyraft.index": entries.first}
@@ -238,10 +269,23 @@ class Tracing:
             attributes["pyraft.last_index"] = entries.last
         span = self._tracer.start_span(name, context, attributes=attributes, start_time=started)
         span.end(ended)
-        return trace_headers(span.get_span_context())["traceparent"]
+        return _encode_span(span.get_span_context())
 
 
-def _parent_context(traceparent: str) -> Context | None:
+def _encode_span(span: SpanContext) -> str:
+    """Encode a span for another member: its ``traceparent``, followed by a dash and any ``tracestate``.
+
+    Older members read only the four dash-separated fields of the ``traceparent``.
+    """
+    return "-".join(trace_headers(span).values())
+
+
+def _decode_span(text: str) -> Context | None:
+    """Return a context whose parent is the span that ``_encode_span`` encoded, or None if it is invalid."""
+    return _parent_context(text, "".join(text.split("-", 4)[4:]))
+
+
+def _parent_context(traceparent: str, tracestate: str) -> Context | None:
     """Return a context whose parent is the span in ``traceparent``, or None if the value is invalid."""
     from opentelemetry import trace
 
@@ -250,7 +294,8 @@ def _parent_context(traceparent: str) -> Context | None:
         version, trace_id, span_id, flags = (int(part, 16) for part in parts[:4])
     except ValueError:
         return None
-    span = trace.SpanContext(trace_id, span_id, True, trace.TraceFlags(flags))
+    state = trace.TraceState.from_header([tracestate]) if tracestate else None
+    span = trace.SpanContext(trace_id, span_id, True, trace.TraceFlags(flags), state)
     if version == 0xFF or not span.is_valid:
         return None
     return trace.set_span_in_context(trace.NonRecordingSpan(span))

@@ -42,7 +42,7 @@ from .messages import (
     receipt_for,
     write,
 )
-from .routes import find_route, metric_label
+from .routes import Route, find_route, metric_label
 from .session_routes import serve_grants
 from .watch import Watches
 
@@ -95,7 +95,7 @@ class App:
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
         request: Request | None = None
-        is_change = False
+        is_change = is_authorized = False
         label, now = "none", asyncio.get_running_loop().time
         started = now()
         query = scope.get("query_string", b"")
@@ -104,8 +104,10 @@ class App:
             route, name = find_route(request)
             label = metric_label(route)
             is_change = request.method not in ("GET", "HEAD") and route.right != READ
-            self._guard.check(request, route.right)
-            route.check(request)
+            if not route.is_probe:
+                self._guard.check(request, route.right)
+            is_authorized = True
+            await route.check(request)
             if route.is_stream:
                 if request.method == "HEAD":
                     raise HttpError(
@@ -117,12 +119,7 @@ class App:
             if route.serve is None:
                 await self._stream(request, name, receive, send)
                 return
-            tracing = self.gateway.tracing
-            if tracing is None or route.is_stream:
-                response = await route.serve(self.gateway, request, name)
-            else:
-                with tracing.request(f"{request.method} {label}", request.header("traceparent")):
-                    response = await route.serve(self.gateway, request, name)
+            response = await self._handle(route, request, name, query)
         except ClientDisconnected:
             return
         except Exception as error:
@@ -132,7 +129,7 @@ class App:
                 request.close()
         self.gateway.requests.add(label, response.status, now() - started)
         if request is not None and request.path.startswith(_CLIENT_LIBRARY_PATHS):
-            self._add_cluster_headers(response)
+            self._add_cluster_headers(response, is_authorized)
         try:
             await write(send, response, request, self._budget)
         except ClientDisconnected:
@@ -143,6 +140,24 @@ class App:
                 f"the request may have been applied, but its response could not be sent: {error}"
             )
             await write(send, _error_response(unknown if is_change else error, query), None, self._budget)
+
+    async def _handle(self, route: Route, request: Request, name: str, query: bytes) -> Response:
+        """Call the route's handler, inside a span if tracing is enabled."""
+        assert route.serve is not None
+        tracing = self.gateway.tracing
+        if tracing is None or route.is_stream:
+            return await route.serve(self.gateway, request, name)
+        with tracing.request(
+            request.method, metric_label(route), request.scheme, request.version, request.header
+        ) as record_status:
+            try:
+                response = await route.serve(self.gateway, request, name)
+            except ClientDisconnected:
+                raise
+            except Exception as error:
+                response = _error_response(error, query)
+            record_status(response.status)
+        return response
 
     async def _stream(self, request: Request, name: str, receive: Receive, send: Send) -> None:
         """Stream key changes, or the grants of a session if ``name`` is a session id."""
@@ -158,12 +173,14 @@ class App:
         else:
             await self._watches.serve(request, receive, send)
 
-    def _add_cluster_headers(self, response: Response) -> None:
+    def _add_cluster_headers(self, response: Response, is_authorized: bool) -> None:
         """Add the headers that let clients send directly to the leader and notice membership changes."""
-        response.headers["pyraft-members"] = str(self.gateway.members_index())
         # Announces that this server's error responses carry a receipt (see receipt_for), so the client can
         # attribute an error without one to a proxy.
         response.headers["pyraft-receipts"] = "1"
+        if not is_authorized:
+            return
+        response.headers["pyraft-members"] = str(self.gateway.members_index())
         leader = self.gateway.leader_clients()
         if leader is not None and leader.isascii() and leader.isprintable():
             response.headers["pyraft-leader"] = leader

@@ -71,7 +71,7 @@ class Authorizer:
         if (
             origin is not None
             and request.method not in ("GET", "HEAD")
-            and _authority(origin) != host.lower()
+            and not _is_same_origin(request, origin)
         ):
             raise HttpError(403, f"cross-origin requests from {origin!r:.200} may not change data")
         if self._rights is None or right is None:
@@ -161,8 +161,19 @@ def _decode_utf8(token: str) -> str:
     return token.encode("latin-1").decode("utf-8", "surrogateescape")
 
 
-def _authority(origin: str) -> str:
-    return origin.lower().partition("://")[2]
+def _is_same_origin(request: Request, origin: str) -> bool:
+    """Return whether ``origin`` is the origin that the browser sent the request to."""
+    authority, host = origin.lower().partition("://")[2], (request.header("host") or "").lower()
+    if authority == host:
+        return True
+    # A Host header without a port that arrives on a non-default port has passed through a proxy, such as
+    # nginx with "Host $host". The original port is then unknown, so only the names can be compared, unless
+    # the browser reports that the origins differ.
+    return (
+        request.server_port not in (80, 443)
+        and _host_name(authority) == host
+        and request.header("sec-fetch-site") in (None, "same-origin")
+    )
 
 
 class AccessList:

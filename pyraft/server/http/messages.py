@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from math import isnan
@@ -34,6 +34,11 @@ otherwise miss.
 MAX_TIMEOUT = 60.0
 _GRACE_SECONDS = 0.5
 """Seconds to wait beyond the request's timeout, so that a more specific error can be reported first."""
+API_PREFIX = "/v1/"
+ROOT_PATHS = ("/metrics", "/status", "/health", "/ready")
+"""Routes that are also served without the prefix, where Prometheus and load balancers expect them."""
+_LIST_HEADERS = (b"if-match", b"if-none-match", b"content-encoding", b"transfer-encoding", b"tracestate")
+"""Headers whose list of values may be spread over several lines (RFC 9110 §5.3)."""
 _RECEIPT = re.compile(rb"(?:^|[?&])receipt=([0-9a-f]{16,64})")
 
 
@@ -117,28 +122,31 @@ class Request:
         """Parse the request's headers, path and query.
 
         Raises:
-            HttpError: If the URL is not percent-encoded UTF-8.
+            HttpError: If the URL is not percent-encoded UTF-8, or gives a parameter two different values.
         """
         self.method: str = scope["method"]
-        self.headers = {bytes(name).lower(): bytes(value) for name, value in scope["headers"]}
+        self.headers = _merge_headers(scope["headers"])
+        self.version: str = scope.get("http_version", "1.1")
+        self.server_port: int | None = (scope.get("server") or (None, None))[1]
         self.scheme: str = scope.get("scheme", "http")
         self.names: Sequence[str] = (scope.get("extensions") or {}).get(CERTIFICATE_NAMES, ())
         self.is_complete = False
         self._receive = receive
         self._budget = budget
         self._reserved = 0
-        root = scope.get("root_path", "")
         try:
             raw = scope.get("raw_path")
             path = unquote_to_bytes(raw).decode() if raw else scope["path"]
-            self.query = dict(
-                parse_qsl(
-                    scope.get("query_string", b"").decode("ascii"), keep_blank_values=True, errors="strict"
-                )
+            pairs = parse_qsl(
+                scope.get("query_string", b"").decode("ascii"), keep_blank_values=True, errors="strict"
             )
         except ValueError as error:
             raise HttpError(400, f"the URL must be percent-encoded UTF-8: {error}") from error
-        self.path: str = path.removeprefix(root) if root else path
+        self.query = dict(pairs)
+        for name, value in pairs:
+            if value != self.query[name]:
+                raise HttpError(400, f"parameter {name!r:.80} has more than one value: pass it only once")
+        self.path = _route_path(path, scope.get("root_path", ""))
 
     def header(self, name: str) -> str | None:
         """Return the value of a header, or None if it is absent. ``name`` must be lowercase."""
@@ -253,6 +261,31 @@ class Request:
         """Return the request's memory to the budget."""
         self._budget.release(self._reserved)
         self._reserved = 0
+
+
+def _merge_headers(lines: Iterable[tuple[bytes, bytes]]) -> dict[bytes, bytes]:
+    headers: dict[bytes, bytes] = {}
+    for raw_name, value in lines:
+        name = bytes(raw_name).lower()
+        is_continued = name in headers and name in _LIST_HEADERS
+        headers[name] = b"%b, %b" % (headers[name], value) if is_continued else bytes(value)
+    return headers
+
+
+def _route_path(path: str, root_path: str) -> str:
+    """Return ``path`` relative to where the application is mounted.
+
+    A proxy may have stripped leading segments of ``root_path`` from the path. For example, Starlette passes
+    the path "/store/v1/keys" with the root path "/api/store" if the proxy strips "/api".
+    """
+    root = root_path.rstrip("/")
+    while root:
+        rest = path[len(root) :]
+        if path.startswith(root) and (rest.startswith(API_PREFIX) or rest in ("", "/", *ROOT_PATHS)):
+            return rest
+        _, slash, tail = root[1:].partition("/")
+        root = slash + tail
+    return path
 
 
 def _body_too_large() -> HttpError:

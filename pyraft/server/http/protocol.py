@@ -5,7 +5,9 @@
   after its head and treats the body as data of the new protocol, so a value would be stored as empty. The
   head is therefore parsed again without the ``Upgrade`` header.
 - It percent-encodes non-ASCII bytes in the request line, which curl sends as the user typed them.
+- It does not use chunked encoding for HTTP/1.0 clients.
 
+The base class is not part of uvicorn's public API, so setup.cfg caps uvicorn at the newest tested version.
 This module requires the ``server`` extra.
 """
 
@@ -19,7 +21,7 @@ import socket
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from httptools import HttpParserUpgrade
+from httptools import HttpParserUpgrade, HttpRequestParser
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from .fork_safety import register_connection, unregister_connection
@@ -37,8 +39,8 @@ _HEAD_SECONDS = 30.0
 _STALLED_SECONDS = 30.0
 """Seconds that a client may go without reading a pending response."""
 
-
 _NON_ASCII = re.compile(rb"[\x80-\xff]")
+_HEALTH_CHECK = re.compile(rb"(?:GET|HEAD|OPTIONS) (?:/v1)?/health[ ?]")
 
 
 class HttpProtocol(HttpToolsProtocol):
@@ -46,8 +48,11 @@ class HttpProtocol(HttpToolsProtocol):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.parser: Any = UpgradeIgnoringParser(self.parser, lambda: (self.url, self.headers))
+        self.access_log = False  # The access logger belongs to the host application's own uvicorn, if any.
+        self.parser: Any = UpgradeIgnoringParser(self._new_parser, lambda: (self.url, self.headers))
         self._is_rejected = False
+        self._is_over_limit = False
+        self._first_bytes = b""  # The start of a request on a rejected connection.
         self._names: tuple[str, ...] = ()
         self._made_progress = False
         self._is_between_requests = True
@@ -55,6 +60,12 @@ class HttpProtocol(HttpToolsProtocol):
         self._head_timer: asyncio.TimerHandle | None = None
         self._stalled_timer: asyncio.TimerHandle | None = None
         self._descriptor = -1
+
+    def _new_parser(self) -> Any:
+        parser = HttpRequestParser(self)
+        # Without this option, data after a "Connection: close" request would prevent its response.
+        parser.set_dangerous_leniencies(lenient_data_after_close=True)
+        return parser
 
     def connection_made(self, transport: Any) -> None:
         """Accept the connection, or mark it for rejection if a limit is reached.
@@ -70,7 +81,7 @@ class HttpProtocol(HttpToolsProtocol):
             # after its headers.
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if len(self.connections) >= MAX_CONNECTIONS or self._descriptor >= _descriptor_limit():
-            self._is_rejected = True
+            self._is_rejected = self._is_over_limit = True
             self.transport = transport
         else:
             super().connection_made(transport)
@@ -90,9 +101,7 @@ class HttpProtocol(HttpToolsProtocol):
         The limit is necessary because the parser buffers a head or trailer completely.
         """
         if self._is_rejected:
-            self._reject(
-                b"503 Service Unavailable", b"too many connections are open; use another member", data
-            )
+            self._receive_over_limit(data)
             return
         self._made_progress = False
         super().data_received(encode_request_line(data) if self._is_between_requests else data)
@@ -108,6 +117,25 @@ class HttpProtocol(HttpToolsProtocol):
             self.timeout_keep_alive_task = self.loop.call_later(
                 self.timeout_keep_alive, self.timeout_keep_alive_handler
             )
+
+    def _receive_over_limit(self, data: bytes) -> None:
+        """Reject the request on a connection beyond the limit, unless it is a liveness check.
+
+        If that check failed, an orchestrator would restart a member that is only busy.
+        """
+        self._first_bytes += data
+        if b"\n" not in data and len(self._first_bytes) <= _MAX_HEAD_BYTES:
+            return
+        data, self._first_bytes = self._first_bytes, b""
+        if not _HEALTH_CHECK.match(data):
+            self._reject(
+                b"503 Service Unavailable", b"too many connections are open; use another member", data
+            )
+            return
+        self._is_rejected = False
+        super().connection_made(self.transport)
+        self._stalled_timer = self.loop.call_later(_STALLED_SECONDS, self.transport.abort)
+        self.data_received(data)
 
     @property
     def _has_pending_response(self) -> bool:
@@ -158,6 +186,11 @@ class HttpProtocol(HttpToolsProtocol):
         self._made_progress = True
         _cancel(self._head_timer)
         super().on_headers_complete()
+        # Older versions of uvicorn miss "close" in a Connection header with several options.
+        if self._is_over_limit or not self.parser.should_keep_alive():
+            self.cycle.keep_alive = False
+        if self.parser.get_http_version() == "1.0":
+            _adapt_to_http_1_0(self.cycle)
 
     def on_body(self, body: bytes) -> None:
         """Record progress, and pass a chunk of the body to the application."""
@@ -189,6 +222,27 @@ class HttpProtocol(HttpToolsProtocol):
         self._stalled_timer = self.loop.call_later(_STALLED_SECONDS, self.transport.abort)
 
 
+def _adapt_to_http_1_0(cycle: Any) -> None:
+    """Keep uvicorn from sending an HTTP/1.0 client chunks (RFC 9112 §6.1) or a 100 response.
+
+    A body of unknown length is sent as it is, and ends when the connection closes.
+    """
+    send = cycle.send
+    has_length = True
+
+    async def send_without_chunks(message: Mapping[str, Any]) -> None:
+        nonlocal has_length
+        if message["type"] == "http.response.start":
+            has_length = any(name == b"content-length" for name, _ in message["headers"])
+        if not has_length:
+            cycle.chunked_encoding = False
+            cycle.expected_content_length = len(message.get("body", b""))
+        await send(message)
+
+    cycle.send = send_without_chunks
+    cycle.waiting_for_100_continue = False
+
+
 def _descriptor_limit() -> int:
     """Return the lowest file descriptor that client connections may not use.
 
@@ -216,14 +270,18 @@ class UpgradeIgnoringParser:
     """A wrapper for the httptools request parser that ignores protocol upgrades."""
 
     def __init__(
-        self, parser: Any, latest_head: Callable[[], tuple[bytes, list[tuple[bytes, bytes]]]]
+        self,
+        new_parser: Callable[[], Any],
+        latest_head: Callable[[], tuple[bytes, list[tuple[bytes, bytes]]]],
     ) -> None:
-        """Wrap ``parser``.
+        """Create the first parser.
 
         Args:
+            new_parser: A function that creates an httptools request parser.
             latest_head: A function that returns the target and headers of the most recently parsed request.
         """
-        self._parser = parser
+        self._new_parser = new_parser
+        self._parser = new_parser()
         self._latest_head = latest_head
 
     def __getattr__(self, name: str) -> Any:
@@ -253,7 +311,10 @@ class UpgradeIgnoringParser:
                 if not self.is_at_upgrade:
                     raise
                 rest = memoryview(rest)[upgrade.args[0] :]
-            self._parser.feed_data(self._head())
+            # Use a new parser, because the old one discards all data if the request was the last one on its
+            # connection ("Connection: close" or HTTP/1.0).
+            head, self._parser = self._head(), self._new_parser()
+            self._parser.feed_data(head)
 
     def _head(self) -> bytes:
         target, headers = self._latest_head()

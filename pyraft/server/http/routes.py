@@ -6,12 +6,17 @@ import asyncio
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from difflib import get_close_matches
-from itertools import islice
 from math import inf
 from typing import Any, NamedTuple, TypeVar
 
-from ...errors import RaftError, ReadTimeoutError, UnsupportedProtocolError
+from ...errors import (
+    ConflictError,
+    NotAppliedError,
+    OutcomeUnknownError,
+    RaftError,
+    ReadTimeoutError,
+    UnsupportedProtocolError,
+)
 from ...store import Store, check_command, commands, extensions
 from ...store.codec import command_error
 from ..gateway.gateway import Gateway
@@ -21,21 +26,27 @@ from ..gateway.sessions import MIN_TTL
 from ..gateway.versions import summarize_versions
 from .auth import ADMIN, READ, WRITE
 from .backup import BackupStreams
+from .conditions import Precondition
 from .dashboard import serve_overview, serve_page
-from .messages import HttpError, Request, Response, await_result, json_response
+from .messages import (
+    API_PREFIX,
+    MAX_TIMEOUT,
+    ROOT_PATHS,
+    HttpError,
+    Request,
+    Response,
+    await_result,
+    json_response,
+)
 from .metrics import exposition
 from .reads import read_fresh
 from .session_routes import apply_batch, end_session, open_session, read
+from .validation import EMPTY_BODIES, check_headers, check_no_body, check_parameters
 from .watch import as_json
 
 T = TypeVar("T")
 
-_PREFIX = "/v1/"
-_ROOT_PATHS = ("/metrics", "/status", "/health", "/ready")
-"""Routes that are also served without the prefix, where Prometheus and load balancers expect them."""
 _READY_SECONDS = 5.0
-_MAX_CHECKED_PARAMETERS = 10
-"""The number of query parameters checked for typos. Each check takes 25 µs, and a request can have thousands."""
 _MEMBERS_SECONDS = 2.0
 """Seconds that the member list waits for a leader to confirm it."""
 
@@ -46,29 +57,33 @@ class Route(NamedTuple):
     Attributes:
         serve: The handler, or None for a stream of key changes or grants.
         right: The required right, or None if the route is public.
-        parameters: The query parameters to check for typos, on routes where a typo would do harm. Other
-            unknown parameters are ignored.
+        parameters: The query parameters that the handler reads, apart from ``timeout`` and ``receipt``.
+        has_body: Whether the handler reads the request body.
+        is_conditional: Whether the handler evaluates ``If-Match`` and ``If-None-Match``.
     """
 
     serve: Callable[[Gateway, Request, str], Awaitable[Response]] | None
     right: str | None
     parameters: tuple[str, ...] = ()
+    has_body: bool = False
+    is_conditional: bool = False
 
     @property
     def is_stream(self) -> bool:
         """Whether the response is a stream that lasts until the client disconnects."""
         return self.serve is None or self.serve is serve_overview
 
-    def check(self, request: Request) -> None:
-        """Raise ``HttpError`` if a parameter is misspelled. With ``tll=60``, for example, a key would never
-        expire.
-        """
-        for name in islice(request.query, _MAX_CHECKED_PARAMETERS):
-            suggestions = (
-                [] if name in self.parameters else get_close_matches(name[:80].lower(), self.parameters, 1)
-            )
-            if suggestions:
-                raise HttpError(400, f"unknown parameter {name!r:.80}: did you mean {suggestions[0]!r}?")
+    @property
+    def is_probe(self) -> bool:
+        """Whether the route is a health check, which load balancers send with any ``Host`` header or none."""
+        return self.serve in (_health, _ready)
+
+    async def check(self, request: Request) -> None:
+        """Raise ``HttpError`` if the handler would ignore a parameter, a condition or the body."""
+        check_parameters(request, self.parameters)
+        check_headers(request, is_conditional=self.is_conditional)
+        if not self.has_body:
+            await check_no_body(request)
 
 
 def find_route(request: Request) -> tuple[Route, str]:
@@ -79,10 +94,10 @@ def find_route(request: Request) -> tuple[Route, str]:
     """
     if request.path in ("", "/"):
         return _route({"GET": Route(serve_page, None)}, request), ""
-    path = f"/v1{request.path}" if request.path in _ROOT_PATHS else request.path
-    if not path.startswith(_PREFIX):
-        raise HttpError(404, f"unknown path {request.path!r:.200}: API paths start with {_PREFIX}")
-    resource, _, name = path.removeprefix(_PREFIX).partition("/")
+    path = f"/v1{request.path}" if request.path in ROOT_PATHS else request.path
+    if not path.startswith(API_PREFIX):
+        raise HttpError(404, f"unknown path {request.path!r:.200}: API paths start with {API_PREFIX}")
+    resource, _, name = path.removeprefix(API_PREFIX).partition("/")
     # Proxies normalize paths but not queries, so a key such as "/a" or "a/../b" can be given as a parameter.
     if resource == "keys" and "key" in request.query:
         key = request.query.pop("key")
@@ -130,6 +145,7 @@ async def _read_store(gateway: Gateway, request: Request, read: Callable[[Store]
 
 
 async def _get_key(gateway: Gateway, request: Request, key: str) -> Response:
+    condition = Precondition(request)
     entry = await _read_store(gateway, request, lambda store: store.get(key))
     if entry is None:
         raise HttpError(404, f"key {key!r:.200} not found")
@@ -138,7 +154,9 @@ async def _get_key(gateway: Gateway, request: Request, key: str) -> Response:
         "content-type": "application/octet-stream",
         "content-security-policy": "default-src 'none'; sandbox",  # A value may be an HTML page with scripts.
     }
-    if request.header("if-none-match") == headers["etag"]:
+    if not condition.passes_if_match(entry.revision):
+        raise ConflictError({key: entry.revision})
+    if not condition.holds(entry.revision):
         return Response(304, b"", headers)
     return Response(200, entry.value, headers)
 
@@ -148,16 +166,14 @@ async def _put_key(gateway: Gateway, request: Request, key: str) -> Response:
     ttl = request.seconds("ttl", 0.0, extensions.LONGEST_TTL)
     if "ttl" in request.query and ttl < MIN_TTL:
         raise HttpError(400, f"ttl must be at least {MIN_TTL:g} seconds, got {ttl:g}")
-    expect = _precondition(request, key)
-    command = commands.write({key: await request.body()}, expect=expect, bound=ttl > 0)
-    revision = await await_result(gateway.apply(command, request.timeout, ttl), request)
+    condition = Precondition(request)
+    revision = await _write_key(gateway, request, key, await request.body(), condition, ttl)
     return Response(204, b"", {"etag": f'"{revision}"'})
 
 
 async def _delete_key(gateway: Gateway, request: Request, key: str) -> Response:
     _store(gateway)
-    command = commands.write(deletes=[key], expect=_precondition(request, key))
-    revision = await await_result(gateway.apply(command, request.timeout), request)
+    revision = await _write_key(gateway, request, key, None, Precondition(request))
     if not revision:
         raise HttpError(404, f"key {key!r:.200} not found")
     return Response(204)
@@ -167,7 +183,8 @@ async def _add_to_key(gateway: Gateway, request: Request, key: str) -> Response:
     _store(gateway)
     limit = commands.LARGEST_NUMBER
     amount = request.number("add", 1, -limit, limit)
-    if "add" not in request.query and await request.body():
+    body = await request.body()
+    if body and ("add" not in request.query or body.strip() not in EMPTY_BODIES):
         raise HttpError(
             400, "POST increments a counter (for example, ?add=5) and takes no body: use PUT to set a value"
         )
@@ -175,22 +192,49 @@ async def _add_to_key(gateway: Gateway, request: Request, key: str) -> Response:
     return Response(200, b"%d\n" % number, {"content-type": "text/plain"})
 
 
-def _precondition(request: Request, key: str) -> dict[str, int]:
-    """Return the compare-and-set condition from the ``If-Match`` and ``If-None-Match`` headers."""
-    match, none_match = request.header("if-match"), request.header("if-none-match")
-    if none_match is not None and none_match.strip() != "*":
-        raise HttpError(
-            400, "If-None-Match must be * for a write, which requires that the key does not exist"
-        )
-    if match is None:
-        return {} if none_match is None else {key: 0}
-    revision = match.strip().strip('"')
-    if not revision.isdecimal() or len(revision) > 19 or none_match is not None:
-        raise HttpError(
-            400,
-            f"If-Match must be the key's ETag and cannot be combined with If-None-Match, got {match!r:.80}",
-        )
-    return {key: int(revision)}
+async def _write_key(
+    gateway: Gateway,
+    request: Request,
+    key: str,
+    value: bytes | None,
+    condition: Precondition,
+    ttl: float = 0.0,
+) -> int:
+    """Put ``value``, or delete the key if it is None, and return the result of the command.
+
+    A command can expect only one revision. If the condition allows several, the write expects the current
+    one, and is repeated if another write comes first.
+
+    Raises:
+        ConflictError: If the condition does not hold.
+        NotAppliedError: If other writes keep coming first until the request times out.
+    """
+    now = asyncio.get_running_loop().time
+    deadline = now() + request.timeout
+
+    async def write(expect: dict[str, int], timeout: float) -> int:
+        puts, deletes = ({}, [key]) if value is None else ({key: value}, [])
+        command = commands.write(puts, deletes, expect, bound=ttl > 0)
+        result: int = await await_result(gateway.apply(command, timeout, ttl), request, timeout)
+        return result
+
+    if condition.is_empty:
+        return await write({}, request.timeout)
+    if (revision := condition.only_revision) is not None:
+        return await write({key: revision}, request.timeout)
+    entry = await _read_store(gateway, request, lambda store: store.get(key))
+    revision = 0 if entry is None else entry.revision
+    while condition.holds(revision):
+        if now() >= deadline:
+            raise NotAppliedError(
+                f"timed out checking the condition on key {key!r:.200}, which other clients may be changing. "
+                "Nothing was changed; retry the request"
+            )
+        try:
+            return await write({key: revision}, max(deadline - now(), 0.0))
+        except ConflictError as conflict:
+            (revision,) = conflict.found.values()
+    raise ConflictError({key: revision})
 
 
 async def _list_keys(gateway: Gateway, request: Request, name: str) -> Response:
@@ -240,13 +284,15 @@ async def _members(gateway: Gateway, request: Request, name: str) -> Response:
     # If no leader confirms the read in time, respond with the local configuration.
     with suppress(ReadTimeoutError, UnsupportedProtocolError):
         await gateway.refresh(0.0, min(request.timeout, _MEMBERS_SECONDS))
-    return json_response(200, {"members": await _describe_members(gateway)})
+    return json_response(200, {"members": await _describe_members(gateway, request.timeout)})
 
 
-async def _describe_members(gateway: Gateway) -> list[dict[str, Any]]:
+async def _describe_members(gateway: Gateway, timeout: float = MAX_TIMEOUT) -> list[dict[str, Any]]:
     """Return all members, including each one's description of itself if it responds."""
     members = gateway.raft.get_configuration().configuration.servers
-    descriptions = await asyncio.gather(*(_describe_member(gateway, member.id) for member in members))
+    descriptions = await asyncio.gather(
+        *(_describe_member(gateway, member.id, timeout) for member in members)
+    )
     peers = gateway.raft.status().peers
     rows = []
     for member, description in zip(members, descriptions, strict=True):
@@ -263,14 +309,18 @@ async def _describe_members(gateway: Gateway) -> list[dict[str, Any]]:
     return rows
 
 
-async def _describe_member(gateway: Gateway, id: str) -> dict[str, Any]:
+async def _describe_member(gateway: Gateway, id: str, timeout: float) -> dict[str, Any]:
     try:
-        return {**await gateway.who(id), "answers": True}
+        # The RPC is shared with other requests, so only the wait is limited to this request's timeout.
+        async with asyncio.timeout(timeout):
+            return {**await gateway.who(id), "answers": True}
     except RaftError as error:  # A hashicorp/raft server does not support this RPC but may be healthy.
         return {
             "answers": None if isinstance(error, UnsupportedProtocolError) else False,
             "error": str(error),
         }
+    except TimeoutError:
+        return {"answers": False, "error": f"no response within the request's timeout of {timeout:g} s"}
 
 
 async def _change_member(
@@ -309,9 +359,12 @@ async def _transfer_leadership(gateway: Gateway, request: Request, id: str) -> R
 async def _status(gateway: Gateway, request: Request, name: str) -> Response:
     """Return the status of the cluster, or only of this member if the query contains ``alone``."""
     local = gateway.describe()
-    if "alone" in request.query:
+    alone = request.query.get("alone", "false")
+    if alone in ("", "1", "true"):
         return json_response(200, local)
-    members = await _describe_members(gateway)
+    if alone not in ("0", "false"):
+        raise HttpError(400, f"alone must be true, false or empty, got {alone!r:.80}")
+    members = await _describe_members(gateway, request.seconds("timeout", MAX_TIMEOUT, inf))
     health = assess(local["id"], members, local["problems"], own_unreachable=local["unreachable"])
     return json_response(
         200,
@@ -336,7 +389,7 @@ async def _health(gateway: Gateway, request: Request, name: str) -> Response:
 
 async def _ready(gateway: Gateway, request: Request, name: str) -> Response:
     """Succeed once this member has applied every write that was acknowledged before the request arrived."""
-    await gateway.refresh(0.0, _READY_SECONDS)
+    await gateway.refresh(0.0, request.seconds("timeout", _READY_SECONDS, MAX_TIMEOUT))
     return json_response(200, {"ready": True})
 
 
@@ -350,7 +403,14 @@ def _backups(gateway: Gateway) -> BackupStreams:
 
 
 async def _snapshot(gateway: Gateway, request: Request, name: str) -> Response:
-    return await _backups(gateway).snapshot(gateway, request)
+    timeout = float(request.query["timeout"]) if "timeout" in request.query else None
+    try:
+        async with asyncio.timeout(timeout) as scope:
+            return await _backups(gateway).snapshot(gateway, request)
+    except TimeoutError as error:
+        if not scope.expired():
+            raise
+        raise OutcomeUnknownError("timed out waiting for the snapshot, which may still complete") from error
 
 
 async def _backup(gateway: Gateway, request: Request, name: str) -> Response:
@@ -364,33 +424,40 @@ async def _restore(gateway: Gateway, request: Request, name: str) -> Response:
 _NAMED_RESOURCES = ("keys", "members", "sessions")
 _ROUTES: dict[str, dict[str, Route]] = {
     "keys/": {
-        "GET": Route(_get_key, READ),
-        "PUT": Route(_put_key, WRITE, ("ttl", "timeout")),
-        "DELETE": Route(_delete_key, WRITE, ("timeout",)),
-        "POST": Route(_add_to_key, WRITE, ("add", "timeout")),
+        "GET": Route(_get_key, READ, ("max_age",), is_conditional=True),
+        "PUT": Route(_put_key, WRITE, ("ttl",), has_body=True, is_conditional=True),
+        "DELETE": Route(_delete_key, WRITE, is_conditional=True),
+        "POST": Route(_add_to_key, WRITE, ("add",), has_body=True),
     },
-    "keys": {"GET": Route(_list_keys, READ)},
-    "watch": {"GET": Route(None, READ)},
-    "apply": {"POST": Route(_apply, WRITE)},
-    "sessions": {"POST": Route(open_session, WRITE)},
-    "sessions/": {"POST": Route(apply_batch, WRITE), "DELETE": Route(end_session, WRITE)},
-    "sessions//news": {"GET": Route(None, WRITE)},
-    "read": {"POST": Route(read, READ)},
+    "keys": {"GET": Route(_list_keys, READ, ("prefix", "after", "limit", "max_age"))},
+    "watch": {"GET": Route(None, READ, ("prefix", "after"))},
+    "apply": {"POST": Route(_apply, WRITE, has_body=True)},
+    "sessions": {"POST": Route(open_session, WRITE, ("ttl",))},
+    "sessions/": {
+        "POST": Route(apply_batch, WRITE, has_body=True),
+        "DELETE": Route(end_session, WRITE, ("ttl",)),
+    },
+    "sessions//news": {"GET": Route(None, WRITE, ("ttl",))},
+    "read": {"POST": Route(read, READ, has_body=True)},
     "members": {"GET": Route(_members, READ)},
     "members/": {
-        "PUT": Route(_put_member, ADMIN, ("vote", "timeout")),
-        "POST": Route(_put_member, ADMIN, ("vote", "timeout")),
+        "PUT": Route(_put_member, ADMIN, ("vote",), has_body=True),
+        "POST": Route(_put_member, ADMIN, ("vote",), has_body=True),
         "DELETE": Route(_delete_member, ADMIN),
     },
     "members//lead": {"POST": Route(_transfer_leadership, ADMIN)},
-    "members//join": {"POST": Route(_join, ADMIN)},
+    "members//join": {"POST": Route(_join, ADMIN, has_body=True)},
     "snapshot": {"POST": Route(_snapshot, ADMIN)},
-    "backup": {"GET": Route(_backup, ADMIN), "PUT": Route(_restore, ADMIN, ("forward", "timeout"))},
-    "status": {"GET": Route(_status, READ)},
+    "backup": {
+        "GET": Route(_backup, ADMIN, ("max_age",)),
+        "PUT": Route(_restore, ADMIN, ("forward",), has_body=True),
+    },
+    "status": {"GET": Route(_status, READ, ("alone",))},
     "overview": {"GET": Route(serve_overview, READ)},
     "metrics": {"GET": Route(_metrics, READ)},
-    "health": {"GET": Route(_health, None)},
-    "ready": {"GET": Route(_ready, None)},
+    # haproxy's health check uses OPTIONS unless it is configured otherwise.
+    "health": {"GET": Route(_health, None), "OPTIONS": Route(_health, None)},
+    "ready": {"GET": Route(_ready, None), "OPTIONS": Route(_ready, None)},
 }
 """Routes by resource and method.
 
@@ -399,7 +466,7 @@ A trailing slash stands for a key or id, and so does the gap in a double slash: 
 """
 
 _LABELS = {
-    route: _PREFIX + resource.replace("//", "/*/") + "*" * resource.endswith("/")
+    route: API_PREFIX + resource.replace("//", "/*/") + "*" * resource.endswith("/")
     for resource, methods in _ROUTES.items()
     for route in methods.values()
 }

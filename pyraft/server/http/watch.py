@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from math import inf
@@ -167,6 +168,9 @@ class Watches:
     async def serve(self, request: Request, receive: Receive, send: Send) -> None:
         """Stream key changes to a client until it disconnects."""
         follow = partial(self._follow, request.query.get("prefix", ""), _parse_cursor(request))
+        if "timeout" in request.query:  # Fail with a status instead of starting a stream without a leader.
+            with suppress(UnsupportedProtocolError):
+                await self._gateway.refresh(0.0, request.timeout)
         await self.stream(receive, send, follow)
 
     async def stream(self, receive: Receive, send: Send, follow: Callable[[Send], Awaitable[None]]) -> None:

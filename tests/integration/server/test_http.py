@@ -55,7 +55,7 @@ def test_curl_reads_and_writes_at_any_member(servers):
 
 def test_keys_may_be_any_string_and_values_any_bytes(server):
     value = bytes(range(256))
-    assert send_http(server, "PUT", "/v1/keys/a%20b/%C3%A9/%2525?x=1", value).status == 204
+    assert send_http(server, "PUT", "/v1/keys/a%20b/%C3%A9/%2525?timeout=10", value).status == 204
     assert send_http(server, "GET", "/v1/keys/a%20b%2F%C3%A9/%2525").body == value
     (entry,) = send_http(server, "GET", "/v1/keys?prefix=a%20b").json["keys"]
     assert entry["key"] == "a b/é/%25"

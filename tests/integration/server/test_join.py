@@ -222,7 +222,7 @@ def test_server_waiting_to_join_reports_the_target_and_the_error(tmp_path):
             ("PUT", "no leader accepted the request in time, and nothing was"),
             ("GET", "read timed out on n2"),
         ):
-            answer = send_http(server, method, "/v1/keys/a?timeout=0.1", b"1")
+            answer = send_http(server, method, "/v1/keys/a?timeout=0.1")
             assert answer.status == 503
             assert answer.json["error"].startswith(start)
             assert "this server has no cluster configuration: use --members to create" in answer.json["error"]
@@ -285,8 +285,8 @@ def test_advertised_host_name_is_an_allowed_host(tmp_path):
     with Server(tmp_path, id="n1", rights=rights(("ann", "read")), **places) as server:
         me = send_http(server, "GET", "/v1/status?alone", Authorization="Bearer ann").json["clients"]
         assert me.startswith("db1.example:")
-        assert send_http(server, "GET", "/v1/health", Host=me).status == 200
-        assert send_http(server, "GET", "/v1/health", Host="db2.example").status == 421
+        assert send_http(server, "GET", "/", Host=me).status == 200
+        assert send_http(server, "GET", "/", Host="db2.example").status == 421
 
 
 def rights(*tokens):

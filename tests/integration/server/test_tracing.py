@@ -9,14 +9,13 @@ import json
 import os
 import subprocess
 import sys
-import urllib.request
 from pathlib import Path
 
 import pytest
 
 from pyraft.client.tracing import find_tracer
 from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.http_clusters import running
+from tests.support.http_clusters import running, send_http
 
 PROJECT = Path(__file__).parents[3]
 
@@ -32,7 +31,7 @@ def test_every_member_adds_spans_to_the_trace(tmp_path):
         timeout=2 * WAIT_TIMEOUT,
     )
     assert done.returncode == 0, done.stderr
-    by_client, by_curl = json.loads(done.stdout.splitlines()[-1])
+    by_client, by_curl, states, failures = json.loads(done.stdout.splitlines()[-1])
     everywhere = [["pyraft apply", "pyraft commit"], ["pyraft write", "pyraft commit"]] * 3
     assert sorted(by_client) == sorted(
         [
@@ -46,6 +45,19 @@ def test_every_member_adds_spans_to_the_trace(tmp_path):
     assert sorted(by_curl, key=str) == sorted(
         [["PUT /v1/keys/*", None], ["pyraft commit", "PUT /v1/keys/*"], *everywhere], key=str
     )
+    assert states == ["shop=7,a-b=c-d"], "every span of both traces keeps the tracestate"
+    assert [(span["status"], span["is_error"]) for span in failures] == [
+        (404, False),
+        (409, False),
+        (410, False),
+        (412, False),
+        (503, True),
+    ]
+    assert not any(span["events"] or "secret" in span["json"] for span in failures)
+    assert (
+        failures[0]["attributes"].items()
+        >= {"http.request.method": "GET", "http.route": "/v1/keys/*", "url.scheme": "http"}.items()
+    )
     page = (PROJECT / "docs" / "operations" / "monitor.md").read_text(encoding="utf-8")
     assert [name for name, _ in by_client if name.startswith("pyraft") and f"`{name}`" not in page] == []
 
@@ -58,7 +70,7 @@ def test_tracing_is_disabled_without_a_tracer_provider(tmp_path):
 
 
 def main(folder: Path) -> None:
-    """Print the span names of two traces, each with the name of its parent span."""
+    """Print the spans of two traces with their parents, their trace states, and the spans of failed requests."""
     from opentelemetry import trace
     from opentelemetry.sdk.trace import TracerProvider
     from opentelemetry.sdk.trace.export import SimpleSpanProcessor
@@ -71,6 +83,22 @@ def main(folder: Path) -> None:
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     trace.set_tracer_provider(provider)
 
+    tracestate = "shop=7,a-b=c-d"
+    states = set()
+
+    def failed_request(server, method, path, **headers):
+        """Send a request, and describe its span."""
+        exporter.clear()
+        send_http(server, method, path, **headers)
+        (span,) = (span for span in exporter.get_finished_spans() if span.kind is trace.SpanKind.SERVER)
+        return {
+            "status": span.attributes["http.response.status_code"],
+            "is_error": not span.status.is_ok,
+            "attributes": dict(span.attributes),
+            "events": len(span.events),
+            "json": span.to_json(),
+        }
+
     def names(trace_id, count):
         """Wait until the trace has ``count`` spans, and return their names and their parents' names."""
 
@@ -78,6 +106,7 @@ def main(folder: Path) -> None:
             return [span for span in exporter.get_finished_spans() if span.context.trace_id == trace_id]
 
         eventually(lambda: len(found()) >= count, f"there are {count}")
+        states.update(span.context.trace_state.to_header() for span in found())
         by_id = {span.context.span_id: span.name for span in found()}
         return [[span.name, by_id.get(span.parent.span_id) if span.parent else None] for span in found()]
 
@@ -85,15 +114,28 @@ def main(folder: Path) -> None:
         eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         with Client([server.clients for server in servers]) as client:
             client.put("untraced", b"1").result()
-            with trace.get_tracer("shop").start_as_current_span("order a book") as span:
+            caller = trace.SpanContext(
+                1, 1, True, trace.TraceFlags(1), trace.TraceState.from_header([tracestate])
+            )
+            context = trace.set_span_in_context(trace.NonRecordingSpan(caller))
+            with trace.get_tracer("shop").start_as_current_span("order a book", context) as span:
                 client.put("book", b"ordered").result()
             by_client = names(span.get_span_context().trace_id, 10)
         follower = next(one for one in servers if one.raft.leader_id != one.raft.status().id)
         header = {"traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}
-        url = f"http://{follower.clients}/v1/keys/colour"
-        urllib.request.urlopen(urllib.request.Request(url, b"red", header, method="PUT")).close()
+        send_http(follower, "PUT", "/v1/keys/secret", b"red", tracestate=tracestate, **header)
         by_curl = names(0x0AF7651916CD43DD8448EB211C80319C, 8)
-    print(json.dumps([by_client, by_curl]))
+        failures = [
+            failed_request(follower, "GET", "/v1/keys/secret/missing"),
+            failed_request(follower, "POST", "/v1/keys/secret?add=1"),
+            failed_request(follower, "POST", "/v1/sessions/999999"),
+            failed_request(follower, "DELETE", "/v1/keys/secret", If_Match='"1"'),
+        ]
+        for server in servers:
+            if server is not follower:
+                server.stop()
+        failures.append(failed_request(follower, "GET", "/v1/keys/secret?timeout=0.05"))
+    print(json.dumps([by_client, by_curl, sorted(states), failures]))
 
 
 if __name__ == "__main__":
