@@ -73,6 +73,12 @@ def check_queue(
     assert not unexpected, f"rejected but delivered: {sorted(unexpected)[:9]}"
 
 
+def drain_timeout(taken: Sequence[Taken], acknowledged: AbstractSet[bytes]) -> float:
+    """Return how long to wait for the next queue item. An unfinished item may be backing off for 30 seconds."""
+    last = {turn.item: turn.was_done for turn in sorted(taken, key=lambda turn: turn.held.since)}
+    return 35.0 if acknowledged - last.keys() or False in last.values() else 1.0
+
+
 def check_transfers(
     accounts: Mapping[str, Sequence[str]], done: AbstractSet[str], rejected: AbstractSet[str]
 ) -> None:

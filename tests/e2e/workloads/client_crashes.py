@@ -16,7 +16,7 @@ from typing import Any
 
 from pyraft import Client, OutcomeUnknownError
 from tests.e2e.cli.test_serve_processes import environment
-from tests.e2e.workloads.checkers import Held, Taken, check_queue, check_transfers, check_watch
+from tests.e2e.workloads.checkers import Held, Taken, check_queue, check_transfers, check_watch, drain_timeout
 from tests.e2e.workloads.killable_client import TTL
 from tests.e2e.workloads.kinds import Workload
 from tests.support.clusters import WAIT_TIMEOUT
@@ -119,10 +119,9 @@ class Workers(CrashingWorkload):
 
     def check(self) -> None:
         with self.client() as client:
-            rest = []
-            while (job := client.queue("mails").take(timeout=1.0).result()) or client.lock(
-                "mails"
-            ).holders().result():
+            rest: list[Taken] = []
+            take, holders, taken = client.queue("mails").take, client.lock("mails").holders, self.taken()
+            while (job := take(drain_timeout([*taken, *rest], self.put)).result()) or holders().result():
                 if job is not None:
                     now = time.monotonic()
                     job.check()

@@ -22,7 +22,14 @@ from pyraft import (
     ReadTimeoutError,
 )
 from tests.e2e.cli.test_serve_processes import environment
-from tests.e2e.workloads.checkers import Held, Taken, check_mutual_exclusion, check_queue, check_set
+from tests.e2e.workloads.checkers import (
+    Held,
+    Taken,
+    check_mutual_exclusion,
+    check_queue,
+    check_set,
+    drain_timeout,
+)
 from tests.support.clusters import WAIT_TIMEOUT
 
 TTL = 3.0
@@ -170,7 +177,8 @@ class Queues(Workload):
 
     def check(self) -> None:
         with self.client() as client:
-            while self.take(client) or client.lock("jepsen").holders().result():
+            holders = client.lock("jepsen").holders
+            while self.take(client, timeout=drain_timeout(self.taken, self.put)) or holders().result():
                 pass  # Wait for the sessions of the remaining holders to expire.
         check_queue(self.taken, self.put, self.unknown)
 

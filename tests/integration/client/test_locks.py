@@ -16,11 +16,13 @@ from pyraft import (
     ConfigError,
     LockLostError,
     LockTimeoutError,
+    Log,
     NotAppliedError,
     SessionEndedError,
     TransportError,
     WouldDeadlockError,
 )
+from pyraft.store.versions import QUEUE_BACKOFF, raise_version
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
 from tests.support.threads import in_thread
@@ -315,7 +317,9 @@ def test_ack_and_release_complete_when_the_client_closes_immediately(servers):
         assert client.queue("last").take(timeout=0).result() is None
 
 
-def test_failed_job_is_requeued_at_its_original_position(servers, clients):
+def test_failed_job_keeps_its_position_once_and_then_backs_off(servers, clients):
+    (leader,) = (server for server in servers if server.raft.state.name == "LEADER")
+    leader.raft.apply_log(Log(extensions=raise_version(QUEUE_BACKOFF))).result(WAIT_TIMEOUT)
     one, two = clients
     jobs = one.queue("fails")
     assert jobs.put(b"first").result() < jobs.put(b"second").result()
@@ -324,14 +328,14 @@ def test_failed_job_is_requeued_at_its_original_position(servers, clients):
     job = two.queue("fails").take().result()
     assert (job.item, job.attempt) == (b"first", 2)
     end_session(servers, two)  # as if the worker had crashed
+    with jobs.take().result() as second:
+        assert second.item == b"second"
     again = jobs.take().result()
     assert (again.item, again.attempt) == (b"first", 3)
     assert again.token > job.token
     with pytest.raises(LockLostError):
         job.done().result()
     again.done().result()
-    with jobs.take().result() as second:
-        assert second.item == b"second"
     assert jobs.take(timeout=0).result() is None
 
 
