@@ -81,7 +81,7 @@ def test_reference_errors_are_recognized_even_when_wrapped(output, is_broken):
 @pytest.mark.slow
 def test_a_mutant_that_dies_of_a_stale_reference_is_reported_as_broken(capsys):
     # The first dies at import, the others in a server's thread, where the simulator reports a violation.
-    working = named("own-vote-saved-after-asking")
+    working = named("own-vote-saved-after-requests")
     indent = working.before.removesuffix(working.before.lstrip())
     mutants = [
         replace(with_code("import pyraft.moved"), name="ModuleNotFoundError"),

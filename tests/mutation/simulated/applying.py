@@ -6,25 +6,25 @@ from .mutant import Edit, Mutant
 
 MUTANTS = [
     Mutant(
-        "leaders-state-machine-gets-another-instant",
+        "leader-applies-different-timestamp",
         "core/leader/append.py",
         "            logs.append(Log(index, term, kind, data, extensions, now, encoded))\n",
         "            logs.append(Log(index, term, kind, data, extensions, now + len(logs), encoded))\n",
-        "§5.4.3: the same entry for every state machine, with all that it has",
+        "§5.4.3: every state machine receives the same entry, including its timestamp",
     ),
     Mutant(
-        "applied-before-the-snapshot-is-restored",
+        "applied-index-published-before-restore",
         "core/apply/fsm_runner.py",
         "                self._fsm.restore(source)\n",
         "                self._set_position(meta)\n                self._fsm.restore(source)\n",
-        "dissertation §6.4, step 4: who reads at the applied index finds that state",
+        "dissertation §6.4, step 4: a read at the applied index must see the state at that index",
     ),
     Mutant(
         "entry-applied-twice",
         "core/apply/fsm_runner.py",
         "            self._apply(logs, None)\n",
         "            self._apply(logs, None)\n            self._apply(logs[-1:], None)\n",
-        "§5.3: each entry is applied once",
+        "§5.3: each entry is applied exactly once",
         also=(
             Edit(
                 "core/apply/fsm_runner.py",
@@ -40,11 +40,11 @@ MUTANTS = [
         ),
     ),
     Mutant(
-        "entries-of-earlier-terms-not-applied",
+        "earlier-term-entries-not-applied",
         "core/apply/fsm_runner.py",
         "            self.apply_up_to(first - 1)\n",
         "            self.applied_index = first - 1\n",
-        "§5.4.3: state machines apply the entries in order, without a gap",
+        "§5.4.3: state machines apply entries in order, without gaps",
         also=(
             Edit(
                 "core/leader/inflight.py",
@@ -54,71 +54,70 @@ MUTANTS = [
         ),
     ),
     Mutant(
-        "restart-applies-from-the-end-of-the-log",
+        "restart-skips-log-replay",
         "core/apply/fsm_runner.py",
         "        self.applied_index = 0\n",
         "        self.applied_index = log.last.index\n",
-        "Figure 2: lastApplied is volatile, and so is a state machine without a snapshot",
+        "Figure 2: lastApplied is volatile, so a restarted server must replay its log",
     ),
     Mutant(
-        "applied-index-published-before-applying",
+        "applied-index-published-before-apply",
         "core/apply/fsm_runner.py",
         "            error = result = None\n            if log.type is COMMAND:\n",
         "            error = result = None\n            self.applied_index = log.index\n"
         "            if log.type is COMMAND:\n",
-        "hashicorp/raft: AppliedIndex is what was handed to the FSM, not what it has applied",
+        "the applied index counts entries that the FSM has applied, not those queued for it as in "
+        "hashicorp/raft",
         threads=True,
     ),
     Mutant(
-        "fatal-fsm-error-taken-as-an-answer",
+        "fatal-fsm-error-returned-as-result",
         "core/apply/fsm_runner.py",
         "        if fatal:\n            self._fail(error, log, future)",
         "        if fatal and log is None:\n            self._fail(error, log, future)",
-        "docs/design/state-machines: what depends on the server stops it",
+        "docs/design/state-machines.md: a nondeterministic FSM error stops the server",
     ),
     Mutant(
-        "look-up-marked-as-taken-after-reading",
+        "apply-request-marked-taken-too-late",
         "core/apply/fsm_runner.py",
         "                    event.taken = True\n                    self.apply_up_to(event.target)\n",
         "                    self.apply_up_to(event.target)\n                    event.taken = True\n",
-        "fsm_runner.py: main writes the target and then looks at taken; the FSM thread the other way round",
+        "the FSM thread must set the taken flag before it reads the target, or it misses a raised target",
         threads=True,
     ),
     Mutant(
-        "only-one-piece-of-the-log-applied",
+        "only-first-log-chunk-applied",
         "core/apply/fsm_runner.py",
         "        while self.applied_index < last and not self.stopping:\n            try:",
         "        if self.applied_index < last and not self.stopping:\n            try:",
-        "1: one read was always enough in the tests",
+        "a backlog that needs several reads of the log is applied only in part",
     ),
     Mutant(
-        "backlog-in-the-store-applied-up-to-the-commit-before",
+        "follower-applies-to-previous-commit",
         "core/rpc_handlers.py",
         "        node.fsm.committed_up_to(commit)\n",
         "        node.fsm.committed_up_to(before)\n",
-        "6: a restarted follower learns the last commit and does not apply it until a command comes",
+        "a restarted follower learns the commit index but does not apply up to it until the next command",
     ),
     Mutant(
-        "commits-found-at-a-start-not-given-to-the-fsm",
+        "stored-commits-not-applied-at-startup",
         "core/node.py",
         "            context.fsm.committed_up_to(committed)\n",
         "",
-        "6: a server whose stored commit index is the leader's comes back with an old state and keeps it",
+        "a restarted server whose stored commit index is already current keeps a stale state",
     ),
     Mutant(
-        "backlog-that-a-snapshot-replaced-taken-for-damage",
+        "replaced-backlog-treated-as-corrupt",
         "core/apply/fsm_runner.py",
         "if self._waits_for_snapshot(self.applied_index + 2):",
         "if self._waits_for_snapshot(self.applied_index + 1):",
-        "1: a follower that reads its backlog piece by piece stops as damaged when a snapshot takes "
-        "the log's place",
+        "a follower reports corruption when a snapshot replaces the backlog that it is applying",
     ),
     Mutant(
-        "look-up-reaches-past-commands-that-have-futures",
+        "apply-request-skips-pending-futures",
         "core/apply/fsm_runner.py",
         "        self._apply_request = None\n        self._inbox.put(Committed(logs, futures))",
         "        self._inbox.put(Committed(logs, futures))",
-        "5: commands of a leader with a slow state machine are told that the server has stopped, and "
-        "it runs on",
+        "with a slow FSM, commands fail with a shutdown error although the leader is still running",
     ),
 ]

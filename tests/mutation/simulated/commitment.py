@@ -14,45 +14,46 @@ from .mutant import Edit, Mutant
 
 MUTANTS = [
     Mutant(
-        "older-terms-committed-by-counting",
+        "earlier-term-committed-by-counting",
         "core/rules/commitment.py",
         "    if on_a_majority < first_of_term:\n        return current\n",
         "",
-        "§5.4.2, Figure 8",
+        "§5.4.2, Figure 8: a leader counts replicas only for entries of its own term",
     ),
     Mutant(
-        "one-copy-too-few",
+        "commit-quorum-too-small",
         "core/rules/commitment.py",
         "    on_a_majority = sorted(matched)[(len(matched) - 1) // 2]",
         "    on_a_majority = sorted(matched)[(len(matched) + 1) // 2]",
         "Figure 2, Rules for Servers, Leaders: a majority of matchIndex[i] >= N",
     ),
     Mutant(
-        "own-copy-counted-before-the-flush",
+        "leader-counts-itself-before-fsync",
         "core/leader/append.py",
         "        node.state.log.write_staged(node.state.commit_index)\n",
         '        node.spawn("flush", lambda: node.state.log._store.store_logs(logs))\n',
-        "dissertation §10.2.1: the leader counts itself only after its own write",
+        "dissertation §10.2.1: the leader counts itself only after its own write is durable",
         threads=True,
     ),
     Mutant(
-        "match-taken-from-the-end-of-the-peers-log",
+        "match-index-from-peer-last-index",
         "core/replication/append_entries.py",
         "                self._to_main(\n"
         "                    PeerMatched(replication, request.prev_log_entry + "
         "len(request.entries), round_trip_s)\n"
         "                )",
         "                self._to_main(PeerMatched(replication, response.last_log, round_trip_s))",
-        "Figure 2: matchIndex is known to be replicated; the rest of a log may be leftovers (etcd #5571)",
+        "Figure 2: matchIndex covers only replicated entries; the rest of the peer's log may be stale (etcd "
+        "#5571)",
     ),
     Mutant(
-        "refusal-counted-as-a-match",
+        "rejection-counted-as-match",
         "core/replication/append_entries.py",
         "            is_awaited = replication.record_response(sent_at)\n            if response.success:\n",
         "            is_awaited = replication.record_response(sent_at)\n            if response:\n",
-        "Figure 2, Rules for Servers, Leaders: matchIndex moves if successful (hashicorp/raft C18)",
+        "Figure 2, Rules for Servers, Leaders: matchIndex advances only on success",
         also=(
-            # Behind the no-op, as Figure 2 has it; ours begins at what is known to be committed.
+            # Start after the no-op, as in Figure 2, so that the first request is rejected.
             Edit(
                 "core/replication/progress.py",
                 "self.next = self._first = replication.next_index\n",
@@ -61,40 +62,40 @@ MUTANTS = [
         ),
     ),
     Mutant(
-        "match-taken-from-what-was-sent-since",
+        "match-index-from-next-index",
         "core/replication/append_entries.py",
         "                self._to_main(\n"
         "                    PeerMatched(replication, request.prev_log_entry + "
         "len(request.entries), round_trip_s)\n"
         "                )",
         "                self._to_main(PeerMatched(replication, replication.next_index - 1, round_trip_s))",
-        "Figure 2: matchIndex is what this answer proves (nextIndex - 1 is a classic of students' Rafts)",
+        "Figure 2: matchIndex is what the response confirms, which may be less than nextIndex - 1",
         threads=True,
     ),
     Mutant(
-        "answers-of-an-older-stream-taken",
+        "old-pipeline-responses-accepted",
         "core/replication/replicator.py",
         "        stream, handler = PipelineState(), self._responses\n",
         "        stream, handler = PipelineState(), self._responses\n"
         '        stream.responses = self._window.__dict__.setdefault("answers", stream.responses)\n',
-        "hashicorp/raft D13, tikv/raft-rs #571: a late answer of an old session is taken for the new one's",
+        "a late response on a closed pipeline is attributed to the new pipeline (tikv/raft-rs #571)",
         threads=True,
     ),
     Mutant(
-        "answers-matched-to-requests-of-a-broken-stream",
+        "old-pipeline-requests-kept",
         "core/replication/replicator.py",
         "        stream, handler = PipelineState(), self._responses\n",
         "        stream, handler = PipelineState(), self._responses\n"
         '        stream.unanswered = self._window.__dict__.setdefault("unanswered", stream.unanswered)\n',
-        "hashicorp/raft D10: what was on its way on a broken pipeline is not the next one's",
+        "responses on a new pipeline are matched to requests that were sent on the failed pipeline",
         threads=True,
     ),
     Mutant(
-        "follower-commits-more-than-was-proved",
+        "follower-commits-unverified-entries",
         "core/rpc_handlers.py",
         "    last_verified = request.prev_log_entry + len(request.entries)\n",
         "    last_verified = state.log.last.index\n",
-        "hashicorp/raft E10; Figure 2, AppendEntries, step 5: the index of the last *new* entry",
+        "Figure 2, AppendEntries, step 5: the commit index is capped at the last new entry",
         also=(
             Edit(
                 "core/replication/append_entries.py", "        commit = min(commit, prev + len(logs))\n", ""
@@ -102,35 +103,35 @@ MUTANTS = [
         ),
     ),
     Mutant(
-        "request-names-more-commits-than-it-proves",
+        "request-commit-index-not-capped",
         "core/replication/append_entries.py",
         "        commit = min(commit, prev + len(logs))\n",
         "",
-        "etcd: a message's commit is at most what it proves; hashicorp followers believe it (E10)",
+        "hashicorp/raft followers trust leaderCommit, so the leader caps it at the request's last entry",
     ),
     Mutant(
-        "everything-stored-counts-as-committed-after-a-restart",
+        "restart-commits-entire-log",
         "core/state/node_state.py",
         "        self.configurations = _read_configurations(log_store, self.log, snapshot)\n",
         "        self.configurations = _read_configurations(log_store, self.log, snapshot)\n"
         "        self.commit_index = self.log.last.index\n",
-        "Figure 2: commitIndex is volatile; hashicorp/raft J6",
+        "Figure 2: a stored entry is not necessarily committed",
     ),
     Mutant(
-        "commit-news-only-with-entries",
+        "commit-index-sent-only-with-entries",
         "core/replication/replicator.py",
         "            if leadership.commit_index > progress.commit_sent:\n",
         "            if leadership.commit_index > progress.next:\n",
-        "§5.3: followers learn of the commit with the next message, also when nobody writes any more",
+        "§5.3: followers must learn the commit index even if no further command arrives",
     ),
     Mutant(
-        "poke-before-the-entries-are-there",
+        "replicator-notified-before-append",
         "core/leader/append.py",
         "        size = node.state.log.stage(logs)\n",
         "        for peer in self._peers.by_id.values():\n"
         "            peer.replicator.poke()\n"
         "        size = node.state.log.stage(logs)\n",
-        "docs/design/threads: a poke says that there is news already",
+        "docs/design/threads.md: a producer changes the state before it notifies the consumer",
         also=(
             Edit(
                 "core/leader/append.py",
@@ -141,15 +142,15 @@ MUTANTS = [
         threads=True,
     ),
     Mutant(
-        "two-threads-on-one-stream",
+        "inline-send-without-token",
         "core/replication/replicator.py",
         " or not self._token.try_acquire():\n            self._wakeup.poke()\n",
         ":\n            self._wakeup.poke()\n",
-        "docs/design/threads: who works on a stream has the turn",
+        "docs/design/threads.md: only the holder of the send token may use the pipeline",
         threads=True,
     ),
     Mutant(
-        "turn-not-waited-for",
+        "replicator-does-not-wait-for-token",
         "core/replication/flow_control.py",
         "        if not self.try_acquire():\n"
         "            self._is_wanted = True\n"
@@ -157,58 +158,58 @@ MUTANTS = [
         "                events.append(self._inbox.take())\n"
         "            self._is_wanted = False\n",
         "        self.try_acquire()\n",
-        "docs/design/threads: who works on a stream has the turn",
+        "docs/design/threads.md: only the holder of the send token may use the pipeline",
         threads=True,
     ),
     Mutant(
-        "turn-given-back-in-silence",
+        "token-released-without-wakeup",
         "core/replication/flow_control.py",
         "        if self._is_wanted:\n            self._inbox.put(_TokenReleased())\n",
         "",
-        "docs/design/threads: publish first, look second, on either side",
+        "docs/design/threads.md: releasing the send token wakes the replicator that waits for it",
         threads=True,
     ),
     Mutant(
-        "nobody-looks-for-the-answer",
+        "inline-send-leaves-replicator-asleep",
         "core/replication/replicator.py",
         "        return is_sent and self._wakes_at > now + min(commit_timeout, self._window.timeout / 4)\n",
         "        return False\n",
-        "§5.3: followers learn of the commit with the next message, also when nobody writes any more",
+        "§5.3: followers must learn the commit index even if no further command arrives",
         threads=True,
     ),
     Mutant(
-        "commit-index-on-disk-ahead-of-the-commit",
+        "stored-commit-index-too-high",
         "core/leader/append.py",
         "        node.state.log.write_staged(node.state.commit_index)\n",
         "        node.state.log.write_staged(logs[-1].index)\n",
-        "node_log.py: what is stored as committed is applied at the next start",
+        "a server applies entries up to the stored commit index at startup, so that index must be committed",
     ),
     Mutant(
-        "commit-asks-for-one-voter-too-many",
+        "commit-quorum-too-large",
         "core/rules/commitment.py",
         "    on_a_majority = sorted(matched)[(len(matched) - 1) // 2]\n",
         "    on_a_majority = sorted(matched)[max((len(matched) - 1) // 2 - 1, 0)]\n",
-        "2: the same for commits",
+        "nothing is committed while a minority is down",
     ),
     Mutant(
-        "who-comes-back-is-told-at-the-next-command",
+        "returning-peer-does-not-wake-replicator",
         "core/replication/heartbeat.py",
         "            self._failures = 0\n            self._on_reachable()\n",
         "            self._failures = 0\n",
-        "6: the next command wakes the other thread as well",
+        "a peer that becomes reachable again does not catch up until the next command",
     ),
     Mutant(
-        "who-forgot-the-last-commit-looks-as-before",
+        "lost-commit-index-not-detected",
         "core/replication/heartbeat.py",
         "response.last_log < acknowledged or 0 < response.hint_index <= known_commit",
         "response.last_log < acknowledged",
-        "6: whoever has all entries has everything",
+        "a restarted peer that has every entry but has lost its commit index is not sent it again",
     ),
     Mutant(
-        "first-question-after-a-return-names-no-commit",
+        "probe-omits-commit-index",
         "core/replication/append_entries.py",
         "        commit = min(commit, prev + len(logs))\n        request",
         "        commit = min(commit, prev + len(logs)) if logs else 0\n        request",
-        "6: 'a question without entries commits nothing'",
+        "a returning peer that needs no entries does not learn the commit index",
     ),
 ]

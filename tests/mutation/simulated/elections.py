@@ -11,7 +11,7 @@ from .mutant import Edit, Mutant
 
 MUTANTS = [
     Mutant(
-        "vote-saved-after-the-reply",
+        "vote-saved-after-response",
         "core/rpc_handlers.py",
         "        state.save_hard_state(hard_state)\n        granted",
         "        state.hard_state = hard_state\n        granted",
@@ -30,11 +30,11 @@ MUTANTS = [
         ),
     ),
     Mutant(
-        "own-vote-saved-after-asking",
+        "own-vote-saved-after-requests",
         "core/roles/candidate.py",
         "            state.save_hard_state(before.at_term(before.term + 1).with_vote(node.id))",
         "            state.hard_state = before.at_term(before.term + 1).with_vote(node.id)",
-        "§5.2: the candidate votes for itself, and Figure 2: on disk, before it asks others",
+        "§5.2, Figure 2: a candidate persists its own vote before it requests votes",
         also=(
             Edit(
                 "core/roles/candidate.py",
@@ -48,23 +48,23 @@ MUTANTS = [
         threads=True,
     ),
     Mutant(
-        "ballot-in-memory-before-disk",
+        "hard-state-published-before-saved",
         "core/state/node_state.py",
         "        try:\n            self._stable.set(HARD_STATE_KEY, encode_hard_state(hard_state))",
         "        self.hard_state = hard_state\n"
         "        try:\n"
         "            self._stable.set(HARD_STATE_KEY, encode_hard_state(hard_state))",
-        "state.py: memory never runs ahead of disk; a transport thread answers heartbeats from memory",
+        "transport threads respond to heartbeats from memory, so memory must not be ahead of the disk",
         threads=True,
     ),
     Mutant(
-        "term-and-vote-in-two-writes",
+        "term-and-vote-saved-separately",
         "core/state/node_state.py",
         "            self._stable.set(HARD_STATE_KEY, encode_hard_state(hard_state))",
         "            half = HardState(hard_state.term, self.hard_state.voted_for, hard_state.catch_up)\n"
         "            self._stable.set(HARD_STATE_KEY, encode_hard_state(half))\n"
         "            self._stable.set(HARD_STATE_KEY, encode_hard_state(hard_state))",
-        "hashicorp/raft B11: a crash between the writes leaves the new term with the old candidate",
+        "a crash between the two writes leaves the new term with the old vote",
     ),
     Mutant(
         "adopted-term-not-saved",
@@ -74,7 +74,7 @@ MUTANTS = [
         "Figure 2: currentTerm is persistent",
     ),
     Mutant(
-        "restart-forgets-the-vote",
+        "restart-forgets-vote",
         "core/state/node_state.py",
         "        self.hard_state = load_hard_state(stable_store)\n",
         "        stored = load_hard_state(stable_store)\n"
@@ -82,13 +82,13 @@ MUTANTS = [
         "Figure 2: votedFor is persistent",
     ),
     Mutant(
-        "ballot-write-error-swallowed",
+        "hard-state-write-error-ignored",
         "core/state/node_state.py",
         "            raise StorageError(\n"
         '                f"failed to save term {hard_state.term} to the stable store: {error}"\n'
         "            ) from error",
         "            pass",
-        "docs/design/storage: a failed write stops the server (fsync errors in PostgreSQL, etcd)",
+        "docs/design/storage.md: a failed write stops the server",
         also=(
             Edit(
                 "core/state/node_state.py",
@@ -98,21 +98,21 @@ MUTANTS = [
         ),
     ),
     Mutant(
-        "vote-without-looking-at-terms-of-entries",
+        "vote-ignores-last-term",
         "core/rules/election.py",
         "    if last > candidate_last:\n        return hard_state",
         "    if last.index > candidate_last.index:\n        return hard_state",
-        "§5.4.1: the later term of the last entry is more up to date, however short the log",
+        "§5.4.1: the log with the later last term is more up to date, regardless of its length",
     ),
     Mutant(
-        "vote-without-looking-at-the-length",
+        "vote-ignores-last-index",
         "core/rules/election.py",
         "    if last > candidate_last:\n        return hard_state",
         "    if last.term > candidate_last.term:\n        return hard_state",
-        "§5.4.1: of equal last terms the longer log is more up to date",
+        "§5.4.1: if the last terms are equal, the longer log is more up to date",
     ),
     Mutant(
-        "second-vote-in-a-term",
+        "second-vote-in-term",
         "core/rules/election.py",
         "    if hard_state.voted_for is None:\n"
         "        return hard_state.with_vote(candidate)\n"
@@ -121,21 +121,21 @@ MUTANTS = [
         "Figure 2, RequestVote, step 2: votedFor is null or the candidate",
     ),
     Mutant(
-        "vote-kept-into-the-next-term",
+        "vote-carried-into-next-term",
         "core/rules/election.py",
         "HardState(term, None, self.catch_up, self.max_lease_s)",
         "HardState(term, self.voted_for, self.catch_up, self.max_lease_s)",
-        "hashicorp/raft B11: the old candidate is granted the new term without a look at its log",
+        "the previous candidate gets the vote in the new term without a check of its log",
     ),
     Mutant(
-        "pre-vote-for-anybody",
+        "pre-vote-ignores-log",
         "core/rules/election.py",
         "    return last <= candidate_last\n",
         "    return True\n",
         "dissertation §9.6: a pre-vote is granted only if the candidate's log is up to date",
     ),
     Mutant(
-        "pre-vote-changes-the-term",
+        "pre-vote-changes-term",
         "core/rpc_handlers.py",
         "    term = request.term if granted else state.hard_state.term\n",
         "    state.adopt_term(request.term)\n    term = request.term if granted else state.hard_state.term\n",
@@ -146,14 +146,14 @@ MUTANTS = [
         "core/roles/candidate.py",
         "                case VoteReceived(election=self._election):",
         "                case VoteReceived():",
-        "etcd: answers to a pre-vote must be told apart from those to the election in the same term",
+        "a pre-vote response must be distinguished from a vote response of the same term",
     ),
     Mutant(
-        "vote-of-an-older-term-counted",
+        "earlier-term-vote-counted",
         "core/roles/candidate.py",
         "                case VoteReceived(election=self._election):",
         "                case VoteReceived():",
-        "Figure 2, Rules for Servers: a vote counts in the term it was given in",
+        "Figure 2, Rules for Servers: a vote counts only in the term in which it was granted",
         also=(
             Edit(
                 "core/roles/candidate.py",
@@ -174,48 +174,49 @@ MUTANTS = [
         "core/roles/candidate.py",
         "        self._votes = {node.id}",
         "        self._votes.add(node.id)",
-        "§5.2: a candidate counts votes of this election only",
+        "§5.2: a candidate counts only the votes of the current election",
     ),
     Mutant(
-        "half-is-a-majority",
+        "election-quorum-too-small",
         "core/rules/election.py",
         "    return voters // 2 + 1",
         "    return max(1, voters // 2)",
-        "§5.2: a majority; two halves need not meet",
+        "§5.2: an election needs a majority, because two halves need not overlap",
     ),
     Mutant(
-        "higher-term-ignored-by-the-leader",
+        "leader-ignores-higher-term",
         "core/leader/leader.py",
         "case HigherTermSeen(replication=replication) if (\n"
         "                    replication.alive and not self._peers.is_leaving(replication)\n"
         "                ):",
         "case HigherTermSeen(replication=replication) if not self._leadership.alive:",
-        "§5.1: a leader that learns of a higher term steps down",
+        "§5.1: a leader that sees a higher term steps down",
     ),
     Mutant(
-        "newborn-votes",
+        "wiped-server-votes",
         "core/rules/election.py",
         "    if hard_state.catch_up is not None and not hard_state.catch_up.may_vote_for(candidate_last):\n"
         "        return hard_state",
         "    if False:\n        return hard_state",
-        "docs/design/elections-and-empty-disks: a wiped disk never votes",
+        "docs/design/elections-and-empty-disks.md: a wiped disk never votes",
     ),
     Mutant(
-        "newborn-votes-for-whoever-has-as-long-a-log",
+        "wiped-server-compares-only-index",
         "core/rules/election.py",
         "        return self.min_candidate_log is not None and candidate_last >= self.min_candidate_log\n",
         "        return candidate_last.index >= self.index\n",
-        "docs/design/elections-and-empty-disks: only for who shows that it holds all that this server is to hold",
+        "docs/design/elections-and-empty-disks.md: the candidate must hold all that the server may have lost",
     ),
     Mutant(
-        "removed-server-comes-by-its-former-votes",
+        "wiped-server-trusts-old-configurations",
         "core/rules/bootstrap.py",
         "    if catch_up.min_candidate_log is None or is_new_cluster:\n        return hard_state\n",
         "    if leader_commit >= 0:\n        return hard_state\n",
-        "docs/design/elections-and-empty-disks: an empty log comes by configurations in which it was a voter",
+        "docs/design/elections-and-empty-disks.md: an empty log replays configurations in which it was a "
+        "voter",
     ),
     Mutant(
-        "newborn-grows-up-too-early",
+        "catch-up-finishes-too-early",
         "core/rules/bootstrap.py",
         "        return last >= catch_up.min_candidate_log\n    if committed.term == catch_up.term:\n",
         (
@@ -224,20 +225,21 @@ MUTANTS = [
             "        return True\n"
             "    if committed.term == catch_up.term:\n"
         ),
-        "docs/design/elections-and-empty-disks: it votes once it holds what it may have acknowledged before",
+        "docs/design/elections-and-empty-disks.md: a server votes only once it holds all that it "
+        "acknowledged",
     ),
     Mutant(
-        "votes-while-the-leader-is-heard",
+        "vote-granted-despite-live-leader",
         "core/rpc_handlers.py",
         "    is_considered = should_consider_candidate(\n"
         "        members, node.current_leader(), candidate, request.leadership_transfer\n"
         "    )\n",
         "    is_considered = should_consider_candidate(members, None, candidate, "
         "request.leadership_transfer)\n",
-        "4: dissertation §4.2.3: a server that was cut off, or removed, must not disturb the others",
+        "dissertation §4.2.3: a partitioned or removed server must not disrupt the cluster",
     ),
     Mutant(
-        "patience-drawn-once-however-often-one-votes",
+        "election-timeout-not-redrawn-after-vote",
         "core/roles/follower.py",
         "                    if node.voted_at != voted_at:\n"
         "                        # Draw a new timeout. Otherwise a candidate that cannot receive "
@@ -245,56 +247,56 @@ MUTANTS = [
         "                        # out before this server in every round, and no election would succeed.\n"
         "                        self._randomize_timeout()",
         "                    if node.voted_at < voted_at:\n                        self._randomize_timeout()",
-        "9: a candidate that hears no votes stands again each time before the others' patience ends",
+        "a candidate that cannot receive votes times out before the other servers in every round",
     ),
     Mutant(
-        "every-candidate-gets-time-to-win",
+        "rejected-vote-resets-election-timer",
         "core/rpc_handlers.py",
         "        if granted:\n"
         "            # Restart the election timer to give the candidate time to win (§5.2).\n"
         "            node.voted_at = node.runtime.now()\n",
         "        node.voted_at = node.runtime.now()\n        if granted:\n",
-        "9: a candidate that hears no answer keeps the others from standing (hashicorp/raft resets its timer so)",
+        "a candidate that cannot receive responses keeps the other servers from campaigning",
     ),
     Mutant(
-        "pre-vote-refused-for-a-vote-of-an-earlier-term",
+        "pre-vote-checks-earlier-vote",
         "core/rules/election.py",
         "    return last <= candidate_last\n",
         "    return last <= candidate_last and hard_state.voted_for in (None, candidate)\n",
-        "10: a condition is copied from the vote, without the step to the candidate's term that comes before it there",
+        "a vote in the current term must not block a pre-vote, which is for the next term",
     ),
     Mutant(
-        "pre-vote-asks-for-a-later-and-a-longer-log",
+        "pre-vote-requires-later-and-longer-log",
         "core/rules/election.py",
         "    return last <= candidate_last\n",
         "    return last.term <= candidate_last.term and last.index <= candidate_last.index\n",
-        "10: a comparison is spelled out wrongly, and a long old log and a short new one refuse each other",
+        "a server with a long, old log and a server with a short, new log reject each other",
     ),
     Mutant(
-        "refused-pre-vote-hides-the-later-term",
+        "pre-vote-rejection-hides-higher-term",
         "core/rpc_handlers.py",
         "    term = request.term if granted else state.hard_state.term\n",
         "    term = min(request.term, state.hard_state.term) if not granted else request.term\n",
-        "10: who has the best log and an old term never learns why it is refused",
+        "a candidate with the most up-to-date log and an old term never learns the current term",
     ),
     Mutant(
-        "term-of-a-refused-pre-vote-not-adopted",
+        "pre-vote-rejection-term-not-adopted",
         "core/roles/candidate.py",
         "            if response.term > self._term:  # not >=: a rejected pre-vote may echo the "
         "proposed term\n",
         "            if response.term > self._term and not self._is_pre_vote:\n",
-        "2: the survivor with the best log never learns the other's term, and neither is ever elected",
+        "the survivor with the most up-to-date log never learns the other's term, so neither is elected",
     ),
     Mutant(
-        "silent-voter-taken-for-an-older-version",
+        "pre-vote-error-counted-as-grant",
         "core/roles/candidate.py",
         "        if not isinstance(error, UnsupportedProtocolError):\n            return None\n",
         "        if not isinstance(error, UnsupportedProtocolError):\n"
         "            return RequestPreVoteResponse(request.header, request.term, True)\n",
-        "4: a server that is cut off wins its pre-votes, raises its term and deposes the leader on return",
+        "a partitioned server wins its pre-votes, raises its term and disrupts the leader when it returns",
     ),
     Mutant(
-        "first-entry-written-before-its-term",
+        "bootstrap-entry-saved-before-term",
         "core/roles/follower.py",
         "    state.adopt_term(1)\n"
         "    entry = Log(1, 1, LogType.CONFIGURATION, encode_configuration(configuration))\n"
@@ -302,17 +304,16 @@ MUTANTS = [
         "    entry = Log(1, 1, LogType.CONFIGURATION, encode_configuration(configuration))\n"
         "    state.log.replace_suffix([entry])\n"
         "    state.adopt_term(1)\n",
-        "8: a crash in the middle of a live bootstrap leaves a directory that no start accepts",
+        "a crash during a live bootstrap leaves a data directory that fails the checks at startup",
     ),
     Mutant(
-        "any-request-starts-the-followers-patience-anew",
+        "any-request-resets-election-timer",
         "core/roles/follower.py",
         "                    voted_at = node.voted_at\n                    handle_rpc(node, event)\n",
         "                    voted_at = node.voted_at\n"
         "                    handle_rpc(node, event)\n"
         "                    self._timer_started_at = node.runtime.now()  # our slow disk is not "
         "the leader's silence\n",
-        "9: the questions of a candidate that hears nobody keep the others from standing, so nobody "
-        "leads for long",
+        "requests from a candidate that cannot receive responses keep the other servers from campaigning",
     ),
 ]

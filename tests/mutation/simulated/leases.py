@@ -15,32 +15,32 @@ from .mutant import Edit, Mutant
 
 MUTANTS = [
     Mutant(
-        "restart-forgets-a-promise",
+        "restart-forgets-lease-grant",
         "core/state/lease_grant.py",
         "runtime.now() + state.hard_state.max_lease_s if state.hard_state.max_lease_s else -inf",
         "-inf",
-        "etcd: LeaseBased reads need a quorum that does not vote, and a restarted voter has forgotten whom it heard",
+        "a restarted voter must not vote while a lease that it granted before the restart may be valid",
     ),
     Mutant(
-        "promise-only-in-memory",
+        "lease-grant-not-saved",
         "core/read_lease.py",
         "            node.state.save_hard_state(replace(hard_state, max_lease_s=config.heartbeat_timeout))",
         "            node.state.hard_state = replace(hard_state, max_lease_s=config.heartbeat_timeout)",
-        "Figure 2: what an answer promises is on the disk before",
+        "Figure 2: persistent state, here the lease duration, is updated before responding to RPCs",
     ),
     Mutant(
-        "candidate-breaks-its-own-promise",
+        "candidate-ignores-own-lease-grant",
         "core/roles/candidate.py",
         "        elif not state.is_sole_voter and not begin_vote(node, node.id):",
         "        elif self._is_transfer and not begin_vote(node, node.id):",
-        "dissertation §6.4.1: a vote for itself is one for somebody else than the leader",
+        "dissertation §6.4.1: a server that has granted a lease must not vote for itself either",
     ),
     Mutant(
-        "transfers-pass-over-promises",
+        "transfer-ignores-lease",
         "core/read_lease.py",
         "    return is_free_to_elect(node, candidate) and node.lease_grant.begin_vote(candidate)",
         "    return True",
-        "dissertation §6.4.1: a transfer must end the lease, for voters hear the new candidate at once",
+        "dissertation §6.4.1: a transfer must end the lease, because voters accept the target immediately",
         also=(
             Edit(
                 "core/leader/transfer.py",
@@ -50,48 +50,49 @@ MUTANTS = [
         ),
     ),
     Mutant(
-        "lease-stands-still-while-the-machine-sleeps",
+        "lease-clock-ignores-suspend",
         "core/read_lease.py",
         "    now = node.runtime.through_sleep()\n",
         "    now = node.runtime.now()\n",
-        "CLOCK_MONOTONIC does not count the time in which a machine is suspended",
+        "CLOCK_MONOTONIC does not advance while the machine is suspended",
         also=(Edit("core/replication/heartbeat.py", "self._runtime.through_sleep()", "self._runtime.now()"),),
     ),
     Mutant(
-        "lease-counted-from-the-promise",
+        "lease-timed-from-response",
         "core/replication/heartbeat.py",
         "            replication.lease_granted_until = requested_at + seconds\n",
         "            replication.lease_granted_until = self._runtime.through_sleep() + 2 * "
         "response.promised_ms / 1000\n",
-        "dissertation §6.4.1: from when the heartbeat was sent, and never longer than the others wait",
+        "dissertation §6.4.1: a lease starts when the heartbeat is sent and must end before the voters' "
+        "grants",
     ),
     Mutant(
-        "lease-by-whoever-answers",
+        "lease-from-single-grant",
         "core/rules/read_lease.py",
         "grants.get(voter.id, -inf) for voter in voters]",
         "max(grants.values(), default=-inf) for voter in voters]",
-        "§5.2: a majority of the voters, each counted for itself",
+        "§5.2: a lease needs a separate grant from each voter of a quorum",
     ),
     Mutant(
-        "lease-read-before-the-first-commit",
+        "lease-read-before-first-commit",
         "core/read_lease.py",
         "    return commit if was_readable and leadership.is_readable and not "
         "node.fsm.has_staged_restore else None",
         "    return commit",
-        "dissertation §6.4, step 1: a new leader may not know yet what is committed",
+        "dissertation §6.4, step 1: a new leader may not know the commit index yet",
     ),
     Mutant(
-        "lease-read-takes-its-index-too-early",
+        "lease-read-index-taken-too-early",
         "core/read_lease.py",
         "    was_readable = leadership.is_readable\n",
         "    was_readable = True\n",
-        "the first commit of a term may come between the look at the index and the look at whether it counts",
+        "the term's first commit may happen between reading the commit index and checking that it is valid",
     ),
     Mutant(
-        "lease-read-before-it-is-applied",
+        "lease-read-before-apply",
         "core/read_lease.py",
         "    if node.fsm.applied_index < commit or not has_lease(node, leadership):",
         "    if not has_lease(node, leadership):",
-        "dissertation §6.4, step 4: the state machine has to be as far as the read index",
+        "dissertation §6.4, step 4: the state machine must have reached the read index",
     ),
 ]

@@ -6,14 +6,14 @@ from .mutant import Mutant
 
 MUTANTS = [
     Mutant(
-        "change-upon-a-configuration-that-is-gone",
+        "stale-prev-index-accepted",
         "core/rules/membership.py",
         "    if change.prev_index and change.prev_index != index:\n",
         "    if change.prev_index > index:\n",
-        "hashicorp/raft: prevIndex, compare and set",
+        "a change with prev_index is a compare-and-set on the configuration, as in hashicorp/raft",
     ),
     Mutant(
-        "change-answered-before-it-is-committed",
+        "change-resolved-before-commit",
         "core/leader/membership.py",
         "        self._leader.append_configuration(after, request.future)\n",
         "        self._leader.append_configuration(after, request.future)\n"
@@ -25,187 +25,187 @@ MUTANTS = [
         "core/rpc_handlers.py",
         "        state.configurations = state.configurations.with_truncation(first)\n",
         "",
-        "dissertation §4.1: a server that drops a configuration entry goes back to the one before",
+        "dissertation §4.1: a server that truncates a configuration entry reverts to the previous "
+        "configuration",
     ),
     Mutant(
         "configuration-rolled-back-too-far",
         "core/rules/membership.py",
         "        return Configurations(configuration, index, self.latest, self.latest_index)\n",
         "        return Configurations(configuration, index, self.committed, self.committed_index)\n",
-        "dissertation §4.1: the one before the latest, not the one before that",
+        "dissertation §4.1: a rollback restores the previous configuration, not an earlier one",
     ),
     Mutant(
         "two-changes-in-flight",
         "core/leader/leader.py",
         "        return self._may_read() and configurations.latest_index == configurations.committed_index\n",
         "        return self._may_read() and configurations.latest_index > 0\n",
-        "dissertation §4.1: one change at a time",
+        "dissertation §4.1: only one change may be in flight at a time",
     ),
     Mutant(
-        "change-before-an-entry-of-the-own-term",
+        "change-before-first-commit",
         "core/leader/leader.py",
         "        return self._may_read() and configurations.latest_index == configurations.committed_index\n",
         "        return configurations.latest_index == configurations.committed_index\n",
-        "the erratum to dissertation §4.1 (raft-dev, 2015): commit an own-term entry first",
+        "erratum to dissertation §4.1 (raft-dev, 2015): a leader first commits an entry of its own term",
     ),
     Mutant(
-        "followers-keep-the-configuration-they-began-with",
+        "follower-ignores-new-configuration",
         "core/rpc_handlers.py",
         "        state.activate_configurations(non_commands)\n",
         "        pass\n",
-        "dissertation §4.1: a configuration is used as soon as it is in the log",
+        "dissertation §4.1: a configuration takes effect as soon as it is in the log",
     ),
     Mutant(
-        "restart-forgets-changes-of-members",
+        "restart-uses-snapshot-configuration",
         "core/state/node_state.py",
         "    if not log.first_index:\n        return configurations\n",
         "    if not log.first_index or snapshot is not None:\n        return configurations\n",
-        "dissertation §4.1: the latest configuration in the log, not the snapshot's",
+        "dissertation §4.1: the latest configuration in the log overrides the snapshot's",
     ),
     Mutant(
-        "nonvoters-count-for-the-commit",
+        "non-voters-count-for-commit",
         "core/leader/inflight.py",
         "        for voter in state.configuration.voters:\n",
         "        for voter in state.configuration.servers:\n",
-        "dissertation §4.2.1: nonvoting members are not counted for majorities",
+        "dissertation §4.2.1: non-voters do not count toward a quorum",
     ),
     Mutant(
-        "nonvoters-keep-a-leader-in-office",
+        "non-voters-count-for-check-quorum",
         "core/leader/peers.py",
         "        for voter in self._node.state.configuration.voters:\n",
         "        for voter in self._node.state.configuration.servers:\n",
-        "dissertation §4.2.1, §6.2: a majority of the voters (hashicorp/raft counted nonvoters)",
+        "dissertation §4.2.1, §6.2: the leader must reach a majority of the voters",
     ),
     Mutant(
-        "leader-that-is-no-voter-counts-itself",
+        "non-voting-leader-counts-itself",
         "core/leader/inflight.py",
         "        matched = []\n",
         "        matched = [] if state.is_voter else [self.written] * 2\n",
-        "dissertation §4.2.2: a leader that removes itself does not count itself in majorities",
+        "dissertation §4.2.2: a leader that removes itself does not count toward a quorum",
     ),
     Mutant(
-        "removed-leader-stays",
+        "removed-leader-keeps-leading",
         "core/leader/leader.py",
         "        if node.state.is_voter:\n            return\n        removed",
         "        if node.state.configuration.servers:\n            return\n        removed",
-        "dissertation §4.2.2: it steps down once the configuration without it is committed",
+        "dissertation §4.2.2: a leader steps down once its removal is committed",
     ),
     Mutant(
-        "match-index-kept-for-a-server-that-comes-again",
+        "match-index-kept-after-removal",
         "core/leader/peers.py",
         "            peer = self.by_id.pop(id)\n            self._publish_peers()",
         "            peer = self.by_id[id]\n            self._publish_peers()",
-        "sessions.py: facts of another membership spell are dropped (hashicorp/raft, repl goroutines)",
+        "a server that is removed and added again must start with new replication state",
     ),
     Mutant(
-        "majority-of-the-committed-configuration",
+        "commit-uses-committed-configuration",
         "core/leader/inflight.py",
         "        for voter in state.configuration.voters:\n",
         "        for voter in state.configurations.committed.voters:\n",
-        "dissertation §4.1: a configuration is used as soon as it is in the log, for its own entry, too",
+        "dissertation §4.1: a configuration takes effect as soon as it is in the log, even for its own entry",
     ),
     Mutant(
-        "nobody-stands-with-an-uncommitted-configuration",
+        "uncommitted-configuration-blocks-campaign",
         "core/roles/follower.py",
         "        if not state.may_campaign:\n",
         "        open_change = state.configurations.latest_index != state.configurations.committed_index\n"
         "        if not state.may_campaign or open_change:\n",
-        "2: 'wait until it is clear who votes': nobody makes it clear once the leader is lost for good",
+        "if the leader fails during a change, no server campaigns and the change is never committed",
     ),
     Mutant(
-        "removed-server-deposes-the-leader",
+        "removed-server-causes-step-down",
         "core/leader/leader.py",
         "if (\n"
         "                    replication.alive and not self._peers.is_leaving(replication)\n"
         "                ):",
         "if replication.alive:",
-        "4: who is told of its removal may have stood for election meanwhile",
+        "a removed server may have raised its term before it learns of its removal",
     ),
     Mutant(
-        "change-forgotten-while-its-address-is-looked-at",
+        "change-lost-during-address-check",
         "core/leader/membership.py",
         "        if self._checking_address is not None:\n"
         "            requests.append(self._checking_address)\n",
         "",
-        "5: a request that is in no list for a moment",
+        "a change never finishes if the leader steps down while it checks the server's address",
     ),
     Mutant(
-        "longer-log-of-the-same-term-judged-by-old-members",
+        "longer-log-checked-against-old-members",
         "core/rpc_handlers.py",
         "if candidate_last <= state.log.last else Configuration()",
         "if candidate_last.term <= state.log.last.term else Configuration()",
-        "2: who has not heard of a new voter refuses it, so nobody leads once the leader is lost",
+        "a server that missed the addition of a voter rejects that voter, so no leader is elected",
     ),
     Mutant(
-        "removed-voter-never-stands",
+        "removed-voter-never-campaigns",
         "core/state/node_state.py",
         "        return self.is_voter or was_voter\n",
         "        return self.is_voter or (was_voter and configurations.latest.find(self.server_id) "
         "is not None)\n",
-        "2: a server that alone holds its uncommitted removal does not stand, and the others cannot win",
+        "the only server that holds its own uncommitted removal does not campaign, and no other can win",
     ),
     Mutant(
-        "votes-asked-of-the-committed-voters",
+        "votes-requested-from-committed-voters",
         "core/roles/candidate.py",
         "        for voter in state.configuration.voters:\n",
         "        for voter in state.configurations.committed.voters or state.configuration.voters:\n",
-        "2: a candidate never asks the voter that was just added, and lacks its vote once the leader is lost",
+        "a candidate never requests the vote of a newly added voter, and cannot reach a quorum without it",
     ),
     Mutant(
-        "moved-voter-counts-as-just-heard",
+        "address-change-counts-as-contact",
         "core/leader/peers.py",
         "                contact = existing.replication.contact\n"
         "                existing.stop()\n"
         "                self.start(server)\n"
         "                self.by_id[server.id].replication.contact = contact\n",
         "                existing.stop()\n                self.start(server)\n",
-        "3: a change of address counts as an answer, so a deposed leader that thaws serves stale reads",
+        "a paused former leader counts an address change as contact and serves stale reads",
     ),
     Mutant(
-        "voter-that-catches-up-forgotten-at-a-step-down",
+        "change-lost-during-catch-up",
         "core/leader/membership.py",
         "        if self._catching_up is not None:\n"
         "            requests.append(self._catching_up.request)\n"
         "        if self._checking_address is not None:\n",
         "        if self._checking_address is not None:\n",
-        "5: add_voter never returns if its leader is deposed while the new server catches up",
+        "add_voter never returns if the leader steps down while the new server catches up",
     ),
     Mutant(
-        "start-does-not-finish-growing-up",
+        "catch-up-not-finished-at-startup",
         "core/node.py",
         "        finish_catch_up(context)\n",
         "",
-        "8: a server that crashed between catching up and noting it stays a newborn, and nobody is elected",
+        "a server that crashed just before clearing its catch-up target never votes, so no leader is elected",
     ),
     Mutant(
-        "pre-vote-judged-by-the-members-of-a-shorter-log",
+        "pre-vote-checked-against-old-members",
         "core/rpc_handlers.py",
         "    members = _configuration_for_vote(state, candidate_last)\n"
         "    if node.foreign_logs.lacks_committed(request):\n",
         "    members = state.configuration\n    if node.foreign_logs.lacks_committed(request):\n",
-        "2: who missed the entry that adds a voter refuses its pre-vote, so two of three never get a leader",
+        "a server that missed the addition of a voter rejects its pre-vote, so two of three cannot elect a "
+        "leader",
     ),
     Mutant(
-        "election-needs-the-former-majority-too",
+        "election-needs-previous-quorum",
         "core/roles/candidate.py",
         "        if not is_elected(self._node.state.configuration, self._votes):\n            return None\n",
         "        observed = self._node.state.configurations\n"
         "        if not all(is_elected(one, self._votes) for one in (observed.latest, "
         "observed.committed) if one.servers):\n"
         "            return None\n",
-        "2: after a change whose commit the followers have not heard of, a majority of the members "
-        "elects nobody",
+        "a quorum cannot elect a leader if its members have not learned that the last change was committed",
     ),
     Mutant(
-        "leader-that-was-just-added-taken-for-a-stray",
+        "newly-added-leader-rejected",
         "core/rules/election.py",
         "    return current_leader is not None and current_leader != sender\n",
         "    return current_leader != sender\n",
-        "2: who missed the entry that adds a voter refuses that voter as its leader, so nothing is "
-        "committed any more",
+        "a server that missed the addition of a voter rejects it as the leader, so nothing is committed",
     ),
     Mutant(
-        "change-that-changes-nothing-answered-at-once",
+        "no-op-change-resolved-locally",
         "core/leader/membership.py",
         "        if request is not self._address_checked and self._start_address_check(\n"
         "            request, configurations.latest.find(change.id)\n"
@@ -216,23 +216,22 @@ MUTANTS = [
         "            return\n"
         "        if request is not self._address_checked and self._start_address_check(request, "
         "configurations.latest.find(change.id)):\n",
-        "3: a leader that thaws confirms a change of members from its old list, though the cluster "
-        "has another",
+        "a paused former leader confirms a change against its outdated configuration",
     ),
     Mutant(
-        "removed-server-let-go-but-not-ended",
+        "removed-peer-not-stopped",
         "core/leader/peers.py",
         "                self._leaving.pop(id).peer.stop()\n",
         "                del self._leaving[id]\n",
-        "4: the leader goes on talking to a removed server, and steps down for the higher term that "
-        "this one answers",
+        "the leader keeps replicating to a removed server, and steps down for the higher term in its "
+        "response",
     ),
     Mutant(
-        "ballot-without-a-first-entry-counts-as-a-beginning",
+        "saved-term-prevents-bootstrap",
         "core/roles/discovery.py",
         "        hard_state, is_new = state_after_discovery(state.hard_state, node.id, self._peer_info)\n",
         "        hard_state, is_new = state_after_discovery(state.hard_state, node.id, self._peer_info)\n"
         "        is_new = is_new and not state.hard_state.term  # nobody begins a cluster twice\n",
-        "8: a new server that fell between its ballot and its first entry never begins its cluster",
+        "a new server that crashed between saving its term and its first entry never bootstraps the cluster",
     ),
 ]

@@ -11,46 +11,46 @@ from .mutant import Edit, Mutant
 
 MUTANTS = [
     Mutant(
-        "term-of-the-entry-before-not-checked",
+        "prev-log-term-not-checked",
         "core/rpc_handlers.py",
         "    return prev == 0 or log.term_at(prev) == request.prev_log_term",
         "    return prev == 0 or log.term_at(prev) is not None",
-        "Figure 2, AppendEntries, step 2",
+        "Figure 2, AppendEntries, step 2: the previous entry must have the term prevLogTerm",
     ),
     Mutant(
-        "entry-before-not-checked",
+        "missing-prev-entry-accepted",
         "core/rpc_handlers.py",
         "    return prev == 0 or log.term_at(prev) == request.prev_log_term",
         "    return prev == 0 or log.term_at(prev) in (None, request.prev_log_term)",
-        "Figure 2, AppendEntries, step 2",
+        "Figure 2, AppendEntries, step 2: the log must contain an entry at prevLogIndex",
     ),
     Mutant(
-        "append-of-an-older-term-accepted",
+        "stale-term-append-accepted",
         "core/rpc_handlers.py",
         "    if request.term < state.hard_state.term:",
         "    if request.term < state.hard_state.term and request.header.id == node.id:",
-        "Figure 2, AppendEntries, step 1",
+        "Figure 2, AppendEntries, step 1: a request from an earlier term is rejected",
     ),
     Mutant(
         "conflicting-suffix-kept",
         "core/rules/replication.py",
         "        if entry.index > last_index or term_at(entry.index) != entry.term:",
         "        if entry.index > last_index:",
-        "Figure 2, AppendEntries, step 3",
+        "Figure 2, AppendEntries, step 3: a conflicting entry and all later entries are deleted",
     ),
     Mutant(
-        "old-request-truncates",
+        "duplicate-request-truncates-log",
         "core/rpc_handlers.py",
         "    missing = list(request.entries[stored_count:])\n",
         "    missing = list(request.entries)\n",
-        "Figure 2, AppendEntries, step 3: only an entry that conflicts is deleted (etcd, LogCabin tests)",
+        "Figure 2, AppendEntries, step 3: only a conflict causes a truncation",
     ),
     Mutant(
-        "truncation-below-the-commit-index",
+        "truncation-below-commit-index",
         "core/rpc_handlers.py",
         "    missing = list(request.entries[stored_count:])\n",
         "    missing = list(request.entries)\n",
-        "hashicorp/raft E8: nothing keeps truncation above the commit index",
+        "a follower must never truncate committed entries",
         also=(
             Edit(
                 "core/rpc_handlers.py",
@@ -60,7 +60,7 @@ MUTANTS = [
         ),
     ),
     Mutant(
-        "acknowledged-before-the-flush",
+        "entries-acknowledged-before-fsync",
         "core/rpc_handlers.py",
         "    state.log.replace_suffix(missing, commit)\n",
         "    if first > state.log.last.index:\n"
@@ -79,28 +79,28 @@ MUTANTS = [
         ),
     ),
     Mutant(
-        "part-of-a-batch-acknowledged-as-a-whole",
+        "partial-append-acknowledged",
         "core/rpc_handlers.py",
         "        error = _store_missing(node, request, missing, commit)\n",
         "        error = _store_missing(node, request, missing[:8], commit)\n",
-        "Figure 2, AppendEntries, step 4: append any new entries, all of them",
+        "Figure 2, AppendEntries, step 4: all new entries are appended",
     ),
     Mutant(
-        "entries-encoded-anew",
+        "follower-reencodes-entries",
         "core/rpc_handlers.py",
         "    missing = list(request.entries[stored_count:])\n",
         "    missing = [\n"
         "        Log(e.index, e.term, e.type, e.data, e.extensions, node.runtime.wall_time_ns())\n"
         "        for e in request.entries[stored_count:]\n"
         "    ]\n",
-        "log.py: an entry is encoded once, by the leader that appends it; §5.3: identical logs",
+        "§5.3: logs are identical, so only the leader that appends an entry encodes it",
     ),
     Mutant(
-        "entries-labelled-with-the-live-term",
+        "entries-appended-with-latest-term",
         "core/leader/append.py",
         "        term = self._leadership.term\n        now",
         "        term = self._node.state.hard_state.term\n        now",
-        "hashicorp/raft A5, #695: entries of a term that this server does not lead",
+        "a leader appends entries of a term that it does not lead (hashicorp/raft #695)",
         also=(
             Edit(
                 "core/rpc_handlers.py",
@@ -111,25 +111,25 @@ MUTANTS = [
         threads=True,
     ),
     Mutant(
-        "no-entry-at-the-beginning-of-a-term",
+        "no-op-not-appended",
         "core/leader/leader.py",
         "        return self._appender.append([self._appender.first_entry()], [None])",
         "        return None",
         "§8: a leader commits a no-op at the start of its term",
     ),
     Mutant(
-        "rejected-request-never-steps-back",
+        "next-index-not-decremented",
         "core/replication/progress.py",
         "        return next_index_after_hint(rejected, agreement)\n",
         "        return min(rejected, response.last_log + 1)\n",
-        "§5.3: the leader decrements nextIndex and retries",
+        "§5.3: after a rejection, the leader decrements nextIndex and retries",
     ),
     Mutant(
-        "deposed-leader-shows-a-mix-of-two-logs",
+        "former-leader-sends-mixed-log",
         "core/replication/append_entries.py",
         "        if not self._replication.alive:\n            return None\n        self.needs_snapshot =",
         "        self.needs_snapshot =",
-        "hashicorp/raft D16: prev read before and entries after the suffix was replaced",
+        "a former leader reads the previous entry before its log is truncated, and the entries afterward",
         also=(
             Edit(
                 "core/replication/append_entries.py",
@@ -143,59 +143,56 @@ MUTANTS = [
         threads=True,
     ),
     Mutant(
-        "answered-requests-stay-in-flight",
+        "in-flight-count-not-decremented",
         "core/replication/append_entries.py",
         "        self._replication.in_flight = len(stream.outstanding)\n        now = self._runtime.now()\n",
         "        now = self._runtime.now()\n",
-        "7: a number is set where requests go out and not where answers come in",
+        "the in-flight count is updated when a request is sent, but not when its response arrives",
     ),
     Mutant(
-        "returning-peer-asked-only-if-it-lacks-entries",
+        "up-to-date-peer-not-probed",
         "core/replication/replicator.py",
         "                    if not self._window.in_flight:\n"
         "                        self._back_to_probing()\n",
         "                    if not self._window.in_flight and self._progress.next <= "
         "self._entries.last.index:\n"
         "                        self._back_to_probing()\n",
-        "6: a peer that had everything and restarts is not told the last commit until a command comes",
+        "a restarted peer that has every entry does not learn the commit index until the next command",
     ),
     Mutant(
-        "bytes-of-a-forgotten-window-stay-counted",
+        "send-window-bytes-leak",
         "core/replication/flow_control.py",
         "        self.in_flight.clear()\n        self._bytes = 0\n",
         "        self.in_flight.clear()\n",
-        "7: each broken stream leaks its bytes, until that peer gets only one request at a time",
+        "each failed pipeline leaks its bytes, until the peer gets only one request at a time",
     ),
     Mutant(
-        "requests-of-a-closed-stream-stay-in-flight",
+        "in-flight-count-kept-after-close",
         "core/replication/replicator.py",
         "        self._replication.in_flight = 0\n",
         "",
-        "7: status shows requests in flight to a peer for which nothing is under way",
+        "the status shows requests in flight to a peer whose pipeline is closed",
     ),
     Mutant(
-        "checksum-of-a-later-piece-sent-with-a-repeated-one",
+        "resent-entries-get-later-checksum",
         "core/replication/append_entries.py",
         "prev_checksum = value if index == prev.index else checksum.at(prev.index)",
         "prev_checksum = value if index >= prev.index else checksum.at(prev.index)",
-        "1: a follower that is served from the store and needs a piece again is taken for one of "
-        "another cluster",
+        "a follower that needs entries resent from the log store is mistaken for a member of another cluster",
     ),
     Mutant(
-        "failed-heartbeats-never-forgiven",
+        "heartbeat-backoff-never-reset",
         "core/replication/heartbeat.py",
         "                self._observe(ResumedHeartbeatObservation(replication.peer.id))\n"
         "            self._failures = 0\n",
         "                self._observe(ResumedHeartbeatObservation(replication.peer.id))\n",
-        "4: a peer that was away once gets heartbeats so seldom that an idle leader who needs it "
-        "loses its lease",
+        "a peer that was once unreachable gets so few heartbeats that an idle leader loses its quorum",
     ),
     Mutant(
-        "heartbeats-count-as-answers-to-entries",
+        "heartbeats-mask-lost-entries",
         "core/replication/flow_control.py",
         "        return max(self.in_flight[0].at, self.last_response_at)\n",
         "        return max(self.in_flight[0].at, self.last_response_at, self._replication.contact)\n",
-        "6: a server that was away for a moment never gets the last entries that were lost on their "
-        "way to it",
+        "entries that were lost during a brief outage are never resent, because heartbeats succeed",
     ),
 ]

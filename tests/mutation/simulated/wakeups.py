@@ -13,11 +13,11 @@ from .mutant import Edit, Mutant
 
 MUTANTS = [
     Mutant(
-        "mark-cleared-after-the-queue-was-read",
+        "notify-flag-cleared-after-read",
         "core/leader/append.py",
         "        node.proposals.channel.clear()\n",
         "",
-        "docs/design/threads: the consumer clears the mark before it reads",
+        "docs/design/threads.md: the consumer clears the pending flag before it reads the state",
         also=(
             Edit(
                 "core/leader/append.py",
@@ -47,19 +47,19 @@ MUTANTS = [
         threads=True,
     ),
     Mutant(
-        "mark-set-after-the-poke-was-put",
+        "notify-flag-set-after-send",
         "runtime/threads.py",
         "        self.is_marked = True\n        try:\n            self._inbox.put(self._event)\n",
         "        try:\n            self._inbox.put(self._event)\n            self.is_marked = True\n",
-        "runtime.py: a mark that is set after its poke was taken stays for ever",
+        "a pending flag that is set after its event was consumed is never cleared",
         threads=True,
     ),
     Mutant(
-        "callers-who-come-told-by-a-poke",
+        "batch-delay-wakeup-suppressed",
         "core/leader/append.py",
         "        if not node.runtime.after_callers(node.proposals.channel.insist):\n",
         "        if not node.runtime.after_callers(node.proposals.channel.notify):\n",
-        "docs/design/threads: the queue's mark is set while the leader waits for callers",
+        "the pending flag stays set during a batch delay, so an ordinary notification is dropped",
         also=(
             Edit(
                 "core/leader/append.py",
@@ -69,14 +69,14 @@ MUTANTS = [
         ),
     ),
     Mutant(
-        "rest-of-the-queue-not-poked-for",
+        "queued-proposals-not-renotified",
         "core/leader/append.py",
         "        if len(node.proposals):\n"
         "            node.proposals.channel.poke()  # via the inbox, so that pending RPCs are "
         "handled first\n"
         "            self.batch_delay.has_backlog = True\n",
         "",
-        "hashicorp/raft D9: one batch for each wake-up, the rest waits for the next one",
+        "the leader takes one batch per wake-up, so it must notify itself if proposals remain",
         # While entries are applied, the FSM's own notifications would hide the lost one.
         also=(
             Edit(
@@ -88,49 +88,49 @@ MUTANTS = [
         threads=True,
     ),
     Mutant(
-        "nobody-told-that-there-is-room",
+        "blocked-proposers-not-woken",
         "core/state/proposals.py",
         "            waiting, self._waiting = self._waiting, []\n"
         "        for signal in waiting:\n"
         "            signal.set()\n"
         "        return items\n\n    def longest_wait",
         "            waiting, self._waiting = self._waiting, []\n        return items\n\n    def longest_wait",
-        "proposals.py: taking wakes whoever waits for room",
+        "draining the proposal queue must wake the callers that wait for capacity",
         threads=True,
     ),
     Mutant(
-        "future-awaited-without-the-second-look",
+        "future-not-rechecked-after-registering",
         "futures.py",
         '        self._queue("_wakers").append(wake)  # separate from the callbacks, which may block\n'
         "        if self._is_done:\n"
         "            return\n",
         '        self._queue("_wakers").append(wake)\n',
-        "futures.py: publish first, look second",
+        "a future may finish between the first check and the registration of the waiter",
         threads=True,
     ),
     Mutant(
-        "waiters-without-the-second-look",
+        "condition-not-rechecked-after-registering",
         "runtime/waiters.py",
         "            if holds():  # it may have become true between the first check and the append\n"
         "                return True\n",
         "",
-        "waiting.py: it may come true between the look and the append",
+        "a condition may become true between the first check and the registration of the waiter",
         threads=True,
     ),
     Mutant(
-        "heartbeat-thread-changes-the-term",
+        "heartbeat-thread-changes-term",
         "core/rpc_handlers.py",
         "    state = node.state\n    header = request.header\n",
         "    state = node.state\n    header = request.header\n    state.adopt_term(request.term)\n",
-        "hashicorp/raft A5, #517: heartbeats change the term beside the main thread",
+        "only the main thread may change the term (hashicorp/raft #517)",
         threads=True,
     ),
     Mutant(
-        "heartbeat-thread-ignores-the-term",
+        "heartbeat-thread-ignores-higher-term",
         "core/rpc_handlers.py",
         "        request.term != state.hard_state.term\n        or state.role",
         "        request.term < state.hard_state.term\n        or state.role",
-        "hashicorp/raft A5: the fast path answers only in its own term",
+        "the heartbeat fast path may respond only in the server's current term",
         threads=True,
     ),
 ]

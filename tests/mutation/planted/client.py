@@ -1,0 +1,180 @@
+"""Mutants of client sessions, locks, mappings and watches, including the server side of a watch."""
+
+from __future__ import annotations
+
+from .suite import Suite
+
+CLIENT_SESSION = Suite(
+    "a client considers its session expired before the cluster does, and accepts only its own grants",
+    ("tests/integration/client/test_session_state.py",),
+    (
+        (
+            "session-ttl-timed-from-response",
+            "client/session.py",
+            "max(self.alive_until, since + self._ttl * _CLOCK_DRIFT_FACTOR)",
+            "max(self.alive_until, self._runtime.through_sleep() + self._ttl * _CLOCK_DRIFT_FACTOR)",
+        ),
+        (
+            "clock-drift-ignored",
+            "client/session.py",
+            "_CLOCK_DRIFT_FACTOR = 0.95",
+            "_CLOCK_DRIFT_FACTOR = 1.0",
+        ),
+        (
+            "grant-matched-to-wrong-ticket",
+            "client/recipes/grants.py",
+            "            request = self._waiting.pop(grant.ticket, None)\n            if request",
+            "            request = self._waiting.pop(next(iter(self._waiting), 0), None)\n"
+            "            if request",
+        ),
+        (
+            "waiter-does-not-poll-grants",
+            "client/recipes/grants.py",
+            "        if self._waiting:\n            self._poll_grants()\n",
+            "",
+        ),
+        (
+            "fast-failure-raises-timeout",
+            "client/http/retry.py",
+            "self._slow_failures += self._now() - self._started_at >= _SLOW_SECONDS",
+            "self._slow_failures += 1",
+        ),
+        (
+            "oversized-command-sent",
+            "client/outbox.py",
+            "not command.is_reported and len(command.data) <= max_command_bytes",
+            "not command.is_reported",
+        ),
+        (
+            "failing-callback-skips-other-locks",
+            "client/recipes/grants.py",
+            "            run_safely(call)\n",
+            "            call()\n",
+        ),
+        (
+            "abandoned-acquire-leaks-lock",
+            "client/recipes/grants.py",
+            "        if self._is_abandoned:\n            self._release_result()\n",
+            "",
+        ),
+    ),
+)
+
+MAPPING = Suite(
+    "a mapping reflects the cluster's state",
+    ("tests/integration/client/test_mapping.py",),
+    (
+        (
+            "own-write-revives-deleted-key",
+            "client/recipes/mapping.py",
+            "floor = max(self._tombstones.get(key, 0), self._index)",
+            "floor = self._tombstones.get(key, 0)",
+        ),
+    ),
+)
+
+RECREATED_CLUSTERS = Suite(
+    "a client does not carry sessions, tickets or cursors over to a recreated cluster",
+    ("tests/integration/client/test_recreated_clusters.py",),
+    (
+        (
+            "session-matched-by-id-only",
+            "store/sessions.py",
+            " and ttl in (0, state.ttl)",
+            "",
+        ),
+        (
+            "session-ttl-not-unique",
+            "client/session.py",
+            "ttl = _unique_ttl(self._ttl, self._rng)",
+            "ttl = self._ttl",
+        ),
+        (
+            "ticket-used-in-other-session",
+            "client/outbox.py",
+            'return command.session not in ("", self.session)',
+            "return False",
+        ),
+        (
+            "watch-resumes-on-other-history",
+            "server/http/watch.py",
+            " or (history != 0 and history != self._history_at(index))",
+            "",
+        ),
+        (
+            "watch-continues-after-restore",
+            "server/http/watch.py",
+            " and epoch == self._store.epoch",
+            "",
+        ),
+        (
+            "mapping-keeps-writes-of-old-cluster",
+            "client/recipes/mapping.py",
+            "            self._index = _MAX_INDEX\n",
+            "            pass\n",
+        ),
+    ),
+)
+
+UNAVAILABLE_MEMBERS = Suite(
+    "a client does not keep watching a partitioned member, and discovers new members promptly",
+    (
+        "tests/integration/client/test_partitioned_members.py",
+        "tests/integration/client/test_replaced_servers.py",
+    ),
+    (
+        (
+            "new-watch-starts-from-stale-state",
+            "server/http/watch.py",
+            "is_behind = cursor is None or",
+            "is_behind = cursor is not None and",
+        ),
+        (
+            "partitioned-member-keeps-watches",
+            "server/http/watch.py",
+            "            if self._contact.is_lost:",
+            "            if False:",
+        ),
+        (
+            "membership-change-skips-discovery",
+            "client/http/endpoints.py",
+            "            self._members_version = int(version)\n            self.schedule_discovery()\n",
+            "            self._members_version = int(version)\n",
+        ),
+    ),
+)
+
+LAGGING_WATCHES = Suite(
+    "a watch that has fallen behind catches up with the current state",
+    ("tests/integration/client/test_failover.py",),
+    (
+        (
+            "empty-full-snapshot-not-sent",
+            "server/http/watch.py",
+            "(changes.is_full or changes.puts",
+            "(changes.puts",
+        ),
+    ),
+)
+
+SUSPENDED_CLIENTS = Suite(
+    "a client whose machine was suspended beyond its TTL considers its locks lost on resume",
+    ("tests/integration/client/test_simulated.py",),
+    (
+        (
+            "lock-deadline-ignores-suspend",
+            "client/recipes/grants.py",
+            "alive_until - self.context.runtime.through_sleep()",
+            "alive_until - self.context.runtime.now()",
+        ),
+    ),
+)
+
+SUITES = (
+    CLIENT_SESSION,
+    MAPPING,
+    RECREATED_CLUSTERS,
+    UNAVAILABLE_MEMBERS,
+    LAGGING_WATCHES,
+    SUSPENDED_CLIENTS,
+)

@@ -1,0 +1,77 @@
+"""Mutants of dead connection detection and replication over slow links."""
+
+from __future__ import annotations
+
+from .suite import Suite
+
+DEAD_CONNECTIONS = Suite(
+    "a dead connection is detected, and a slow peer is not mistaken for a dead one",
+    ("tests/integration/transport/test_dead_connections.py",),
+    (
+        (
+            "upload-connection-not-checked",
+            "transport/tcp_transport.py",
+            "            upload.check_connection()\n",
+            "",
+        ),
+        (
+            "full-receive-window-treated-as-dead",
+            "transport/_tcp/connection.py",
+            "is_due = unacknowledged > 0 or probes > 1",
+            "is_due = True",
+        ),
+        (
+            "window-probes-ignored",
+            "transport/_tcp/connection.py",
+            "is_due = unacknowledged > 0 or probes > 1",
+            "is_due = unacknowledged > 0",
+        ),
+        ("grpc-ping-not-sent", "transport/grpc_transport.py", "                connections.ping()\n", ""),
+        (
+            "grpc-keepalive-not-set",
+            "transport/_grpc/options.py",
+            '            ("grpc.keepalive_time_ms", _RARE_PINGS_MS),\n',
+            "",
+        ),
+        (
+            "grpc-dead-timeout-not-capped",
+            "transport/_grpc/options.py",
+            "min(milliseconds, int(DEAD_SECONDS * 1000))",
+            "milliseconds",
+        ),
+    ),
+)
+
+SLOW_LINKS = Suite(
+    "a link that carries heartbeats eventually carries every message, and a dead link is detected soon",
+    ("tests/unit/core/test_replicator.py",),
+    (
+        (
+            "slow-link-timeout-not-raised",
+            "core/replication/flow_control.py",
+            "        return 2 * self._replication.leadership.config.election_timeout * self.slowness\n",
+            "        return 2 * self._replication.leadership.config.election_timeout\n",
+        ),
+        (
+            "slow-link-request-size-not-reduced",
+            "core/replication/append_entries.py",
+            "config.max_append_bytes // slowness",
+            "config.max_append_bytes",
+        ),
+        (
+            "slowness-decays-immediately",
+            "core/replication/flow_control.py",
+            "        elif received_at - self._slow_at > _SLOWNESS_DECAY_TIMEOUTS * self.timeout / "
+            "self.slowness:\n",
+            "        else:\n",
+        ),
+        (
+            "slowness-never-decays",
+            "core/replication/flow_control.py",
+            "            self.slowness //= 2\n",
+            "            pass\n",
+        ),
+    ),
+)
+
+SUITES = (DEAD_CONNECTIONS, SLOW_LINKS)

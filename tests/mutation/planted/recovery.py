@@ -1,0 +1,134 @@
+"""Mutants of snapshot selection at startup, and recovery from quorum loss."""
+
+from __future__ import annotations
+
+from .suite import Suite
+
+RECOVERY = Suite(
+    "a server starts only if it has all acknowledged state, and with the recovered configuration",
+    ("tests/unit/snapshots/test_file_store.py", "tests/integration/membership/test_recovery.py"),
+    (
+        (
+            "lost-snapshot-compared-by-index",
+            "core/snapshot/startup.py",
+            "if snapshot_position(meta) > last and not",
+            "if meta.index > last.index and not",
+        ),
+        (
+            "lost-snapshot-compared-by-term",
+            "core/snapshot/startup.py",
+            "if snapshot_position(meta) > last and not",
+            "if meta.term > last.term and not",
+        ),
+        (
+            "unreadable-snapshot-compared-by-index",
+            "core/snapshot/startup.py",
+            "        if position > last:",
+            "        if index > last.index:",
+        ),
+        (
+            "unreadable-snapshots-ignored",
+            "core/snapshot/startup.py",
+            "        if position > last:",
+            "        if False:",
+        ),
+        (
+            "unreadable-snapshot-at-same-index-ignored",
+            "core/snapshot/startup.py",
+            "and position == snapshot_position(restored)",
+            "and False",
+        ),
+        (
+            "different-members-accepted",
+            "core/snapshot/startup.py",
+            "if members != meta.configuration and not with_any_members",
+            "if False",
+        ),
+        (
+            "identical-members-rejected",
+            "core/snapshot/startup.py",
+            "if members != meta.configuration and not with_any_members",
+            "if snapshot_position(meta) in skipped and not with_any_members",
+        ),
+        (
+            "recovery-checks-old-members",
+            "recovery.py",
+            "log_store, with_any_members=True",
+            "log_store",
+        ),
+        (
+            "recovery-checks-replaced-snapshot",
+            "recovery.py",
+            "check_reaches(snapshot_store, None, ",
+            "check_reaches(snapshot_store, restored, ",
+        ),
+        (
+            "recovery-from-incomplete-state",
+            "recovery.py",
+            "    check_reaches(snapshot_store, None, log.last, log_store)",
+            "    pass",
+        ),
+        (
+            "recovery-snapshot-not-newest",
+            "recovery.py",
+            "    _check_newest(snapshot_store, meta)",
+            "    pass",
+        ),
+        (
+            "outdated-members-snapshot-sent",
+            "core/snapshot/snapshotter.py",
+            "if unusable.get(meta.index, meta.configuration) != meta.configuration:",
+            "if False:",
+        ),
+        (
+            "superseded-snapshot-sent",
+            "core/snapshot/snapshotter.py",
+            "{index: None for _, index in self._store.unreadable()}",
+            "{}",
+        ),
+        (
+            "no-snapshot-listed-as-unreadable",
+            "snapshots/file_store.py",
+            "return [(term, index) for term, index, id in sort_keys if (term, index, id) > newest]",
+            "return []",
+        ),
+        (
+            "unreadable-list-ignores-id",
+            "snapshots/file_store.py",
+            "if (term, index, id) > newest]",
+            "if (term, index) > newest[:2]]",
+        ),
+        (
+            "all-snapshots-listed-as-unreadable",
+            "snapshots/file_store.py",
+            "if (term, index, id) > newest]",
+            "]",
+        ),
+        (
+            "listing-ignores-concurrent-deletion",
+            "snapshots/file_store.py",
+            "if marker is self._deletion_marker:",
+            "if True:",
+        ),
+        (
+            "snapshot-id-follows-clock-back",
+            "snapshots/_file/meta.py",
+            "return max(now, latest + 1)",
+            "return now",
+        ),
+        (
+            "short-snapshot-id-not-padded",
+            "snapshots/_file/meta.py",
+            'int(digits.ljust(width, "0"))',
+            "int(digits)",
+        ),
+        (
+            "snapshot-ids-compared-as-numbers",
+            "snapshots/_file/meta.py",
+            "return self.meta.term, self.meta.index, self.meta.id",
+            "return self.meta.term, self.meta.index, int(self.meta.id.split('-')[2])",
+        ),
+    ),
+)
+
+SUITES = (RECOVERY,)

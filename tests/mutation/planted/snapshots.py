@@ -1,0 +1,133 @@
+"""Mutants of taking snapshots, restoring backups and detecting foreign snapshots."""
+
+from __future__ import annotations
+
+from .suite import Suite
+
+INTERRUPTED_RESTORES = Suite(
+    "an interrupted restore stops only the servers that have diverged, and they report the reason",
+    (
+        "tests/paper/test_section_7_log_compaction.py",
+        "tests/unit/snapshots/test_meta_json.py",
+        "tests/sim/scenarios/test_restore.py",
+    ),
+    (
+        (
+            "snapshot-abandoned-for-uncommitted-entries",
+            "core/rpc_handlers.py",
+            "    if is_committed:\n        raise diverged_error(",
+            "    if True:\n        raise diverged_error(",
+        ),
+        (
+            "diverged-snapshot-never-abandoned",
+            "core/rpc_handlers.py",
+            "    if is_committed:\n        raise diverged_error(",
+            "    if False:\n        raise diverged_error(",
+        ),
+        (
+            "diverged-leader-recorded",
+            "core/context.py",
+            "        if self.is_diverged(request.term):\n            return",
+            "        if False:\n            return",
+        ),
+        (
+            "diverged-leader-heartbeats-accepted",
+            "core/rpc_handlers.py",
+            "    if is_heartbeat and node.is_diverged(request.term):",
+            "    if False:",
+        ),
+        (
+            "diverged-leader-not-cleared",
+            "core/context.py",
+            "        self.state.leader = None\n        snapshot, diverged = self.state.log.snapshot",
+            "        snapshot, diverged = self.state.log.snapshot",
+        ),
+        (
+            "partly-committed-request-treated-as-committed",
+            "core/rpc_handlers.py",
+            "    covered = min(len(entries), min(upto, snapshot.index) - prev)",
+            "    covered = min(len(entries), snapshot.index - prev)",
+        ),
+        (
+            "shorter-log-end-not-probed",
+            "core/replication/progress.py",
+            "if request.prev_log_entry < end.index < response.hint_index and end.term > response.hint_term > 0:",
+            "if False:",
+        ),
+        (
+            "metadata-checksum-not-checked",
+            "snapshots/_file/meta.py",
+            "    if _META_CRC in _mapping(fields):",
+            "    if not _mapping(fields):",
+        ),
+    ),
+)
+
+SNAPSHOTS = Suite(
+    "a snapshot contains every write acknowledged before the request, and every request finishes",
+    (
+        "tests/integration/snapshots/test_snapshots.py",
+        "tests/integration/snapshots/test_restore.py",
+        "tests/integration/membership/test_recovery.py",
+        "tests/integration/snapshots/test_invalid_backups.py",
+    ),
+    (
+        (
+            "early-close-publishes-partial-snapshot",
+            "core/apply/persist.py",
+            "    def close(self) -> None:\n        self._closed = True\n",
+            "    def close(self) -> None:\n        self._sink.close()\n",
+        ),
+        (
+            "late-request-gets-running-snapshot",
+            "core/snapshot/snapshotter.py",
+            "        futures, self._served = self._served, []\n",
+            "        futures, self._served = self._served + self._drain_requests(), []\n",
+        ),
+        (
+            "hung-restore-reader-blocks-callers",
+            "core/snapshot/snapshotter.py",
+            "        self._aborted = self._restoring\n",
+            "        self._aborted = None\n",
+        ),
+        (
+            "main-thread-syncs-user-restore",
+            "core/snapshot/user_restore.py",
+            "            sink.flush()\n            self.is_reading = False",
+            "            self.is_reading = False",
+        ),
+        (
+            "unreadable-backup-replaces-log",
+            "core/apply/staged_restore.py",
+            "            error.__cause__ = raised\n            return error\n",
+            "            error.__cause__ = raised\n",
+        ),
+        (
+            "restore-unresolved-after-step-down",
+            "core/leader/user_restore.py",
+            "            self._node.notifier.fail([self._future], not_leading)\n",
+            "",
+        ),
+        (
+            "rejected-snapshot-skipped-despite-log-gap",
+            "core/snapshot/startup.py",
+            "        if rejected is not None and not _log_reaches(log_store, meta, rejected[0]):\n",
+            "        if False:\n",
+        ),
+    ),
+)
+
+FOREIGN_SNAPSHOTS = Suite(
+    "a server never restores its state from another cluster's snapshot",
+    ("tests/integration/snapshots/test_foreign_snapshots.py",),
+    (
+        (
+            "foreign-snapshot-accepted",
+            "core/state/node_log.py",
+            "            self._check_snapshot_matches(lineage)\n",
+            "",
+        ),
+    ),
+)
+
+SUITES = (INTERRUPTED_RESTORES, SNAPSHOTS, FOREIGN_SNAPSHOTS)

@@ -1,0 +1,166 @@
+"""Mutants of the key-value store, command deduplication and the check against reusing a state machine."""
+
+from __future__ import annotations
+
+from .suite import Suite
+
+FSM_REUSE = Suite(
+    "a state machine never applies a command twice, even if the application passes it to another server",
+    ("tests/integration/lifecycle/test_fsm_reuse.py",),
+    (
+        (
+            "used-fsm-accepted",
+            "core/state/problems.py",
+            "        _changed[id(fsm)] = fsm\n",
+            "        pass\n",
+        ),
+        (
+            "wrapped-fsm-not-recognized",
+            "core/state/problems.py",
+            "return inner if isinstance(inner, FSM) else fsm",
+            "return fsm",
+        ),
+        (
+            "fsm-shared-by-two-servers",
+            "core/state/problems.py",
+            "    user = _users.setdefault(id(fsm), server)\n",
+            "    user = server\n",
+        ),
+    ),
+)
+
+KEY_VALUE_STORE = Suite(
+    "a session's commands are applied exactly once, and each grant belongs to one session",
+    (
+        "tests/unit/store/test_sessions.py",
+        "tests/unit/store/test_semaphores.py",
+        "tests/unit/store/test_store.py",
+    ),
+    (
+        (
+            "duplicate-command-applied",
+            "store/session_table.py",
+            "if do.number < session.next:",
+            "if do.number < session.next - 1:",
+        ),
+        (
+            "command-gap-accepted",
+            "store/session_table.py",
+            "if do.number > session.next:",
+            "if do.number > session.next + 1:",
+        ),
+        (
+            "session-continues-after-restore",
+            "store/session_table.py",
+            "if session is None or do.answered_below > session.next:",
+            "if session is None:",
+        ),
+        (
+            "session-results-unbounded",
+            "store/session_table.py",
+            "if len(self._old) + len(self._new) >= MAX_RESULTS or self._old_bytes >= MAX_RESULT_BYTES:",
+            "if False:",
+        ),
+        (
+            "result-limit-depends-on-batching",
+            "store/session_table.py",
+            "return len(self._new) == _RECENT_RESULTS and self._new[0].result is None",
+            "return False",
+        ),
+        (
+            "unacknowledged-result-dropped",
+            "store/session_table.py",
+            "for _ in range(min(answered_below, self.next) - first):",
+            "for _ in range(min(answered_below + 1, self.next) - first):",
+        ),
+        (
+            "former-leader-ends-session",
+            "store/sessions.py",
+            "if (term and term != log.term) or",
+            "if",
+        ),
+        (
+            "session-end-not-notified",
+            "store/sessions.py",
+            "        if notify is not None:",
+            "        if False:",
+        ),
+        (
+            "session-survives-failed-command",
+            "store/sessions.py",
+            "        ended = self._end(log.index, 0, log)",
+            "        ended = None",
+        ),
+        (
+            "raw-state-parsed-as-sessions",
+            "store/session_snapshot.py",
+            "self._sink.write(self._empty_table + first if first.startswith(MAGIC) else first)",
+            "self._sink.write(first)",
+        ),
+        (
+            "fencing-token-from-ticket",
+            "store/semaphores.py",
+            "self.granted[ticket] = _GrantState(requester, item, index)",
+            "self.granted[ticket] = _GrantState(requester, item, ticket)",
+        ),
+        (
+            "last-waiter-granted-first",
+            "store/semaphores.py",
+            "self.waiters.popitem(last=False)",
+            "self.waiters.popitem()",
+        ),
+        (
+            "grant-to-ending-session",
+            "store/semaphores.py",
+            "self._end_ticket(name, ticket, session, index, False, version)\n        for",
+            "self._end_ticket(name, ticket, session, index, False, version)\n"
+            "            for granted in self._semaphores[name].grant_available(index):\n"
+            "                self._record_grant(name, granted, self._semaphores[name].granted[granted])\n"
+            "        for",
+        ),
+        (
+            "requeue-keeps-attempt-count",
+            "store/semaphores.py",
+            "grant.item._replace(attempt=grant.item.attempt + 1)",
+            "grant.item",
+        ),
+        (
+            "idle-semaphore-not-deleted",
+            "store/semaphores.py",
+            "if semaphore.is_idle():",
+            "if False:",
+        ),
+        (
+            "conflicting-write-partly-applied",
+            "store/store.py",
+            "                return _conflict(mismatches)",
+            "                puts = {key: value for key, value in puts.items() if key not in mismatches}",
+        ),
+        (
+            "ephemeral-key-keeps-old-owner",
+            "store/table.py",
+            "            if old[2] != session:\n                self._unbind(key, old[2])",
+            "",
+        ),
+        (
+            "change-buffer-floor-too-low",
+            "store/changes.py",
+            "self._floor = self._indexes[self._first]",
+            "self._floor = self._indexes[self._first] - 1",
+        ),
+        (
+            "cursor-survives-restore",
+            "store/changes.py",
+            "max(self._floor, self._first_command)",
+            "max(self._floor, self._start)",
+        ),
+        (
+            "cursor-skips-command",
+            "store/changes.py",
+            "last = self._indexes[position - 1]",
+            "last = self._indexes[position]",
+        ),
+    ),
+)
+
+SUITES = (FSM_REUSE, KEY_VALUE_STORE)
