@@ -19,7 +19,7 @@ VENV_PY_ABS := $(if $(filter /%,$(VENV)),$(VENV_PY),$(CURDIR)/$(VENV_PY))
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-fast test-tcp check lint types layers proto-check wheel-check wheel wheel-fast wheel-fast-check simulate-some simulate night mutants planted workloads interop format proto docs bench bench-peers bench-all bench-compare env clean
+.PHONY: help demo test test-fast test-tcp test-lowest check lint types layers proto-check wheel-check wheel wheel-fast wheel-fast-check simulate-some simulate night mutants planted workloads interop format proto docs bench bench-peers bench-all bench-compare env clean
 .SUFFIXES:
 
 help:
@@ -27,6 +27,7 @@ help:
 	@echo 'make test         run all tests           (ARGS="-k election -x" is passed to pytest)'
 	@echo 'make test-fast    run the unit tests and a few simulated seeds (about a minute)'
 	@echo 'make test-tcp     run the integration tests over TCP (two minutes)'
+	@echo 'make test-lowest  run some tests with the lowest supported dependency versions (about a minute)'
 	@echo 'make check        run the six checks below'
 	@echo '  make lint         check formatting and lint rules'
 	@echo '  make types        run mypy --strict'
@@ -53,8 +54,8 @@ help:
 	@echo 'make env          create $(VENV); other targets do this automatically'
 	@echo 'make clean        remove build and test artifacts, but keep $(VENV)'
 	@echo
-	@echo 'PYTHON=python3.13 selects the interpreter used to create $(VENV).'
-	@echo 'VENV=.venv-3.13 uses a separate environment and leaves the existing one in place.'
+	@echo 'PYTHON=python3.14 selects the interpreter used to create $(VENV).'
+	@echo 'VENV=.venv-3.14 uses a separate environment and leaves the existing one in place.'
 
 # Safe with -j and with concurrent make invocations, because the script takes a lock.
 $(STAMP): setup.cfg pyproject.toml tools/make_env.sh tools/make_env.py
@@ -86,6 +87,21 @@ test-fast: $(STAMP)
 # The integration tests, over TCP instead of the in-memory transport.
 test-tcp: $(STAMP)
 	CLUSTERS_OVER=tcp $(VENV_PY) -m pytest -n auto --dist worksteal -q tests/integration $(ARGS)
+
+# The tests that exercise each runtime dependency, in a separate environment.
+LOWEST_VENV ?= .venv-lowest
+LOWEST_TESTS = tests/unit/store/test_commands.py tests/unit/store/test_store.py tests/unit/store/test_value_limits.py \
+    tests/unit/transport/test_grpc_codec.py tests/unit/transport/test_tcp_codec.py \
+    tests/integration/storage/test_lmdb_store.py tests/integration/transport/test_grpc_transport.py \
+    tests/integration/transport/test_grpc_snapshots.py tests/integration/server/test_http.py \
+    tests/integration/server/test_limits.py tests/integration/server/test_metrics.py \
+    tests/integration/server/test_credential_reload.py tests/integration/client/test_client.py \
+    tests/released/test_data.py tests/released/test_store_data.py
+
+test-lowest:
+	@sh tools/make_env.sh "$(LOWEST_VENV)" "$(PYTHON)" lowest
+	PYTHONPATH="$(CURDIR)" $(LOWEST_VENV)/bin/python -m pytest -n $(WORKERS) --dist worksteal -q -m 'not slow' \
+	    $(LOWEST_TESTS) $(ARGS)
 
 check: lint types layers proto-check wheel-check simulate-some
 

@@ -1,16 +1,18 @@
 """Create the virtual environment that the Makefile uses.
 
-    tools/make_env.py <directory> [demo]
+    tools/make_env.py <directory> [demo | lowest]
 
-With ``demo``, only the runtime dependencies of pyraft and its server are installed. Otherwise the development
-dependencies are installed too. Concurrent runs on the same directory are serialized with a file lock. An
-interrupted run leaves no stamp file, so the next run repeats the work. This script uses only the standard
+With ``demo``, only the runtime dependencies of pyraft and its server are installed. With ``lowest``, they are
+installed at the lowest versions that setup.cfg allows, together with the test tools. Otherwise pyraft and all
+development dependencies are installed. Concurrent runs on the same directory are serialized with a file lock.
+An interrupted run leaves no stamp file, so the next run repeats the work. This script uses only the standard
 library.
 """
 
 from __future__ import annotations
 
 import fcntl
+import re
 import shutil
 import subprocess
 import sys
@@ -19,7 +21,9 @@ from pathlib import Path
 
 PROJECT = Path(__file__).resolve().parent.parent
 INPUTS = [PROJECT / "setup.cfg", PROJECT / "pyproject.toml", *Path(__file__).parent.glob("make_env.*")]
-STAMPS = {"demo": ".runs", "everything": ".installed"}
+STAMPS = {"demo": ".runs", "everything": ".installed", "lowest": ".lowest"}
+TEST_TOOLS = ("greenlet", "hypothesis", "pytest")
+"""Name prefixes of the development dependencies that ``make test-lowest`` needs."""
 
 
 def main(venv: Path, stage: str = "everything") -> None:
@@ -39,6 +43,12 @@ def main(venv: Path, stage: str = "everything") -> None:
         if stage == "demo":
             log("installing the runtime dependencies")
             install(python, dependencies())
+        elif stage == "lowest":
+            log("installing the lowest supported versions of the runtime dependencies")
+            tools = [
+                name for name in declared("options.extras_require", "dev") if name.startswith(TEST_TOOLS)
+            ]
+            install(python, [*map(pin_to_minimum, dependencies()), *tools])
         else:
             log("installing pyraft and the development dependencies (about a minute, first run only)")
             install(python, ["-e", f"{PROJECT}[dev]"])
@@ -48,10 +58,21 @@ def main(venv: Path, stage: str = "everything") -> None:
 
 def dependencies() -> list[str]:
     """Return the requirements of pyraft and its server extra, from setup.cfg."""
+    return declared("options", "install_requires") + declared("options.extras_require", "server")
+
+
+def declared(section: str, option: str) -> list[str]:
     settings = ConfigParser()
     settings.read(PROJECT / "setup.cfg", encoding="utf-8")
-    needed = settings["options"]["install_requires"], settings["options.extras_require"]["server"]
-    return "\n".join(needed).split()
+    return settings[section][option].split()
+
+
+def pin_to_minimum(requirement: str) -> str:
+    """Turn a requirement such as ``protobuf>=6.31.1,<8`` into ``protobuf==6.31.1``."""
+    match = re.match(r"([\w.-]+)>=([^,]+)", requirement)
+    if match is None:
+        sys.exit(f"setup.cfg declares no minimum version in {requirement!r}; write it as NAME>=VERSION")
+    return f"{match[1]}=={match[2]}"
 
 
 def install(python: Path, requirements: list[str]) -> None:

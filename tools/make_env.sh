@@ -1,5 +1,5 @@
 #!/bin/sh
-# Usage: tools/make_env.sh <folder> [<interpreter> [demo]]
+# Usage: tools/make_env.sh <folder> [<interpreter> [demo | lowest]]
 # Create the virtual environment with the first Python that runs, is recent enough and has
 # venv. Each candidate is probed, because version managers leave shims on PATH for versions
 # that are not active.
@@ -23,7 +23,12 @@ if [ -n "$wanted" ]; then
     exit 1
 fi
 
-for name in python3.13 python3.12 python3.11 python3 python; do
+names='python3.14 python3.13 python3.12 python3.11'
+if [ "$stage" = lowest ]; then # old releases of the dependencies have no wheels for new Pythons
+    names='python3.11 python3.12 python3.13 python3.14'
+fi
+
+for name in $names python3 python; do
     # Try every directory on PATH: a broken shim may shadow a working interpreter.
     IFS=:
     for folder in $PATH; do

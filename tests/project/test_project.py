@@ -118,13 +118,13 @@ def test_broken_python_is_skipped(tmp_path):
     assert made.stdout.strip() == f"{works} {PROJECT / 'tools/make_env.py'} {tmp_path / 'new'}"
 
 
-def test_newer_python_is_preferred(tmp_path):
-    older = program(tmp_path / "first" / "python3.11", 'test "$1" = -c || echo "$0 $*"')
-    newer = program(tmp_path / "second" / "python3.12", 'test "$1" = -c || echo "$0 $*"')
+def test_newest_supported_python_is_preferred_except_for_the_lowest_dependency_versions(tmp_path):
+    versions = re.findall(r"Python :: (3\.\d+)", setup_cfg()["metadata"]["classifiers"])
+    pythons = [program(tmp_path / v / f"python{v}", 'test "$1" = -c || echo "$0 $*"') for v in versions]
+    path = [python.parent for python in pythons]
 
-    made = make_env(tmp_path / "new", path=[older.parent, newer.parent])
-
-    assert made.stdout.startswith(f"{newer} ")
+    assert make_env(tmp_path / "new", path=path).stdout.startswith(f"{pythons[-1]} ")
+    assert make_env(tmp_path / "new", "", "lowest", path=path[::-1]).stdout.startswith(f"{pythons[0]} ")
 
 
 def test_missing_python_error_says_what_to_do(tmp_path):
@@ -157,6 +157,19 @@ def test_demo_installs_runtime_dependencies_and_default_installs_dev_extra(tmp_p
     assert rest.endswith(f"-e {PROJECT}[dev]")
     assert "setup:   fetching this>=1" in first.stdout
     assert again.stdout == ""
+
+
+def test_lowest_environment_pins_every_runtime_dependency_to_its_minimum(tmp_path):
+    program(tmp_path / "bin" / "python", 'case "$*" in *"pip install"*) echo "$*" >"${0%/*}/../asked";; esac')
+    tool = [sys.executable, str(PROJECT / "tools" / "make_env.py"), str(tmp_path), "lowest"]
+
+    subprocess.run(tool, capture_output=True, timeout=60, check=True)
+
+    settings = setup_cfg()
+    needed = settings["options"]["install_requires"].split()
+    needed += settings["options.extras_require"]["server"].split()
+    pinned = {requirement.partition(",")[0].replace(">=", "==") for requirement in needed}
+    assert pinned <= set((tmp_path / "asked").read_text().split())
 
 
 def test_failed_setup_shows_pip_output_and_is_retried(tmp_path):
