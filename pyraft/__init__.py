@@ -15,12 +15,25 @@ if _environ.get("PYRAFT_PURE", "0") not in ("", "0"):  # a compiled install also
 
 TYPE_CHECKING = False  # type checkers treat this as True; importing typing would be slower than this module
 if TYPE_CHECKING:
-    from .client import Client, Codec, Hold, Holder, Job, Json, Lock, Queue, ReplicatedDict, Watch
+    from .client import (
+        BlockingLock,
+        Client,
+        Codec,
+        Hold,
+        Holder,
+        Job,
+        Json,
+        Lock,
+        Queue,
+        ReplicatedDict,
+        Watch,
+    )
     from .config import Config, ReloadableConfig
     from .configuration import Configuration, Server, Suffrage
     from .errors import (
         AbortedByRestoreError,
         CantBootstrapError,
+        ClusterUnavailableError,
         CommandFailedError,
         CommandTooLargeError,
         ConfigError,
@@ -94,9 +107,11 @@ __all__ = [
     "AbortedByRestoreError",
     "ApplyFuture",
     "BatchingFSM",
+    "BlockingLock",
     "CantBootstrapError",
     "Changes",
     "Client",
+    "ClusterUnavailableError",
     "Codec",
     "CommandFailedError",
     "CommandTooLargeError",
@@ -179,6 +194,7 @@ __all__ = [
 # The submodule that defines each exported name. All other exported names are in ``errors``.
 _NAMES_BY_MODULE = {
     "client": [
+        "BlockingLock",
         "Client",
         "Codec",
         "Hold",

@@ -6,6 +6,7 @@
     ├── NotAppliedError               The command is not in any log, so a retry is safe.
     │   ├── NotLeaderError            Retry on the leader.
     │   ├── EnqueueTimeoutError       Retry later.
+    │   ├── ClusterUnavailableError   Retry later; whether the lock is free is unknown.
     │   ├── CommandTooLargeError      Split the command.
     │   ├── LeadershipTransferInProgressError
     │   ├── QuorumLossError           Restart or remove the unreachable voters first.
@@ -86,6 +87,14 @@ class EnqueueTimeoutError(NotAppliedError, TimeoutError):
 
     For a command, this means that the proposal queue stayed full. Retry later, or reduce the load. This
     exception is also a ``TimeoutError``.
+    """
+
+
+class ClusterUnavailableError(NotAppliedError, TimeoutError):
+    """A lock was not acquired within the timeout because no server with a quorum responded.
+
+    Unlike ``LockTimeoutError``, this does not mean that another client holds the lock. It is safe to retry,
+    because the client releases a grant that arrives late. This exception is also a ``TimeoutError``.
     """
 
 
@@ -227,7 +236,10 @@ class LockLostError(RaftError):
 
 
 class LockTimeoutError(RaftError, TimeoutError):
-    """The lock was not acquired within the timeout. This exception is also a ``TimeoutError``."""
+    """Other clients held the lock for the whole timeout. This exception is also a ``TimeoutError``.
+
+    If the cluster did not respond, ``ClusterUnavailableError`` is raised instead.
+    """
 
 
 class RaftShutdownError(RaftError):

@@ -13,12 +13,16 @@ publishes its own change before it checks for the other thread's.
 from __future__ import annotations
 
 import logging
+import sys
+import warnings
 from collections import deque
 from collections.abc import Callable, Generator
 from concurrent.futures import Future, InvalidStateError
-from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, NoReturn, TypeVar
+from weakref import ref
 
 from .errors import WouldDeadlockError
+from .runtime.call_sites import CallSite, is_mistaken_for_result
 from .runtime.threads import Runtime, Task, checked_timeout, new_condition
 from .runtime.waiters import new_loop_waiter
 
@@ -33,6 +37,8 @@ T = TypeVar("T")
 _RUNNING = "RUNNING"
 _FINISHED = "FINISHED"
 
+NOT_THE_RESULT = "this is a future, not its result: call .result() on it, or await it"
+
 
 class RaftFuture(Future[T]):
     """The eventual result of an asynchronous operation.
@@ -43,6 +49,10 @@ class RaftFuture(Future[T]):
     Callbacks run on a pyraft thread, or immediately on the calling thread if the future is already done. An
     exception in a callback is logged. A callback that blocks delays other callbacks, and a callback must not
     wait for another pyraft future.
+
+    A future is not its result. Iterating over it, indexing it or entering it raises ``TypeError``. It is always
+    true and equal only to itself; testing or comparing it issues a ``RuntimeWarning`` if the calling code
+    obtained the future and never uses it as one.
     """
 
     # These slots are all that a future needs until it has a waiter or a callback. Everything else lives in
@@ -50,6 +60,7 @@ class RaftFuture(Future[T]):
     # work.
     __slots__ = ("_exception", "_is_done", "_is_watched", "_result", "_runtime", "_unclaimed")
     _is_command = False
+    _origin: CallSite | None = None
     _result: Any
 
     def __init__(self, runtime: Runtime) -> None:
@@ -125,6 +136,39 @@ class RaftFuture(Future[T]):
                 if not self._is_done:  # otherwise the completing thread drains the queue
                     self._remove_waker(wake)
         return self.result()
+
+    # Guards against using the future in place of its result
+
+    def _report_mistake(self, text: str) -> None:
+        warnings.warn(f"{text}, because {NOT_THE_RESULT}", RuntimeWarning, stacklevel=3)
+
+    def _reject_use(self, *arguments: object) -> NoReturn:
+        raise TypeError(NOT_THE_RESULT)
+
+    if not TYPE_CHECKING:  # type checkers must keep rejecting these operations
+
+        def __bool__(self) -> bool:
+            if is_mistaken_for_result(sys._getframe().f_back, self._origin):
+                self._report_mistake("the condition is always true")
+            return True
+
+        def __eq__(self, other: object) -> bool:
+            if not isinstance(other, Future) and is_mistaken_for_result(sys._getframe().f_back, self._origin):
+                self._report_mistake("the operands are never equal")
+            return NotImplemented
+
+        __hash__ = Future.__hash__
+
+        # Iteration and ``in`` fall back to __getitem__. Defining __iter__ would make a future an Iterable,
+        # and break code that accepts either one future or several.
+        __getitem__ = __len__ = __enter__ = __exit__ = __aenter__ = __aexit__ = _reject_use
+        __lt__ = __le__ = __gt__ = __ge__ = __int__ = __float__ = __add__ = __radd__ = __sub__ = _reject_use
+
+        # A general __getattr__ would slow down every attribute access on the path of a command.
+        @property
+        def value(self) -> NoReturn:
+            """Raise ``AttributeError``. Call ``result()`` or await the future instead."""
+            raise AttributeError(f"no attribute 'value', because {NOT_THE_RESULT}")
 
     # Internal methods for the code that carries out the operation
 
@@ -318,7 +362,9 @@ class _Condition:
     __slots__ = ("future", "lock")
 
     def __init__(self, future: RaftFuture[Any]) -> None:
-        self.future: RaftFuture[Any] | None = future  # cleared once its waiters are notified
+        # Cleared once the waiters are notified. The reference is weak, so that a dropped future is finalized
+        # without waiting for the garbage collector.
+        self.future: ref[RaftFuture[Any]] | None = ref(future)
         self.lock = new_condition()
 
     def acquire(self) -> bool:
@@ -326,7 +372,8 @@ class _Condition:
 
     def release(self) -> None:
         self.lock.release()
-        future = self.future
+        reference = self.future
+        future = None if reference is None else reference()
         # Check after releasing the lock. The completing thread marks the future as done and then tries the
         # lock, so at least one of the two threads notifies the waiters.
         if future is not None and future.done():

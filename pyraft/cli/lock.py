@@ -38,7 +38,8 @@ _FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 def lock(options: Namespace) -> int:
     """Run the program while holding the lock, and return its exit code.
 
-    Exit with 1 if the wait times out, or with 4 if the lock is lost or the program was stopped.
+    Exit with 1 if other clients hold the lock for the whole wait, with 3 if the wait ends because the cluster is
+    unavailable, or with 4 if the lock is lost or the program was stopped.
     """
     runtime = ClientRuntime()
     new_transport = partial(SocketTransport, runtime, read_token(options), tls_contexts(options))

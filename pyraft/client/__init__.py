@@ -11,14 +11,27 @@ if TYPE_CHECKING:
     from ..store.semaphores import Holder
     from .client import Client
     from .recipes.grants import Hold
-    from .recipes.lock import Lock
+    from .recipes.lock import BlockingLock, Lock
     from .recipes.mapping import Codec, Json, ReplicatedDict
     from .recipes.queue import Job, Queue
     from .recipes.watch import Watch
 
-__all__ = ["Client", "Codec", "Hold", "Holder", "Job", "Json", "Lock", "Queue", "ReplicatedDict", "Watch"]
+__all__ = [
+    "BlockingLock",
+    "Client",
+    "Codec",
+    "Hold",
+    "Holder",
+    "Job",
+    "Json",
+    "Lock",
+    "Queue",
+    "ReplicatedDict",
+    "Watch",
+]
 
 _EXPORT_MODULES = {
+    "BlockingLock": ".recipes.lock",
     "Client": ".client",
     "Codec": ".recipes.mapping",
     "Hold": ".recipes.grants",

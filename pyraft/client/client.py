@@ -46,6 +46,8 @@ class Client:
     been applied.
 
     The client connects on first use and is thread-safe. Close it with ``close``, ``with`` or ``async with``.
+    If it is still open when the interpreter exits, it waits up to ``timeout`` for its pending writes, releases
+    its locks, and reports any failure on stderr.
     """
 
     def __init__(
@@ -329,6 +331,9 @@ class Client:
 
         read()
         context.register_operation(future)
+        # The later steps may run at interpreter exit, when Python 3.12 can no longer start their threads.
+        context.updater.start()
+        context.session.start()
         return future
 
     def mapping(self, prefix: str, codec: Codec | None = None) -> ReplicatedDict:

@@ -12,9 +12,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakSet
 
-from ..errors import ConfigError, NotAppliedError, RaftError, TransportError
+from ..errors import ConfigError, NotAppliedError, OutcomeUnknownError, RaftError, TransportError
 from ..runtime import ForkGuard, Signal, ThreadRuntime, checked_timeout
 from ..store.extensions import LONGEST_TTL
+from . import exit as exit_hooks
 from .futures import ClientFuture, SerialWorker, Timers, run_safely
 from .http.endpoints import EndpointPool, IdentityCheck
 from .http.transport import Endpoint, HttpRequest, HttpTransport
@@ -28,6 +29,11 @@ if TYPE_CHECKING:
 _MIN_TTL = 0.1
 _MAX_SESSION_TTL = 86_400.0
 _DISCOVERY_TIMEOUT = 5.0
+_EXIT_CLOSE_TIMEOUT = 2.5
+"""Seconds to wait at exit for the session to close: enough for one backoff and the attempt itself."""
+_FLUSH_POLL_INTERVAL = 0.005
+_FLUSH_GRACE = 0.25
+"""Seconds that a flush waits beyond the timeout, so that expired requests can report their own errors."""
 
 
 class ClientRuntime(ThreadRuntime):
@@ -57,6 +63,7 @@ class ClientContext:
         timers: The timers that enforce deadlines.
         updater: The worker that runs the functions passed to ``Client.update``.
         callbacks: The worker that runs the done callbacks of futures.
+        held_names: Returns the names of the locks and queues in which the client holds a grant.
         is_closed: Whether new calls are rejected.
     """
 
@@ -83,9 +90,7 @@ class ClientContext:
         self.endpoints = EndpointPool(servers, follow, runtime)
         self._discovery_worker = SerialWorker(runtime, "pyraft-client-members")
         self._identity_check = IdentityCheck()
-        self.endpoints.discover = lambda endpoint: self._discovery_worker.submit(
-            partial(self._discover_members, endpoint)
-        )
+        self.endpoints.discover = self._start_discovery
         self.timers = Timers(runtime)
         self.on_alive: list[Callable[[], None]] = []
         self.on_end: list[Callable[[int], None]] = []
@@ -106,7 +111,10 @@ class ClientContext:
         self._readers: dict[bool, ReadBatcher] = {}
         self._streams: WeakSet[Closeable] = WeakSet()
         self._operations: WeakSet[ClientFuture[Any]] = WeakSet()
+        self.held_names: Callable[[], list[str]] = list
         self.is_closed = False
+        if isinstance(runtime, ThreadRuntime):  # A simulated client cannot run outside its simulation.
+            exit_hooks.register(self)
 
     def check_usable(self) -> None:
         """Raise ``ForkedProcessError`` in a forked child, or ``NotAppliedError`` if the client is closed."""
@@ -212,6 +220,57 @@ class ClientContext:
         for future in operations:
             future.wait(max(until - self.runtime.now(), 0.0))
 
+    def start_flush(self) -> exit_hooks.Wait:
+        """Return a function that waits for the writes and multi-step operations that are pending now.
+
+        The function returns within the client's timeout, and describes the failures, if any.
+        """
+        until = self.deadline() + _FLUSH_GRACE
+        with self._lock:
+            operations = [future for future in self._operations if not future.done()]
+        commands = self.session.pending_writes()
+
+        def wait() -> str:
+            for future in operations:
+                future.wait(max(until - self.runtime.now(), 0.0))
+            for command in commands:
+                while not command.is_reported and self.runtime.now() < until:
+                    self.runtime.signal().wait(_FLUSH_POLL_INTERVAL)
+            with self._lock:  # A later flush must not wait for these again.
+                self._operations.difference_update(operations)
+            timed_out = OutcomeUnknownError(f"no response within {self.timeout:g} s")
+            errors = [future.exception() if future.done() else timed_out for future in operations]
+            errors += [command.error if command.is_reported else timed_out for command in commands]
+            failures = [error for error in errors if error is not None]
+            if not failures:
+                return ""
+            return (
+                f"{len(failures)} request(s) that were pending at exit did not succeed, so their writes may be "
+                f"lost. Wait for each write with .result() or await to handle this. First error: {failures[0]}"
+            )
+
+        return wait
+
+    def start_exit(self) -> exit_hooks.Wait:
+        """Start closing the session at interpreter exit, and return a function that waits for that.
+
+        The function names the locks and queue items that could not be released, if any.
+        """
+        names, until = self.held_names(), self.deadline(_EXIT_CLOSE_TIMEOUT)
+        if not self.session.close_at_exit():
+            return lambda: ""
+
+        def wait() -> str:
+            self.session.join(max(until - self.runtime.now(), 0.0))
+            if not names or self.session.is_close_confirmed:
+                return ""
+            return (
+                f"failed to release the locks or queue items {names!r:.400} at exit, because no server "
+                f"responded. The cluster releases them when the session expires (ttl={self.ttl:g} s)"
+            )
+
+        return wait
+
     def close(self) -> None:
         """Reject new calls and let those in flight finish. Thread-safe and non-blocking."""
         if self._fork_guard.is_child or self.is_closed:
@@ -237,6 +296,7 @@ class ClientContext:
         self._discovery_worker.stop()
         self.callbacks.stop()
         self.timers.stop()
+        exit_hooks.unregister(self)
 
     def close_soon(self) -> None:
         """Schedule the shutdown of a client that was garbage collected.
@@ -265,6 +325,10 @@ class ClientContext:
     def _on_session_end(self, session: int) -> None:
         for callback in self.on_end:
             run_safely(partial(callback, session))
+
+    def _start_discovery(self, endpoint: Endpoint) -> None:
+        # Starting the worker's thread may fail, which must not kill the calling thread.
+        run_safely(partial(self._discovery_worker.submit, partial(self._discover_members, endpoint)))
 
     def _discover_members(self, endpoint: Endpoint) -> None:
         """Fetch the member list from ``endpoint``, and update the endpoint pool."""

@@ -7,9 +7,10 @@ from collections.abc import Callable
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
-from ..futures import RaftFuture
+from ..futures import NOT_THE_RESULT, RaftFuture
+from ..runtime.call_sites import find_call_site
 
 if TYPE_CHECKING:
     from ..runtime import Runtime, Task
@@ -35,6 +36,12 @@ class ClientFuture(RaftFuture[T]):
         self._callback_worker = callback_worker
         self._description = description
         self._is_retrieved = False
+        self._origin = find_call_site()
+
+    if not TYPE_CHECKING:  # A type checker would otherwise accept any name.
+
+        def __getattr__(self, name: str) -> NoReturn:
+            raise AttributeError(f"no attribute {name!r}, because {NOT_THE_RESULT}")
 
     def finish(self, value: Any, error: BaseException | None = None) -> None:
         """Set the result, or ``error`` if one is given. Do nothing if the future is already done."""
@@ -119,7 +126,7 @@ class SerialWorker:
         """Submit ``call``. Thread-safe and non-blocking."""
         self._inbox.put(call)
         if self._task is None:
-            self._start()
+            self.start()
 
     def stop(self) -> None:
         """Stop after the calls submitted so far. Later calls run on the thread that submits them."""
@@ -136,7 +143,8 @@ class SerialWorker:
         if self._task is not None:
             self._task.join(timeout)
 
-    def _start(self) -> None:
+    def start(self) -> None:
+        """Start the thread now instead of on first use."""
         with self._lock:
             if self._task is None and not self._is_stopped:
                 spawn = self._runtime.spawn_for_program if self._may_wait else self._runtime.spawn
@@ -216,5 +224,7 @@ def run_safely(call: Call) -> None:
     """Run ``call``, and log any exception instead of propagating it."""
     try:
         call()
-    except BaseException:
+    except BaseException as error:
+        if isinstance(error, RuntimeError) and "new thread at interpreter shutdown" in str(error):
+            return  # Python 3.12 starts no threads at exit, and flushing the writes needs no new ones.
         _log.exception("a callback raised on a client thread; other calls are not affected call=%r", call)

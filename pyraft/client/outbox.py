@@ -49,6 +49,7 @@ class Command:
         "data",
         "deadline",
         "done",
+        "error",
         "flush_until",
         "is_in_flight",
         "is_reported",
@@ -99,6 +100,7 @@ class Command:
         self.may_be_applied = False  # Whether an earlier attempt may have been applied, or may still be.
         self.is_in_flight = False
         self.is_reported = False
+        self.error: BaseException | None = None  # The error that was reported, if any.
 
 
 class Outbox:
@@ -155,6 +157,18 @@ class Outbox:
                 command.is_reported or (command.deadline == inf and command.flush_until <= now)
                 for command in (*self._numbered, *self._unsent)
             )
+
+    def pending_writes(self) -> list[Command]:
+        """Return the commands that still await an outcome, except acquires and releases in the background."""
+        now = self._runtime.now()
+        with self._lock:
+            return [
+                command
+                for command in (*self._numbered, *self._unsent)
+                if not command.is_reported
+                and command.on_late_result is None
+                and (command.deadline < inf or command.flush_until > now)
+            ]
 
     def needs_session(self) -> bool:
         """Return whether any unsent command needs a session.
@@ -331,6 +345,7 @@ class Outbox:
         with self._lock:
             if command.is_reported:
                 return False
+            command.error = error
             command.is_reported = True
         run_safely(partial(command.done, value, error))  # An exception would kill the session thread.
         return True
@@ -345,17 +360,16 @@ class Outbox:
                 for command in pending
                 if command.deadline <= now
             ]
-            for command, _ in expired:
+            for command, is_unknown in expired:
+                reason = self.last_error
+                command.error = _outcome_unknown(command, reason) if is_unknown else _not_applied(reason)
                 command.is_reported = True
             self._timer_at = min(
                 (command.deadline for command in pending if command.deadline > now), default=inf
             )
             next_at = self._timer_at
-        for command, is_unknown in expired:
-            command.done(
-                None,
-                _outcome_unknown(command, self.last_error) if is_unknown else _not_applied(self.last_error),
-            )
+        for command, _ in expired:
+            command.done(None, command.error)
         if next_at < inf:
             self._timers.call_at(next_at, self._expire)
 

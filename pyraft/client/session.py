@@ -55,6 +55,7 @@ class ClientSession:
         path: The session's URL path, which includes the ttl and is therefore unique too.
         alive_until: The time before which the session cannot expire, so that no other client can receive its
             grants. It refers to the suspend-aware clock, ``Runtime.through_sleep``.
+        is_close_confirmed: Whether a server responded to the final request to close the session.
     """
 
     def __init__(
@@ -76,6 +77,7 @@ class ClientSession:
         self.id = 0
         self.path = ""
         self.alive_until = -inf
+        self.is_close_confirmed = False
         self._runtime = runtime
         self._transport = transport
         self._endpoints = endpoints
@@ -90,6 +92,7 @@ class ClientSession:
         self._lock = runtime.lock()
         self._task: Task | None = None
         self._is_closing = False
+        self._is_exiting = False
         self._retry = RetryPolicy(endpoints, runtime, "client-commands")
         self._attempt_timeout = AttemptTimeout(
             max(ttl / _KEEPALIVES_PER_TTL, _MIN_ATTEMPT_TIMEOUT), _MAX_ATTEMPT_TIMEOUT, runtime
@@ -114,7 +117,7 @@ class ClientSession:
             command.span = self._tracing.current_span()
         self._outbox.put(command)
         if self._task is None:
-            self._start()
+            self.start()
         self._wakeup.poke()
         # The thread may have drained the outbox for the last time before the command was added.
         if self._is_stopped:
@@ -125,7 +128,8 @@ class ClientSession:
         self._keepalive_requested = True
         self._wakeup.poke()
 
-    def _start(self) -> None:
+    def start(self) -> None:
+        """Start the thread now instead of with the first command. This sends nothing."""
         with self._lock:
             if self._task is None and not self._is_stopped:
                 self._task = self._runtime.spawn("pyraft-client-commands", self._run)
@@ -139,6 +143,21 @@ class ClientSession:
         if self._outbox.is_empty:
             self._transport.interrupt()
         self._wakeup.poke()
+
+    def pending_writes(self) -> list[Command]:
+        """Return the writes that still await an outcome. Thread-safe."""
+        return self._outbox.pending_writes()
+
+    def close_at_exit(self) -> bool:
+        """Close the session without failing any future, and return whether there is a session to close.
+
+        The application's daemon threads thus stay blocked until the interpreter stops them.
+        """
+        if not self._is_stopped:
+            self._is_exiting = True
+            self._transport.interrupt()
+            self._wakeup.poke()
+        return bool(self.id or self._abandoned)
 
     def join(self, timeout: float | None) -> None:
         """Wait for the session thread to exit."""
@@ -159,17 +178,20 @@ class ClientSession:
                 self._wakeup.clear()
         if self.id:
             self._abandoned.append(self.path)
-            self._abandon(SessionEndedError(self.id))
-        self._is_stopped = True
-        self._outbox.reject_unsent(_closed_error())
+        self.alive_until = -inf  # No thread may rely on a grant once the session is being closed.
+        if not self._is_exiting:
+            if self.id:
+                self._abandon(SessionEndedError(self.id))
+            self._is_stopped = True
+            self._outbox.reject_unsent(_closed_error())
         for path in self._abandoned:
-            self._try_close(path)
+            self.is_close_confirmed = self._try_close(path)
         self._transport.close()
 
     @property
     def _is_done(self) -> bool:
-        """Whether the client is closed and no caller is waiting for a command."""
-        return self._is_closing and self._outbox.is_empty
+        """Whether the client is closed and no caller is waiting for a command, or the process is exiting."""
+        return self._is_exiting or (self._is_closing and self._outbox.is_empty)
 
     def _step(self) -> bool:
         """Send at most one request, and return whether there was work to do."""
@@ -306,8 +328,8 @@ class ClientSession:
             return
         del self._abandoned[0]
 
-    def _try_close(self, path: str) -> None:
-        """Try briefly to close a session and release its grants.
+    def _try_close(self, path: str) -> bool:
+        """Try briefly to close a session and release its grants, and return whether a server responded.
 
         If that fails, the session expires on its own.
         """
@@ -316,10 +338,11 @@ class ClientSession:
             try:
                 response = self._request("DELETE", path, max_seconds=remaining)
                 if not is_retryable(response) and not response.is_denial:
-                    return
+                    return True
                 self._fail_over(response_error(self._retry.endpoint, response))
             except TransportError as error:
                 self._fail_over(error)
+        return False
 
     # ── Requests ──
 

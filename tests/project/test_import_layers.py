@@ -54,7 +54,7 @@ ORDERS = {
         "supervisor",
         "node",
     ],
-    "client": ["http", "futures", "outbox", "tracing reads session", "context", "recipes", "client"],
+    "client": ["http", "futures", "outbox", "tracing reads session exit", "context", "recipes", "client"],
     "server": ["gateway", "http", "trust reload join", "server"],
     "testing": [
         "sim_kv",

@@ -9,21 +9,25 @@ grant is released on arrival. A lagging server may report tickets that have ende
 
 from __future__ import annotations
 
+import warnings
 from base64 import b64decode
 from collections.abc import Callable, Generator, Mapping
 from functools import partial
 from itertools import islice
 from math import inf
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
+from weakref import ref
 
 from ...errors import LockLostError, NotAppliedError, OutcomeUnknownError, RaftError, SessionEndedError
-from ...futures import RaftFuture
+from ...futures import NOT_THE_RESULT, RaftFuture
 from ...store import commands
 from ..futures import ClientFuture, run_safely
 from ..http.events import EventStream
 from ..outbox import Command, DoneCallback
 
 if TYPE_CHECKING:
+    from concurrent.futures import Future
+
     from ..context import ClientContext
 
 _MIN_ACQUIRE_TIMEOUT = 2.0
@@ -39,13 +43,29 @@ _EXPIRY_CHECK_INTERVAL = 1.0
 suspend.
 """
 
+_BLOCKING_HINT = "For a lock that works like threading.Lock, use client.lock(name).blocking()"
+
 T = TypeVar("T")
 
 
 class GrantRequest:
-    """A pending request for a lock or a queue item."""
+    """A pending request for a lock or a queue item.
 
-    __slots__ = ("future", "is_settled", "make_hold", "name", "on_timeout", "session", "ticket", "tracker")
+    The request refers to its future weakly, so that it can leave the wait queue when the application drops
+    the future.
+    """
+
+    __slots__ = (
+        "_future",
+        "_pinned",
+        "is_settled",
+        "make_hold",
+        "name",
+        "session",
+        "ticket",
+        "timeout_error",
+        "tracker",
+    )
 
     def __init__(
         self,
@@ -53,43 +73,44 @@ class GrantRequest:
         name: str,
         make_hold: Callable[[GrantTracker, str, GrantState], Hold],
         future: AcquireFuture[Any],
-        on_timeout: Callable[[BaseException | None], None],
+        timeout_error: Callable[[BaseException | None], BaseException] | None,
     ) -> None:
         """Create a request.
 
         Args:
             make_hold: Builds the future's result from the grant.
-            on_timeout: Called when the wait times out, with the error if no server responded, or with None if
-                the request was still in the wait queue.
+            timeout_error: Builds the exception for a timeout. It receives the error if no server responded,
+                or None if the request was still in the wait queue. If this argument is None, the future
+                fails with that error or resolves to None, respectively.
         """
         self.tracker = tracker
         self.name = name
         self.make_hold = make_hold
-        self.future = future
-        self.on_timeout = on_timeout
+        self.timeout_error = timeout_error
+        self._future = ref(future)
+        self._pinned: AcquireFuture[Any] | None = None
         self.ticket = 0
         self.session = ""  # The path of the session to which the ticket belongs.
         self.is_settled = False  # The thread that sets this must complete the future.
 
     def finish(self, value: Any, error: BaseException | None = None) -> None:
         """Complete the future with a result or an error."""
-        future = self.future
-        self._drop_references()
-        future.finish(value, error)
+        future = self._future()
+        if future is not None:
+            future.finish(value, error)
+        elif isinstance(value, Hold):
+            self.tracker.release_unused(value)
+        self._pinned = None  # A reference cycle would delay the finalizer that releases an unclaimed grant.
 
     def time_out(self, error: BaseException | None) -> None:
         """Report that the wait has timed out."""
-        on_timeout = self.on_timeout
-        self._drop_references()
-        on_timeout(error)
+        self.finish(None, error if self.timeout_error is None else self.timeout_error(error))
 
-    def _drop_references(self) -> None:
-        """Break the reference cycle between this request and its future.
-
-        The future's finalizer releases an unclaimed grant, and a cycle would delay that until the next
-        garbage collection.
-        """
-        del self.future, self.on_timeout
+    def pin(self, future: AcquireFuture[Any]) -> None:
+        """Keep the future alive until it is done, for a callback or task that only the future refers to."""
+        self._pinned = future
+        if future.done():  # Check second: ``finish`` completes the future and then clears the reference.
+            self._pinned = None
 
 
 class GrantTracker:
@@ -115,6 +136,11 @@ class GrantTracker:
         self._poll_at = -inf
         context.on_alive.append(self._on_session_alive)
         context.on_end.append(self._on_session_end)
+        context.held_names = self._held_names
+
+    def _held_names(self) -> list[str]:
+        with self._lock:
+            return sorted({hold._name for hold in self._holds.values()})
 
     @property
     def is_session_confirmed(self) -> bool:
@@ -130,7 +156,9 @@ class GrantTracker:
         """Return a future for a grant. ``description`` names the operation in log messages."""
         return AcquireFuture(self.context.runtime, self.context.callbacks, description)
 
-    def acquire(self, request: GrantRequest, command: bytes, timeout: float | None) -> None:
+    def acquire(
+        self, future: AcquireFuture[Any], request: GrantRequest, command: bytes, timeout: float | None
+    ) -> None:
         """Send the acquire command ``command``, and wait in the queue for up to ``timeout`` seconds."""
         until = inf if timeout is None else self.context.deadline(timeout)
         response_timeout = self.context.timeout
@@ -142,9 +170,14 @@ class GrantTracker:
             deadline=self.context.deadline(response_timeout),
             on_late_result=partial(self._on_late_result, request.name),
         )
+        future.request = request  # Set it last: if ``send`` raises, the finalizer has nothing to do.
 
-    def cancel(self, request: GrantRequest) -> bool:
-        """Remove ``request`` from the wait queue. Return False if it was already settled."""
+    def cancel(self, request: GrantRequest, done: DoneCallback | None = None) -> bool:
+        """Remove ``request`` from the wait queue. Return False if it was already settled.
+
+        Args:
+            done: Called with the cluster's response, or with an error if there is none within a short time.
+        """
         with self._lock:
             if request.is_settled:
                 return False
@@ -152,7 +185,10 @@ class GrantTracker:
             ticket = request.ticket
             self._waiting.pop(ticket, None)
         if ticket:
-            self.send_release(commands.release(request.name, ticket), request.session)
+            timeout = min(self.context.timeout, _MIN_ACQUIRE_TIMEOUT)
+            self.send_release(commands.release(request.name, ticket), request.session, done, timeout)
+        elif done is not None:
+            done(None, OutcomeUnknownError("no server confirmed that the client's session is still alive"))
         return True
 
     @property
@@ -160,10 +196,12 @@ class GrantTracker:
         """The path of the current session, which owns the grants."""
         return self._session.path
 
-    def send_release(self, command: bytes, session: str, done: DoneCallback | None = None) -> None:
+    def send_release(
+        self, command: bytes, session: str, done: DoneCallback | None = None, timeout: float | None = None
+    ) -> None:
         """Retry the release or ack ``command`` until a server responds or ``session`` ends.
 
-        ``done`` is called within the client's timeout, even if the retries continue.
+        ``done`` is called within ``timeout``, by default the client's, even if the retries continue.
         """
 
         def on_result(value: Any, error: BaseException | None) -> None:
@@ -172,7 +210,7 @@ class GrantTracker:
 
         until = -inf
         if done is not None:
-            until = self.context.deadline()
+            until = self.context.deadline(timeout)
             timeout_error = OutcomeUnknownError(
                 "timed out waiting for a response; the client keeps retrying in the background"
             )
@@ -205,7 +243,8 @@ class GrantTracker:
         if error is not None:
             if not self._settle(request):
                 return
-            if until < inf and type(error) in (NotAppliedError, OutcomeUnknownError):
+            is_unanswered = type(error) in (NotAppliedError, OutcomeUnknownError)
+            if until < inf and is_unanswered and not self.context.is_closed:
                 request.time_out(error)
             else:
                 request.finish(None, error)
@@ -236,12 +275,28 @@ class GrantTracker:
             self._grant(request, grant)
         # This also covers a grant that is held back until the session is confirmed.
         if until < inf and not request.is_settled:
-            self.context.timers.call_at(until, partial(self._expire, request))
+            is_fresh = grant is None and until <= self.context.runtime.now()
+            self.context.timers.call_at(until, partial(self._expire, request, is_fresh))
         if grant is None:  # Do this last, because starting a thread may fail.
             self._start_stream()
 
-    def _expire(self, request: GrantRequest) -> None:
-        if self.cancel(request):
+    def _expire(self, request: GrantRequest, is_fresh: bool) -> None:
+        """End a wait whose timeout has passed.
+
+        The cluster may have failed during the wait, so a lock counts as taken only if the cluster confirms
+        the cancellation, or has only just queued the request (``is_fresh``).
+        """
+
+        def on_canceled(value: Any, error: BaseException | None) -> None:
+            if value is None and error is None:
+                request.finish(None, SessionEndedError(session))
+            else:
+                request.time_out(error)
+
+        session = self._session.id
+        if request.timeout_error is not None and not is_fresh:
+            self.cancel(request, on_canceled)
+        elif self.cancel(request):
             request.time_out(None)
 
     def _on_late_result(self, name: str, value: Any) -> None:
@@ -459,6 +514,7 @@ class Hold:
         self._client = client
         self.token = lent.token
         self.lost: RaftFuture[None] = loans.context.new_future("lost")
+        self.lost._origin = None  # No call returns this future, so ``if hold.lost:`` is recognized by name.
         self.is_gone = False
         self._tracker = loans
         self._name = shelf
@@ -581,11 +637,34 @@ class Hold:
 
 
 class AcquireFuture(ClientFuture[T]):
-    """The future of a grant. If the application never claims the result, the grant is released."""
+    """The future of a grant.
+
+    If the application drops the future without claiming the result, the request leaves the wait queue or the
+    grant is released. Dropping a future that was never used in any way also issues a ``RuntimeWarning``.
+    """
 
     request: GrantRequest
     _is_claimed = False
     _is_abandoned = False
+    _is_used = False
+
+    def done(self) -> bool:
+        self._is_used = True
+        return super().done()
+
+    def _wait(self, timeout: float | None) -> None:
+        self._is_used = True
+        super()._wait(timeout)
+
+    def add_done_callback(self, fn: Callable[[Future[T]], Any]) -> None:
+        self._is_used = True
+        self.request.pin(self)
+        super().add_done_callback(fn)
+
+    def _report_mistake(self, text: str) -> NoReturn:
+        """Raise instead of warning, because the caller is about to run without the lock or the item."""
+        self.abandon()
+        raise TypeError(f"{self._description}: {text}, because {NOT_THE_RESULT}. {_BLOCKING_HINT}")
 
     def result(self, timeout: float | None = None) -> T:
         value = super().result(timeout)
@@ -603,8 +682,8 @@ class AcquireFuture(ClientFuture[T]):
         """Abandon the wait: leave the queue, or release the grant if it has arrived."""
         # Set this first: a concurrent ``finish`` stores the result and then reads the flag.
         self._is_abandoned = True
+        self._is_used = self._is_retrieved = True  # The caller canceled, so do not log an unread error.
         if self.request.tracker.cancel(self.request):
-            self._is_retrieved = True  # The caller canceled, so do not log an unread error.
             self.request.finish(None, _canceled_error())
         else:
             self._release_result()
@@ -614,6 +693,8 @@ class AcquireFuture(ClientFuture[T]):
             self.request.tracker.release_unused(self._result)
 
     def __await__(self) -> Generator[Any, None, T]:
+        self._is_used = True
+        self.request.pin(self)  # An event loop refers to its tasks only weakly.
         try:
             return (yield from super().__await__())
         except BaseException as error:
@@ -622,9 +703,24 @@ class AcquireFuture(ClientFuture[T]):
             raise
 
     def __del__(self) -> None:
-        if self._is_done and not self._is_claimed and isinstance(self._result, Hold):
-            self._result.forget()
         super().__del__()
+        if self._is_claimed or self._is_abandoned or "request" not in self.__dict__:
+            return
+        if self._runtime.is_forked():
+            return
+        is_used = self._is_used or self._is_watched  # Read it before the timer thread changes it.
+        if not self._is_done:
+            # A finalizer must not take a lock, so the timer thread does the work.
+            self.request.tracker.context.timers.call_soon(self.abandon)
+        elif isinstance(self._result, Hold):
+            self._result.forget()
+        if not is_used:
+            warnings.warn(
+                f"{self._description}: the future was dropped unused, so nothing is held. Call .result() on "
+                f"it, or await it. {_BLOCKING_HINT}",
+                RuntimeWarning,
+                stacklevel=2,
+            )
 
 
 def _canceled_error() -> NotAppliedError:

@@ -9,6 +9,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from ...errors import (
+    ClusterUnavailableError,
     ConfigError,
     LockLostError,
     LockTimeoutError,
@@ -64,19 +65,28 @@ class Lock:
         self._make_hold = partial(Hold, client=client)
         self._tracker = loans
         self._name = name
+        self._slots = slots
         self._blocks: list[_Block] = []
         self._timeout = checked_wait(timeout)
 
     def acquire(self, timeout: float | None = None) -> RaftFuture[Hold]:
         """Request the lock, and return a future that resolves once it is granted.
 
+        This call does not block: wait for the ``Hold`` with ``result()`` or ``await``. Dropping the future
+        withdraws the request. For the interface of ``threading.Lock``, see ``blocking``.
+
         Args:
             timeout: Seconds to wait in the queue. Defaults to the lock's own timeout.
 
         Raises:
-            LockTimeoutError: Through the future, if the lock was not granted in time.
+            LockTimeoutError: Through the future, if other clients held the lock for the whole timeout.
+            ClusterUnavailableError: Through the future, if the timeout passed and the cluster did not respond.
         """
         return self._request(self._timeout if timeout is None else checked_wait(timeout))
+
+    def blocking(self) -> BlockingLock:
+        """Return a view of this lock with the blocking interface of ``threading.Lock``."""
+        return BlockingLock(self)
 
     def holders(self, *, max_age: float = 0.0) -> RaftFuture[list[Holder]]:
         """Return a future of the current holders and their notes.
@@ -92,24 +102,29 @@ class Lock:
     def _request(self, timeout: float | None) -> AcquireFuture[Hold]:
         future = self._tracker.new_future(f"acquiring lock {self._name!r:.200}")
 
-        def on_timeout(error: BaseException | None) -> None:
-            reason = f"other holders kept it for the entire {timeout:g} s" if error is None else str(error)
-            future.finish(None, LockTimeoutError(f"failed to acquire lock {self._name!r:.200}: {reason}"))
+        def timeout_error(error: BaseException | None) -> BaseException:
+            failure = f"failed to acquire lock {self._name!r:.200}"
+            if error is None:
+                return LockTimeoutError(f"{failure}: other holders kept it for the entire {timeout:g} s")
+            return ClusterUnavailableError(f"{failure} because the cluster is unavailable: {error}")
 
-        future.request = GrantRequest(self._tracker, self._name, self._make_hold, future, on_timeout)
-        self._tracker.acquire(future.request, self._command, timeout)
+        request = GrantRequest(self._tracker, self._name, self._make_hold, future, timeout_error)
+        self._tracker.acquire(future, request, self._command, timeout)
         return future
 
     # ── Context managers ──
 
     def __enter__(self) -> Hold:
+        return self._enter(self._timeout)
+
+    def _enter(self, timeout: float | None) -> Hold:
         self._tracker.context.check_usable()
         reason = self._tracker.context.runtime.must_not_wait()
         if reason is not None:
             raise WouldDeadlockError(
                 f"waiting for a lock here could deadlock, because {reason}; use `async with` in a coroutine"
             )
-        future = self._request(self._timeout)
+        future = self._request(timeout)
         try:
             hold = future.result()
         except BaseException:  # This includes KeyboardInterrupt.
@@ -162,21 +177,96 @@ class Lock:
     def _push_block(self, hold: Hold, guard: CancelOnLoss | None) -> None:
         block = _Block(self, hold, guard)
         self._blocks.append(block)
-        _entered.set((*_entered.get(), block))
+        _entered.set((*_open_blocks(), block))
 
     def _pop_block(self) -> _Block:
         """Remove and return the innermost ``with`` block of this lock.
 
         If the block was entered on another thread or task, fall back to the most recently entered one.
         """
-        entered = _entered.get()
-        blocks = [other for other in entered if other.lock is self] or self._blocks
-        if not blocks:
+        block = self._current_block()
+        if block is None:
             raise RuntimeError(f"lock {self._name!r:.200} was exited without being entered")
-        block = blocks[-1]
         self._blocks.remove(block)
-        _entered.set(tuple(other for other in entered if other is not block))
+        _entered.set(_open_blocks())
         return block
+
+    def _current_block(self) -> _Block | None:
+        blocks = [other for other in _open_blocks() if other.lock is self] or self._blocks[-1:]
+        return blocks[-1] if blocks else None
+
+
+def _open_blocks() -> tuple[_Block, ...]:
+    """Return the blocks that enclose the running code, except those that another thread or task has exited."""
+    return tuple(block for block in _entered.get() if block in block.lock._blocks)
+
+
+class BlockingLock:
+    """A distributed lock with the interface of ``threading.Lock``, as returned by ``Lock.blocking``.
+
+    Like ``threading.Lock``, it is not reentrant, and any thread may release it. Unlike it, it can be lost
+    while it is held: see ``hold``. The methods block, so they cannot be used in a coroutine.
+    """
+
+    def __init__(self, lock: Lock) -> None:
+        """Wrap ``lock``. Use ``Lock.blocking`` instead of calling this directly."""
+        self._lock = lock
+
+    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
+        """Wait for the lock, and return True if it was acquired or False if other holders kept it.
+
+        Args:
+            blocking: Whether to wait if the lock is taken. Even False needs a round trip to the cluster.
+            timeout: Seconds to wait, or -1 for the timeout of ``Client.lock``, which is unlimited by default.
+
+        Raises:
+            ClusterUnavailableError: The timeout passed and the cluster did not respond.
+            LockTimeoutError: The timeout of ``Client.lock`` passed. This is not reported as False, because a
+                caller that passes no timeout does not check the result.
+            ConfigError: ``timeout`` is invalid, or is combined with ``blocking=False``.
+        """
+        if not blocking and timeout != -1:
+            raise ConfigError(f"blocking=False cannot be combined with a timeout, got {timeout!r:.80}")
+        if blocking and timeout == -1:
+            self._lock.__enter__()
+            return True
+        try:
+            self._lock._enter(checked_wait(timeout) if blocking else 0.0)
+        except LockTimeoutError:
+            return False
+        return True
+
+    def release(self) -> None:
+        """Release the lock, and wait until other clients can acquire it.
+
+        Raises:
+            LockLostError: The lock was lost while it was held.
+            RuntimeError: The lock is not held.
+        """
+        if self.hold is None:
+            raise RuntimeError(f"cannot release lock {self._lock._name!r:.200}: it was not acquired")
+        self._lock.__exit__(None, None, None)
+
+    def locked(self) -> bool:
+        """Return whether any client holds the lock, or all of its slots. This is a linearizable read."""
+        return len(self._lock.holders().result()) >= self._lock._slots
+
+    @property
+    def hold(self) -> Hold | None:
+        """The current ``Hold``, which has the fencing token and detects a loss, or None if there is none."""
+        block = self._lock._current_block()
+        return None if block is None else block.hold
+
+    def __enter__(self) -> bool:
+        return self.acquire()
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self._lock.__exit__(kind, error, traceback)
 
 
 class CancelOnLoss:

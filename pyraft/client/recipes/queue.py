@@ -114,13 +114,13 @@ class Queue:
     def take(self, timeout: float | None = None) -> RaftFuture[Any]:
         """Request the first available item, and return a future of its ``Job``.
 
+        Dropping the future withdraws the request.
+
         Args:
             timeout: Seconds to wait, after which the result is None. By default the wait is unlimited.
         """
         timeout = checked_wait(timeout)
         future = self._tracker.new_future(f"take from queue {self._name!r:.200}")
-        future.request = GrantRequest(
-            self._tracker, self._name, self._make_job, future, partial(future.finish, None)
-        )
-        self._tracker.acquire(future.request, self._command, timeout)
+        request = GrantRequest(self._tracker, self._name, self._make_job, future, None)
+        self._tracker.acquire(future, request, self._command, timeout)
         return future

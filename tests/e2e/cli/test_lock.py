@@ -15,6 +15,7 @@ from pyraft.testing import KvFsm
 from tests.e2e.cli.test_serve_processes import environment
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
+from tests.support.ports import free_ports
 from tests.support.terminals import in_terminal
 
 
@@ -72,6 +73,13 @@ def test_invalid_arguments_are_rejected(server):
         assert main(["lock", "--servers", server.clients, *arguments, "--", "true"]) == 2
     with pytest.raises(SystemExit):
         main(["lock", "x"])
+
+
+def test_wait_exits_with_3_if_the_cluster_is_unavailable(capsys):
+    (port,) = free_ports(1)
+    options = ["--servers", f"127.0.0.1:{port}", "--timeout", "0.2"]
+    assert main(["lock", *options, "x", "--wait", "0", "--", "true"]) == 3
+    assert "the cluster is unavailable" in capsys.readouterr().err
 
 
 def test_store_commands_are_rejected_by_a_custom_state_machine(tmp_path, capsys):

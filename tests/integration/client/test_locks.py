@@ -7,11 +7,13 @@ import gc
 import io
 import threading
 import time
+from concurrent.futures import wait
 
 import pytest
 
 from pyraft import (
     Client,
+    ClusterUnavailableError,
     CommandFailedError,
     ConfigError,
     LockLostError,
@@ -231,12 +233,12 @@ def test_canceled_acquire_leaves_the_wait_queue(servers, clients):
             with pytest.raises(TimeoutError):
                 asyncio.run(give_up(seconds))
         eventually(lambda: not servers[0].fsm.fsm.waiting("given up"), "the wait queue is empty")
-    two.lock("given up").acquire()  # the future is discarded
-    gc.collect()
+    with pytest.warns(RuntimeWarning, match="dropped unused"):
+        two.lock("given up").acquire()
     eventually(lambda: is_idle(servers, "given up"), "the lock is free")
 
 
-def test_abandoned_grant_is_released_without_the_garbage_collector(servers, clients):
+def test_dropped_waits_and_grants_are_given_up_without_the_garbage_collector(servers, clients):
     """The garbage collector may never run in an idle application."""
     one, two = clients
     jobs = one.queue("untaken")
@@ -247,18 +249,96 @@ def test_abandoned_grant_is_released_without_the_garbage_collector(servers, clie
                 for timeout in (None, WAIT_TIMEOUT):
                     with pytest.raises(TimeoutError):
                         call(timeout).result(0.01)
-            store = servers[0].fsm.fsm
+                    wait([call(timeout)], 0.01)
+            two.put("after the requests", b"").result()
+            eventually(lambda: not two._grants._waiting, "the requests are withdrawn")
+            two.put("after the withdrawals", b"").result()
+            store = servers[1].fsm.fsm
             eventually(
-                lambda: store.waiting("untaken") == store.waiting("untaken lock") == 2,
-                "the requests are in the wait queues",
+                lambda: store.waiting("untaken") == store.waiting("untaken lock") == 0,
+                "the wait queues are empty",
             )
-        eventually(lambda: is_idle(servers, "untaken lock"), "the lock is free")
         jobs.put(b"item").result()
+        unread = two.queue("untaken").take()
+        eventually(unread.done, "the item is granted")
+        del unread
         job = jobs.take(WAIT_TIMEOUT).result()
-        assert job is not None and job.attempt == 3
+        assert job is not None and job.attempt == 2
         job.done().result()
     finally:
         gc.enable()
+
+
+def test_wait_that_only_a_callback_or_a_task_refers_to_stays_in_the_queue(servers, clients):
+    one, two = clients
+    granted = []
+
+    async def work():
+        async with two.lock("unreferenced"):
+            granted.append("task")
+
+    def on_grant(future):
+        granted.append("callback")
+        future.result().release()
+
+    async def main():
+        async with one.lock("unreferenced"):
+            two.lock("unreferenced").acquire().add_done_callback(on_grant)
+            asyncio.create_task(work())  # noqa: RUF006
+            await asyncio.sleep(0)
+            await two.put("after the requests", b"")
+            gc.collect()
+        await asyncio.wait_for(asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}), WAIT_TIMEOUT)
+
+    asyncio.run(main())
+    assert granted == ["callback", "task"]
+
+
+def test_blocking_lock_behaves_like_a_threading_lock(clients):
+    mine, theirs = (client.lock("blocking").blocking() for client in clients)
+    assert not mine.locked()
+    for _ in range(2):
+        assert mine.acquire() is True
+        assert theirs.locked()
+        assert theirs.acquire(blocking=False) is theirs.acquire(timeout=0.01) is mine.acquire(False) is False
+        mine.hold.check()
+        assert in_thread(mine.release)() is None
+        with pytest.raises(RuntimeError, match="not acquired"):
+            mine.release()
+    with theirs:
+        with pytest.raises(LockTimeoutError):
+            clients[0].lock("blocking", timeout=0).blocking().acquire()
+        with pytest.raises(ValueError, match="cannot be combined"):
+            mine.acquire(False, 1)
+    assert theirs.hold is None
+    assert not theirs.locked()
+
+
+def test_releasing_a_lost_blocking_lock_raises(servers, clients):
+    lock = clients[0].lock("blocking and lost").blocking()
+    lock.acquire()
+    end_session(servers, clients[0])
+    with pytest.raises(LockLostError):
+        lock.release()
+
+
+def test_unavailable_cluster_is_not_reported_as_a_taken_lock(tmp_path):
+    with running(tmp_path, size=1) as (server,), Client(server.clients) as holder:
+        holder.lock("taken").acquire().result()
+        with Client(server.clients, timeout=0.5) as client:
+            waiting = client.lock("taken").acquire(timeout=1)
+            eventually(lambda: client._grants._waiting, "the request is in the wait queue")
+            client._context.session._transport.request = refuse_request
+            with pytest.raises(ClusterUnavailableError):
+                client.lock("free").blocking().acquire(blocking=False)
+            error = waiting.exception(WAIT_TIMEOUT)
+    assert type(error) is ClusterUnavailableError
+    assert isinstance(error, TimeoutError)
+    assert not isinstance(error, LockTimeoutError)
+
+
+def refuse_request(place, request, seconds):
+    raise TransportError("connection reset")
 
 
 @pytest.mark.parametrize("name", ["a/b", "'quotes\"", "line\nend", "замок 🔒"], ids=ascii)

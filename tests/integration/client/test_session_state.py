@@ -15,6 +15,7 @@ import pytest
 
 from pyraft import (
     Client,
+    ClusterUnavailableError,
     CommandTooLargeError,
     LockLostError,
     LockTimeoutError,
@@ -133,7 +134,7 @@ def test_acquire_times_out_if_the_grant_arrives_too_late_to_be_trusted():
 
     with Mock(answer).running() as place, Client(place, ttl=TTL, timeout=1.0, follow=False) as client:
         runtime = client._context.runtime
-        with pytest.raises(LockTimeoutError):
+        with pytest.raises(ClusterUnavailableError):
             client.lock("x").acquire(timeout=0.1).result(WAIT_TIMEOUT)
 
 
@@ -373,8 +374,9 @@ def test_client_survives_failure_to_start_a_reader_thread(caplog):
 
     mock = Mock(lambda method, path, body: grant_response(9, 0) if body else opened(method, path, body))
     with mock.running() as place, Client(place, ttl=TTL, follow=False) as client:
-        client.lock("x").acquire()
+        waiting = client.lock("x").acquire()
         eventually(lambda: client._grants._waiting, "the request is in the wait queue")
+        assert not waiting.done()
         client._context.read = fail_to_start
         client.put("x", b"1").result(WAIT_TIMEOUT)
         client.put("x", b"2").result(WAIT_TIMEOUT)
@@ -397,7 +399,7 @@ def test_client_survives_failure_to_start_the_callback_thread(caplog):
         raise RuntimeError("can't start new thread")
 
     with Client.over(EmptyStoreTransport, ClientRuntime(), timeout=0.5) as client:
-        start, client._context.callbacks._start = client._context.callbacks._start, fail_to_start
+        start, client._context.callbacks.start = client._context.callbacks.start, fail_to_start
         called = []
         for call in (lambda: client.get("x"), lambda: client.put("x", b"")):
             futures = [call() for _ in range(2)]
@@ -405,7 +407,7 @@ def test_client_survives_failure_to_start_the_callback_thread(caplog):
                 future.add_done_callback(called.append)
             for future in (*futures, call()):
                 future.exception(WAIT_TIMEOUT)
-        client._context.callbacks._start = start
+        client._context.callbacks.start = start
         client._context.callbacks.submit(dict)
         eventually(lambda: len(called) == 4, "the callbacks run")
     assert "can't start new thread" in caplog.text
