@@ -16,7 +16,8 @@ from ..log import LogType
 from ..logstore import LMDBStore
 from ..recovery import read_config_json, recover_cluster, recover_members
 from ..snapshots import FileSnapshotStore
-from ..store import Sessions, Store, commands, session_snapshot, store_snapshot
+from ..store import Sessions, Store, commands
+from ..store.formats import session_snapshot, store_snapshot
 from ..transport import InmemNetwork, InmemTransport
 from .entries import format_members
 from .exit_codes import CORRUPT, NEGATIVE, SUCCESS, USAGE, ExitError

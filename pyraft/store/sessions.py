@@ -12,8 +12,8 @@ from ..fsm import FSM, BackupRewriter, BatchingFSM, ConfigurationStore, FSMSnaps
 from ..log import Log
 from .codec import applying, command_error, pack_answer, pack_refusal
 from .extensions import MARK, Do, End, Extension, Open, SetLimit, read_extension
+from .formats.session_snapshot import read, wrap_snapshot
 from .semaphores import delay_grants
-from .session_snapshot import read, wrap_snapshot
 from .session_table import CLIENT, MAX_RESULT_BYTES, SILENCE, ResultSlot, SessionState, SessionTable
 from .store import Store
 from .versions import INITIAL_VERSION, KEY_LIFETIMES, LIMIT_NAME, MAX_VERSION, QUEUE_BACKOFF, NewerFormatError

@@ -13,11 +13,11 @@ from typing import Any, BinaryIO, NamedTuple
 from ..errors import CommandTooLargeError, ConfigError, ConflictError, StateFullError
 from ..fsm import BatchingFSM
 from ..log import Log
-from . import store_snapshot
 from .changes import OVERHEAD, ChangeHistory, Changes, Entry, Page, Sizes
 from .codec import command_error, pack_answer, pack_refusal
 from .commands import LARGEST_NUMBER, VERB_VERSIONS, decode
 from .extensions import session_of
+from .formats import store_snapshot
 from .semaphores import (
     MAX_TICKETS,
     Grant,

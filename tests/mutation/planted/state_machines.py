@@ -93,7 +93,7 @@ KEY_VALUE_STORE = Suite(
         ),
         (
             "raw-state-parsed-as-sessions",
-            "store/session_snapshot.py",
+            "store/formats/session_snapshot.py",
             "self._sink.write(self._empty_table + first if first.startswith(MAGIC) else first)",
             "self._sink.write(first)",
         ),

@@ -6,8 +6,9 @@ import random
 import pytest
 
 from pyraft import CommandFailedError, ConflictError, Log, Sessions, StateFullError, Store
-from pyraft.store import commands, session_snapshot
+from pyraft.store import commands
 from pyraft.store.extensions import do, end_session, open_session, set_limit
+from pyraft.store.formats import session_snapshot
 from pyraft.store.session_table import SessionTable
 from pyraft.store.versions import MAX_VERSION, NewerFormatError, raise_version
 from tests.unit.store.logs import state_of

@@ -11,11 +11,11 @@ from typing import Any, BinaryIO, NamedTuple
 
 import msgpack
 
-from ..errors import CorruptStoreError
-from ..fsm import FSMSnapshot
-from ..snapshots.base import SnapshotSink
-from .semaphores import SemaphoreSnapshot, SemaphoreTable, serialize_semaphore
-from .table import Cell
+from ...errors import CorruptStoreError
+from ...fsm import FSMSnapshot
+from ...snapshots.base import SnapshotSink
+from ..semaphores import SemaphoreSnapshot, SemaphoreTable, serialize_semaphore
+from ..table import Cell
 
 MAGIC = b"pyraft-store-1\n"
 

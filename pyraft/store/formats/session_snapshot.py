@@ -16,13 +16,13 @@ from collections.abc import Iterator
 from io import BufferedReader, RawIOBase
 from typing import Any, BinaryIO, cast
 
-from ..errors import ConfigError, CorruptStoreError
-from ..fsm import FSMSnapshot
-from ..snapshots.base import SnapshotSink
-from .codec import pack, unpack
-from .session_table import SessionState, SessionTable
+from ...errors import ConfigError, CorruptStoreError
+from ...fsm import FSMSnapshot
+from ...snapshots.base import SnapshotSink
+from ..codec import pack, unpack
+from ..session_table import SessionState, SessionTable
+from ..versions import INITIAL_VERSION, MAX_VERSION, NewerFormatError
 from .store_snapshot import StoreSnapshot
-from .versions import INITIAL_VERSION, MAX_VERSION, NewerFormatError
 
 MAGIC = b"pyraft-sessions-1\n"
 _UPGRADE_NOTICE = b"upgrade-pyraft\n"

@@ -1,0 +1,1 @@
+"""The snapshot formats of ``Sessions`` and ``Store``."""
