@@ -240,10 +240,10 @@ DISSERTATION = Suite(
             "catching-up-server-counts-for-commit",
             "core/leader/inflight.py",
             "        commit = leader_commit_index(state.commit_index, matched, self.first_of_term)",
-            "        foreign_logs = [p.replication.match_index for id, p in self._peers.by_id.items()\n"
+            "        non_members = [p.replication.match_index for id, p in self._peers.by_id.items()\n"
             "                     if state.configuration.find(id) is None]\n"
-            "        if foreign_logs:\n"
-            "            matched[-1] = max(matched[-1], *foreign_logs, 0)\n"
+            "        if non_members:\n"
+            "            matched[-1] = max(matched[-1], *non_members, 0)\n"
             "        commit = leader_commit_index(state.commit_index, matched, self.first_of_term)",
         ),
         (

@@ -424,7 +424,7 @@ LOG_STORE = Suite(
             "deletion-keeps-entire-tail-block",
             "logstore/_lmdb/database.py",
             "kept.extend(remaining_blocks(read_block(*item), runs))",
-            "kept.append(read_block(*item))",
+            "kept.append(item)",
         ),
         (
             "failed-commit-allows-writes",

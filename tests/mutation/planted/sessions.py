@@ -105,11 +105,11 @@ SESSIONS_AND_GRANTS = Suite(
             "        if (name, ticket) not in self._tickets_by_session.get(session, ()):\n"
             "            return False\n",
             "        if (name, ticket) not in self._tickets_by_session.get(session, ()):\n"
-            "            state = self._semaphores[name].granted if name in self._semaphores else {}\n"
-            "            if not state:\n"
+            "            granted = self._semaphores[name].granted if name in self._semaphores else {}\n"
+            "            if not granted:\n"
             "                return False\n"
-            "            ticket = next(iter(state))\n"
-            "            session = state[ticket].requester.session\n",
+            "            ticket = next(iter(granted))\n"
+            "            session = granted[ticket].requester.session\n",
         ),
     ),
 )

@@ -77,7 +77,7 @@ MUTANTS = [
         "core/replication/replicator.py",
         "        stream, handler = PipelineState(), self._responses\n",
         "        stream, handler = PipelineState(), self._responses\n"
-        '        stream.responses = self._window.__dict__.setdefault("answers", stream.responses)\n',
+        '        stream.responses = self._window.__dict__.setdefault("responses", stream.responses)\n',
         "a late response on a closed pipeline is attributed to the new pipeline (tikv/raft-rs #571)",
         threads=True,
     ),
@@ -86,7 +86,7 @@ MUTANTS = [
         "core/replication/replicator.py",
         "        stream, handler = PipelineState(), self._responses\n",
         "        stream, handler = PipelineState(), self._responses\n"
-        '        stream.unanswered = self._window.__dict__.setdefault("unanswered", stream.unanswered)\n',
+        '        stream.outstanding = self._window.__dict__.setdefault("outstanding", stream.outstanding)\n',
         "responses on a new pipeline are matched to requests that were sent on the failed pipeline",
         threads=True,
     ),
@@ -129,7 +129,7 @@ MUTANTS = [
         "core/leader/append.py",
         "        size = node.state.log.stage(logs)\n",
         "        for peer in self._peers.by_id.values():\n"
-        "            peer.replicator.poke()\n"
+        "            peer.replicator.notify()\n"
         "        size = node.state.log.stage(logs)\n",
         "docs/design/threads.md: a producer changes the state before it notifies the consumer",
         also=(

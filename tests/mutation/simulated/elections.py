@@ -20,9 +20,9 @@ MUTANTS = [
             Edit(
                 "core/roles/base.py",
                 "        rpc.respond(rpc_handlers.handle_request(node, rpc.request))",
-                "        previous_index = node.state.hard_state\n"
+                "        previous = node.state.hard_state\n"
                 "        rpc.respond(rpc_handlers.handle_request(node, rpc.request))\n"
-                "        if node.state.hard_state != previous_index:\n"
+                "        if node.state.hard_state != previous:\n"
                 "            from pyraft.core.state.node_state import HARD_STATE_KEY, encode_hard_state\n"
                 "\n"
                 "            node.state._stable.set(HARD_STATE_KEY, encode_hard_state(node.state.hard_state))",
@@ -312,8 +312,7 @@ MUTANTS = [
         "                    voted_at = node.voted_at\n                    handle_rpc(node, event)\n",
         "                    voted_at = node.voted_at\n"
         "                    handle_rpc(node, event)\n"
-        "                    self._timer_started_at = node.runtime.now()  # our slow disk is not "
-        "the leader's silence\n",
+        "                    self._timer_started_at = node.runtime.now()\n",
         "requests from a candidate that cannot receive responses keep the other servers from campaigning",
     ),
 ]

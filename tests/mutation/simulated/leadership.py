@@ -120,7 +120,7 @@ MUTANTS = [
         "core/leader/check_quorum.py",
         "        now = self._node.runtime.now()\n        if self._expires_at(now) > now:\n",
         "        if not self._node.state.is_voter:\n"
-        "            return False  # it goes anyway, once its removal is committed\n"
+        "            return False\n"
         "        now = self._node.runtime.now()\n"
         "        if self._expires_at(now) > now:\n",
         "a leader that stops receiving while it removes or demotes itself stays leader and commits nothing",

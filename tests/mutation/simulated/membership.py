@@ -191,9 +191,9 @@ MUTANTS = [
         "election-needs-previous-quorum",
         "core/roles/candidate.py",
         "        if not is_elected(self._node.state.configuration, self._votes):\n            return None\n",
-        "        observed = self._node.state.configurations\n"
-        "        if not all(is_elected(one, self._votes) for one in (observed.latest, "
-        "observed.committed) if one.servers):\n"
+        "        known = self._node.state.configurations\n"
+        "        if not all(is_elected(config, self._votes) for config in (known.latest, "
+        "known.committed) if config.servers):\n"
         "            return None\n",
         "a quorum cannot elect a leader if its members have not learned that the last change was committed",
     ),
@@ -231,7 +231,7 @@ MUTANTS = [
         "core/roles/discovery.py",
         "        hard_state, is_new = state_after_discovery(state.hard_state, node.id, self._peer_info)\n",
         "        hard_state, is_new = state_after_discovery(state.hard_state, node.id, self._peer_info)\n"
-        "        is_new = is_new and not state.hard_state.term  # nobody begins a cluster twice\n",
+        "        is_new = is_new and not state.hard_state.term\n",
         "a new server that crashed between saving its term and its first entry never bootstraps the cluster",
     ),
 ]

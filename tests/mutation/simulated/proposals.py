@@ -144,7 +144,7 @@ MUTANTS = [
         "core/node.py",
         "        if len(proposals):\n            proposals.channel.poke()\n",
         "        config = self.context.config\n"
-        "        if proposals.has(config.max_append_entries, config.max_append_bytes):\n"
+        "        if proposals.has_at_least(config.max_append_entries, config.max_append_bytes):\n"
         "            proposals.channel.poke()\n",
         "the last commands of a burst that reached max_uncommitted_entries wait for the next command",
     ),

@@ -118,7 +118,7 @@ MUTANTS = [
         "new-round-drops-waiting-reads",
         "core/apply/fsm_runner.py",
         "                    self._reads.append(event)\n",
-        "                    self._reads = [event]  # rounds come one after the other\n",
+        "                    self._reads = [event]\n",
         "reads that wait for a lagging state machine are dropped when the next round is confirmed",
     ),
     Mutant(
@@ -132,8 +132,7 @@ MUTANTS = [
         "reads-complete-at-oldest-index",
         "core/apply/fsm_runner.py",
         "            if read.target > self.applied_index:\n",
-        "            if self._reads[0].target > self.applied_index:  # they come in the order of "
-        "their indexes\n",
+        "            if self._reads[0].target > self.applied_index:\n",
         "on a lagging follower, reads of later rounds miss acknowledged writes",
     ),
     Mutant(

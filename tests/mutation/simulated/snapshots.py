@@ -75,7 +75,7 @@ MUTANTS = [
         "installed-snapshot-not-restored",
         "core/apply/fsm_runner.py",
         "                self._fsm.restore(source)\n            self._set_position(meta)\n",
-        "                source.load()\n            self._set_position(meta)\n",
+        "                source.read()\n            self._set_position(meta)\n",
         "Figure 13, step 8: the state machine is reset from the snapshot's contents",
     ),
     Mutant(

@@ -58,7 +58,7 @@ MUTANTS = [
         "batch-delay-wakeup-suppressed",
         "core/leader/append.py",
         "        if not node.runtime.after_callers(node.proposals.channel.insist):\n",
-        "        if not node.runtime.after_callers(node.proposals.channel.notify):\n",
+        "        if not node.runtime.after_callers(node.proposals.channel.poke):\n",
         "the pending flag stays set during a batch delay, so an ordinary notification is dropped",
         also=(
             Edit(
