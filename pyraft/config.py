@@ -9,7 +9,7 @@ from .configuration import check_sendable
 from .errors import ConfigError
 
 MAX_MESSAGE_BYTES = 3 * 1024 * 1024
-"""The maximum payload of one message. By default, gRPC rejects messages over 4 MiB, also in Go."""
+"""The maximum payload of one message, safely below the 4 MiB that Python and Go gRPC servers accept."""
 
 _MIN_TIMEOUT = 0.005
 _MAX_TIMEOUT = 365 * 86_400.0
@@ -67,7 +67,10 @@ class Config:
     """The maximum number of entries in one AppendEntries request or one local log write."""
 
     max_append_bytes: int = 1024 * 1024
-    """The size in bytes at which no more entries are added to an AppendEntries request or a local log write."""
+    """The approximate maximum size in bytes of one AppendEntries request or one local log write.
+
+    No more entries are added once this size is reached. A single larger entry is still sent and written.
+    """
 
     max_command_bytes: int = MAX_MESSAGE_BYTES
     """The maximum size in bytes of a command, including its extensions.
@@ -80,7 +83,11 @@ class Config:
     """The maximum number of AppendEntries requests in flight to one follower."""
 
     max_proposals: int = 65_536
-    """The maximum number of commands in the leader's proposal queue. When it is full, ``apply()`` waits."""
+    """The maximum number of commands in the leader's proposal queue.
+
+    The queue holds the commands that ``apply()`` has accepted but that are not yet in the log. When the queue
+    is full, ``apply()`` waits.
+    """
 
     max_proposal_bytes: int = 64 * 1024 * 1024
     """The maximum total size in bytes of the commands in the leader's proposal queue."""
@@ -88,20 +95,25 @@ class Config:
     max_uncommitted_entries: int = 65_536
     """The maximum number of entries that the leader has appended but not yet applied.
 
-    At this limit, further commands wait in the proposal queue.
+    Despite the name, an entry still counts after it is committed, until the leader's state machine has
+    applied it. At this limit, further commands wait in the proposal queue, so a slow state machine slows down
+    callers instead of building up a backlog.
     """
 
     max_uncommitted_bytes: int = 64 * 1024 * 1024
-    """The maximum total size in bytes of the entries that the leader has appended but not yet applied."""
+    """The maximum total size in bytes of the entries that the leader has appended but not yet applied.
+
+    As with ``max_uncommitted_entries``, committed entries count until they are applied.
+    """
 
     restore_committed_logs: bool = True
-    """Whether a restarted server replays the entries that it knew to be committed right away.
+    """Whether a server applies its log at startup, up to the commit index that it had stored.
 
-    If false, the server waits until a leader reports the commit index.
+    If false, it applies nothing beyond its snapshot until a leader reports the commit index.
     """
 
     lease_reads: bool = False
-    """Whether the leader serves linearizable reads without a round trip while it holds leases from a quorum.
+    """Whether the leader serves linearizable reads without a round trip while a quorum grants it a lease.
 
     Enable it on all servers or on none, because a server without it grants no leases. Lease reads rely on the
     assumptions about clocks that are described in docs/how-to/read-consistently.md.
@@ -114,13 +126,13 @@ class Config:
     """
 
     snapshot_threshold: int = 8192
-    """The number of entries applied since the last snapshot at which a new snapshot is due."""
+    """How many entries must be applied after a snapshot before the next one is due."""
 
     snapshot_bytes: int = 256 * 1024 * 1024
-    """The total size in bytes of the entries since the last snapshot at which a new snapshot is due.
+    """How many bytes the log may grow after a snapshot before the next one is due.
 
-    The entries must also be at least as large as the last snapshot. This trigger is independent of
-    ``snapshot_threshold``.
+    If the last snapshot is larger than this, its size is the limit instead, so that a large state is not
+    rewritten for a small change. Reaching either this limit or ``snapshot_threshold`` is enough.
     """
 
     trailing_logs: int = 10_240
@@ -130,7 +142,7 @@ class Config:
     """
 
     trailing_bytes: int = 256 * 1024 * 1024
-    """The approximate limit in bytes on the entries that ``trailing_logs`` keeps."""
+    """The approximate maximum size in bytes of the entries that are kept because of ``trailing_logs``."""
 
     catch_up_rounds: int = 10
     """The maximum number of replication rounds in which ``add_voter`` lets a new voter catch up.

@@ -138,7 +138,7 @@ def uvarint(value: int) -> bytes:
 
 
 _cached_uvarint = lru_cache(maxsize=256)(uvarint)
-"""A cached ``uvarint`` for values that consecutive entries share, such as the term, a length or a second."""
+"""A cached ``uvarint`` for values that repeat between entries, such as the term or a timestamp's seconds."""
 
 
 def timestamp_field(appended_at: int) -> bytes:
@@ -214,17 +214,17 @@ def decode_log(encoded: bytes) -> Log:
     """
     index = term = type_number = 0
     data = extensions = b""
-    for number, value in _fields(encoded):
-        if number == 4 and isinstance(value, bytes):
+    for field, value in _fields(encoded):
+        if field == 4 and isinstance(value, bytes):
             data = value
-        elif number == 5 and isinstance(value, bytes):
+        elif field == 5 and isinstance(value, bytes):
             extensions = value
         elif isinstance(value, int):
-            if number == 1:
+            if field == 1:
                 index = value
-            elif number == 2:
+            elif field == 2:
                 term = value
-            elif number == 3:
+            elif field == 3:
                 type_number = value
     kind = _TYPES.get(type_number)
     if kind is None:
@@ -289,13 +289,13 @@ def _decode_timestamp_cached(encoded: bytes) -> int:
 
 def _decode_timestamp(encoded: bytes) -> int:
     seconds = nanos = 0
-    for number, value in _fields(encoded):
-        if number == 6 and isinstance(value, bytes):
-            for inner, part in _fields(value):
-                if inner == 1 and isinstance(part, int):
-                    seconds = part - (1 << 64) if part >> 63 else part
-                elif inner == 2 and isinstance(part, int):
-                    nanos = part
+    for field, value in _fields(encoded):
+        if field == 6 and isinstance(value, bytes):
+            for inner_field, inner_value in _fields(value):
+                if inner_field == 1 and isinstance(inner_value, int):
+                    seconds = inner_value - (1 << 64) if inner_value >> 63 else inner_value
+                elif inner_field == 2 and isinstance(inner_value, int):
+                    nanos = inner_value
     if seconds == _GO_ZERO_SECONDS and nanos == 0:
         return 0
     return seconds * 1_000_000_000 + nanos
@@ -308,8 +308,8 @@ def _fields(message: bytes) -> Iterator[tuple[int, int | bytes]]:
         tag, position = _read_uvarint(message, position)
         wire_type = tag & 7
         if wire_type == 0:
-            number, position = _read_uvarint(message, position)
-            yield tag >> 3, number
+            value, position = _read_uvarint(message, position)
+            yield tag >> 3, value
         else:
             if wire_type == 2:
                 length, position = _read_uvarint(message, position)

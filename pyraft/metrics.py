@@ -3,9 +3,9 @@
 ``METRICS`` describes every metric. Read the values with ``Raft.metrics()``, or register a ``collector`` with
 Prometheus.
 
-Each value is a plain number that one thread writes and any thread may read. Durations are measured per batch
-or request rather than per command, on a clock that no decision depends on, so collecting metrics costs very
-little and does not affect behavior.
+Each value is a plain number that one thread writes and any thread may read. The clock is read per batch or
+request rather than per command, and no decision depends on it, so collecting metrics costs very little and
+does not affect behavior.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ ENTRIES = "entries"
 BYTES = "bytes"
 SECONDS = "seconds"
 TIMES = "times"
+"""The unit of every dimensionless value: counts of events or objects, the term, and flags that are 0 or 1."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +37,12 @@ class Metric:
     A counter only increases, and a gauge reports a current value. A histogram named ``x`` consists of several
     values: ``x_count`` is the number of measurements, ``x_sum`` is their sum, and for each of the ``BOUNDS``,
     ``x_le_<bound>`` is the number of measurements that are less than or equal to that bound.
+
+    Attributes:
+        name: The name, without the prefix that the Prometheus export adds.
+        kind: ``COUNTER``, ``GAUGE`` or ``HISTOGRAM``.
+        unit: ``ENTRIES``, ``BYTES``, ``SECONDS``, or ``TIMES`` for a dimensionless value.
+        meaning: The description, which Prometheus shows as the help text.
     """
 
     name: str
@@ -65,7 +72,7 @@ METRICS = (
         "unread_apply_errors_total",
         COUNTER,
         TIMES,
-        "State machine exceptions whose future the caller discarded without retrieving the exception.",
+        "Failed commands whose future was discarded before the caller read the state machine's exception.",
     ),
     Metric(
         "rejected_rpcs_total",
@@ -77,14 +84,14 @@ METRICS = (
         "foreign_logs_total",
         COUNTER,
         TIMES,
-        "Times that a peer's log or this server's log was found to be corrupt or to belong to another "
-        "cluster.",
+        "Times that this server's log and a peer's log were found to be incompatible. Despite the name, this "
+        "counts corrupt logs as well as logs from another cluster, because the check cannot distinguish them.",
     ),
     Metric(
         "main_lateness_seconds",
         GAUGE,
         SECONDS,
-        "How late the main thread woke up for its latest timer, typically because it waited for the GIL.",
+        "How late the main thread woke up for its most recent timer. The usual cause is waiting for the GIL.",
     ),
     Metric(
         "main_lateness_max_seconds",
@@ -141,7 +148,8 @@ METRICS = (
         "commit_seconds",
         HISTOGRAM,
         SECONDS,
-        "The time from appending an entry on this leader until it is committed, per entry.",
+        "The time from appending entries on this leader until they are committed. Each batch is timed once "
+        "and counted once for each of its entries.",
     ),
     Metric(
         "apply_seconds",
@@ -217,7 +225,10 @@ class Histogram:
         self.sum += seconds * count
 
     def numbers(self, name: str) -> Iterator[tuple[str, int | float]]:
-        """Yield the count, the sum and the cumulative buckets under the keys that ``Raft.metrics()`` uses."""
+        """Yield a ``(key, value)`` pair for the count, the sum and each cumulative bucket.
+
+        The keys are those of ``Raft.metrics()``: ``<name>_count``, ``<name>_sum`` and ``<name>_le_<bound>``.
+        """
         *cumulative, total = accumulate(self.counts)
         yield f"{name}_count", total
         yield f"{name}_sum", self.sum
@@ -229,10 +240,11 @@ def quantile(numbers: Mapping[str, int | float], name: str, share: float) -> flo
     """Estimate a quantile of a histogram by interpolating linearly within its bucket.
 
     Args:
-        numbers: The result of ``Raft.metrics()``. To cover only an interval, pass the difference between two
-            results.
+        numbers: The metric values, as returned by ``Raft.metrics()``. To cover only an interval, pass the
+            difference between two such results.
         name: The name of the histogram, such as "commit_seconds".
-        share: The quantile between 0 and 1, such as 0.99 for the p99.
+        share: The quantile to estimate, as the share of measurements that lie at or below the result. For
+            example, pass 0.99 for the p99.
 
     Returns:
         The estimate in seconds, or None if the histogram is empty.
@@ -262,7 +274,8 @@ class Metrics:
     The queue gauges are not stored here; ``Raft.metrics()`` computes them on demand.
 
     Attributes:
-        on_entries: The callback that was set with ``Raft.follow_entries``, or None.
+        on_entries: The tracing callback that is called after each log write and each applied batch, or None.
+            ``Raft.follow_entries`` sets it.
         log_write_began_at: The start time of a follower's log write in progress, or None.
     """
 
@@ -346,13 +359,13 @@ class Metrics:
 
     def as_dict(self) -> dict[str, int | float]:
         """Return all values in a new dictionary."""
-        numbers: dict[str, int | float] = {
+        values: dict[str, int | float] = {
             name: getattr(self, name) for name in self.__slots__ if name not in _NON_SCALAR_SLOTS
         }
         for name in _HISTOGRAMS:
             histogram: Histogram = getattr(self, name)
-            numbers.update(histogram.numbers(name))
-        return numbers
+            values.update(histogram.numbers(name))
+        return values
 
 
 # Prometheus export
@@ -396,8 +409,8 @@ class _Collector:
 
     def collect(self) -> list[Any]:
         servers = {raft.status().id: raft for raft in self._rafts}
-        numbers = {id: raft.metrics() for id, raft in servers.items()}
-        return list(_families(numbers, {id: _status_values(raft) for id, raft in servers.items()}))
+        metric_values = {id: raft.metrics() for id, raft in servers.items()}
+        return list(_families(metric_values, {id: _status_values(raft) for id, raft in servers.items()}))
 
 
 def _status_values(raft: Measured) -> dict[str, dict[str, int]]:
@@ -415,12 +428,13 @@ def _status_values(raft: Measured) -> dict[str, dict[str, int]]:
 
 
 def _families(
-    numbers: Mapping[str, Mapping[str, int | float]], states: Mapping[str, Mapping[str, Mapping[str, int]]]
+    metric_values: Mapping[str, Mapping[str, int | float]],
+    status_values: Mapping[str, Mapping[str, Mapping[str, int]]],
 ) -> Iterator[Any]:
     """Yield a Prometheus metric family for each metric. Both arguments are keyed by server ID."""
     for metric in METRICS:
         metric_family = family(metric, ["server"])
-        for id, values in numbers.items():
+        for id, values in metric_values.items():
             if metric.kind == HISTOGRAM:
                 metric_family.add_metric([id], *_buckets(values, metric.name))
             else:
@@ -429,8 +443,8 @@ def _families(
     for metric in STATUS_METRICS:
         has_peers = metric.name.startswith("peer_")
         metric_family = family(metric, ["server", "peer"] if has_peers else ["server"])
-        for id, state in states.items():
-            for peer, value in state[metric.name].items():
+        for id, by_name in status_values.items():
+            for peer, value in by_name[metric.name].items():
                 metric_family.add_metric([id, peer] if has_peers else [id], value)
         yield metric_family
 
@@ -447,13 +461,13 @@ def family(metric: Metric, labels: list[str]) -> Any:
     return kinds[metric.kind](PREFIX + metric.name, metric.meaning, labels=labels)
 
 
-def _buckets(numbers: Mapping[str, int | float], name: str) -> tuple[list[tuple[str, float]], float]:
+def _buckets(values: Mapping[str, int | float], name: str) -> tuple[list[tuple[str, float]], float]:
     """Return the cumulative buckets and the sum of the histogram ``name``, for ``prometheus_client``."""
     buckets = [
-        (f"{bound:g}", float(numbers[name + suffix]))
+        (f"{bound:g}", float(values[name + suffix]))
         for bound, suffix in zip(BOUNDS, _BUCKET_SUFFIXES, strict=True)
     ]
-    return [*buckets, ("+Inf", float(numbers[f"{name}_count"]))], float(numbers[f"{name}_sum"])
+    return [*buckets, ("+Inf", float(values[f"{name}_count"]))], float(values[f"{name}_sum"])
 
 
 def buckets_of(histogram: Histogram) -> tuple[list[tuple[str, float]], float]:

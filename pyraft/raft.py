@@ -854,9 +854,11 @@ class Raft:
             A future that resolves once a quorum has the snapshot.
 
         Raises:
-            ConfigError: If the arguments are invalid or, through the future, if a membership change is not
-                committed yet.
+            ConfigError: If the arguments are invalid. Through the future, if another restore is in progress,
+                or if a membership change, the previous restore or the leader's first entry of its term is not
+                committed yet; in these cases, retry shortly.
             NotLeaderError: Through the future, if this server is not the leader.
+            LeadershipTransferInProgressError: Through the future, if this server is transferring leadership.
             EnqueueTimeoutError: Through the future, if the timeout expired. Nothing was changed.
             SnapshotFailedError: Through the future, if the snapshot could not be read or the state machine
                 rejected it.
@@ -910,7 +912,7 @@ class Raft:
         waiters = self._node.context.leadership_changed
 
         async def wait() -> ServerInfo:
-            return outcome(await waiters.until(leader_known_or_stopped, timeout))
+            return outcome(await waiters.wait_until_async(leader_known_or_stopped, timeout))
 
         if self._runtime.runs_loop() and not leader_known_or_stopped():
             return PendingLeader(wait)
@@ -1147,7 +1149,7 @@ class Raft:
         Occasionally a member returns a different number although the history has not changed. Treat that like
         any other mismatch and start from scratch.
         """
-        return self._state.log.checksum.history_at(index)
+        return self._state.log.checksum.checkpoint_value(index)
 
     def follow_entries(self, follower: Callable[[str, int, int, float], None] | None) -> None:
         """Set a tracing callback that is called whenever entries are written or applied.

@@ -68,7 +68,7 @@ class Waiters:
                 return holds()
         return True
 
-    async def until(self, holds: Callable[[], bool], timeout: float | None) -> bool:
+    async def wait_until_async(self, holds: Callable[[], bool], timeout: float | None) -> bool:
         """Wait like ``wait_until``, but in a coroutine and without blocking the event loop."""
         import asyncio
 

@@ -24,7 +24,7 @@ An empty one takes one byte to send, but about 60 bytes of memory once it is dec
 
 _ENVELOPE_DEPTH = 2  # [version, name, [argument, ...]]
 _SHORT_STRINGS = frozenset({0xC4, 0xD9})  # bin 8, str 8
-_TIMESTAMP = 0xFF  # Type -1 is defined by the msgpack specification, and snapshots preserve it.
+_TIMESTAMP = 0xFF  # Extension type -1. It is allowed because it is standard and snapshots preserve it.
 
 
 def check_limits(data: bytes, what: str = "the command") -> None:
@@ -34,7 +34,7 @@ def check_limits(data: bytes, what: str = "the command") -> None:
         what: The name for ``data`` in the error message.
 
     Raises:
-        ConfigError: The data is nested too deeply, or contains an extension type.
+        ConfigError: The data is nested too deeply, or contains an extension type other than a timestamp.
         CommandTooLargeError: The data contains too many values.
     """
     offset, end, values, containers = 0, len(data), 1, 0
@@ -76,20 +76,20 @@ def check_limits(data: bytes, what: str = "the command") -> None:
 
 def _extension_error(subject: str, code: int) -> ConfigError:
     return ConfigError(
-        f"{subject} contains msgpack extension type {code}, which is not a supported type. Convert the value to None, "
-        f"bool, int, float, str, bytes, list or dict"
+        f"{subject} contains msgpack extension type {code}, which is not a supported type. Convert the value "
+        "to None, bool, int, float, str, bytes, list or dict"
     )
 
 
 def _size_error(subject: str, limit: str) -> CommandTooLargeError:
     return CommandTooLargeError(
-        f"{subject} contains more than {limit}, and decoding it would stall the server. Split it up, or send the bulk "
-        f"as one bytes value"
+        f"{subject} contains more than {limit}, and decoding it would stall the server. Split it up, or "
+        "send the bulk as one bytes value"
     )
 
 
 def _depth_error(subject: str) -> ConfigError:
     return ConfigError(
-        f"{subject} contains a value that is nested more than {MAX_DEPTH} levels deep, which not every member may be "
-        f"able to process. Flatten the value, or send it as bytes"
+        f"{subject} contains a value that is nested more than {MAX_DEPTH} levels deep, which could "
+        "exceed the recursion limit on a server. Flatten the value, or send it as bytes"
     )

@@ -98,7 +98,7 @@ class UserRestore:
                     position.term,
                     configurations.latest,
                     configurations.latest_index,
-                    state.log.checksum.after_restore(position, state.commit_index),
+                    state.log.checksum.encode_for_restore(position, state.commit_index),
                 )
             )
 

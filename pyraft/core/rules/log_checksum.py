@@ -40,9 +40,9 @@ For larger inputs ``crc32`` releases the GIL, which is slow to reacquire while a
 
 
 class Checkpoint(NamedTuple):
-    """The checksum of a log up to and including the entry with index ``entry`` and term ``term``."""
+    """The checksum of a log up to and including the entry at ``last_index``, whose term is ``term``."""
 
-    entry: int
+    last_index: int
     term: int
     value: int
 

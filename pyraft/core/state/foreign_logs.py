@@ -112,7 +112,7 @@ class ForeignLogFilter:
         log = self._state.log
         checkpoint = find_mismatch(
             log.checksum.since,
-            lambda checkpoint: log.checkpoint_at(checkpoint.entry),
+            lambda checkpoint: log.checkpoint_at(checkpoint.last_index),
             decode_checksums(lineage),
         )
         return None if checkpoint is None else _describe_checkpoint(checkpoint)
@@ -165,7 +165,11 @@ class ForeignLogFilter:
             term = log.term_at(index)
             if term is None:  # The entry was compacted.
                 term = next(
-                    (checkpoint.term for checkpoint in log.checksum.checkpoints if checkpoint.entry == index),
+                    (
+                        checkpoint.term
+                        for checkpoint in log.checksum.checkpoints
+                        if checkpoint.last_index == index
+                    ),
                     position.term,
                 )
             if term != position.term:
@@ -207,13 +211,13 @@ def _checkpoint_positions(lineage: bytes) -> list[LogPosition]:
     return (
         []
         if checksums is None
-        else [LogPosition(checkpoint.term, checkpoint.entry) for checkpoint in checksums.checkpoints]
+        else [LogPosition(checkpoint.term, checkpoint.last_index) for checkpoint in checksums.checkpoints]
     )
 
 
 def _describe_checkpoint(checkpoint: Checkpoint) -> str:
     return (
-        f"both logs have entry {checkpoint.entry} with term {checkpoint.term}, but their checksums up to "
+        f"both logs have entry {checkpoint.last_index} with term {checkpoint.term}, but their checksums up to "
         "that entry differ"
     )
 
@@ -225,6 +229,10 @@ def _value_before(entry: Log, checksums: LogChecksums | None, since: int) -> int
     if entry.index == since + 1:
         return 0
     return next(
-        (checkpoint.value for checkpoint in checksums.checkpoints if checkpoint.entry == entry.index - 1),
+        (
+            checkpoint.value
+            for checkpoint in checksums.checkpoints
+            if checkpoint.last_index == entry.index - 1
+        ),
         None,
     )

@@ -40,9 +40,11 @@ _NO_CHECKPOINT = Checkpoint(0, 0, 0)
 
 
 class _Point(NamedTuple):
-    entry: int  # The entry's index.
+    """The cached checksum (``value``) and size in bytes of the log up to and including ``last_index``."""
+
+    last_index: int
     value: int
-    size: int  # The cumulative size in bytes up to and including this entry.
+    size: int
 
 
 class RunningChecksum:
@@ -71,22 +73,25 @@ class RunningChecksum:
     @property
     def end(self) -> int:
         """The index of the last entry that the checksum covers."""
-        return self._points[-1].entry
+        return self._points[-1].last_index
 
     def at(self, index: int) -> int | None:
         """Return the checksum up to and including the entry at ``index``, or None if it is unknown."""
         points = self._points
         end = points[-1]
-        if index == end.entry:
+        if index == end.last_index:
             return end.value
-        # Read this only once, because the main thread may append between two reads.
+        # Keep the point in a local variable. The main thread may append at any time, so indexing the list
+        # again for the value could return a different point than the one whose index was compared.
         last_but_one = points[-2:][0]
-        if index == last_but_one.entry:  # The common case on a leader: the entry before the newest batch.
+        if (
+            index == last_but_one.last_index
+        ):  # The common case on a leader: the entry before the newest batch.
             return last_but_one.value
         before = bisect_right(points, (index, inf)) - 1
-        if before < 0 or index > end.entry:
+        if before < 0 or index > end.last_index:
             return None
-        value, first = points[before].value, points[before].entry + 1
+        value, first = points[before].value, points[before].last_index + 1
         try:
             while first <= index:
                 logs = self._read(first, index, _READ_BYTES)
@@ -111,19 +116,19 @@ class RunningChecksum:
         return encode_checksums(
             LogChecksums(
                 since,
-                tuple(checkpoint for checkpoint in checkpoints if checkpoint.entry < position.index)
+                tuple(checkpoint for checkpoint in checkpoints if checkpoint.last_index < position.index)
                 + at_position,
             )
         )
 
-    def after_restore(self, position: LogPosition, committed: int) -> bytes:
+    def encode_for_restore(self, position: LogPosition, committed: int) -> bytes:
         """Encode the checksums for a user restore at ``position``, which is past the end of the log.
 
         Checkpoints after ``committed`` are omitted, because other servers may overwrite those entries if the
         restore is never committed.
         """
         value = crc32(_POSITION.pack(position.term, position.index), self._points[-1].value)
-        checkpoints = (checkpoint for checkpoint in self.checkpoints if checkpoint.entry <= committed)
+        checkpoints = (checkpoint for checkpoint in self.checkpoints if checkpoint.last_index <= committed)
         return encode_checksums(
             LogChecksums(self.since, (*checkpoints, Checkpoint(position.index, position.term, value)))
         )
@@ -134,14 +139,14 @@ class RunningChecksum:
         value = self.at(index) if index else None
         return b"" if value is None else encode_single_checkpoint(self.since, index, position.term, value)
 
-    def history_at(self, index: int) -> int:
+    def checkpoint_value(self, index: int) -> int:
         """Return the checksum at the last checkpoint at or before ``index``, or 0 if there is none.
 
         The value distinguishes this log from other logs that reach the same index. Members normally have the
         same checkpoints, although a restart or a truncation occasionally adds or omits one.
         """
         return max(
-            (checkpoint for checkpoint in self.checkpoints if checkpoint.entry <= index),
+            (checkpoint for checkpoint in self.checkpoints if checkpoint.last_index <= index),
             default=_NO_CHECKPOINT,
         ).value
 
@@ -168,7 +173,7 @@ class RunningChecksum:
     def _replace_state(self, position: LogPosition, checksums: LogChecksums | None) -> None:
         self._term = position.term
         checkpoints = () if checksums is None else checksums.checkpoints
-        at_position = [checkpoint for checkpoint in checkpoints if checkpoint.entry == position.index]
+        at_position = [checkpoint for checkpoint in checkpoints if checkpoint.last_index == position.index]
         if checksums is None or (position.index and not at_position):
             self.since, self.checkpoints = position.index, ()
             self._points = [_Point(position.index, 0, 0)]
@@ -177,8 +182,8 @@ class RunningChecksum:
         self.checkpoints = tuple(
             checkpoint
             for checkpoint in checkpoints
-            if checkpoint.entry < position.index
-            or (checkpoint.entry == position.index and _is_power_of_two(checkpoint.entry))
+            if checkpoint.last_index < position.index
+            or (checkpoint.last_index == position.index and _is_power_of_two(checkpoint.last_index))
         )
         self._points = [_Point(position.index, at_position[0].value if at_position else 0, 0)]
 
@@ -194,7 +199,7 @@ class RunningChecksum:
         if (
             checksums is not None
             and checksums.since != self.since
-            and position.index in [checkpoint.entry for checkpoint in checksums.checkpoints]
+            and position.index in [checkpoint.last_index for checkpoint in checksums.checkpoints]
         ):
             self.reset(position, lineage)
 
@@ -202,7 +207,7 @@ class RunningChecksum:
         """Extend the checksum with ``logs``, whose encoded size is ``size`` bytes."""
         end = self._points[-1]
         first, last = logs[0].index, logs[-1].index
-        if first != end.entry + 1:  # A log store may have gaps, but a checksum cannot span one.
+        if first != end.last_index + 1:  # A log store may have gaps, but a checksum cannot span one.
             self.reset(LogPosition(0, first - 1), b"")
             end = self._points[-1]
         value = end.value
@@ -218,9 +223,11 @@ class RunningChecksum:
         if value is None:
             self.reset(LogPosition(0, last), b"")
             return
-        kept = [point for point in self._points if point.entry < last]
+        kept = [point for point in self._points if point.last_index < last]
         self._points = [*kept, _Point(last, value, kept[-1].size if kept else 0)]
-        self.checkpoints = tuple(checkpoint for checkpoint in self.checkpoints if checkpoint.entry <= last)
+        self.checkpoints = tuple(
+            checkpoint for checkpoint in self.checkpoints if checkpoint.last_index <= last
+        )
         # Forces a checkpoint at the next entry, which may be the first of a new leader's term.
         self._term = 0
 
@@ -229,8 +236,8 @@ class RunningChecksum:
         value = self.at(upto)
         if value is None:  # The checksum starts after this index.
             return
-        kept = [point for point in self._points if point.entry > upto]
-        size = max(point.size for point in self._points if point.entry <= upto)
+        kept = [point for point in self._points if point.last_index > upto]
+        size = max(point.size for point in self._points if point.last_index <= upto)
         self._points = [_Point(upto, value, size), *kept]
 
     def _add_checkpoints(self, value: int, logs: Sequence[Log]) -> tuple[int, Sequence[Log]]:
@@ -246,14 +253,14 @@ class RunningChecksum:
             self.checkpoints = (*self.checkpoints, Checkpoint(log.index, log.term, value))
             done = count
         term_starts = [
-            checkpoint for checkpoint in self.checkpoints if not _is_power_of_two(checkpoint.entry)
+            checkpoint for checkpoint in self.checkpoints if not _is_power_of_two(checkpoint.last_index)
         ]
         if len(term_starts) > _MAX_TERM_CHECKPOINTS:
-            oldest_kept = term_starts[-_MAX_TERM_CHECKPOINTS].entry
+            oldest_kept = term_starts[-_MAX_TERM_CHECKPOINTS].last_index
             self.checkpoints = tuple(
                 checkpoint
                 for checkpoint in self.checkpoints
-                if checkpoint.entry >= oldest_kept or _is_power_of_two(checkpoint.entry)
+                if checkpoint.last_index >= oldest_kept or _is_power_of_two(checkpoint.last_index)
             )
         return value, logs[done:]
 
@@ -277,7 +284,7 @@ class RunningChecksum:
         for point, following in pairwise(points[1:]):
             last = kept[-1]
             if (
-                following.entry - last.entry > CACHE_INTERVAL_ENTRIES
+                following.last_index - last.last_index > CACHE_INTERVAL_ENTRIES
                 or following.size - last.size > _CACHE_INTERVAL_BYTES
             ):
                 kept.append(point)

@@ -119,7 +119,7 @@ class NodeLog:
         if checkpoint is not None:
             raise CorruptStoreError(
                 f"the snapshot at index {self.snapshot.index} and the log belong to different clusters: "
-                f"their checksums up to entry {checkpoint.entry} differ. The snapshot directory may have "
+                f"their checksums up to entry {checkpoint.last_index} differ. The snapshot directory may have "
                 "been copied from another server, or the wrong disk may be mounted. Nothing was changed; "
                 f"restore the correct snapshot directory. {REJOIN}"
             )
@@ -130,13 +130,16 @@ class NodeLog:
         checkpoints = sorted({Checkpoint(checksums.since, 0, 0), *checksums.checkpoints})
         try:
             for before, checkpoint in pairwise(
-                candidate for candidate in checkpoints if oldest <= candidate.entry <= self.last.index
+                candidate for candidate in checkpoints if oldest <= candidate.last_index <= self.last.index
             ):
-                if before.entry >= self.first_index and self.stored(before.entry).term != before.term:
+                if (
+                    before.last_index >= self.first_index
+                    and self.stored(before.last_index).term != before.term
+                ):
                     continue  # The terms differ, so a leader overwrote this part of the log.
-                value, term, first = before.value, before.term, before.entry + 1
-                while first <= checkpoint.entry:
-                    logs = self.read(first, checkpoint.entry, _READ_BYTES)
+                value, term, first = before.value, before.term, before.last_index + 1
+                while first <= checkpoint.last_index:
+                    logs = self.read(first, checkpoint.last_index, _READ_BYTES)
                     value, term, first = add_to_checksum(value, logs), logs[-1].term, first + len(logs)
                 if term == checkpoint.term and value != checkpoint.value:
                     return checkpoint
@@ -182,8 +185,11 @@ class NodeLog:
             return
         checkpoint = checksums.checkpoints[-1]
         # If the term differs, the entry was overwritten after the checksum was saved.
-        if checkpoint.entry > self.checksum.end and self.term_at(checkpoint.entry) == checkpoint.term:
-            self.checksum.reset(LogPosition(checkpoint.term, checkpoint.entry), saved)
+        if (
+            checkpoint.last_index > self.checksum.end
+            and self.term_at(checkpoint.last_index) == checkpoint.term
+        ):
+            self.checksum.reset(LogPosition(checkpoint.term, checkpoint.last_index), saved)
 
     # -- Any thread --
 
@@ -259,7 +265,7 @@ class NodeLog:
     def checkpoint_at(self, index: int) -> Checkpoint | None:
         """Return the term and checksum at ``index``, or None if either is unknown."""
         known = next(
-            (checkpoint for checkpoint in self.checksum.checkpoints if checkpoint.entry == index), None
+            (checkpoint for checkpoint in self.checksum.checkpoints if checkpoint.last_index == index), None
         )
         # Checkpoints at powers of two survive compaction, so there is no need to read the log.
         if known is not None or index & (index - 1) == 0:

@@ -237,7 +237,9 @@ def _last_checkpoint(heartbeat: AppendEntriesRequest) -> int:
     """
     checksums = decode_checksums(heartbeat.lineage)
     return (
-        0 if checksums is None else max((checkpoint.entry for checkpoint in checksums.checkpoints), default=0)
+        0
+        if checksums is None
+        else max((checkpoint.last_index for checkpoint in checksums.checkpoints), default=0)
     )
 
 

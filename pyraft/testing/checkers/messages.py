@@ -1,4 +1,16 @@
-"""Checks that every message agrees with its sender's log and durable state."""
+"""Checks that every message agrees with its sender's log and durable state.
+
+Each violation is reported with an invariant ID. The docstring of invariants.py defines them all; this module
+checks the following:
+
+- I1: Only the leader of a term sends entries and snapshots.
+- I2: A leader sends only entries from its own log.
+- I6: A leader's match indexes and commit index are backed by durable entries.
+- I8: State is durable before a server reports it.
+- I9: The entries in a request are consecutive.
+- I10: A server uses the latest configuration in its log.
+- "office": No server disrupts a healthy leader, here by obeying a TimeoutNow request from an earlier term.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +73,7 @@ class MessageChecker:
         server = self._server_at(src)
         seen = self._observed.seen(server.id)
         if isinstance(request, AppendEntriesRequest):
-            self._entries_sent(server, seen, request)
+            self._check_append_request(server, seen, request)
         elif isinstance(request, InstallSnapshotRequest):
             if self._observed.leaders.get(request.term) != server.id:
                 self._on_violation(
@@ -104,7 +116,9 @@ class MessageChecker:
             f"whose durable log ends at {len(peer_seen.logs) - 1}",
         )
 
-    def _entries_sent(self, server: SimServer, seen: ObservedServer, request: AppendEntriesRequest) -> None:
+    def _check_append_request(
+        self, server: SimServer, seen: ObservedServer, request: AppendEntriesRequest
+    ) -> None:
         term, prev, prev_term, entries = (
             request.term,
             request.prev_log_entry,
@@ -122,7 +136,9 @@ class MessageChecker:
             last and not observed_term.holds(last, last_term)
         ):
             self._on_violation(
-                "I2", f"{server.id} sent entries {prev}..{last}, which are not in its log for term {term}"
+                "I2",
+                f"{server.id} sent a request with previous index {prev} and last index {last}, which does "
+                f"not match its log in term {term}",
             )
         for index, log in enumerate(entries, prev + 1):
             if log.index != index:
@@ -174,7 +190,7 @@ class MessageChecker:
                     f"{server.id} responded in term {response.term}, but its durable state is {seen.hard_state}",
                 )
             if response.success:
-                self._acknowledged(server, seen, request, response)
+                self._check_acknowledgment(server, seen, request, response)
         if isinstance(response, InstallSnapshotResponse) and isinstance(request, InstallSnapshotRequest):
             if response.success:  # A rejected snapshot may also be durable, but the log is not based on it.
                 self._checker.disks.detect_snapshot_install(server, seen, request.last_log_index)
@@ -200,7 +216,7 @@ class MessageChecker:
             if isinstance(request, RequestPreVoteRequest):
                 self._checker.candidacies.pre_vote_granted(server.id, request.header.id, request.term)
 
-    def _acknowledged(
+    def _check_acknowledgment(
         self,
         server: SimServer,
         seen: ObservedServer,
@@ -221,12 +237,12 @@ class MessageChecker:
                 f"{len(seen.logs) - 1} with terms {[log.term for log in seen.logs[-3:]]}",
             )
         if not request.is_heartbeat and server.raft is not None:  # The main thread sends this response.
-            in_use = server.raft._state.configurations.latest_index
-            if in_use != seen.disk.members_index:
+            configuration_index = server.raft._state.configurations.latest_index
+            if configuration_index != seen.disk.members_index:
                 self._on_violation(
                     "I10",
-                    f"{server.id} is using configuration {in_use}, but the latest configuration in its log "
-                    f"is {seen.disk.members_index}",
+                    f"{server.id} is using configuration {configuration_index}, but the latest "
+                    f"configuration in its log is {seen.disk.members_index}",
                 )
         if entries:
             seen.acked = max(seen.acked, (request.term, last))

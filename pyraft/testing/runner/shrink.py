@@ -4,6 +4,11 @@ Each round tries to remove, in this order: the time after the failure, fault kin
 later attempts cheaper), individual injections, clients, individual operations, settings, and thread switches.
 Rounds repeat until one removes nothing, up to ``_MAX_ROUNDS``. Every random draw has its own stream, so
 removing one part leaves the others unchanged.
+
+A *decision* is one choice by the scheduler of which thread runs next. Decisions are numbered from the start of
+the run, and ``Scenario.calm`` lists the ranges of them in which the running thread is not preempted.
+``RunResult.strikes`` lists the fault injections that occurred, and ``RunResult.begun`` holds the number of
+the last operation that each client started.
 """
 
 from __future__ import annotations
@@ -18,7 +23,7 @@ from ...fsm import FSM
 from ..scenario import RunResult, Scenario, run_scenario
 
 _MAX_BISECT_DEPTH = 6  # bisect the schedule down to ranges of 2 ** -6 of its length
-_FOREVER = 10**9  # more decisions than any run makes
+_FOREVER = 10**9  # more scheduling decisions than any run makes
 _MAX_ROUNDS = 3
 _MIN_SECONDS = 0.1  # virtual seconds; shorter runs are not worth truncating
 _T = TypeVar("_T")
@@ -188,7 +193,7 @@ class _Shrinker:
                 self._try("settings", config={n: v for n, v in self._best.config.items() if n != name})
 
     def _drop_switches(self) -> None:
-        if self._best.calm:
+        if self._best.calm:  # preemption is already suppressed in some ranges
             return
         if self._try("thread switches", calm=((0, _FOREVER),)):
             return
@@ -196,19 +201,22 @@ class _Shrinker:
         self._drop_switches_in(0, decisions // 2, 1)
         self._drop_switches_in(decisions // 2, _FOREVER, 1, decisions)
 
-    def _drop_switches_in(self, first: int, end: int, depth: int, until: int | None = None) -> None:
-        """Suppress preemption in decisions ``first`` to ``end``, or bisect if the failure disappears.
+    def _drop_switches_in(self, first: int, end: int, depth: int, estimated_end: int | None = None) -> None:
+        """Suppress preemption from scheduling decision ``first`` up to, but excluding, ``end``.
+
+        If the failure disappears, try each half of the range separately.
 
         Args:
-            until: The estimated number of decisions, which replaces an unbounded ``end`` for bisection.
+            estimated_end: The estimated number of decisions in the run. If ``end`` is unbounded, this value
+                is used to find the middle of the range.
         """
         ranges = _merge_ranges([*self._best.calm, (first, end)])
         if self._try("thread switches", calm=ranges) or depth >= _MAX_BISECT_DEPTH:
             return
-        middle = (first + (end if until is None else until)) // 2
+        middle = (first + (end if estimated_end is None else estimated_end)) // 2
         if first < middle < end:
             self._drop_switches_in(first, middle, depth + 1)
-            self._drop_switches_in(middle, end, depth + 1, until)
+            self._drop_switches_in(middle, end, depth + 1, estimated_end)
 
     # -- helpers ---------------------------------------------------------------------------------
 

@@ -187,7 +187,8 @@ def _check_ascending(logs: Sequence[Log]) -> None:
     for log in logs:
         if not previous < log.index <= MAX_INDEX:
             raise ConfigError(
-                f"entry {log.index} cannot follow entry {previous}: indexes must be positive and ascending"
+                f"cannot store log entry {log.index}: its index must be between {previous + 1} and "
+                f"{MAX_INDEX}, because indexes are positive and strictly increasing within a batch"
             )
         previous = log.index
 

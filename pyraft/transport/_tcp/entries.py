@@ -124,9 +124,9 @@ def unpack_commands(
         stop = start + length
         index_at = stop + _BETWEEN_BYTES
         between = block[stop:index_at]
-        index_bytes = _INDEX_BYTES.get(between, 0)
-        after_at = index_at + index_bytes
-        if not start or not index_bytes or not block.startswith(after, after_at):
+        index_size = _INDEX_BYTES.get(between, 0)
+        after_at = index_at + index_size
+        if not start or not index_size or not block.startswith(after, after_at):
             break
         index, data = int.from_bytes(block[index_at:after_at], "big"), block[start:stop]
         logs.append(Log(index, term, COMMAND, data, b"", appended_at, encode(index, COMMAND, data, b"")))
@@ -137,7 +137,7 @@ def unpack_commands(
         # A run of commands of equal length follows; unpack it with a single call.
         run_start = len(logs)
         run = memoryview(block)[position:][: size * min(max_entries - run_start, (end - position) // size)]
-        layout = _entry_struct(len(before), length, index_bytes, len(after))
+        layout = _entry_struct(len(before), length, index_size, len(after))
         for entry_before, data, entry_between, index, entry_after in layout.iter_unpack(run):
             if entry_before != before or entry_between != between or entry_after != after:
                 break
@@ -173,6 +173,7 @@ def _data_at(block: bytes, position: int) -> tuple[int, int]:
 
 
 @lru_cache(maxsize=64)
-def _entry_struct(before: int, data: int, index: int, after: int) -> struct.Struct:
+def _entry_struct(prefix_size: int, data_size: int, index_size: int, suffix_size: int) -> struct.Struct:
     """Return the struct for one entry: prefix, data, the bytes before the index, index and suffix."""
-    return struct.Struct(f">{before}s{data}s{_BETWEEN_BYTES}s{'H' if index == 2 else 'I'}{after}s")
+    index_format = "H" if index_size == 2 else "I"
+    return struct.Struct(f">{prefix_size}s{data_size}s{_BETWEEN_BYTES}s{index_format}{suffix_size}s")

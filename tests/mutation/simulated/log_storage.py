@@ -64,7 +64,7 @@ MUTANTS = [
         "log-checksum-not-truncated",
         "core/state/node_log.py",
         "            self.checksum.truncate(first - 1)\n",
-        "            self.checksum._points[-1] = self.checksum._points[-1]._replace(entry=first - 1)\n",
+        "            self.checksum._points[-1] = self.checksum._points[-1]._replace(last_index=first - 1)\n",
         "Figure 7: overwritten entries of a former leader must not remain in the checksum",
     ),
     Mutant(

@@ -97,7 +97,7 @@ def test_follower_that_sends_entries_is_detected(busy):
 @pytest.mark.parametrize(
     ("fields", "invariant", "text"),
     [
-        ({"prev_log_entry": 3, "prev_log_term": 1}, "I2", "which are not in its log for term 2"),
+        ({"prev_log_entry": 3, "prev_log_term": 1}, "I2", "which does not match its log in term 2"),
         (
             {"prev_log_entry": 1, "prev_log_term": 1, "entries": [Log(2, 2, data=b"other")]},
             "I3",

@@ -34,7 +34,7 @@ def written(logs, sizes=(1,)):
 def divergence(ours, theirs):
     """Return the contradiction, if any, between ``ours`` and the checkpoints at the end of ``theirs``."""
     lineage = decode_checksums(theirs.checksum.encode(theirs.last))
-    return find_mismatch(ours.checksum.since, lambda mark: ours.checkpoint_at(mark.entry), lineage)
+    return find_mismatch(ours.checksum.since, lambda mark: ours.checkpoint_at(mark.last_index), lineage)
 
 
 @pytest.mark.parametrize("sizes", [(1,), (2, 3), (64,), (100, 1, 7)])
@@ -45,7 +45,7 @@ def test_checksum_is_independent_of_batch_sizes(sizes):
     for index, entry in enumerate(logs, 1):
         expected = add_to_checksum(expected, [entry])
         assert log.checksum.at(index) == expected
-    assert [mark.entry for mark in log.checksum.checkpoints] == [
+    assert [mark.last_index for mark in log.checksum.checkpoints] == [
         1,
         2,
         4,
@@ -59,7 +59,7 @@ def test_checksum_is_independent_of_batch_sizes(sizes):
         201,
         256,
     ]
-    assert all(log.checksum.at(mark.entry) == mark.value for mark in log.checksum.checkpoints)
+    assert all(log.checksum.at(mark.last_index) == mark.value for mark in log.checksum.checkpoints)
 
 
 def changed(log, **changes):
@@ -73,7 +73,7 @@ def test_checksum_covers_entry_content_but_not_timestamp(change):
     other = [*logs[:2], changed(logs[2], **change), logs[3]]
     later = [Log(log.index, log.term, log.type, log.data, log.extensions, 1_700_000_000) for log in logs]
 
-    assert divergence(written(logs), written(other)).entry == 3
+    assert divergence(written(logs), written(other)).last_index == 3
     assert divergence(written(logs), written(later)) is None
 
 
@@ -134,7 +134,8 @@ def test_same_index_in_different_history_is_distinguished():
     diverged = written([*logs[:6], *entries("11122233333")[6:]])
 
     assert [
-        known.checksum.history_at(index) == diverged.checksum.history_at(index) for index in (0, 1, 6, 7, 8)
+        known.checksum.checkpoint_value(index) == diverged.checksum.checkpoint_value(index)
+        for index in (0, 1, 6, 7, 8)
     ] == [
         True,
         True,
@@ -142,8 +143,8 @@ def test_same_index_in_different_history_is_distinguished():
         False,
         False,
     ]
-    assert known.checksum.history_at(0) == 0
-    assert known.checksum.history_at(7) == known.checksum.history_at(6) == known.checksum.at(4)
+    assert known.checksum.checkpoint_value(0) == 0
+    assert known.checksum.checkpoint_value(7) == known.checksum.checkpoint_value(6) == known.checksum.at(4)
 
 
 def test_log_from_older_version_starts_checksum_at_snapshot_without_divergence():
@@ -231,7 +232,7 @@ def test_replicator_reads_correct_checksum_while_leader_appends(index):
         def __getitem__(self, place):
             found = super().__getitem__(place)
             if place != -1:
-                self.append(super().__getitem__(-1)._replace(entry=99, value=99))
+                self.append(super().__getitem__(-1)._replace(last_index=99, value=99))
             return found
 
     checksum._points = Appended(checksum._points)

@@ -67,10 +67,20 @@ def test_candidate_conflicting_with_committed_entry_gets_no_vote(term, is_right)
 
 def test_checkpoints_keep_only_the_most_recent_term_starts():
     drawn = "1" * 50 + "2" * 21 + "3"
-    assert [mark.entry for mark in node_log(drawn).checksum.checkpoints] == [1, 2, 4, 8, 16, 32, 51, 64, 72]
+    assert [mark.last_index for mark in node_log(drawn).checksum.checkpoints] == [
+        1,
+        2,
+        4,
+        8,
+        16,
+        32,
+        51,
+        64,
+        72,
+    ]
 
     log = node_log("1")
     for term in range(2, 60):
         log.replace_suffix([Log(term, term, LogType.COMMAND, b"")])
-    marks = [mark.entry for mark in log.checksum.checkpoints]
+    marks = [mark.last_index for mark in log.checksum.checkpoints]
     assert marks == [1, 2, 4, 8, 16, 32, *range(44, 60)]
