@@ -96,7 +96,7 @@ LOWEST_TESTS = tests/unit/store/test_commands.py tests/unit/store/test_store.py 
     tests/integration/transport/test_grpc_snapshots.py tests/integration/server/test_http.py \
     tests/integration/server/test_limits.py tests/integration/server/test_metrics.py \
     tests/integration/server/test_credential_reload.py tests/integration/client/test_client.py \
-    tests/released/test_data.py tests/released/test_store_data.py
+    tests/integration/server/test_proxy_requests.py tests/released/test_data.py tests/released/test_store_data.py
 
 test-lowest:
 	@sh tools/make_env.sh "$(LOWEST_VENV)" "$(PYTHON)" lowest
