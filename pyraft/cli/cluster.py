@@ -28,6 +28,7 @@ from ..client.http.transport import (
     HandshakeRejectedError,
     HttpRequest,
     HttpResponse,
+    LivenessCheck,
     SocketTransport,
     StatusError,
     new_nonce,
@@ -53,6 +54,8 @@ _GRACE_SECONDS = 2.0
 """Time for the response to arrive after the server's own timeout has expired."""
 _MIN_PROBE_SECONDS, _PROBE_SECONDS = 0.5, 1.0
 """The initial time that a server gets to show that it responds: with a short ``--timeout``, and otherwise."""
+_MIN_SILENCE_SECONDS = 3.0
+"""The minimum time that a server may ignore health checks during a download. A large snapshot can hold the GIL."""
 _WATCH_IDLE_TIMEOUT = 15.0
 """Seconds of silence after which a watch reconnects. A server sends a keepalive every 5 seconds."""
 _IDENTITY_FIELDS = ("run", "pid", "clients")
@@ -251,6 +254,14 @@ class ClusterClient:
             raise NotDeliveredError(_explain(error)) from error
         self._responsive = endpoint
 
+    def _responds(self, endpoint: Endpoint, seconds: float) -> bool:
+        """Return whether ``endpoint`` responds to a health check, with any status."""
+        try:
+            self._send(endpoint, HttpRequest("GET", "/v1/health"), seconds)
+        except TransportError:
+            return False
+        return True
+
     def _send(self, endpoint: Endpoint, request: HttpRequest, seconds: float) -> HttpResponse:
         # Use a new connection. If the server closed a reused one just as a write was sent, the outcome would
         # be unknown.
@@ -343,6 +354,8 @@ class ClusterClient:
     def download(self, path: str, idle_timeout: float) -> Iterator[HTTPResponse]:
         """Yield the first successful response, to be read in chunks at most ``idle_timeout`` seconds apart.
 
+        A server that sends no data and ignores health checks for ``--timeout`` is abandoned earlier.
+
         Raises:
             ExitError: No server responded in time, or the response was cut off.
         """
@@ -351,8 +364,13 @@ class ClusterClient:
 
                 def attempt(endpoint: Endpoint, remaining: float) -> HTTPResponse:
                     self._probe(endpoint)  # Even a single server, because ``idle_timeout`` is long.
+                    liveness = LivenessCheck(
+                        partial(self._responds, endpoint), max(self._timeout, _MIN_SILENCE_SECONDS)
+                    )
                     return stack.enter_context(
-                        self._new_transport().download(endpoint, HttpRequest("GET", path), idle_timeout)
+                        self._new_transport().download(
+                            endpoint, HttpRequest("GET", path), idle_timeout, liveness
+                        )
                     )
 
                 yield self._with_failover(path, attempt)

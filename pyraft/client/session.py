@@ -351,8 +351,11 @@ class ClientSession:
     ) -> HttpResponse:
         if self._tracing is None:
             return self._request("POST", path, body, should_send)
-        with self._tracing.request_span(batch) as headers:
-            return self._request("POST", path, body, should_send, headers)
+        return self._tracing.send(
+            batch,
+            self._retry.endpoint,
+            lambda headers: self._request("POST", path, body, should_send, headers),
+        )
 
     def _request(
         self,

@@ -7,13 +7,13 @@ traces of the others.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext, Tracer
 
+    from .http.transport import Endpoint, HttpResponse
     from .outbox import Command
 
 
@@ -51,19 +51,39 @@ class ClientTracing:
         context = trace.get_current_span().get_span_context()
         return context if context.is_valid and context.trace_flags.sampled else None
 
-    @contextmanager
-    def request_span(self, batch: Iterable[Command]) -> Iterator[Mapping[str, str]]:
-        """Open a span around the request that carries ``batch``, and yield the request's trace headers."""
+    def send(
+        self, batch: Iterable[Command], endpoint: Endpoint, post: Callable[[Mapping[str, str]], HttpResponse]
+    ) -> HttpResponse:
+        """Call ``post`` with the trace headers for ``batch``, inside a span if any of its commands is traced.
+
+        The span has the attributes that OpenTelemetry's semantic conventions define for HTTP clients.
+        """
         from opentelemetry import trace
 
         spans = [command.span for command in batch if command.span is not None]
         if not spans:
-            yield {}
-            return
+            return post({})
+        attributes: dict[str, str | int] = {
+            "http.request.method": "POST",
+            "url.template": "/v1/sessions/*",
+            "server.address": endpoint.host,
+            "server.port": endpoint.port,
+        }
         with self._tracer.start_as_current_span(
             "pyraft send",
             trace.set_span_in_context(trace.NonRecordingSpan(spans[0])),
             trace.SpanKind.CLIENT,
+            attributes,
             links=[trace.Link(span) for span in spans[1:]],
         ) as span:
-            yield trace_headers(span.get_span_context())
+            try:
+                response = post(trace_headers(span.get_span_context()))
+            except Exception as error:
+                span.set_attribute("error.type", type(error).__name__)
+                raise
+            span.set_attribute("http.response.status_code", response.status)
+            # A command that fails, for example on a conflict, has status 200 and is not an error here.
+            if response.status >= 400:
+                span.set_attribute("error.type", str(response.status))
+                span.set_status(trace.StatusCode.ERROR)
+            return response

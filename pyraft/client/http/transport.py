@@ -95,6 +95,18 @@ class HttpResponse:
         return self.status in (401, 403, 404, 405, 421)
 
 
+class LivenessCheck(NamedTuple):
+    """A way to tell a server that is preparing a response from one that is paused.
+
+    Attributes:
+        probe: Returns whether the server responds on another connection within the given seconds.
+        seconds: How long the server may neither send data nor respond to a probe.
+    """
+
+    probe: Callable[[float], bool]
+    seconds: float
+
+
 class HttpTransport(ABC):
     """A transport that carries one request at a time. Only ``interrupt`` and ``close`` are thread-safe."""
 
@@ -239,10 +251,14 @@ class SocketTransport(HttpTransport):
 
     @contextmanager
     def download(
-        self, endpoint: Endpoint, request: HttpRequest, idle_timeout: float
+        self,
+        endpoint: Endpoint,
+        request: HttpRequest,
+        idle_timeout: float,
+        liveness: LivenessCheck | None = None,
     ) -> Iterator[HTTPResponse]:
         """Yield a response of any size, to be read in chunks that arrive at most ``idle_timeout`` seconds
-        apart.
+        apart. With ``liveness``, a read times out earlier if the server fails that check.
 
         Raises:
             StatusError: The status is not 200.
@@ -250,6 +266,8 @@ class SocketTransport(HttpTransport):
         """
         try:
             self._open_for_transfer(endpoint, idle_timeout)
+            assert self._socket is not None
+            self._socket.liveness = liveness
             response = self._write_request(endpoint, request)
             if response.status != 200:
                 raise StatusError(self._receive(endpoint, response))
@@ -401,6 +419,7 @@ class _DeadlineSocket:
     def __init__(self, sock: socket.socket, now: Callable[[], float]) -> None:
         self.deadline = now()
         self.idle_timeout: float | None = None  # If set, each call may take this long, whatever the deadline.
+        self.liveness: LivenessCheck | None = None
         self._sock = sock
         self._now = now
 
@@ -414,6 +433,22 @@ class _DeadlineSocket:
     def sendall(self, data: bytes) -> None:
         self.arm()
         self._sock.sendall(data)
+
+    def receive_while_alive(self, buffer: Any, liveness: LivenessCheck) -> int:
+        """Wait up to ``idle_timeout`` for data, for as long as the server responds to probes."""
+        assert self.idle_timeout is not None
+        started = responded = self._now()
+        # Probe several times, because a load balancer may send one probe to another server that is paused.
+        interval = min(liveness.seconds / 6, self.idle_timeout)
+        self._sock.settimeout(interval)
+        while True:
+            try:
+                return self._sock.recv_into(buffer)
+            except TimeoutError:
+                if self._now() >= min(started + self.idle_timeout, responded + liveness.seconds):
+                    raise
+            if liveness.probe(interval):
+                responded = self._now()
 
     def makefile(self, mode: str) -> BufferedReader:
         return BufferedReader(_DeadlineReader(self, self._sock.makefile("rb", buffering=0)), 1 << 16)
@@ -450,6 +485,8 @@ class _DeadlineReader(RawIOBase):
         return True
 
     def readinto(self, buffer: Any) -> int | None:
+        if self._timed.liveness is not None:
+            return self._timed.receive_while_alive(buffer, self._timed.liveness)
         self._timed.arm()
         count: int | None = self._raw.readinto(buffer)
         return count

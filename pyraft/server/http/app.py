@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from typing import Any
 
 from ..._advice import to_cli_advice
@@ -48,7 +49,8 @@ from .watch import Watches
 
 _log = logging.getLogger(__name__)
 
-_CLIENT_LIBRARY_PATHS = ("/v1/sessions", "/v1/read", "/v1/members")
+_CLIENT_LIBRARY_PATH = re.compile(r"/v1/(?:sessions|read|members)(?:/|\Z)")
+"""The routes whose responses describe the cluster. They exclude /v1/ready, which needs no token."""
 
 
 class App:
@@ -128,7 +130,7 @@ class App:
             if request is not None:
                 request.close()
         self.gateway.requests.add(label, response.status, now() - started)
-        if request is not None and request.path.startswith(_CLIENT_LIBRARY_PATHS):
+        if request is not None and _CLIENT_LIBRARY_PATH.match(request.path):
             self._add_cluster_headers(response, is_authorized)
         try:
             await write(send, response, request, self._budget)

@@ -19,7 +19,7 @@ from contextlib import suppress
 from math import inf
 from tempfile import TemporaryFile, gettempdir
 from typing import Any, BinaryIO, cast
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 from ..._addresses import client_address
 from ...errors import (
@@ -323,7 +323,8 @@ async def _require_leader(gateway: Gateway, request: Request) -> None:
     with suppress(RaftError, KeyError):
         description = await gateway.who(status.leader_id)
         address = client_address(description["clients"], status.leader_address or "")
-        headers["location"] = f"{request.scheme}://{quote(address, safe=':[]')}/v1/backup"
+        query = f"?{urlencode(request.query)}" if request.query else ""
+        headers["location"] = f"{request.scheme}://{quote(address, safe=':[]')}/v1/backup{query}"
     hint = "" if address is None else f" (client address {address})"
     raise HttpError(
         307 if address else 503,

@@ -14,6 +14,7 @@ from urllib.parse import parse_qsl, unquote_to_bytes
 
 from ...errors import OutcomeUnknownError
 from ...futures import RaftFuture
+from .digests import DIGEST_HEADERS, BodyDigests
 
 T = TypeVar("T")
 Scope = Mapping[str, Any]
@@ -37,7 +38,14 @@ _GRACE_SECONDS = 0.5
 API_PREFIX = "/v1/"
 ROOT_PATHS = ("/metrics", "/status", "/health", "/ready")
 """Routes that are also served without the prefix, where Prometheus and load balancers expect them."""
-_LIST_HEADERS = (b"if-match", b"if-none-match", b"content-encoding", b"transfer-encoding", b"tracestate")
+_LIST_HEADERS = (
+    b"if-match",
+    b"if-none-match",
+    b"content-encoding",
+    b"transfer-encoding",
+    b"tracestate",
+    *DIGEST_HEADERS,
+)
 """Headers whose list of values may be spread over several lines (RFC 9110 §5.3)."""
 _RECEIPT = re.compile(rb"(?:^|[?&])receipt=([0-9a-f]{16,64})")
 
@@ -134,6 +142,7 @@ class Request:
         self._receive = receive
         self._budget = budget
         self._reserved = 0
+        self._digests: BodyDigests | None = None
         try:
             raw = scope.get("raw_path")
             path = unquote_to_bytes(raw).decode() if raw else scope["path"]
@@ -220,7 +229,7 @@ class Request:
         Call this method until ``is_complete`` is true.
 
         Raises:
-            HttpError: If the chunk does not arrive in time.
+            HttpError: If the chunk does not arrive in time, or the body does not match a declared checksum.
             ClientDisconnected: If the client disconnected.
         """
         try:
@@ -234,6 +243,12 @@ class Request:
             raise ClientDisconnected
         self.is_complete = not message.get("more_body", False)
         chunk: bytes = message.get("body", b"")
+        if not self.headers.keys().isdisjoint(DIGEST_HEADERS):
+            try:
+                self._digests = self._digests or BodyDigests(self.headers)
+                self._digests.update(chunk, self.is_complete)
+            except ValueError as error:
+                raise HttpError(400, str(error)) from error
         return chunk
 
     async def wait_for_disconnect(self) -> None:

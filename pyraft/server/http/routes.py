@@ -80,7 +80,9 @@ class Route(NamedTuple):
 
     async def check(self, request: Request) -> None:
         """Raise ``HttpError`` if the handler would ignore a parameter, a condition or the body."""
-        check_parameters(request, self.parameters)
+        # The dashboard is a static page, and links and login proxies append parameters of their own.
+        if self.serve is not serve_page:
+            check_parameters(request, self.parameters)
         check_headers(request, is_conditional=self.is_conditional)
         if not self.has_body:
             await check_no_body(request)

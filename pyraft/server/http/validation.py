@@ -12,6 +12,8 @@ from difflib import get_close_matches
 from .messages import HttpError, Request
 
 _COMMON_PARAMETERS = ("timeout", "receipt")
+_CACHE_BUSTER = "_"
+"""The parameter with which JavaScript libraries ask for an uncached response, which every response is."""
 _MAX_TIMEOUT = 86_400.0
 """The limit for routes that do not wait. Routes that wait have lower limits."""
 _CONDITION_PARAMETERS = ("expect", "cas", "previndex", "prevexist", "prevvalue", "revision")
@@ -46,6 +48,8 @@ _UNSUPPORTED_ON_WRITES = {
 def check_parameters(request: Request, parameters: Sequence[str]) -> None:
     """Raise ``HttpError`` unless the query has only ``parameters`` and those that every route accepts."""
     for name in request.query:
+        if name == _CACHE_BUSTER and request.method in ("GET", "HEAD"):
+            continue
         if name not in parameters and name not in _COMMON_PARAMETERS:
             raise _unknown_parameter(name, [*parameters, *_COMMON_PARAMETERS])
     request.seconds("timeout", 0.0, _MAX_TIMEOUT)

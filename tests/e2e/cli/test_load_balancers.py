@@ -7,12 +7,14 @@ import json
 import posixpath
 import socket
 import threading
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import quote, unquote, urlencode
 
 import pytest
 
 from pyraft import Client
-from pyraft.cli import main
+from pyraft.cli import cluster, main
 from pyraft.server.http import backup
 from tests.e2e.cli.test_proxy_loses_a_response import BODIES, Proxy
 from tests.support.clusters import WAIT_TIMEOUT, eventually
@@ -183,6 +185,76 @@ def test_backup_from_a_single_paused_server_times_out(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as paused:
         address = f"127.0.0.1:{paused.getsockname()[1]}"
         assert main(["backup", str(tmp_path / "file"), "--servers", address, "--timeout", "0.1"]) == 3
+
+
+@contextmanager
+def pausing_server(sent):
+    """Yield the address of a server that responds to one health check, sends ``sent``, and then pauses."""
+    is_paused, is_finished = threading.Event(), threading.Event()
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            if self.path.startswith("/v1/backup"):
+                is_paused.set()
+                self.wfile.write(sent)
+            if is_paused.is_set():
+                is_finished.wait()
+            else:
+                self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n")
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as listener:
+        threading.Thread(target=listener.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield f"127.0.0.1:{listener.server_port}"
+        finally:
+            is_finished.set()
+            listener.shutdown()
+
+
+def test_backup_fails_over_from_a_server_that_pauses_after_its_health_check(leader, tmp_path, monkeypatch):
+    monkeypatch.setattr(cluster, "_MIN_SILENCE_SECONDS", 0.0)
+    with pausing_server(b"") as address:
+        servers = f"{address},{leader.clients}"
+        assert main(["backup", str(tmp_path / "file"), "--servers", servers, "--timeout", "1"]) == 0
+
+
+def test_backup_fails_if_the_server_pauses_during_the_transfer(leader, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(cluster, "_MIN_SILENCE_SECONDS", 0.0)
+    body = send_http(leader, "GET", "/v1/backup").body
+    with pausing_server(
+        b"HTTP/1.0 200 OK\r\ncontent-length: %d\r\n\r\n%b" % (len(body), body[:-5])
+    ) as address:
+        assert main(["backup", str(tmp_path / "file"), "--servers", address, "--timeout", "0.5"]) == 3
+    assert "timed out" in capsys.readouterr().err
+    assert [*tmp_path.iterdir()] == []
+
+
+def test_backup_outlasts_the_timeout_while_the_server_responds_to_health_checks(
+    leader, tmp_path, monkeypatch
+):
+    class SlowSnapshot(Proxy):
+        health_checks = 0
+
+        def respond(self, method, path, body, headers):
+            if path.startswith("/v1/backup"):
+                eventually(
+                    lambda: self.health_checks > 8, "the timeout has passed"
+                )  # Six checks per timeout.
+            else:
+                self.health_checks += 1
+            return super().respond(method, path, body, headers)
+
+    monkeypatch.setattr(cluster, "_MIN_SILENCE_SECONDS", 0.0)
+    with SlowSnapshot(leader).running() as proxy:
+        assert proxy.run("backup", str(tmp_path / "file"), "--timeout", "1") == 0
+
+
+def test_the_redirect_of_a_restore_keeps_its_parameters(leader, follower):
+    response = send_http(follower, "PUT", "/v1/backup?timeout=5", b"")
+    assert (response.status, response.headers["location"]) == (
+        307,
+        f"http://{leader.clients}/v1/backup?timeout=5",
+    )
 
 
 class Balancer(Proxy):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
 import socket
+from base64 import b64encode
 from contextlib import contextmanager
 
 import pytest
@@ -57,6 +59,9 @@ def test_every_route_rejects_unknown_parameters_and_conditions(server):
         ("PUT", "", b"2", {"If_Unmodified_Since": "Sat, 01 Jan 2000 00:00:00 GMT"}, "ETag"),
         ("PUT", "", b"2", {"If_Match": '"1" "2"'}, "list of ETags"),
         ("PUT", "", b"2", {"If_Match": ""}, "list of ETags"),
+        ("PUT", "", b"2", {"Content_Digest": "crc32c=:AAAAAA==:"}, "sha-256"),
+        ("PUT", "", b"2", {"Content_MD5": "not base64"}, "base64"),
+        ("PUT", "_=1", b"2", {}, "'_'"),
         ("DELETE", "cas=9", None, {}, "If-Match"),
         ("DELETE", "ttl=5", None, {}, "'ttl'"),
         ("DELETE", "", b"prevValue=9", {}, "no request body"),
@@ -74,6 +79,39 @@ def test_unsupported_option_leaves_the_key_unchanged(server, revision, method, q
     assert response.status == 400
     assert advice in response.json["error"]
     assert send_http(server, "GET", KEY).revision == revision
+
+
+@pytest.mark.parametrize(
+    ("header", "template", "algorithm"),
+    [
+        ("Content_MD5", "{}", "md5"),
+        ("Digest", "UNIXsum=30637, SHA-256={}", "sha256"),
+        ("Content_Digest", "sha-256=:{}:", "sha256"),
+        ("Repr_Digest", "sha-512=:{}:", "sha512"),
+    ],
+)
+def test_body_must_match_its_checksum(server, revision, header, template, algorithm):
+    value = b"7" * 300_000  # Arrives in several chunks.
+    headers = {header: template.format(b64encode(hashlib.new(algorithm, value).digest()).decode())}
+    backup = send_http(server, "GET", "/v1/backup").body
+    for path, body in ((KEY, value[1:]), (KEY, b""), ("/v1/backup", backup)):
+        response = send_http(server, "PUT", path, body, **headers)
+        assert (response.status, "does not match" in response.json["error"]) == (400, True)
+    assert send_http(server, "GET", KEY).revision == revision
+    assert send_http(server, "PUT", KEY, value, **headers).status == 204
+    assert send_http(server, "GET", KEY).body == value
+
+
+@pytest.mark.usefixtures("revision")
+def test_dashboard_links_and_cache_busters_are_accepted(server):
+    assert send_http(server, "GET", "/?utm_source=chat").status == 200
+    assert send_http(server, "GET", f"{KEY}?_=1700000000").body == b"1"
+
+
+@pytest.mark.parametrize("path", ["/ready", "/v1/ready", "/health", "/v1/health"])
+def test_health_checks_reveal_nothing_about_the_cluster(server, path):
+    response = send_http(server, "GET", path, Host="other.example")
+    assert (response.status, [name for name in response.headers if name.startswith("pyraft")]) == (200, [])
 
 
 def test_alone_is_a_boolean(server):

@@ -31,7 +31,7 @@ def test_every_member_adds_spans_to_the_trace(tmp_path):
         timeout=2 * WAIT_TIMEOUT,
     )
     assert done.returncode == 0, done.stderr
-    by_client, by_curl, states, failures = json.loads(done.stdout.splitlines()[-1])
+    by_client, by_curl, states, failures, sent = json.loads(done.stdout.splitlines()[-1])
     everywhere = [["pyraft apply", "pyraft commit"], ["pyraft write", "pyraft commit"]] * 3
     assert sorted(by_client) == sorted(
         [
@@ -58,6 +58,11 @@ def test_every_member_adds_spans_to_the_trace(tmp_path):
         failures[0]["attributes"].items()
         >= {"http.request.method": "GET", "http.route": "/v1/keys/*", "url.scheme": "http"}.items()
     )
+    assert sent == {
+        "http.request.method": "POST",
+        "url.template": "/v1/sessions/*",
+        "http.response.status_code": 200,
+    }
     page = (PROJECT / "docs" / "operations" / "monitor.md").read_text(encoding="utf-8")
     assert [name for name, _ in by_client if name.startswith("pyraft") and f"`{name}`" not in page] == []
 
@@ -121,6 +126,10 @@ def main(folder: Path) -> None:
             with trace.get_tracer("shop").start_as_current_span("order a book", context) as span:
                 client.put("book", b"ordered").result()
             by_client = names(span.get_span_context().trace_id, 10)
+        (sent,) = (
+            dict(span.attributes) for span in exporter.get_finished_spans() if span.name == "pyraft send"
+        )
+        assert f"{sent.pop('server.address')}:{sent.pop('server.port')}" in [one.clients for one in servers]
         follower = next(one for one in servers if one.raft.leader_id != one.raft.status().id)
         header = {"traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}
         send_http(follower, "PUT", "/v1/keys/secret", b"red", tracestate=tracestate, **header)
@@ -135,7 +144,7 @@ def main(folder: Path) -> None:
             if server is not follower:
                 server.stop()
         failures.append(failed_request(follower, "GET", "/v1/keys/secret?timeout=0.05"))
-    print(json.dumps([by_client, by_curl, sorted(states), failures]))
+    print(json.dumps([by_client, by_curl, sorted(states), failures, sent]))
 
 
 if __name__ == "__main__":
