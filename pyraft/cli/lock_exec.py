@@ -25,6 +25,7 @@ from math import inf
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 _POLL_INTERVAL = 0.02
+_INTERRUPTS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 _TERMINATE_SECONDS, _KILL_SECONDS = 2.0, 30.0
 """Seconds after the exit of an interrupted program until its remaining processes get SIGTERM and SIGKILL."""
 
@@ -32,7 +33,7 @@ _TERMINATE_SECONDS, _KILL_SECONDS = 2.0, 30.0
 def main(channel: int, command: list[str]) -> int:
     """Run ``command``, and return its exit code as a shell would report it."""
     # A service manager signals all processes at once. Use a handler, because the program would inherit SIG_IGN.
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
+    for number in _INTERRUPTS:
         signal.signal(number, lambda number, frame: None)
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)  # Orphans become children of this process instead of init.
     try:
@@ -45,15 +46,48 @@ def main(channel: int, command: list[str]) -> int:
         _report(f"failed to run {command[0]!r}: {'command not found' if is_missing else error.strerror}")
         return 127 if is_missing else 126
     signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # This process writes to the terminal from the background.
+    supervisor = _Supervisor(channel, process.pid)
     with suppress(OSError):
         os.write(channel, b"%d\n" % process.pid)
-    code = process.returncode = _Supervisor(channel, process.pid).run()
+    code = process.returncode = supervisor.run()
     return 128 - code if code < 0 else code
 
 
 def _is_missing_from_path(name: str) -> bool:
     """Return whether a search of PATH finds no such file. ``exec`` reports EACCES for an unreadable directory."""
     return os.sep not in name and not any(os.path.isfile(os.path.join(d, name)) for d in os.get_exec_path())
+
+
+class _Witness:
+    """An idle process in the program's process group that records the signals sent to the group.
+
+    Ctrl-C goes from the terminal directly to the group. If a script traps it and exits, nothing else tells the
+    supervisor that the script was interrupted.
+    """
+
+    def __init__(self, group: int) -> None:
+        read_end, self._write_end = os.pipe()
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        self.pid = 0
+        with suppress(OSError):  # If no process can be created, the program still needs its supervisor.
+            self.pid = os.fork()
+            if not self.pid:
+                try:
+                    os.close(self._write_end)
+                    os.read(read_end, 1)
+                finally:
+                    os._exit(next((number for number in _INTERRUPTS if number in signal.sigpending()), 0))
+            os.setpgid(self.pid, group)
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        os.close(read_end)
+
+    def finish(self) -> set[int]:
+        """End the process, and return the interrupting signal that it received, if any."""
+        os.close(self._write_end)
+        if not self.pid:
+            return set()
+        _kill(self.pid, signal.SIGCONT)  # SIGSTOP cannot be blocked.
+        return {os.WEXITSTATUS(os.waitpid(self.pid, 0)[1])} - {0}
 
 
 class _Supervisor:
@@ -67,6 +101,7 @@ class _Supervisor:
         self._is_connected = True
         self._signals: set[int] = set()  # The signals that have been sent to the process group.
         self._code: int | None = None
+        self._witness = _Witness(pid)
 
     def run(self) -> int:
         """Wait until the lock may be released, and return the exit code, or -N if signal N ended the program."""
@@ -74,6 +109,7 @@ class _Supervisor:
         while self._code is None:
             self._poll()
             self._reap()
+        self._signals |= self._witness.finish()
         # A program that finishes undisturbed may have started a daemon on purpose.
         if self._code < 0 or self._signals:
             self._stop_remaining()
@@ -121,6 +157,8 @@ class _Supervisor:
             if not os.WIFSTOPPED(status):
                 if pid == self._pid:
                     self._code = os.waitstatus_to_exitcode(status)
+                elif pid == self._witness.pid:
+                    self._witness.pid = 0  # It was killed, and its pid may be reused.
             elif os.WSTOPSIG(status) == signal.SIGTSTP:
                 # The program is not the shell's child, so the shell would not notice Ctrl-Z or resume it.
                 _kill(-self._pid, signal.SIGCONT)

@@ -227,3 +227,18 @@ def test_missing_program_exits_with_127_even_if_a_path_entry_is_unusable(server,
     monkeypatch.setenv("PATH", f"{tmp_path}/unreadable:{tmp_path}/loop:{tmp_path}")
     for program, code in ("no-such-program", 127), ("not-executable", 126):
         assert main(["lock", "--servers", server.clients, "path", "--", program]) == code
+
+
+def test_ctrl_c_that_a_script_traps_does_not_release_the_lock_before_its_step_ends(server):
+    """The terminal signals the script directly, and its exit code does not show that it was interrupted."""
+    program = "trap 'exit 1' INT; read line; sleep 100 & echo step $! started; wait"
+    command = [sys.executable, "-m", "pyraft", "lock", "trapped", "--", "sh", "-c", program]
+    printed = b""
+    with in_terminal(command, environment(PYRAFT_SERVERS=server.clients)) as (_, terminal):
+        os.write(terminal, b"\n")
+        while b"started" not in printed:
+            assert select.select([terminal], [], [], WAIT_TIMEOUT)[0], printed
+            printed += os.read(terminal, 1 << 16)
+        os.write(terminal, b"\x03")
+        eventually(lambda: not server.fsm.fsm.holders("trapped"), "the lock is released")
+        assert has_ended(printed.split()[-2])
