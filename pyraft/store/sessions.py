@@ -140,7 +140,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
         captured = self.fsm.snapshot()
         if not isinstance(captured, bytes | FSMSnapshot):
             return captured  # The server reports the invalid type.
-        return wrap_snapshot(self._table, captured)
+        return wrap_snapshot(self._table, captured, is_store=self._store is not None)
 
     def restore(self, source: BinaryIO) -> None:
         """Replace the sessions and the inner state. A snapshot taken without sessions leaves none open."""

@@ -31,7 +31,7 @@ from .semaphores import (
 )
 from .session_table import MAX_RESULT_BYTES
 from .table import Cell, KeyTable, PageLimits
-from .versions import INITIAL_VERSION
+from .versions import INITIAL_VERSION, KEY_LIFETIMES
 
 _log = logging.getLogger(__name__)
 
@@ -95,6 +95,8 @@ class Store(BatchingFSM):
         for log in logs:
             with self._lock:  # Lock per command, so that readers do not wait for the whole batch.
                 results.append(self._apply_command(log))
+        if self._cluster_version < KEY_LIFETIMES:
+            self._table.emptied_sessions.clear()  # Unless ``Sessions`` wraps this store, nothing collects them.
         self._notify_watchers()
         return results
 

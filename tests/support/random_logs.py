@@ -9,6 +9,7 @@ from pyraft.store import commands, extensions
 
 KEYS = ("a", "b", "é")
 SLOTS = {"jobs": 0, "mail": 0, "lock": 1, "pool": 2}
+LIMITS = {"sessions": (1, 50), "store_bytes": (2000, 1 << 20), "format": (0, 1), "unknown": (1,)}
 VALUES = (b"", b"41", b"41\n", b" 7", b"-0", b"9223372036854775807", b"x" * 200)
 ODD_FIELDS = (None, True, -1, 0, 1, 1 << 63, 1.0, "", "a", b"", [], {}, ["a", "a"], msgpack.ExtType(5, b""))
 
@@ -45,11 +46,8 @@ class RandomLog:
             ended, term = rng.choice([*sessions, session]), rng.choice([0, self.term, self.term - 1])
             return self.append(extension=extensions.end_session(ended, term))
         if roll > 0.94:
-            limit = rng.choice(
-                [("sessions", 1), ("sessions", 50), ("store_bytes", 2000), ("store_bytes", 1 << 20)]
-                + [("format", 0), ("format", 1), ("unknown", 1)]
-            )
-            return self.append(extension=extensions.set_limit(*limit))
+            name = rng.choice(list(LIMITS))
+            return self.append(extension=extensions.set_limit(name, rng.choice(LIMITS[name])))
         data = self._command(session) if isinstance(self.fsm.fsm, Store) else self._call()
         expected = sessions[session].next if session in sessions else 1
         number = max(1, expected + rng.choice([0] * 20 + [-3, -1, 1]))

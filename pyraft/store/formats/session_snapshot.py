@@ -22,30 +22,40 @@ from ...snapshots.base import SnapshotSink
 from ..codec import pack, unpack
 from ..session_table import SessionState, SessionTable
 from ..versions import INITIAL_VERSION, MAX_VERSION, NewerFormatError
-from .store_snapshot import StoreSnapshot
 
 MAGIC = b"pyraft-sessions-1\n"
 _UPGRADE_NOTICE = b"upgrade-pyraft\n"
 _LENGTH_BYTES = 8
 
 
-def wrap_snapshot(table: SessionTable, captured: FSMSnapshot | bytes) -> FSMSnapshot | bytes:
-    """Combine ``table`` with the inner state machine's snapshot into a result for ``FSM.snapshot``."""
+def wrap_snapshot(table: SessionTable, captured: FSMSnapshot | bytes, is_store: bool) -> FSMSnapshot | bytes:
+    """Combine ``table`` with the inner state machine's snapshot into a result for ``FSM.snapshot``.
+
+    Args:
+        is_store: Whether the inner state machine is a ``Store``. Pass the same value to ``read``.
+    """
     if table.is_pristine() and isinstance(captured, bytes) and not captured.startswith(MAGIC):
         return captured
     sessions = [(id, *session.serialize()) for id, session in table.open.items()]
     header = [table.max_sessions, len(sessions)]
     if table.version > INITIAL_VERSION:
         header.append(table.version)
-    return SessionsSnapshot(header, sessions, table.is_pristine(), captured)
+    notice = _UPGRADE_NOTICE if is_store and table.version > INITIAL_VERSION else b""
+    return SessionsSnapshot(notice + MAGIC, header, sessions, table.is_pristine(), captured)
 
 
 class SessionsSnapshot(FSMSnapshot):
     """A point-in-time copy of the sessions, together with the inner state machine's snapshot."""
 
     def __init__(
-        self, header: list[int], sessions: list[Any], can_omit_table: bool, inner: FSMSnapshot | bytes
+        self,
+        prefix: bytes,
+        header: list[int],
+        sessions: list[Any],
+        can_omit_table: bool,
+        inner: FSMSnapshot | bytes,
     ) -> None:
+        self._prefix = prefix
         self._header = header
         self._sessions = sessions
         self._can_omit_table = can_omit_table
@@ -69,9 +79,7 @@ class SessionsSnapshot(FSMSnapshot):
             sink.write(self._inner)
 
     def _pieces(self) -> Iterator[bytes]:
-        if len(self._header) > 2 and isinstance(self._inner, StoreSnapshot):
-            yield _UPGRADE_NOTICE
-        yield MAGIC
+        yield self._prefix
         for value in (self._header, *sorted(self._sessions, key=lambda session: cast(int, session[0]))):
             packed = pack(value)
             yield len(packed).to_bytes(_LENGTH_BYTES) + packed

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+
 import pytest
 
 from pyraft import Client, CommandFailedError, ConfigError, Log, Store, UnsupportedProtocolError
@@ -9,7 +11,7 @@ from pyraft.cli.main import main
 from pyraft.store import commands, extensions, read_answer
 from pyraft.store.versions import MAX_VERSION
 from tests.integration.server.test_session_expiry import scenario
-from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
 
 
@@ -143,3 +145,33 @@ def test_update_keeps_the_lifetime_of_a_key_and_status_shows_the_version(tmp_pat
         assert send_http(server, "GET", "/v1/status").json["cluster_version"] == 2
         server.raft.apply_log(Log(extensions=extensions.end_session(session))).result(WAIT_TIMEOUT)
         assert other.get("service").result() is None
+
+
+@pytest.mark.parametrize("is_recreated", [False, True])
+def test_update_starts_over_if_the_key_expires_after_it_was_read(tmp_path, is_recreated):
+    with running(tmp_path, 1) as (server,), Client(server.clients) as client:
+        seen, may_write = [], threading.Event()
+
+        def expire():
+            (session,) = (id for id, ttl in server.fsm.open.items() if ttl == 3600)
+            server.raft.apply_log(Log(extensions=extensions.end_session(session))).result(WAIT_TIMEOUT)
+
+        def change(value):
+            seen.append(value)
+            may_write.wait(WAIT_TIMEOUT)
+            return value and value + b"+"
+
+        client.put("service", b"old", ttl=3600).result()
+        updated = client.update("service", change)
+        eventually(lambda: seen, "the client has read the key")
+        expire()
+        if is_recreated:
+            client.put("service", b"new", ttl=3600).result()
+        may_write.set()
+        updated.result()
+
+        assert seen == [b"old", b"new" if is_recreated else None]
+        if is_recreated:
+            assert client.get("service").result().value == b"new+"
+            expire()
+        assert client.get("service").result() is None

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from pyraft import CommandFailedError, ConflictError, Log, Sessions, StateFullError, Store
+from pyraft import FSM, CommandFailedError, ConflictError, Log, Sessions, StateFullError, Store
 from pyraft.store import commands
 from pyraft.store.extensions import do, end_session, open_session, set_limit
 from pyraft.store.formats import session_snapshot
@@ -155,3 +155,34 @@ def test_adding_to_a_number_with_whitespace_names_the_whitespace(value):
     cluster.ask(do(), commands.write({"builds": value}))
     with pytest.raises(CommandFailedError, match="without spaces or a trailing newline"):
         cluster.ask(do(), commands.add("builds"))
+
+
+class Wrapper(FSM):
+    """An application's state machine that delegates to a ``Store``."""
+
+    def __init__(self):
+        self.store = Store()
+
+    def apply(self, log):
+        return self.store.apply(log)
+
+    def snapshot(self):
+        return self.store.snapshot()
+
+    def restore(self, source):
+        self.store.restore(source)
+
+
+def test_state_machine_that_contains_a_store_can_restore_its_snapshot_at_version_2():
+    fsm, copy = Sessions(Wrapper()), Sessions(Wrapper())
+    fsm.apply(Log(1, 1, extensions=raise_version(2)))
+    fsm.apply(Log(2, 1, data=commands.write({"a": b"1"})))
+    copy.restore(io.BytesIO(state_of(fsm)))
+    assert (copy.cluster_version, copy.fsm.store.get("a").value) == (2, b"1")
+
+
+def test_store_inside_another_state_machine_does_not_accumulate_emptied_sessions():
+    fsm = Sessions(Wrapper())
+    for index in range(1, 100):
+        fsm.apply(Log(index, 1, data=commands.write({"a": b"1"}, bound=True), extensions=do(ttl=1)))
+    assert not fsm.fsm.store._table.emptied_sessions
