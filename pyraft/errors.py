@@ -110,7 +110,7 @@ class LeadershipTransferInProgressError(NotAppliedError):
 
 
 class QuorumLossError(NotAppliedError):
-    """The leader rejected a removal or demotion because too few of the remaining voters are reachable.
+    """The leader rejected a membership change because too few of the resulting voters are reachable.
 
     Nothing was changed. Restart the unreachable voters, or remove them first.
     """

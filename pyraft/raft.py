@@ -458,7 +458,7 @@ class Raft:
     # Membership and leadership
 
     def add_voter(
-        self, id: str, address: str, prev_index: int = 0, timeout: float | None = None
+        self, id: str, address: str, prev_index: int = 0, timeout: float | None = None, *, force: bool = False
     ) -> IndexFuture[None]:
         """Add a server as a voter, or promote a non-voter.
 
@@ -474,6 +474,7 @@ class Raft:
             timeout: Seconds to wait for earlier membership changes and for the server to catch up. With None
                 there is no limit, but the leader gives up on an unreachable server after ten election
                 timeouts.
+            force: Whether to make the change even if it would otherwise fail with QuorumLossError.
 
         Returns:
             A future that resolves once the change is committed.
@@ -483,14 +484,18 @@ class Raft:
             NotLeaderError: Through the future, if this server is not the leader.
             EnqueueTimeoutError: Through the future, if the timeout expired. Nothing was changed.
             ForeignLogError: Through the future, if the server has the log of another cluster.
+            QuorumLossError: Through the future, if the server does not respond at ``address`` and the other
+                reachable voters are not a quorum. A cluster of two voters may move either one.
             LeadershipTransferInProgressError: Through the future, during a leadership transfer.
             LeadershipLostError: Through the future, if this server lost leadership. The change may still take
                 effect.
         """
-        return self._change_membership(MembershipChange(Change.ADD_VOTER, id, address, prev_index), timeout)
+        return self._change_membership(
+            MembershipChange(Change.ADD_VOTER, id, address, prev_index, force), timeout
+        )
 
     def add_nonvoter(
-        self, id: str, address: str, prev_index: int = 0, timeout: float | None = None
+        self, id: str, address: str, prev_index: int = 0, timeout: float | None = None, *, force: bool = False
     ) -> IndexFuture[None]:
         """Add a server as a non-voter, which receives the log but does not count toward the quorum.
 
@@ -499,7 +504,7 @@ class Raft:
         not wait for the server to catch up.
         """
         return self._change_membership(
-            MembershipChange(Change.ADD_NONVOTER, id, address, prev_index), timeout
+            MembershipChange(Change.ADD_NONVOTER, id, address, prev_index, force), timeout
         )
 
     def demote_voter(

@@ -54,7 +54,7 @@ class MembershipChanges:
         self._catching_up: _CatchUpRound | None = None
         # The change whose new address is being checked.
         self._checking_address: MembershipRequested | None = None
-        self._address_checked: MembershipRequested | None = None
+        self._address_checked: AddressProbed | None = None
         self._probe: QuorumProbe | None = None
         self._is_advancing = False
 
@@ -73,8 +73,9 @@ class MembershipChanges:
         return self._catching_up is not None or self._checking_address is not None or self._probe is not None
 
     def is_preparing(self, server_id: str) -> bool:
-        """Return whether the server is catching up before it is added."""
-        return self._catching_up is not None and self._catching_up.request.change.id == server_id
+        """Return whether a change of this server is waiting for its catch-up or for a quorum probe."""
+        current = self._catching_up or self._probe
+        return current is not None and current.request.change.id == server_id
 
     def advance(self) -> None:
         """Advance the change that is being prepared, and start queued changes if possible."""
@@ -138,7 +139,7 @@ class MembershipChanges:
         if event.rejection is not None:
             self._node.notifier.fail_one(event.request.future, event.rejection)
         else:
-            self._address_checked = event.request
+            self._address_checked = event
             self._waiting.appendleft(event.request)
         self.advance()
 
@@ -178,10 +179,13 @@ class MembershipChanges:
         except ConfigError as error:
             self._node.notifier.fail_one(request.future, error)
             return
-        if request is not self._address_checked and self._start_address_check(
-            request, configurations.latest.find(change.id)
-        ):
+        checked = self._address_checked
+        if checked is not None and checked.request is request:
+            has_responded = checked.has_responded
+        elif self._start_address_check(request, configurations.latest.find(change.id)):
             return
+        else:
+            has_responded = False
         if change.kind is Change.ADD_VOTER and self._must_catch_up(change.id):
             self._peers.start_catch_up(Server(change.id, change.address, Suffrage.NONVOTER))
             self._node.log.info("catching up a new voter peer=%s", change.id)
@@ -189,7 +193,17 @@ class MembershipChanges:
         elif change.kind in (Change.ADD_VOTER, Change.ADD_NONVOTER) and self._is_non_member(change):
             self._peers.start_catch_up(Server(change.id, change.address, Suffrage.NONVOTER))
             self._start_round(request, 0)
-        elif needs_quorum_probe(configurations.latest, after, change):
+        else:
+            self._probe_or_append(request, has_responded)
+
+    def _probe_or_append(self, request: MembershipRequested, has_responded: bool) -> None:
+        """Append the change, after a quorum probe if it needs one. See ``needs_quorum_probe``."""
+        after = self._next_configuration(request)
+        if after is None:
+            return
+        if needs_quorum_probe(
+            self._node.state.configuration, after, request.change, has_responded=has_responded
+        ):
             self._probe = QuorumProbe(self._node, self._peers, request, after)
             self._poll(self._probe)
         else:
@@ -206,8 +220,11 @@ class MembershipChanges:
             self._node.notifier.fail_one(probe.request.future, outcome)
         elif self._leader.can_change():
             self._append(probe.request)
+            return
         else:  # a leadership transfer or a restore has started: probe again when it is over
             self._waiting.appendleft(probe.request)
+        if self._is_non_member(probe.request.change):
+            self._sync_peers()
 
     def _is_non_member(self, change: MembershipChange) -> bool:
         """Return whether the server is not a member yet, which means that its log has not been checked."""
@@ -220,7 +237,9 @@ class MembershipChanges:
             return False
 
         def run() -> None:
-            node.inbox.put(AddressProbed(request, check_new_address(node, member, change.address)))
+            outcome = check_new_address(node, member, change.address)
+            rejection = outcome if isinstance(outcome, ConfigError) else None
+            node.inbox.put(AddressProbed(request, rejection, has_responded=outcome is True))
 
         self._checking_address = request
         node.spawn(f"look-{change.id}", run)
@@ -275,14 +294,27 @@ class MembershipChanges:
             self._fail(current.request, f"{change} was rejected: {wrong_server}. Nothing was changed")
             self._sync_peers()
             return
-        self._append(current.request)
+        # A non-voter may have stored the whole log and died before the round started.
+        replication = self._peers.replication(change.id)
+        has_responded = (
+            replication is not None
+            and replication.match_index > 0
+            and (self._is_non_member(change) or replication.contact > current.started_at)
+        )
+        self._probe_or_append(current.request, has_responded)
 
-    def _append(self, request: MembershipRequested) -> None:
+    def _next_configuration(self, request: MembershipRequested) -> Configuration | None:
+        """Return the configuration that ``request`` would append. If it is invalid, fail it and return None."""
         configurations = self._node.state.configurations
         try:
-            after = next_configuration(configurations.latest, configurations.latest_index, request.change)
+            return next_configuration(configurations.latest, configurations.latest_index, request.change)
         except ConfigError as error:
             self._node.notifier.fail_one(request.future, error)
+            return None
+
+    def _append(self, request: MembershipRequested) -> None:
+        after = self._next_configuration(request)
+        if after is None:
             return
         self._node.current_event = request  # see _start
         self._leader.append_configuration(after, request.future)

@@ -247,8 +247,10 @@ class Peers:
             self._node.problems.record_failure(peer, error, operation)
 
 
-def check_new_address(node: NodeContext, member: Server, address: str) -> ConfigError | None:
-    """Check which server is at a member's new address, and return an error to reject the change.
+def check_new_address(node: NodeContext, member: Server, address: str) -> ConfigError | bool:
+    """Check which server is at a member's new address.
+
+    Return an error to reject the change, or else whether the member responded there.
 
     A typo in the ID or address would send the member's entries to the wrong machine, and a server with an
     empty disk under a voter's ID could vote twice in one term. An address that does not respond is accepted,
@@ -271,10 +273,10 @@ def check_new_address(node: NodeContext, member: Server, address: str) -> Config
             error,
             address_change_call(member, member.address),
         )
-        return None
+        return False
     conflict = _address_conflict(node, member, address, response)
     if conflict is None:
-        return None
+        return True
     return ConfigError(
         f"{address_change_call(member, address)} was rejected: {member.id!r} is a member at "
         f"{member.address!r}, and {conflict}. Nothing was changed"

@@ -1,4 +1,4 @@
-"""A check that a quorum of the remaining voters is reachable before the leader removes or demotes a voter.
+"""A check that a quorum of the resulting voters is reachable before the leader changes the voters.
 
 A configuration takes effect as soon as it is appended (dissertation §4.1). If its reachable voters are not a
 quorum, the leader steps down and no server can be elected to undo the change.
@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from math import inf
 
-from ...configuration import Configuration
+from ...configuration import Configuration, Server
 from ...errors import QuorumLossError
 from ..context import NodeContext
 from ..rules.election import is_elected
@@ -48,7 +48,7 @@ class QuorumProbe:
             True if a quorum has responded, an error if too many voters are unreachable, or False if the
             outcome is still open.
         """
-        contacts = {voter.id: self._contact(voter.id) for voter in self._after.voters}
+        contacts = {voter.id: self._contact(voter) for voter in self._after.voters}
         responded = [id for id, contact in contacts.items() if contact > self._started_at]
         if is_elected(self._after, responded):
             return True
@@ -67,9 +67,11 @@ class QuorumProbe:
             return False
         return quorum_loss(change, self._after, [id for id in deadlines if id not in pending])
 
-    def _contact(self, id: str) -> float:
-        if id == self._node.id:
+    def _contact(self, voter: Server) -> float:
+        if voter.id == self._node.id:
             return inf
-        replication = self._peers.replication(id)
+        replication = self._peers.replication(voter.id)
+        if replication is None or replication.peer.address != voter.address:
+            return -inf  # Responses from a voter's old address say nothing about its new one.
         # A server with a foreign log may respond, but it stores none of this leader's entries.
-        return -inf if replication is None or replication.is_foreign else replication.contact
+        return -inf if replication.is_foreign else replication.contact

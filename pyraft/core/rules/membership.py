@@ -121,18 +121,39 @@ def next_configuration(current: Configuration, index: int, change: MembershipCha
     return after
 
 
-def needs_quorum_probe(current: Configuration, after: Configuration, change: MembershipChange) -> bool:
-    """Return whether the leader must reach a quorum of ``after`` before it appends ``change``."""
-    return not change.force and len(after.voters) < len(current.voters)
+def needs_quorum_probe(
+    current: Configuration, after: Configuration, change: MembershipChange, *, has_responded: bool
+) -> bool:
+    """Return whether the leader must reach a quorum of ``after`` before it appends ``change``.
+
+    Args:
+        has_responded: Whether the server being changed has just responded at its address in ``after``.
+    """
+    if change.force:
+        return False
+    if len(after.voters) < len(current.voters):
+        return True
+    if has_responded or after.voters == current.voters:
+        return False
+    # Two voters have no quorum without either one. To move one of them, or to add the second one without
+    # catch-up, the operator changes the configuration first and starts the server afterward.
+    is_promotion = current.find(change.id) is not None and not current.is_voter(change.id)
+    return is_promotion or len(after.voters) > 2
 
 
 def quorum_loss(
     change: MembershipChange, after: Configuration, unreachable: Sequence[str]
 ) -> QuorumLossError:
     """Return the error for a change that needs the ``unreachable`` voters for a quorum of ``after``."""
-    verb = "remove" if change.kind is Change.REMOVE_SERVER else "demote"
     remaining = ", ".join([display_name(voter.id) for voter in after.voters])
     missing = ", ".join([display_name(id) for id in unreachable])
+    if after.is_voter(change.id):
+        return QuorumLossError(
+            f"{change} was rejected: the cluster would lose quorum (voters: {remaining}; unreachable: "
+            f"{missing}). Nothing was changed. Check the address, and first restart the unreachable "
+            "servers or remove those that are permanently gone"
+        )
+    verb = "remove" if change.kind is Change.REMOVE_SERVER else "demote"
     return QuorumLossError(
         f"cannot {verb} voter {display_name(change.id)}: the cluster would lose quorum (remaining voters: "
         f"{remaining}; unreachable: {missing}). Nothing was changed. Restart {missing}, or call "

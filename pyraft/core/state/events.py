@@ -98,6 +98,7 @@ class AddressProbed:
 
     request: MembershipRequested
     rejection: ConfigError | None
+    has_responded: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,7 +31,7 @@ def change_members(raft: Raft, joins: JoinHandler, change: ChangeMembers) -> Raf
     address = address or (member.address if member is not None else "")
     match verb:
         case "add":
-            return raft.add_voter(id, address)
+            return add_voter(raft, id, address)
         case "join":
             return joins.join(id, address)
         case "add-nonvoter" if member is not None and member.suffrage is Suffrage.VOTER:
@@ -200,7 +200,12 @@ def chain_changes(
 
 # Clients retry a rejected change until their timeout expires, so the last attempt has almost no time left. If
 # the leader waited for a voter that is known to be down, that attempt would end with an unknown outcome. The
-# two functions below therefore set fail_fast.
+# functions below therefore set fail_fast.
+
+
+def add_voter(raft: Raft, id: str, address: str) -> IndexFuture[None]:
+    """Add or move a voter like ``Raft.add_voter``, without waiting for voters that are known to be down."""
+    return raft._change_membership(MembershipChange(Change.ADD_VOTER, id, address, fail_fast=True), None)
 
 
 def remove(raft: Raft, id: str) -> IndexFuture[None]:

@@ -217,7 +217,9 @@ class Churn(RequestFault):
                 cluster,
                 rng,
                 id,
-                lambda raft, prev_index, timeout: raft.add_nonvoter(id, address, prev_index, timeout),
+                lambda raft, prev_index, timeout: raft.add_nonvoter(
+                    id, address, prev_index, timeout, force=True
+                ),
             )
             if reply.error is None:
                 return

@@ -509,7 +509,7 @@ class LoadChecks:
         moved = next(voter for voter in voters if voter is not leader)
         api_calls = self._cluster.checker.api_calls
         call = api_calls.prepare(leader, ApiCallKind.CHANGE)
-        future = leader.raft.add_voter(moved.id, f"{moved.id}:{_NEW_PORT}", timeout=_TIMEOUT)
+        future = leader.raft.add_voter(moved.id, f"{moved.id}:{_NEW_PORT}", timeout=_TIMEOUT, force=True)
         api_calls.track(call, future)
         return future
 

@@ -1,6 +1,8 @@
-"""The leader rejects a removal or demotion that would leave the reachable voters without a quorum."""
+"""The leader rejects a membership change that would leave the reachable voters without a quorum."""
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 import pytest
 
@@ -155,3 +157,95 @@ def test_force_skips_the_check(call):
             getattr(leader.raft, call)(running.id, force=True).exception(5), LeadershipLostError
         )
         assert voters(leader) == {leader.id, down.id}
+
+
+@both_calls
+def test_a_paused_voter_counts_as_unreachable(call):
+    with SimCluster(3, 11, config=QUICK) as cluster:
+        write(cluster)
+        leader, (paused, running) = roles(cluster)
+        cluster.freeze(paused)
+
+        assert isinstance(getattr(leader.raft, call)(running.id).exception(5), QuorumLossError)
+        write(cluster)
+
+
+@pytest.mark.parametrize("call", ["add_voter", "add_nonvoter"])
+@pytest.mark.parametrize("size", [3, 5])
+def test_moving_a_voter_needed_for_quorum_to_a_silent_address_is_rejected(call, size):
+    with SimCluster(size, 12, config=QUICK) as cluster:
+        write(cluster)
+        leader, followers = roles(cluster)
+        before = leader.raft.status().configuration
+        for server in followers[: size // 2]:
+            cluster.crash(server)
+
+        error = getattr(leader.raft, call)(followers[-1].id, "typo:7000").exception(5)
+
+        assert isinstance(error, QuorumLossError)
+        assert f"{call}({followers[-1].id!r}, 'typo:7000') was rejected" in str(error)
+        write(cluster)
+        assert leader.raft.status().configuration == before
+
+
+@pytest.mark.parametrize(("size", "is_degraded"), [(2, False), (3, True)])
+def test_a_voter_needed_for_quorum_can_move_after_its_address_has_changed(size, is_degraded):
+    """With two voters this is the only safe order. With more, and one of them down, it takes ``force``."""
+    with SimCluster(size, 13, config=QUICK) as cluster:
+        write(cluster)
+        leader, (moved, *others) = roles(cluster)
+        for server in others:
+            cluster.crash(server)
+
+        change = leader.raft.add_voter(moved.id, f"{moved.id}:7001", force=is_degraded)
+        assert isinstance(change.exception(5), LeadershipLostError)
+        cluster.crash(moved)
+        moved.address = f"{moved.id}:7001"
+        cluster.restart(moved)
+
+        write(cluster)
+
+
+@pytest.mark.parametrize("is_member", [False, True])
+def test_without_catch_up_a_silent_server_becomes_a_voter_only_if_the_quorum_survives(is_member):
+    with SimCluster(3, 14, config=replace(QUICK, catch_up_rounds=0)) as cluster:
+        leader, (down, _) = roles(cluster)
+        new = cluster.add_server()
+        if is_member:
+            leader.raft.add_nonvoter(new.id, new.address).result(5)
+        cluster.crash(new)
+        cluster.crash(down)
+
+        assert isinstance(leader.raft.add_voter(new.id, new.address).exception(5), QuorumLossError)
+        write(cluster)
+        assert (new.id in leader.raft.status().peers) == is_member
+
+        cluster.restart(down)
+        cluster.run(1)
+        leader.raft.add_voter(new.id, new.address).result(5)
+        assert new.id in voters(leader)
+
+
+def test_without_catch_up_a_running_server_can_join_a_degraded_cluster():
+    with SimCluster(3, 15, config=replace(QUICK, catch_up_rounds=0)) as cluster:
+        leader, (down, _) = roles(cluster)
+        new = cluster.add_server()
+        cluster.crash(down)
+
+        leader.raft.add_voter(new.id, new.address).result(5)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("down_for", [0.0, 2.0])
+def test_promoting_a_dead_non_voter_that_has_the_whole_log_does_not_cost_the_quorum(size, down_for):
+    with SimCluster(size, 16, config=QUICK) as cluster:
+        leader, followers = roles(cluster)
+        new = cluster.add_server()
+        leader.raft.add_nonvoter(new.id, new.address).result(5)
+        cluster.run(1)
+        for server in (new, *followers[:1]):
+            cluster.crash(server)
+        cluster.run(down_for)
+
+        assert isinstance(leader.raft.add_voter(new.id, new.address).exception(5), QuorumLossError)
+        write(cluster)
