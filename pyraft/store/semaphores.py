@@ -487,4 +487,11 @@ def _merge(restored: list[SemaphoreSnapshot], replaced: list[SemaphoreSnapshot])
                 merged[semaphore.name] = semaphore
         elif not semaphore.slots:
             merged[semaphore.name] = in_backup.with_grants_of(semaphore)
+        elif not in_backup.granted:
+            # The name is a queue in the backup and a held lock now. It could become a lock again as soon as
+            # the queue is empty, so hold back the last item. Its release must not count as a failed attempt.
+            *free, last = sorted(in_backup.free)
+            _, grant = semaphore.granted[0]
+            held = grant._replace(item=last._replace(attempt=last.attempt - 1))
+            merged[semaphore.name] = in_backup._replace(free=free, granted=[(0, held)])
     return list(merged.values())

@@ -132,6 +132,29 @@ def test_the_wait_covers_a_waiter_that_a_release_in_flight_may_have_served():
         assert sim.cluster.now > waiter.relies_until
 
 
+def test_a_lock_whose_name_is_a_queue_in_the_backup_is_not_granted_early():
+    with scenario() as sim:
+        holder = Caller(sim, 3 * TTL)
+        holder.do(commands.enqueue("payroll", b"first"))
+        holder.do(commands.enqueue("payroll", b"second"))
+        backup = backup_of(sim)
+        for _ in range(2):
+            holder.do(commands.ack("payroll", holder.do(commands.acquire("payroll"))[0]))
+        holder.do(commands.acquire("payroll", 1))
+        restore(sim, backup)
+
+        successor = Caller(sim, LONG)
+        for item in b"first", b"second":
+            successor.do(commands.acquire("payroll"))
+            grant = successor.wait_for_grant()
+            assert (grant.item, grant.attempt) == (item, 1)
+            successor.do(commands.ack("payroll", grant.ticket))
+        successor.do(commands.acquire("payroll", 1))
+        successor.wait_for_grant()
+
+        assert sim.cluster.now > holder.relies_until
+
+
 def test_free_permits_and_other_locks_are_granted_at_once():
     with scenario() as sim:
         holder = Caller(sim, LONG)
