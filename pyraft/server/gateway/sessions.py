@@ -229,7 +229,7 @@ class SessionHandler:
     def _apply(self, session: int, request: _CommandBatch, done: OutcomeCallback) -> list[RaftFuture[bytes]]:
         invalid = self._find_invalid_command(session, request)
         if invalid is not None:
-            done(invalid)
+            self._reject_invalid(session, request, invalid, done)
             return []
         version = max(required_version(self._sessions, command) for command, _ in request.commands)
         if version == INITIAL_VERSION:
@@ -311,11 +311,39 @@ class SessionHandler:
                     )
                 check_command(self._sessions, command)
             except (ConfigError, CommandTooLargeError) as error:
-                if len(command) <= max_bytes and self._sessions.is_open(session, number + 1):
+                if self._has_stored_result(session, number, command):
                     continue  # A retry of a command that an older leader admitted: it gets its stored result.
                 is_too_large = isinstance(error, CommandTooLargeError)
                 return ProposalOutcome(INVALID_COMMAND, [number, is_too_large, str(error)])
         return None
+
+    def _reject_invalid(
+        self, session: int, request: _CommandBatch, invalid: ProposalOutcome, done: OutcomeCallback
+    ) -> None:
+        """Reject a batch with the outcome ``invalid``, unless the invalid command has been applied after all.
+
+        A leader that ran an older version may have logged the command. This server knows whether that happened
+        only once it has confirmed its leadership and applied the entries of earlier terms.
+        """
+        number = invalid.data[0]
+        command, _ = request.commands[number - request.number]
+
+        def on_decided(is_alive: bool) -> None:
+            if not is_alive:
+                done(_session_ended(session))
+            elif self._has_stored_result(session, number, command):
+                done(
+                    ProposalOutcome(NOT_LEADER, "the command has just been applied; resend it for its result")
+                )
+            else:
+                done(invalid)
+
+        self._check_liveness(session, 0, request.session_ttl, done, on_decided)
+
+    def _has_stored_result(self, session: int, number: int, command: bytes) -> bool:
+        """Return whether the command has been applied, and can be submitted again to fetch its result."""
+        fits = len(command) <= self._raft.config.max_command_bytes - EXTENSION_BYTES
+        return fits and self._sessions.is_open(session, number + 1)
 
     def _reserve(self, session: int, request: _CommandBatch) -> None:
         with self._lock:

@@ -5,8 +5,20 @@ from decimal import Decimal
 import msgpack
 import pytest
 
-from pyraft import Client, CommandTooLargeError, ConfigError, Log, Replicated, SnapshotFailedError, command
-from pyraft.store import encode_call, extensions, read_answer
+from pyraft import (
+    Client,
+    CommandTooLargeError,
+    ConfigError,
+    Log,
+    Replicated,
+    SessionEndedError,
+    SnapshotFailedError,
+    command,
+)
+from pyraft.server import Gateway
+from pyraft.store import Sessions, encode_call, extensions, read_answer
+from pyraft.testing import SimCluster
+from tests.integration.server.test_session_expiry import QUICK
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
 from tests.unit.store.test_value_limits import Documents, array, nested, raw_put
@@ -101,3 +113,34 @@ def test_a_retry_of_a_command_that_an_older_leader_admitted_gets_its_result(tmp_
         assert read_answer(answer) == nested(200)
         with pytest.raises(ConfigError, match="100 levels"):
             gateway.do(session, 2, 1, [call]).result(WAIT_TIMEOUT)
+
+
+@pytest.mark.parametrize("is_session_over", [False, True])
+def test_a_retry_is_not_rejected_if_the_previous_leader_has_logged_the_command(is_session_over):
+    call = raw_put(msgpack.packb(nested(200)))
+    with SimCluster(3, 1, fsm=lambda: Sessions(Documents()), config=QUICK) as cluster:
+        old = cluster.leader()
+        session = read_answer(old.raft.apply_log(Log(extensions=extensions.open_session(600.0))).result(5))
+        others = [server for server in cluster.servers.values() if server is not old]
+        gateways = {one.id: Gateway(one.raft, one.fsm, runtime=one.raft._runtime) for one in others}
+        cluster.run(1)
+        for server in others:
+            cluster.network.slow(server.address, old.address, 1.0)  # The old leader cannot commit.
+            cluster.slow_disk(server, 0.02)
+        old.raft.apply_log(Log(data=call, extensions=extensions.do(session, 1, 1)))
+        if is_session_over:
+            old.raft.apply_log(Log(extensions=extensions.end_session(session)))
+        cluster.run(0.05)
+        cluster.crash(old)
+        cluster.run_until(lambda: any(one.raft.leader_id == one.id for one in others))
+        (new,) = (one for one in others if one.raft.leader_id == one.id)
+        assert not new.fsm.fsm.documents
+
+        retry = gateways[new.id].do(session, 1, 1, [call], timeout=5.0)
+        cluster.run_until(retry.done)
+
+        if is_session_over:
+            assert isinstance(retry.exception(), SessionEndedError)
+        else:
+            assert read_answer(retry.result().answers[0]) == nested(200)
+        assert new.fsm.fsm.documents == {"a": nested(200)}
