@@ -25,6 +25,7 @@ _log = logging.getLogger(__name__)
 _RETRY_SECONDS = 1.0
 _JOIN_TIMEOUT = 60.0
 _PROBE_TIMEOUT = 5.0
+_NEEDS_ADMIN = "its client port requires the admin right; join through its member port instead"
 _MAX_CLUSTER_CHECKS = 10
 _MISMATCHES_BEFORE_WARNING = 3
 """Consecutive mismatches required before warning. A member that was down learns of new members only some time
@@ -188,12 +189,13 @@ def _request_join(raft: Raft, target: _JoinTarget, id: str, address: str) -> Non
 
 def _request_join_over_http(target: _JoinTarget, id: str, address: str) -> None:
     """Send the join request to a client port."""
+    _check_id_is_preserved(target, id)
     connection = target.connect(_JOIN_TIMEOUT)
     try:
         connection.request("POST", f"/v1/members/{quote(id, safe='')}/join", address.encode())
         response = connection.getresponse()
         if response.status in (401, 403):
-            raise OSError("its client port requires the admin right; join through its member port instead")
+            raise OSError(_NEEDS_ADMIN)
         if response.status != 204:
             raise OSError(
                 f"its client port responded with status {response.status}: "
@@ -201,3 +203,34 @@ def _request_join_over_http(target: _JoinTarget, id: str, address: str) -> None:
             )
     finally:
         connection.close()
+
+
+def _check_id_is_preserved(target: _JoinTarget, id: str) -> None:
+    """Verify that ``id`` reaches the member unchanged as part of a URL path.
+
+    A proxy that normalizes ``rack/../n2`` would otherwise make the leader add or replace the member ``n2``.
+
+    Raises:
+        OSError: If a proxy rewrites the path, or the member is unreachable.
+    """
+    if quote(id, safe="") == id and not id.endswith("."):
+        return
+    prefix = "/v1/path-check/"
+    connection = target.connect(_PROBE_TIMEOUT)
+    try:
+        connection.request("GET", prefix + quote(id, safe=""))
+        response = connection.getresponse()
+        body = response.read(2000)
+    finally:
+        connection.close()
+    if response.status in (401, 403):
+        raise OSError(_NEEDS_ADMIN)
+    try:  # Every version quotes an unknown path in its 404, shortened to 200 characters.
+        is_preserved = json.loads(body)["error"].endswith(f"{prefix + id!r:.200}")
+    except (ValueError, LookupError, TypeError, AttributeError):
+        is_preserved = False
+    if not is_preserved:
+        raise OSError(
+            f"a proxy would change the id {id!r} in the request's path, or did not forward a test request "
+            f"(status {response.status}); join through a member's own address instead"
+        )

@@ -15,6 +15,7 @@ from pyraft.runtime.threads import ThreadRuntime
 from pyraft.server import AccessList, Authorizer, Guard, Rights, Server
 from pyraft.server.gateway.membership import JoinHandler
 from pyraft.server.http.messages import Request
+from tests.e2e.cli.test_load_balancers import NormalizingProxy
 from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import running, send_http
@@ -163,6 +164,22 @@ def test_joining_through_a_port_that_needs_a_token_suggests_the_member_port(tmp_
             assert "join through its member port" in second._join_problem
         with member(tmp_path, "n2", first.raft.status().address, own) as second:
             eventually(lambda: second.raft.status().configuration.is_voter("n2"), "the server is a voter")
+
+
+@pytest.mark.parametrize("id", ["rack/../n9", "rack//n9"])
+def test_a_proxy_does_not_change_the_id_of_a_joining_server(id, tmp_path):
+    def joining(through):
+        address = f"127.0.0.1:{port}"
+        return Server(tmp_path / "new", id=id, address=address, clients="127.0.0.1:0", join=through)
+
+    (port,) = free_ports(1)
+    with running(tmp_path, 1) as (first,):
+        with NormalizingProxy(first).running() as proxy, joining(proxy.address) as second:
+            eventually(lambda: proxy.writes or "failed" in str(second._join_problem), "the server has tried")
+            assert proxy.writes == []
+            assert f"would change the id {id!r}" in second._join_problem
+        with joining(first.clients) as second:
+            eventually(lambda: second.raft.status().configuration.is_voter(id), "the server is a voter")
 
 
 def test_joining_with_a_new_id_at_a_members_address_names_that_member(tmp_path):
