@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 import pytest
 
 from pyraft import ConfigError
@@ -10,6 +13,8 @@ from pyraft.transport import Tls
 from pyraft.transport import tls as certificates
 from tests.support.authorities import Authority
 from tests.support.certificates import _openssl
+from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.ports import free_ports
 
 
 @pytest.fixture(params=["pkey", "ec"], ids=["PKCS8", "traditional"])
@@ -38,3 +43,27 @@ def test_the_old_key_stays_in_use_when_an_encrypted_one_replaces_it(files, monke
     locked.replace(key)
     assert in_use.current() is tls
     assert "n1.key is encrypted" in in_use.problems()[0]
+
+
+@pytest.mark.parametrize("files", ["pkey"], indirect=True)
+@pytest.mark.parametrize("command", ["serve", "get"])
+def test_the_cli_exits_instead_of_reading_a_passphrase_from_its_open_input(files, command, tmp_path):
+    certificate, _, ca, locked = files
+    address, clients = (f"127.0.0.1:{port}" for port in free_ports(2))
+    arguments = {
+        "serve": [tmp_path / "data", "--id", "n1", "--address", address, "--clients", clients],
+        "get": ["colour", "--servers", clients],
+    }[command]
+    tls = ["--ca", ca, "--certificate", certificate, "--key", locked]
+    with subprocess.Popen(
+        [sys.executable, "-m", "pyraft", command, *arguments, *tls],
+        stdin=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        start_new_session=True,  # Without a terminal, OpenSSL prompts on standard input.
+    ) as process:
+        try:
+            assert process.wait(WAIT_TIMEOUT) == 2
+        finally:
+            process.kill()
+        assert "locked.key is encrypted" in process.stderr.read()
