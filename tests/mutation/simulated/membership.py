@@ -207,15 +207,12 @@ MUTANTS = [
     Mutant(
         "no-op-change-resolved-locally",
         "core/leader/membership.py",
-        "        if request is not self._address_checked and self._start_address_check(\n"
-        "            request, configurations.latest.find(change.id)\n"
-        "        ):\n",
+        "        checked = self._address_checked\n",
         "        if after == configurations.latest:\n"
         "            request.future._index = configurations.latest_index\n"
         "            self._node.notifier.resolve(request.future)\n"
         "            return\n"
-        "        if request is not self._address_checked and self._start_address_check(request, "
-        "configurations.latest.find(change.id)):\n",
+        "        checked = self._address_checked\n",
         "a paused former leader confirms a change against its outdated configuration",
     ),
     Mutant(
