@@ -6,7 +6,7 @@ import inspect
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from dis import get_instructions
+from dis import Instruction, get_instructions
 from itertools import pairwise
 from types import CodeType, FunctionType
 from typing import Any
@@ -15,6 +15,13 @@ _DYNAMIC_NAMES = frozenset({"setattr", "vars", "__dict__"})
 """Code that uses one of these names can assign attributes whose names do not appear in it."""
 
 _LIBRARIES = sys.stdlib_module_names | {"pyraft"}
+_VARIABLE_LOADS = ("LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_DEREF")
+_LITERAL_TYPES: dict[str, type] = {
+    "BUILD_LIST": list,
+    "BUILD_MAP": dict,
+    "BUILD_SET": set,
+    "BUILD_TUPLE": tuple,
+}
 
 
 def signature(function: Callable[..., Any]) -> inspect.Signature:
@@ -29,20 +36,34 @@ def signature(function: Callable[..., Any]) -> inspect.Signature:
     return inspect.signature(function)
 
 
-def assigned_attributes(members: Iterable[object]) -> tuple[set[str], bool]:
+def assigned_attributes(members: Iterable[object]) -> tuple[dict[str, set[type]], bool]:
     """Return the attributes that the code of ``members`` assigns, and whether it can also assign others.
 
+    Each attribute maps to the types of the assigned values, with ``object`` for anything but a literal.
     Augmented assignments such as ``+=`` are left out: they neither create an attribute nor replace its type.
     """
-    names: set[str] = set()
+    assigned: dict[str, set[type]] = {}
     is_dynamic = False
     for code in _reachable_code(members):
         is_dynamic = is_dynamic or not _DYNAMIC_NAMES.isdisjoint(code.co_names)
-        instructions = (step for step in get_instructions(code) if step.opname != "EXTENDED_ARG")
-        for previous, step in pairwise(instructions):
-            if step.opname == "STORE_ATTR" and previous.opname != "SWAP":
-                names.add(step.argval)
-    return names, is_dynamic
+        steps = [*get_instructions(code)]
+        positions = (index for index, step in enumerate(steps) if step.opname != "EXTENDED_ARG")
+        for previous, index in pairwise(positions):
+            if steps[index].opname == "STORE_ATTR" and steps[previous].opname != "SWAP":
+                assigned.setdefault(steps[index].argval, set()).add(
+                    _stored_type(*steps[index - 2 : index + 1])
+                )
+    return assigned, is_dynamic
+
+
+def _stored_type(value: Instruction, owner: Instruction, store: Instruction) -> type:
+    """Return the type that three instructions store if they are ``variable.name = literal``, or else ``object``."""
+    # At a jump target, the value may come from another branch, as in ``self.name = value or []``.
+    if owner.opname not in _VARIABLE_LOADS or owner.is_jump_target or store.is_jump_target:
+        return object
+    if value.opname in ("LOAD_CONST", "LOAD_SMALL_INT"):
+        return type(value.argval)
+    return _LITERAL_TYPES.get(value.opname, object)
 
 
 def _reachable_code(members: Iterable[object]) -> Iterator[CodeType]:

@@ -125,7 +125,8 @@ def describe_drift(kind: type, initial: Mapping[str, type], state: Mapping[str, 
     apply the log or run an older version.
 
     Commands may create attributes and assign values of any type, so ``__init__`` alone does not describe the
-    state. An attribute that the class's code assigns is therefore accepted.
+    state. An attribute that the class's code assigns is therefore accepted, unless it assigns only literals
+    of other types.
 
     Args:
         kind: The class.
@@ -142,13 +143,14 @@ def describe_drift(kind: type, initial: Mapping[str, type], state: Mapping[str, 
     may_create_any = is_dynamic and initial.keys() <= state.keys()
     found = []
     for name in suspects:
-        if name in assigned:
+        kinds = assigned.get(name, set())
+        if object in kinds or any(_is_compatible(literal, type(state[name])) for literal in kinds):
             continue
         if name in initial:
             if not is_dynamic:
                 stored, expected = type(state[name]).__name__, initial[name].__name__
                 found.append(f"{name!r} has type {stored} in the snapshot but {expected} in the class")
-        elif not (may_create_any or name in initialized or _is_class_attribute(kind, name)):
+        elif not (may_create_any or kinds or name in initialized or _is_class_attribute(kind, name)):
             found.append(f"{name!r} is in the snapshot but the class does not define it")
     return found
 

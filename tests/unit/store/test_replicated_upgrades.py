@@ -40,6 +40,16 @@ class NowAList(Replicated):
         self.balance = []
 
 
+class NowAListWithAReset(NowAList):
+    @command
+    def reset(self):
+        self.balance = []
+
+    @command
+    def close(self):
+        self.balance = None
+
+
 class NowANumber(Replicated):
     def __init__(self):
         self.balance = 0
@@ -56,6 +66,7 @@ class NowANumber(Replicated):
         (Removed, "'balance' is in the snapshot but the class does not define it"),
         (NowAQuery, "'balance' is in the snapshot but the class does not define it"),
         (NowAList, "'balance' has type dict in the snapshot but list in the class"),
+        (NowAListWithAReset, "'balance' has type dict in the snapshot but list in the class"),
         (NowANumber, "'balance' has type dict in the snapshot but int in the class"),
     ],
 )
@@ -81,6 +92,7 @@ class Flexible(Replicated):
         self.latest = ()
         self.total = 0
         self.temporary = 1
+        self.literal = self.either = self.chosen = None
 
     @command
     def change(self):
@@ -88,6 +100,9 @@ class Flexible(Replicated):
         self.total += 0.5
         self.default += 1
         self.created = {}
+        self.literal = {}
+        self.either = self.owner or []
+        self.chosen = self.owner if self.total else []
         self.shared.append(1)
         del self.temporary
         stamp(self)
