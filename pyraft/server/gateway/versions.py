@@ -1,8 +1,10 @@
-"""Raise the cluster version when a feature needs it and every member supports it.
+"""Raise the cluster version once every member supports it.
 
-The version is not raised earlier, because older releases cannot run in the cluster afterward. Safety does not
-depend on this module: a member that is too old stops by itself (see ``pyraft.store.versions``). The checks here
-keep that from happening.
+Older releases cannot run in the cluster afterward, so the leader leaves an hour for a rollback unless a feature
+needs the version sooner. It does not wait longer, because the version cannot rise while a member is down.
+
+Safety does not depend on this module: a member that is too old stops by itself (see ``pyraft.store.versions``).
+The checks here keep that from happening.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from typing import Any
 
+from ...configuration import Server
 from ...errors import CommandFailedError, ConfigError, NotAppliedError, RaftError, UnsupportedProtocolError
 from ...futures import RaftFuture
 from ...log import Log
@@ -19,14 +22,16 @@ from ...raft import Raft
 from ...runtime import Runtime
 from ...store import Sessions, pack_refusal
 from ...store.codec import command_error, pack, unpack
-from ...store.versions import INITIAL_VERSION, raise_version
-from .futures import then
+from ...store.versions import INITIAL_VERSION, MAX_VERSION, raise_version
+from .futures import then, when_all_done
 from .proposals import VERSION
 
 _log = logging.getLogger(__name__)
 
 _PROBE_TIMEOUT = 1.0
 _RETRY_SECONDS = 1.0
+_ROLLBACK_SECONDS = 3600.0
+_POLL_SECONDS = 60.0
 _UNKNOWN_COMMAND = pack_refusal(command_error("BadCommand"))
 
 
@@ -42,6 +47,8 @@ class ClusterVersions:
         self._attempts: dict[int, RaftFuture[Any]] = {}  # The latest attempt to reach each version.
         self._retry_at = -inf
         self._logged_error = ""
+        self._poll_at = runtime.now() + _POLL_SECONDS
+        self._supported_since = inf  # When all members first reported that they support ``MAX_VERSION``.
 
     @property
     def current(self) -> int:
@@ -75,8 +82,14 @@ class ClusterVersions:
         return future
 
     def raise_if_wanted(self) -> None:
-        """Try to reach ``Sessions.wanted_version``. The leader calls this method periodically."""
+        """Raise the version if the state needs it or the rollback period is over.
+
+        The leader calls this method periodically.
+        """
         wanted, now = self._sessions.wanted_version, self._runtime.now()
+        if self.current < MAX_VERSION and now >= self._poll_at:
+            self._poll_at = now + _POLL_SECONDS
+            self._poll_support(now)
         if wanted > self.current and now >= self._retry_at:
             self._retry_at = now + _RETRY_SECONDS
             attempt = self.require(wanted)
@@ -111,9 +124,29 @@ class ClusterVersions:
     def _probe(self, id: str, address: str | None = None) -> RaftFuture[bytes]:
         return self._raft.ask(id, pack([VERSION, "who"]), _PROBE_TIMEOUT, address)
 
+    def _probe_all(self, members: Iterable[Server]) -> dict[str, RaftFuture[bytes]]:
+        return {member.id: self._probe(member.id) for member in members if member.id != self._id}
+
+    def _poll_support(self, now: float) -> None:
+        """Raise the version if every poll during the rollback period found that all members support it."""
+        try:
+            probes = self._probe_all(self._raft.status().configuration.servers)
+        except RaftError:  # The server is shut down.
+            return
+
+        def evaluate() -> None:
+            if not all((_reported_version(probe) or 0) >= MAX_VERSION for probe in probes.values()):
+                self._supported_since = inf
+                return
+            self._supported_since = min(self._supported_since, now)
+            if now - self._supported_since >= _ROLLBACK_SECONDS:
+                self.require(MAX_VERSION)
+
+        when_all_done(list(probes.values()), evaluate)
+
     def _poll_and_raise(self, version: int, future: RaftFuture[Any]) -> None:
         members = self._raft.status().configuration.servers
-        probes = {member.id: self._probe(member.id) for member in members if member.id != self._id}
+        probes = self._probe_all(members)
 
         def propose() -> RaftFuture[Any]:
             if self._raft.status().configuration.servers != members:

@@ -50,6 +50,23 @@ def test_version_stays_until_a_command_needs_it_and_survives_a_restart():
         assert versions(sim) == {2}
 
 
+def test_version_rises_by_itself_after_the_rollback_period(monkeypatch):
+    monkeypatch.setattr("pyraft.server.gateway.versions._POLL_SECONDS", 1.0)
+    monkeypatch.setattr("pyraft.server.gateway.versions._ROLLBACK_SECONDS", 6.0)
+    with scenario() as sim:
+        sim.cluster.run(2)
+        upgrade = report_old_version(sim.gateway(followers(sim)[0]))
+        sim.cluster.run(8)
+        assert versions(sim) == {1}
+
+        upgrade()
+        sim.cluster.run(3)
+        assert versions(sim) == {1}  # The period started again with the last upgrade.
+
+        sim.cluster.run(5)
+        assert versions(sim) == {MAX_VERSION}
+
+
 def test_error_names_old_non_voters_and_members_that_are_down():
     with scenario(size=5) as sim:
         old, down, *_ = followers(sim)
