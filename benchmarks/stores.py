@@ -1,20 +1,22 @@
 """Compare pyraft's key-value server with etcd on this machine.
 
 Each round starts three server processes of each kind in turn, with default settings. A Go load generator
-sends requests to the leader, using HTTP for pyraft and etcd's own client for etcd.
+sends the requests, using HTTP for pyraft and etcd's own client for etcd. The Python client cases compare
+pyraft's Client with aetcd, and are skipped if aetcd is not installed.
 """
 
 from __future__ import annotations
 
 import argparse
 import base64
+import importlib.util
 import json
 import shutil
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -32,11 +34,15 @@ BATCH = 64
 
 
 class Case(NamedTuple):
-    """A request type and the number of clients that send it."""
+    """A request type and the number of clients, watches or outstanding requests."""
 
     title: str
     name: str
     clients: int
+
+    @property
+    def uses_python_client(self) -> bool:
+        return self.name.startswith("client-")
 
 
 CASES = (
@@ -45,7 +51,14 @@ CASES = (
     Case("GET, one client", "get", 1),
     Case("GET, 64 clients", "get", 64),
     Case(f"{BATCH} keys at once, one client", "batch", 1),
-    Case("PUT that 1,000 watches see", "watch", 1),
+    Case("PUT that 1,000 watches see", "watch", 1000),
+    Case("PUT that 1,000 watches see, etcd's on one connection", "watch-shared", 1000),
+    Case("PUT, then GET at a follower", "follower-get", 1),
+    Case("PUT that a watch at a follower sees", "follower-watch", 1),
+    Case("Python client: put", "client-put", 1),
+    Case("Python client: get", "client-get", 1),
+    Case("Python client: 1,000 puts outstanding", "client-put", 1000),
+    Case("Python client: lock and release", "client-lock", 1),
 )
 Metrics = dict[str, dict[str, float]]
 
@@ -55,6 +68,8 @@ class Cluster(NamedTuple):
 
     leader: str
     """The leader's client address."""
+    follower: str
+    """A follower's client address."""
     processes: list[subprocess.Popen[bytes]]
 
     def cpu_seconds(self) -> float:
@@ -67,7 +82,20 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=3.0, help="duration of each workload")
     parser.add_argument("--warm-up", type=float, default=1.0)
     parser.add_argument("--home", type=Path, default=HOME, help="directory for server data")
+    names = list(dict.fromkeys(case.name for case in CASES))
+    parser.add_argument(
+        "--works", default=",".join(names), help=f"comma-separated cases to run, from: {', '.join(names)}"
+    )
     arguments = parser.parse_args()
+    arguments.home = arguments.home.resolve()
+    works = arguments.works.split(",")
+    if unknown := [name for name in works if name not in names]:
+        parser.error(f"unknown case {unknown[0]!r}; choose from {', '.join(names)}")
+    cases, skipped = split_runnable([case for case in CASES if case.name in works])
+    for case in skipped:
+        print(f"skipped {case.title!r}: aetcd is not installed; run pip install -e '.[bench]'")
+    if not cases:
+        return 1
     try:
         peers.provide("etcd")
     except peers.MissingPeerError as error:
@@ -78,10 +106,17 @@ def main() -> int:
     for round in range(arguments.rounds):
         for kind in sorted(found, reverse=bool(round % 2)):
             with run_cluster(kind, arguments.home) as cluster:
-                found[kind].append(measure(kind, cluster, arguments.seconds, arguments.warm_up))
+                found[kind].append(measure(kind, cluster, cases, arguments.seconds, arguments.warm_up))
             print(f"round {round + 1} of {arguments.rounds}: {kind} done", flush=True)
     print("\n" + table(found))
     return 0
+
+
+def split_runnable(cases: Sequence[Case]) -> tuple[list[Case], list[Case]]:
+    """Return the cases that can run, and those that cannot because aetcd is not installed."""
+    has_aetcd = importlib.util.find_spec("aetcd") is not None
+    skipped = [case for case in cases if case.uses_python_client and not has_aetcd]
+    return [case for case in cases if case not in skipped], skipped
 
 
 def heading(home: Path) -> str:
@@ -105,7 +140,8 @@ def run_cluster(kind: str, home: Path) -> Iterator[Cluster]:
         with (folder / "log").open("wb") as log:
             for command in build_commands(folder, members, clients):
                 processes.append(subprocess.Popen(command, stdout=log, stderr=log, cwd=folder))
-        yield Cluster(pyraft_leader(clients) if kind == "pyraft" else etcd_leader(clients), processes)
+        leader = pyraft_leader(clients) if kind == "pyraft" else etcd_leader(clients)
+        yield Cluster(leader, clients[clients.index(leader) - 1], processes)
     finally:
         for process in processes:
             process.kill()
@@ -175,48 +211,74 @@ def run_go_binary(*arguments: str) -> Any:
     return json.loads(done.stdout)
 
 
-def measure(kind: str, cluster: Cluster, seconds: float, warm_up: float) -> Metrics:
+def measure(kind: str, cluster: Cluster, cases: Sequence[Case], seconds: float, warm_up: float) -> Metrics:
     """Run each case in turn and return the metrics by title."""
     batch = commands.write({f"batch/{number}": b"0123456789" * 10 for number in range(BATCH)})
     metrics = {}
-    for case in CASES:
+    for case in cases:
         request = {
             "Kind": kind,
             "Server": cluster.leader,
+            "Follower": cluster.follower,
             "Work": case.name,
             "Clients": case.clients,
             "Seconds": seconds,
-            "WarmUp": 0.0 if case.name == "watch" else warm_up,
+            "WarmUp": warm_up,
             "Batch": base64.b64encode(batch).decode(),
             "Size": BATCH,
         }
-        before = cluster.cpu_seconds()
-        found = run_go_binary("load", json.dumps(request))
-        # The CPU time includes the warm-up but the request count does not, so scale the CPU time down.
-        share = seconds / (seconds + float(request["WarmUp"]))  # type: ignore[arg-type]
-        found["cpu_us"] = 1e6 * share * (cluster.cpu_seconds() - before) / found["count"]
-        metrics[case.title] = found
+        if case.uses_python_client:
+            generator = [sys.executable, "-m", "benchmarks.store_clients"]
+        else:
+            generator = [str(peers.etcd_binary()), "load"]
+        metrics[case.title] = run_load(f"{kind}, {case.title}", [*generator, json.dumps(request)], cluster)
     return metrics
+
+
+def run_load(title: str, command: list[str], cluster: Cluster) -> dict[str, float]:
+    """Run a load generator, and return its metrics with the servers' CPU time per request.
+
+    The generator prints "mark" at the start and at the end of the measured period, and then its metrics as
+    JSON. Only the CPU time between the marks counts, which excludes set-up, warm-up and teardown.
+    """
+    cpu_seconds, output = [], ""
+    with tempfile.TemporaryFile("w+") as log:
+        with subprocess.Popen(
+            command, stdout=subprocess.PIPE, stderr=log, text=True, cwd=CHECKOUT
+        ) as process:
+            assert process.stdout is not None
+            for line in process.stdout:
+                if line == "mark\n":
+                    cpu_seconds.append(cluster.cpu_seconds())
+                else:
+                    output += line
+        if process.returncode != 0:
+            log.seek(0)
+            raise SystemExit(f"{title} failed: {log.read().strip()[-2000:]}")
+    found: dict[str, float] = json.loads(output)
+    before, after = cpu_seconds
+    return {**found, "cpu_us": 1e6 * (after - before) / found["count"]}
 
 
 def table(found: dict[str, list[Metrics]]) -> str:
     """Format the medians over all rounds as a table."""
     lines = [
-        "| | p50 / p99: pyraft | etcd | per second: pyraft | etcd | CPU time of all servers: pyraft | etcd |",
-        "|---|---|---|---|---|---|---|",
+        "| | p50 / p99: pyraft | etcd | per second: pyraft | etcd | CPU time of all servers: pyraft | etcd "
+        "| p50: pyraft / etcd |",
+        "|---|---|---|---|---|---|---|---|",
     ]
-    for case in CASES:
+    for title in found["pyraft"][0]:
         medians = {
             kind: {
-                name: spread([result[case.title][name] for result in rounds]).median
-                for name in rounds[0][case.title]
+                name: spread([result[title][name] for result in rounds]).median for name in rounds[0][title]
             }
             for kind, rounds in found.items()
         }
         cells = [f"{_ms(medians[kind]['p50_us'])} / {_ms(medians[kind]['p99_us'])} ms" for kind in found]
         cells += [f"{medians[kind]['per_second']:,.0f}" for kind in found]
         cells += [f"{medians[kind]['cpu_us']:,.0f} µs" for kind in found]
-        lines.append(f"| {case.title} | {' | '.join(cells)} |")
+        cells.append(f"{medians['pyraft']['p50_us'] / medians['etcd']['p50_us']:.2f}")
+        lines.append(f"| {title} | {' | '.join(cells)} |")
     return "\n".join(lines)
 
 

@@ -15,9 +15,9 @@ type etcdStore struct {
 	size   int
 }
 
-func connectEtcd(spec loadSpec) (store, error) {
+func connectEtcd(spec loadSpec, server string) (store, error) {
 	client, err := clientv3.New(clientv3.Config{
-		Endpoints: []string{spec.Server}, DialTimeout: 10 * time.Second, Logger: zap.NewNop(),
+		Endpoints: []string{server}, DialTimeout: 10 * time.Second, Logger: zap.NewNop(),
 	})
 	return &etcdStore{client, spec.Size}, err
 }

@@ -8,8 +8,6 @@ import (
 	"time"
 )
 
-const watchers = 1000
-
 // value is the 100-byte value that each write stores.
 var value = []byte("0123456789012345678901234567890123456789012345678901234567890123456789012345678901234567890123456789")
 
@@ -23,53 +21,74 @@ type store interface {
 	close()
 }
 
-func connect(spec loadSpec) (store, error) {
+func connect(spec loadSpec, server string) (store, error) {
 	if spec.Kind == "etcd" {
-		return connectEtcd(spec)
+		return connectEtcd(spec, server)
 	}
-	return connectPyraft(spec), nil
+	return connectPyraft(spec, server), nil
 }
+
+// mark tells the driver that the measured period starts or ends, so that it reads the servers' CPU time.
+func mark() { fmt.Println("mark") }
 
 // run executes the load and returns the count and the latencies of the requests in the measured period.
 func run(spec loadSpec) (map[string]float64, error) {
-	if spec.Work == "watch" {
-		return runWatches(spec)
+	switch spec.Work {
+	case "watch", "watch-shared":
+		return runWatches(spec, spec.Server)
+	case "follower-watch":
+		return runWatches(spec, spec.Follower)
 	}
-	begin := time.Now().Add(seconds(spec.WarmUp))
-	end := begin.Add(seconds(spec.Seconds))
-	ctx, cancel := context.WithDeadline(context.Background(), end.Add(30*time.Second))
+	ctx, cancel := context.WithTimeout(context.Background(), seconds(spec.WarmUp+spec.Seconds)+60*time.Second)
 	defer cancel()
-	times := make([][]float64, spec.Clients)
-	failures := make(chan error, spec.Clients)
-	var clients sync.WaitGroup
-	for number := range spec.Clients {
-		client, err := connect(spec)
+	requests := make([]func() error, spec.Clients)
+	for number := range requests {
+		client, err := connect(spec, spec.Server)
 		if err != nil {
 			return nil, err
 		}
+		defer client.close()
+		reader := client
+		if spec.Work == "follower-get" {
+			if reader, err = connect(spec, spec.Follower); err != nil {
+				return nil, err
+			}
+			defer reader.close()
+		}
+		key := fmt.Sprintf("bench/%d", number)
+		if err := putThenGet(ctx, client, reader, key); err != nil {
+			return nil, err
+		}
+		requests[number] = func() error { return sendOne(ctx, client, reader, spec.Work, key) }
+	}
+	return repeat(spec, requests)
+}
+
+// repeat sends each request in a loop of its own, and summarizes those that complete in the measured period.
+func repeat(spec loadSpec, requests []func() error) (map[string]float64, error) {
+	begin := time.Now().Add(seconds(spec.WarmUp))
+	end := begin.Add(seconds(spec.Seconds))
+	times := make([][]float64, len(requests))
+	failures := make(chan error, len(requests))
+	var clients sync.WaitGroup
+	for number, request := range requests {
 		clients.Add(1)
 		go func() {
 			defer clients.Done()
-			defer client.close()
-			key := fmt.Sprintf("bench/%d", number)
-			if err := client.put(ctx, key); err != nil {
-				failures <- err
-				return
-			}
-			for {
-				began := time.Now()
-				if began.After(end) {
-					return
-				}
-				if err := sendOne(ctx, client, spec.Work, key); err != nil {
+			for began := time.Now(); began.Before(end); began = time.Now() {
+				if err := request(); err != nil {
 					failures <- err
 					return
 				}
-				if now := time.Now(); began.After(begin) && now.Before(end) {
+				if now := time.Now(); now.After(begin) && now.Before(end) {
 					times[number] = append(times[number], now.Sub(began).Seconds())
 				}
 			}
 		}()
+	}
+	for _, moment := range []time.Time{begin, end} {
+		time.Sleep(time.Until(moment))
+		mark()
 	}
 	clients.Wait()
 	select {
@@ -80,7 +99,7 @@ func run(spec loadSpec) (map[string]float64, error) {
 	return summarize(times, spec.Seconds)
 }
 
-func sendOne(ctx context.Context, client store, work string, key string) error {
+func sendOne(ctx context.Context, client store, reader store, work string, key string) error {
 	switch work {
 	case "put":
 		return client.put(ctx, key)
@@ -88,8 +107,17 @@ func sendOne(ctx context.Context, client store, work string, key string) error {
 		return client.get(ctx, key)
 	case "batch":
 		return client.batch(ctx)
+	case "follower-get":
+		return putThenGet(ctx, client, reader, key)
 	}
 	return fmt.Errorf("unknown workload %q", work)
+}
+
+func putThenGet(ctx context.Context, writer store, reader store, key string) error {
+	if err := writer.put(ctx, key); err != nil {
+		return err
+	}
+	return reader.get(ctx, key)
 }
 
 func summarize(times [][]float64, seconds float64) (map[string]float64, error) {
@@ -109,49 +137,57 @@ func summarize(times [][]float64, seconds float64) (map[string]float64, error) {
 	}, nil
 }
 
-// runWatches writes one key repeatedly, each time after all watchers have seen the previous write.
-func runWatches(spec loadSpec) (map[string]float64, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), seconds(spec.Seconds)+60*time.Second)
+// runWatches writes one key repeatedly, each time after all watches at server have seen the previous write.
+func runWatches(spec loadSpec, server string) (map[string]float64, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), seconds(spec.WarmUp+spec.Seconds)+120*time.Second)
 	defer cancel()
-	writer, err := connect(spec)
+	writer, err := connect(spec, spec.Server)
 	if err != nil {
 		return nil, err
 	}
 	defer writer.close()
-	const key = "watched"
-	if err := writer.put(ctx, key); err != nil {
+	shared, err := connect(spec, server)
+	if err != nil {
 		return nil, err
 	}
-	var ready sync.WaitGroup
-	ready.Add(watchers)
-	seen := make(chan struct{}, watchers)
-	failures := make(chan error, watchers)
-	for range watchers {
-		go func() {
-			failures <- writer.watch(ctx, key, ready.Done, func() { seen <- struct{}{} })
-		}()
+	defer shared.close()
+	// The read waits until server has applied the write. Otherwise a watch could receive that write as a
+	// change, and would then be one write ahead of the count.
+	const key = "watched"
+	if err := putThenGet(ctx, writer, shared, key); err != nil {
+		return nil, err
 	}
-	begun := make(chan struct{})
-	go func() { ready.Wait(); close(begun) }()
-	select {
-	case <-begun:
-	case err := <-failures:
-		return nil, fmt.Errorf("failed to start a watch: %v", err)
-	}
-	var times []float64
-	for end := time.Now().Add(seconds(spec.Seconds)); time.Now().Before(end); {
-		began := time.Now()
-		if err := writer.put(ctx, key); err != nil {
-			return nil, err
-		}
-		for range watchers {
+	events := make(chan struct{}, spec.Clients)
+	failures := make(chan error, spec.Clients)
+	notify := func() { events <- struct{}{} }
+	waitForAll := func() error {
+		for range spec.Clients {
 			select {
-			case <-seen:
+			case <-events:
 			case err := <-failures:
-				return nil, fmt.Errorf("a watch ended unexpectedly: %v", err)
+				return fmt.Errorf("a watch failed: %v", err)
 			}
 		}
-		times = append(times, time.Since(began).Seconds())
+		return nil
 	}
-	return summarize([][]float64{times}, spec.Seconds)
+	for range spec.Clients {
+		// etcd's client multiplexes its watches over one connection. HTTP/1.1 needs one for each watch.
+		watcher := shared
+		if spec.Work != "watch-shared" {
+			if watcher, err = connect(spec, server); err != nil {
+				return nil, err
+			}
+			defer watcher.close()
+		}
+		go func() { failures <- watcher.watch(ctx, key, notify, notify) }()
+	}
+	if err := waitForAll(); err != nil {
+		return nil, err
+	}
+	return repeat(spec, []func() error{func() error {
+		if err := writer.put(ctx, key); err != nil {
+			return err
+		}
+		return waitForAll()
+	}})
 }

@@ -14,14 +14,15 @@ import (
 
 // loadSpec describes the load that the Python driver requests. Each process runs one load.
 type loadSpec struct {
-	Kind    string // "pyraft" or "etcd"
-	Server  string // the leader's client address, as host:port
-	Work    string // "put", "get", "batch" or "watch"
-	Clients int
-	Seconds float64
-	WarmUp  float64
-	Batch   []byte // for pyraft, the encoded batch command (base64 in JSON)
-	Size    int    // number of keys in a batch
+	Kind     string // "pyraft" or "etcd"
+	Server   string // the leader's client address, as host:port
+	Follower string // a follower's client address
+	Work     string // the name of a case in stores.py
+	Clients  int    // number of clients, or of watches
+	Seconds  float64
+	WarmUp   float64
+	Batch    []byte // for pyraft, the encoded batch command (base64 in JSON)
+	Size     int    // number of keys in a batch
 }
 
 func main() {

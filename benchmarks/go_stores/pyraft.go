@@ -17,9 +17,11 @@ type pyraftStore struct {
 	loadSpec loadSpec
 }
 
-func connectPyraft(spec loadSpec) store {
+func connectPyraft(spec loadSpec, server string) store {
 	transport := &http.Transport{MaxIdleConnsPerHost: 1, DisableCompression: true}
-	return &pyraftStore{&http.Client{Transport: transport}, "http://" + spec.Server, spec}
+	// Following a redirect would measure a different server than the one that the case names.
+	noRedirect := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+	return &pyraftStore{&http.Client{Transport: transport, CheckRedirect: noRedirect}, "http://" + server, spec}
 }
 
 func (s *pyraftStore) put(ctx context.Context, key string) error {
