@@ -45,7 +45,7 @@ from .messages import (
 )
 from .routes import Route, find_route, metric_label
 from .session_routes import serve_grants
-from .watch import Watches
+from .watch import TRY_WRITE, TryWrite, Watches
 
 _log = logging.getLogger(__name__)
 
@@ -119,7 +119,10 @@ class App:
                     )
                 send = self._guard.while_allowed(request, route.right, send)
             if route.serve is None:
-                await self._stream(request, name, receive, send)
+                try_write = (scope.get("extensions") or {}).get(TRY_WRITE)
+                if try_write is not None:
+                    try_write = self._guard._write_while_allowed(request, route.right, try_write)
+                await self._stream(request, name, receive, send, try_write)
                 return
             response = await self._handle(route, request, name, query)
         except ClientDisconnected:
@@ -161,7 +164,9 @@ class App:
             record_status(response.status)
         return response
 
-    async def _stream(self, request: Request, name: str, receive: Receive, send: Send) -> None:
+    async def _stream(
+        self, request: Request, name: str, receive: Receive, send: Send, try_write: TryWrite | None
+    ) -> None:
         """Stream key changes, or the grants of a session if ``name`` is a session id."""
         store = self.gateway.store
         if store is None:
@@ -173,7 +178,7 @@ class App:
         if name:
             await serve_grants(self.gateway, self._watches, name, request, receive, send)
         else:
-            await self._watches.serve(request, receive, send)
+            await self._watches.serve(request, receive, send, try_write)
 
     def _add_cluster_headers(self, response: Response, is_authorized: bool) -> None:
         """Add the headers that let clients send directly to the leader and notice membership changes."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
@@ -133,6 +133,31 @@ class Authorizer:
             await send(message)
 
         return send_if_allowed
+
+    def _write_while_allowed(
+        self, request: Request, right: str | None, try_write: Callable[[bytes], bool]
+    ) -> Callable[[bytes], bool]:
+        """Wrap a stream's ``TryWrite`` so that it returns False if the client has lost ``right``.
+
+        The stream then falls back to the function from ``while_allowed``, which ends it.
+        """
+        rights = self._rights
+        if rights is None or right is None:
+            return try_write
+        checked_version: int | None = None
+
+        def write_if_allowed(data: bytes) -> bool:
+            nonlocal checked_version
+            version = rights.version
+            if version != checked_version:
+                try:
+                    self.check(request, right)
+                except HttpError:
+                    return False
+                checked_version = version
+            return try_write(data)
+
+        return write_if_allowed
 
 
 def checked_hosts(hosts: object) -> list[str]:

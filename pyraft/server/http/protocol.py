@@ -6,6 +6,7 @@
   head is therefore parsed again without the ``Upgrade`` header.
 - It percent-encodes non-ASCII bytes in the request line, which curl sends as the user typed them.
 - It does not use chunked encoding for HTTP/1.0 clients.
+- It lets a watch write to its connection without going through its ASGI task.
 
 The base class is not part of uvicorn's public API, so setup.cfg caps uvicorn at the newest tested version.
 This module requires the ``server`` extra.
@@ -19,6 +20,7 @@ import re
 import resource
 import socket
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from httptools import HttpParserUpgrade, HttpRequestParser
@@ -26,6 +28,7 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from .fork_safety import register_connection, unregister_connection
 from .messages import CERTIFICATE_NAMES, receipt_for
+from .watch import TRY_WRITE
 
 MAX_CONNECTIONS = 2048
 _MAX_HEAD_BYTES = 64 * 1024
@@ -191,6 +194,9 @@ class HttpProtocol(HttpToolsProtocol):
             self.cycle.keep_alive = False
         if self.parser.get_http_version() == "1.0":
             _adapt_to_http_1_0(self.cycle)
+        if self.scope["path"] == "/v1/watch":  # Other requests are spared the reference cycle.
+            extensions: dict[str, Any] = self.scope["extensions"]
+            extensions[TRY_WRITE] = partial(_try_write, self.cycle)
 
     def on_body(self, body: bytes) -> None:
         """Record progress, and pass a chunk of the body to the application."""
@@ -220,6 +226,14 @@ class HttpProtocol(HttpToolsProtocol):
         super().timeout_keep_alive_handler()
         _cancel(self._stalled_timer)
         self._stalled_timer = self.loop.call_later(_STALLED_SECONDS, self.transport.abort)
+
+
+def _try_write(cycle: Any, data: bytes) -> bool:
+    """Append non-empty ``data`` to a streamed response. Return False if the client is slow or disconnected."""
+    if cycle.flow.write_paused or cycle.transport.is_closing():
+        return False
+    cycle.transport.write(b"%x\r\n%b\r\n" % (len(data), data) if cycle.chunked_encoding else data)
+    return True
 
 
 def _adapt_to_http_1_0(cycle: Any) -> None:

@@ -3,6 +3,10 @@
 One store subscription wakes all watches. Each watch continues from its own cursor, so nothing is buffered for
 a slow client. A watch that falls too far behind is reset with a full snapshot.
 
+A watch that is up to date is parked if its connection can be written without waiting: its task sleeps, and
+one function writes each small update to all parked watches. In every other case, such as a slow client, a
+large update or a restore, that function writes nothing and resumes the task at the watch's cursor.
+
 An event id encodes a cursor: a log index and a checksum of the log's history. The index alone is not enough.
 A cluster that is recreated, or that continues after losing the end of its log, reuses indexes for different
 entries, and a client that resumed there would permanently miss changes. Older servers and clients accept only
@@ -19,6 +23,7 @@ import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from math import inf
@@ -31,6 +36,11 @@ from ...store import Changes, Entry, Store
 from ..gateway.gateway import Gateway
 from .messages import HttpError, Receive, Request, Send
 
+TryWrite = Callable[[bytes], bool]
+"""A function that appends data to a response body without waiting, or writes nothing and returns False."""
+TRY_WRITE = "pyraft.try_write"
+"""The ASGI extension through which the server's own protocol offers a ``TryWrite``."""
+
 MAX_WATCHES = 1024
 _KEEPALIVE_SECONDS = 5.0
 """Seconds between keepalives on an idle stream."""
@@ -38,7 +48,13 @@ _DISCONNECT_DELAY = 0.5
 """Seconds to wait before ending a stream because this member has lost contact with the leader."""
 _EVENT_BYTES = 64 * 1024
 _DELAY_PER_WATCH = 0.0001
-"""Seconds of delay per open watch between wake-ups, so that watches do not starve other requests."""
+"""Seconds of delay between wake-ups per stream that is not parked, so that their tasks do not starve other
+requests.
+"""
+_MAX_FEED_DELAY = 0.5
+"""The maximum delay in seconds after feeding the parked watches. The measured time includes any pause of the
+process.
+"""
 _MAX_CACHED_EVENTS = 64
 _COPY_DELAY_PER_KEY = 0.00002
 _MAX_COPY_DELAY = 2.0
@@ -109,6 +125,17 @@ class _FullSnapshot:
             yield cached[position]
 
 
+@dataclass(eq=False, slots=True)
+class _ParkedWatch:
+    """A watch whose task sleeps until ``resumed`` is set, and then continues from ``cursor``."""
+
+    try_write: TryWrite
+    prefix: str
+    cursor: int
+    epoch: int
+    resumed: asyncio.Event = field(default_factory=asyncio.Event)
+
+
 class Watches:
     """All watches on one event loop.
 
@@ -129,6 +156,8 @@ class Watches:
         self.is_closed = False
         self._count = 0
         self._not_before = 0.0
+        self._woken_at = -inf
+        self._parked: set[_ParkedWatch] = set()
         self._confirmed_epoch = -1
         self._cached_events: dict[tuple[str, int, int], tuple[bytes, int]] = {}
         self._snapshots: WeakValueDictionary[str, _FullSnapshot] = WeakValueDictionary()
@@ -139,6 +168,8 @@ class Watches:
         self.is_closed = True
         self._cancel()
         self.changed.set()
+        for watch in list(self._parked):
+            self._resume(watch)
 
     def _on_change(self) -> None:
         """Schedule a wake-up of the watches. The store calls this method on the thread that applies commands."""
@@ -161,13 +192,81 @@ class Watches:
         # Clear the flag first, so that any later change schedules another wake-up.
         self._is_wake_scheduled = False
         self._cached_events.clear()
-        self._not_before = self._loop.time() + self._count * _DELAY_PER_WATCH
+        self._woken_at = self._loop.time()
         changed, self.changed = self.changed, asyncio.Event()
         changed.set()
+        self._feed_parked()
+        # Leave the loop to other requests for as long as feeding took, which limits it to half of the time.
+        now = self._loop.time()
+        feed_delay = min(now - self._woken_at, _MAX_FEED_DELAY) if self._parked else 0.0
+        self._not_before = now + feed_delay + (self._count - len(self._parked)) * _DELAY_PER_WATCH
 
-    async def serve(self, request: Request, receive: Receive, send: Send) -> None:
-        """Stream key changes to a client until it disconnects."""
-        follow = partial(self._follow, request.query.get("prefix", ""), _parse_cursor(request))
+    def _feed_parked(self) -> None:
+        """Write the next update to each parked watch, or resume its task."""
+        groups: dict[tuple[str, int, int], list[_ParkedWatch]] = {}
+        for watch in self._parked:
+            groups.setdefault((watch.prefix, watch.cursor, watch.epoch), []).append(watch)
+        # Read all updates before writing any, so that groups tend to reach the same cursor and merge.
+        updates = [self._small_update(*position) for position in groups]
+        for watches, update in zip(groups.values(), updates, strict=True):
+            for watch in watches:
+                if update is not None and (not update[0] or watch.try_write(update[0])):
+                    watch.cursor = update[1]
+                else:
+                    self._resume(watch)
+
+    def _small_update(self, prefix: str, cursor: int, epoch: int) -> tuple[bytes, int] | None:
+        """Return the event that brings a watch up to date, and the cursor after it.
+
+        The event is empty if no key under ``prefix`` has changed. The result is None if one small event is
+        not enough.
+        """
+        index = self._store.index
+        if not self._store.reaches(cursor):
+            return None
+        changes = self._store.changes(cursor, prefix)
+        if self._store.epoch != epoch:  # Checked after the read, which may have seen an uncommitted backup.
+            return None
+        if changes is None:
+            return b"", cursor
+        if changes.is_full or changes.index < index:  # No wake-up would follow for the remaining changes.
+            return None
+        if not changes.puts and not changes.deletes:
+            return b"", changes.index
+        head = self._head(changes.index)
+        event = next(_events(changes, head, False))
+        is_complete = event.startswith(head.encode())
+        return (event, changes.index) if is_complete and len(event) <= _EVENT_BYTES else None
+
+    async def _park(self, watch: _ParkedWatch) -> None:
+        """Leave ``watch`` to ``_feed_parked`` until it is resumed.
+
+        Raises:
+            TimeoutError: If the store has not changed for the keepalive interval.
+        """
+        self._parked.add(watch)
+        idle_since = self._loop.time()
+        try:
+            while not watch.resumed.is_set():
+                try:
+                    async with asyncio.timeout_at(idle_since + _KEEPALIVE_SECONDS):
+                        await watch.resumed.wait()
+                except TimeoutError:
+                    if self._woken_at <= idle_since:
+                        raise
+                    idle_since = self._woken_at
+        finally:
+            self._parked.discard(watch)
+
+    def _resume(self, watch: _ParkedWatch) -> None:
+        self._parked.discard(watch)
+        watch.resumed.set()
+
+    async def serve(
+        self, request: Request, receive: Receive, send: Send, try_write: TryWrite | None = None
+    ) -> None:
+        """Stream key changes to a client until it disconnects. Without ``try_write``, it is never parked."""
+        follow = partial(self._follow, request.query.get("prefix", ""), _parse_cursor(request), try_write)
         if "timeout" in request.query:  # Fail with a status instead of starting a stream without a leader.
             with suppress(UnsupportedProtocolError):
                 await self._gateway.refresh(0.0, request.timeout)
@@ -211,7 +310,9 @@ class Watches:
             self._gateway.requests.watchers -= 1
             disconnected.cancel()
 
-    async def _follow(self, prefix: str, after: Cursor | None, send: Send) -> None:
+    async def _follow(
+        self, prefix: str, after: Cursor | None, try_write: TryWrite | None, send: Send
+    ) -> None:
         cursor, history = (None, 0) if after is None else after
         epoch = self._store.epoch  # A restored state may have the same index as the state that it replaces.
         is_reset = False
@@ -246,8 +347,11 @@ class Watches:
                 continue
             epoch = epoch if snapshot is None else snapshot.epoch
             if changes is None:
-                if not await self.wait_for_change(changed, send):
+                assert cursor is not None
+                parked = None if try_write is None else _ParkedWatch(try_write, prefix, cursor, epoch)
+                if not await self.wait_for_change(changed, send, parked):
                     return
+                cursor = cursor if parked is None else parked.cursor
                 continue
             previous_cursor, cursor = cursor, changes.index
             self._gateway.requests.watches_restarted += changes.is_full and (
@@ -257,8 +361,7 @@ class Watches:
             if previous_cursor is not None and not (changes.is_full or changes.puts or changes.deletes):
                 continue
             event_count = 0
-            next_id = encode_cursor(Cursor(cursor, self._history_at(cursor)))
-            head = f"id: {next_id}\nmembers: {self._gateway.members_index()}\n"
+            head = self._head(cursor)
             for event in (
                 _events(changes, head, is_reset) if snapshot is None else snapshot.events(head, is_reset)
             ):
@@ -319,11 +422,26 @@ class Watches:
     def _history_at(self, index: int) -> int:
         return short_history(self._gateway.raft.history_at(index))
 
-    async def wait_for_change(self, changed: asyncio.Event, send: Send) -> bool:
-        """Wait for a change, or send a keepalive after a timeout. Return False if the stream must end."""
+    def _head(self, cursor: int) -> str:
+        """Return the lines that precede the data in the last event of an update."""
+        next_id = encode_cursor(Cursor(cursor, self._history_at(cursor)))
+        return f"id: {next_id}\nmembers: {self._gateway.members_index()}\n"
+
+    async def wait_for_change(
+        self, changed: asyncio.Event, send: Send, parked: _ParkedWatch | None = None
+    ) -> bool:
+        """Wait for a change, or send a keepalive after a timeout. Return False if the stream must end.
+
+        With ``parked``, wait for a change that cannot be fed to that watch directly.
+        """
         try:
-            async with asyncio.timeout(_KEEPALIVE_SECONDS):
-                await changed.wait()
+            if (
+                parked is None or changed.is_set()
+            ):  # Closing also sets the event, and resumes watches only once.
+                async with asyncio.timeout(_KEEPALIVE_SECONDS):
+                    await changed.wait()
+            else:
+                await self._park(parked)
         except TimeoutError:
             if self._contact.is_lost:
                 await self._delay_disconnect(send)
