@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import socket
 import ssl
@@ -180,3 +181,18 @@ def test_only_the_watch_with_a_revoked_token_ends(tmp_path):
         put(server, "a", "secret", Authorization="Bearer ann")
         assert ann.next_puts() == {"a": "secret"}
         assert b"secret" not in bob.response.read()
+
+
+def test_restore_at_the_same_index_resets_a_parked_watch(server, tmp_path):
+    backup = io.BytesIO()
+    put(server, "a", "ours")
+    with running(tmp_path / "theirs", 1) as (theirs,):
+        put(theirs, "a", "theirs")
+        assert theirs.fsm.fsm.index == server.fsm.fsm.index
+        theirs.raft.backup(backup).result(WAIT_TIMEOUT)
+    backup.seek(0)
+    with closing(Stream(server)) as stream:
+        parked(server, 1)
+        server.raft.restore(backup).result(WAIT_TIMEOUT)
+        event = stream.next()
+        assert (event["whole"], event["puts"][0]["value"]) == (True, "theirs")
