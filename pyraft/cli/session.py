@@ -1,7 +1,7 @@
 """Exactly-once writes for the CLI, each in a short-lived client session.
 
-The session deduplicates retries, so a write whose response was lost is simply sent again. The key travels in
-the request body, where no proxy changes it.
+The session deduplicates retries, so a write whose response was lost is simply sent again. The key is sent in
+the request body rather than in the URL, which a proxy might rewrite.
 """
 
 from __future__ import annotations
@@ -37,8 +37,9 @@ def apply_once(client: ClusterClient, encode: Callable[[], bytes], ttl: float | 
         ttl: Seconds after which the command's ephemeral keys expire.
 
     Returns:
-        None if the command was not sent because no session is available for it: the state machine has no
-        sessions or no keys, the session limit is reached, access is denied, or the command is too large.
+        The command's result, or None if the command was not sent because it cannot use a session. This happens
+        if the state machine does not support sessions or is not a key-value store, if the session limit is
+        reached, if access is denied, or if the command is too large.
 
     Raises:
         ExitError: The command is invalid, failed, timed out, or has an unknown outcome.
@@ -47,7 +48,8 @@ def apply_once(client: ClusterClient, encode: Callable[[], bytes], ttl: float | 
         command = encode()
     except (ConfigError, CommandTooLargeError) as error:
         raise ExitError(USAGE, str(error)) from error
-    # A recreated cluster reuses session ids, so the servers also identify a session by its exact TTL.
+    # A recreated cluster reuses session IDs, so the servers also compare the exact TTL. The random fraction
+    # distinguishes this session from another client's session with the same ID.
     session_ttl = _SESSION_SECONDS + random.SystemRandom().random()
     try:
         id, max_bytes = client.post_idempotent(
@@ -58,6 +60,7 @@ def apply_once(client: ClusterClient, encode: Callable[[], bytes], ttl: float | 
     try:
         if len(command) > max_bytes:
             return None
+        # The fields are the protocol version, the sequence number, answered_below, the commands and the TTL.
         body = pack([1, 1, 1, [[command, ttl] if ttl else command], session_ttl])
         result, failure = client.post_idempotent(f"/v1/sessions/{id}", body, _decode_outcome, is_write=True)
     finally:
@@ -70,7 +73,7 @@ def apply_once(client: ClusterClient, encode: Callable[[], bytes], ttl: float | 
 def _decode_session(endpoint: Endpoint, response: HttpResponse) -> tuple[int, int]:
     """Return the session's id and the maximum size of a key-value store command in it."""
     _, id, max_bytes, *_ = decode_fields(endpoint, response, 3)
-    # A custom state machine must never receive such a command.
+    # A custom state machine must never receive a key-value store command. A limit of 0 prevents sending it.
     return id, 0 if response.headers.get("pyraft-state") == "other" else max_bytes
 
 

@@ -1,7 +1,7 @@
-"""Finish the work of the clients that are still open when the interpreter exits.
+"""Flush the writes and end the sessions of clients that are still open when the interpreter exits.
 
 A client's threads are daemon threads, so its pending writes would otherwise be dropped, and its locks would
-stay taken until the session expires. The clients are not closed, because that would raise exceptions in the
+stay held until the session expires. The clients are not closed, because that would raise exceptions in the
 application's own daemon threads.
 """
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from ..runtime import Runtime
 
 Wait = Callable[[], str]
-"""A function that waits for a step to finish, and describes what was lost or returns an empty string."""
+"""A function that waits for a flush or a session close. It returns a warning, or an empty string on success."""
 
 
 class OpenClient(Protocol):
@@ -52,7 +52,7 @@ def unregister(context: OpenClient) -> None:
 
 @cache
 def _install_hooks(pid: int) -> None:
-    """Install the exit hooks, once per process."""
+    """Install the exit hooks once per process. ``pid`` is only the cache key, which differs after a fork."""
     atexit.register(_ExitHook().run)
     multiprocessing = sys.modules.get("multiprocessing")
     if multiprocessing is not None and multiprocessing.parent_process() is not None:
@@ -67,7 +67,7 @@ class _ExitHook:
     """An ``atexit`` handler that flushes when it is called, and ends the sessions after the last handler.
 
     The application's handlers may run later than this one and still use a client. ``atexit`` drops its
-    references only after it has called all handlers, so the finalizer runs last.
+    references only after it has called all handlers, so ``__del__`` runs last.
     """
 
     _has_run = False

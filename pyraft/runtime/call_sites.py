@@ -1,4 +1,4 @@
-"""Detect a caller that tests or compares a future where it meant the result.
+"""Detect a caller that tests or compares a future instead of the future's result.
 
 ``if future:`` is also a legitimate check for None, so the operation alone proves nothing. This module reads
 the caller's bytecode and reports only code that obtains a future and has no way to read its result:
@@ -6,7 +6,8 @@ the caller's bytecode and reports only code that obtains a future and has no way
 - the call is itself the operand, as in ``if client.get(key):``, or
 - the call is assigned to a variable that is only tested, compared or read like a result.
 
-Anything that it does not recognize counts as correct. It runs only when a future is tested or compared.
+Code that matches neither pattern is assumed to be correct. The analysis runs only when a future is tested or
+compared.
 """
 
 from __future__ import annotations
@@ -58,81 +59,99 @@ def is_mistaken_for_result(frame: FrameType | None, origin: CallSite | None) -> 
 
 @lru_cache(maxsize=256)
 def _is_mistake(code: CodeType, test_offset: int, call_offset: int | None) -> bool:
-    steps = [step for step in dis.get_instructions(code) if step.opname not in _IGNORED]
-    offsets = [step.offset for step in steps]
+    """Return whether the test at ``test_offset`` matches one of the patterns in the module docstring.
+
+    Args:
+        call_offset: The offset of the call that returned the future, or None to search for it by name.
+    """
+    instructions = [
+        instruction for instruction in dis.get_instructions(code) if instruction.opname not in _IGNORED
+    ]
+    offsets = [instruction.offset for instruction in instructions]
     test = bisect_right(offsets, test_offset) - 1
     if call_offset is None:
-        calls = [at for at, step in enumerate(steps) if _yields_future(steps, at)]
+        calls = [
+            index for index, instruction in enumerate(instructions) if _produces_future(instructions, index)
+        ]
     else:
         calls = [bisect_right(offsets, call_offset) - 1]
     for call in calls:
-        if _find_test(steps, call) == test:
+        if _find_test(instructions, call) == test:
             return True
-        if steps[call + 1].opname in ("STORE_FAST", "STORE_NAME", "STORE_FAST_LOAD_FAST"):
-            name = _names(steps[call + 1])[0]
-            loads = [at for at, step in enumerate(steps) if _loads(step, name)]
+        if instructions[call + 1].opname in ("STORE_FAST", "STORE_NAME", "STORE_FAST_LOAD_FAST"):
+            name = _names(instructions[call + 1])[0]
+            loads = [index for index, instruction in enumerate(instructions) if _loads(instruction, name)]
             if (
-                test in [_find_test(steps, at) for at in [call + 1, *loads]]
-                and all(_names(steps[at])[-1] == name and _is_used_as_result(steps, at) for at in loads)
-                and not _may_be_none(steps, name)
-                and not _is_shared(code, name)
+                test in [_find_test(instructions, index) for index in [call + 1, *loads]]
+                and all(
+                    _names(instructions[index])[-1] == name and _is_used_as_result(instructions, index)
+                    for index in loads
+                )
+                and not _may_be_none(instructions, name)
+                and not _is_read_by_nested_code(code, name)
             ):
                 return True
     return False
 
 
-def _find_test(steps: list[dis.Instruction], at: int) -> int | None:
-    """Return the position of the truth test or comparison that consumes the value of ``steps[at]``, if any."""
-    following = [step.opname for step in steps[at + 1 : at + 3]] + ["", ""]
+def _find_test(instructions: list[dis.Instruction], index: int) -> int | None:
+    """Return the index of the truth test or comparison that consumes the value produced at ``index``."""
+    following = [instruction.opname for instruction in instructions[index + 1 : index + 3]] + ["", ""]
     first = following[0]
     if first in _TRUTH_TESTS + _COMPARISONS or "IF_TRUE" in first or "IF_FALSE" in first:
-        return at + 1
+        return index + 1
     is_operand = first.startswith("LOAD_") and first not in _ATTRIBUTE_LOADS
-    return at + 2 if is_operand and following[1] in _COMPARISONS else None
+    return index + 2 if is_operand and following[1] in _COMPARISONS else None
 
 
-def _is_used_as_result(steps: list[dis.Instruction], at: int) -> bool:
-    following = steps[at + 1]
+def _is_used_as_result(instructions: list[dis.Instruction], index: int) -> bool:
+    """Return whether the value at ``index`` is tested, compared, or used for an attribute futures lack."""
+    following = instructions[index + 1]
     if following.opname in _ATTRIBUTE_LOADS:
         return following.argval not in _FUTURE_ATTRIBUTES
-    return _find_test(steps, at) is not None
+    return _find_test(instructions, index) is not None
 
 
-def _yields_future(steps: list[dis.Instruction], call: int) -> bool:
-    """Return whether, judging by the name, ``steps[call]`` calls a ``Raft`` method or reads ``Hold.lost``."""
-    if steps[call].opname not in _CALLS:
-        return (steps[call].opname, steps[call].argval) == ("LOAD_ATTR", "lost")
+def _produces_future(instructions: list[dis.Instruction], call: int) -> bool:
+    """Return whether, judging by the name, the instruction calls a ``Raft`` method or reads ``Hold.lost``."""
+    if instructions[call].opname not in _CALLS:
+        return (instructions[call].opname, instructions[call].argval) == ("LOAD_ATTR", "lost")
     # A method and its call start at the same position in the source, and the arguments start later.
-    for step in reversed(steps[:call]):
-        if step.opname in _ATTRIBUTE_LOADS and _start(step) == _start(steps[call]):
-            return step.argval in _RAFT_METHODS
+    for instruction in reversed(instructions[:call]):
+        if instruction.opname in _ATTRIBUTE_LOADS and _start(instruction) == _start(instructions[call]):
+            return instruction.argval in _RAFT_METHODS
     return False
 
 
-def _start(step: dis.Instruction) -> tuple[int | None, int | None] | None:
-    return None if step.positions is None else (step.positions.lineno, step.positions.col_offset)
+def _start(instruction: dis.Instruction) -> tuple[int | None, int | None] | None:
+    return (
+        None
+        if instruction.positions is None
+        else (instruction.positions.lineno, instruction.positions.col_offset)
+    )
 
 
-def _names(step: dis.Instruction) -> tuple[str, ...]:
+def _names(instruction: dis.Instruction) -> tuple[str, ...]:
     """Return the variables of an instruction. Since Python 3.13, one instruction can have two."""
-    return step.argval if isinstance(step.argval, tuple) else (step.argval,)
+    return instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
 
 
-def _loads(step: dis.Instruction, name: str) -> bool:
-    loaded = _names(step)[1:] if step.opname.startswith("STORE_") else _names(step)
-    return step.opname.startswith(_VARIABLE_LOADS) and name in loaded
+def _loads(instruction: dis.Instruction, name: str) -> bool:
+    loaded = _names(instruction)[1:] if instruction.opname.startswith("STORE_") else _names(instruction)
+    return instruction.opname.startswith(_VARIABLE_LOADS) and name in loaded
 
 
-def _may_be_none(steps: list[dis.Instruction], name: str) -> bool:
+def _may_be_none(instructions: list[dis.Instruction], name: str) -> bool:
+    """Return whether the code assigns None to the variable, which makes a truth test legitimate."""
     return any(
         (value.opname, value.argval) == ("LOAD_CONST", None)
         and store.opname.startswith("STORE_")
         and _names(store)[0] == name
-        for value, store in zip(steps, steps[1:], strict=False)  # noqa: RUF007
+        for value, store in zip(instructions, instructions[1:], strict=False)  # noqa: RUF007
     )
 
 
-def _is_shared(code: CodeType, name: str) -> bool:
+def _is_read_by_nested_code(code: CodeType, name: str) -> bool:
     """Return whether a function that is defined within ``code`` may read ``name`` as a global."""
     nested = [constant for constant in code.co_consts if isinstance(constant, CodeType)]
-    return any(name in inner.co_names or _is_shared(inner, name) for inner in nested)
+    return any(name in inner.co_names or _is_read_by_nested_code(inner, name) for inner in nested)

@@ -46,18 +46,21 @@ def assigned_attributes(members: Iterable[object]) -> tuple[dict[str, set[type]]
     is_dynamic = False
     for code in _reachable_code(members):
         is_dynamic = is_dynamic or not _DYNAMIC_NAMES.isdisjoint(code.co_names)
-        steps = [*get_instructions(code)]
-        positions = (index for index, step in enumerate(steps) if step.opname != "EXTENDED_ARG")
+        instructions = [*get_instructions(code)]
+        positions = (
+            index for index, instruction in enumerate(instructions) if instruction.opname != "EXTENDED_ARG"
+        )
         for previous, index in pairwise(positions):
-            if steps[index].opname == "STORE_ATTR" and steps[previous].opname != "SWAP":
-                assigned.setdefault(steps[index].argval, set()).add(
-                    _stored_type(*steps[index - 2 : index + 1])
+            # An augmented assignment has a SWAP right before its STORE_ATTR.
+            if instructions[index].opname == "STORE_ATTR" and instructions[previous].opname != "SWAP":
+                assigned.setdefault(instructions[index].argval, set()).add(
+                    _stored_type(*instructions[index - 2 : index + 1])
                 )
     return assigned, is_dynamic
 
 
 def _stored_type(value: Instruction, owner: Instruction, store: Instruction) -> type:
-    """Return the type that three instructions store if they are ``variable.name = literal``, or else ``object``."""
+    """Return the literal's type if the instructions form ``variable.name = literal``, or else ``object``."""
     # At a jump target, the value may come from another branch, as in ``self.name = value or []``.
     if owner.opname not in _VARIABLE_LOADS or owner.is_jump_target or store.is_jump_target:
         return object

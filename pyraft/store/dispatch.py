@@ -45,7 +45,12 @@ def required_version(fsm: FSM, data: bytes) -> int:
 
 
 def answer_query(fsm: FSM, question: bytes) -> bytes:
-    """Run an encoded ``@query`` call and return its encoded result, for ``read_answer``. Thread-safe."""
+    """Run an encoded ``@query`` call and return its encoded result, for ``read_answer``. Thread-safe.
+
+    Args:
+        fsm: The state machine to query.
+        question: The encoded call, which consists of the method's name and arguments.
+    """
     inner = _unwrap(fsm)
     if isinstance(inner, Replicated):
         return run_query(inner, question)

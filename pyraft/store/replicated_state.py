@@ -124,9 +124,11 @@ def describe_drift(kind: type, initial: Mapping[str, type], state: Mapping[str, 
     The caller only reports these. Changing the restored state would make this server diverge from those that
     apply the log or run an older version.
 
-    Commands may create attributes and assign values of any type, so ``__init__`` alone does not describe the
-    state. An attribute that the class's code assigns is therefore accepted, unless it assigns only literals
-    of other types.
+    Comparing the snapshot with a new instance is not enough, because a command may create an attribute or
+    change its type. This function therefore also inspects the assignments in the other methods. If a method
+    assigns a computed value, as in ``self.owner = name``, the attribute may have any type. If the methods
+    assign only literals, as in ``self.owner = None``, the stored value must have the type of the initial value
+    or of one of those literals.
 
     Args:
         kind: The class.
@@ -139,7 +141,9 @@ def describe_drift(kind: type, initial: Mapping[str, type], state: Mapping[str, 
     members = [(name, member) for base in kind.__mro__ for name, member in vars(base).items()]
     assigned, is_dynamic = assigned_attributes(member for name, member in members if name != "__init__")
     initialized, _ = assigned_attributes(member for name, member in members if name == "__init__")
-    # If a class computes attribute names, only a new attribute suggests that an unknown one was renamed.
+    # A class that uses setattr() or __dict__ can create any attribute, so an unknown name in the snapshot is
+    # normal. The exception is a snapshot that also lacks an attribute of a new instance, which suggests that
+    # the attribute was renamed.
     may_create_any = is_dynamic and initial.keys() <= state.keys()
     found = []
     for name in suspects:

@@ -14,7 +14,7 @@ INITIAL_VERSION = 1
 """The version of a new cluster, and the highest version of a member that does not report one."""
 
 KEY_LIFETIMES = 2
-"""The version that adds ``commands.replace``, and ends a TTL as soon as it no longer applies to any key."""
+"""The version that adds ``commands.replace``, and ends a TTL's session as soon as it owns no more keys."""
 
 QUEUE_BACKOFF = 2
 """The version from which a queue item backs off after its second failure."""
@@ -23,7 +23,10 @@ MAX_VERSION = KEY_LIFETIMES
 """The highest cluster version that this code supports."""
 
 LIMIT_NAME = "format"
-"""The replicated limit that holds the version. Every release stops if it is higher than the release supports."""
+"""The name of the replicated limit that stores the cluster version.
+
+A server of any release stops if this limit is higher than the version that the server supports.
+"""
 
 
 class NewerFormatError(Exception):

@@ -1,8 +1,9 @@
 """Run, replay and shrink deterministic simulations of a Raft cluster.
 
 Exit codes: 0 if all checks passed, 1 if a check failed, 2 if the arguments are invalid, and 130 if a signal
-interrupted ``run``. Once stopped, ``run --forever`` exits with 0, or with 1 if a seed failed or an expected
-situation was never reached.
+interrupted ``run``. Once stopped, ``run --forever`` exits with 0, or with 1 if a seed failed or the coverage
+is incomplete. Coverage is complete when the seeds have together reached every situation that the simulator
+tracks, such as a log compaction or a crash between two related disk writes.
 """
 
 from __future__ import annotations

@@ -128,6 +128,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         """
         host, port = split_address(bind, "bind")
         advertised = check_advertised(bind, advertise)
+        # True if the transport is bound to the same address that it advertises to its peers.
         self.listens_there = advertised == bind
         name = f"pyraft-grpc-{bind}"
         super().__init__(name, _MAX_WORKERS)
@@ -135,7 +136,8 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         self._certificates = None if tls is None else Certificates(self._runtime, tls)
         self._streams: StreamLimiter[InboundStream] = StreamLimiter(self._runtime, _MAX_INBOUND_STREAMS)
         self._snapshots: StreamLimiter[InboundSnapshot] = StreamLimiter(self._runtime, _MAX_INBOUND_SNAPSHOTS)
-        # A pyraft.server.Server sets this to reject callers whose certificates passed the TLS handshake. The
+        # An authorization check that runs after the TLS handshake. A pyraft.server.Server sets it when clients
+        # and members share a CA, because a client's certificate is then also valid on the member port. The
         # filter does not apply to the admin service.
         self.caller_filter: CallerFilter | None = None
         self._admin = AdminService(self._runtime) if admin else None
@@ -244,6 +246,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         timeout: float,
         is_over: Callable[[], bool],
     ) -> InstallSnapshotResponse:
+        # ``is_over`` returns True when the caller wants to cancel the transfer.
         label = f"snapshot to {peer.id} at {peer.address}"
         first = encode_install_snapshot(request)
         connections = self._connect(peer)

@@ -79,6 +79,7 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
         """
         check_sockets_not_patched()
         advertised = check_advertised(bind, advertise)
+        # True if the transport is bound to the same address that it advertises to its peers.
         self.listens_there = advertised == bind
         if type(max_pool) is not int or max_pool < 0:
             raise ConfigError(f"max_pool must be a non-negative integer, got {max_pool!r}")

@@ -1,4 +1,4 @@
-"""Sequence futures with callbacks, because the gateway must not block."""
+"""Chain futures with callbacks, because the gateway must not block."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def when_all_done(futures: Sequence[RaftFuture[Any]], callback: Callable[[], Non
     check()
 
 
-def then(
+def start_after(
     futures: Sequence[RaftFuture[Any]], start: Callable[[], RaftFuture[Any]], outcome: RaftFuture[Any]
 ) -> None:
     """Call ``start`` once all futures have succeeded or failed, and copy its result or error to ``outcome``."""

@@ -74,8 +74,8 @@ class Gateway:
             gateway, and None until then.
         upload_directory: The ``directory`` argument.
         overview: The cluster overview that the dashboard displays.
-        versions: The control of the cluster version, or None if the state machine is not wrapped in
-            ``Sessions``. This attribute is internal.
+        versions: The object that raises the cluster version once every member supports the new one, or None
+            if the state machine is not wrapped in ``Sessions``. This attribute is internal.
         requests: The request counters that ``/metrics`` exports.
         tracing: The command tracer, or None unless the application set up OpenTelemetry before creating the
             gateway.

@@ -1,7 +1,8 @@
-"""End the backoff of failing queue items while this server is the leader.
+"""Requeue failed queue items once their backoff delay has passed.
 
-The state machine has no clock. It sets an item aside after its second failure, and the leader proposes a command
-that returns the item once the delay has passed. A new leader starts every delay again.
+From an item's second failure on, the state machine withholds the item from consumers. The state machine has no
+clock, so the leader times the delay and then proposes a command that requeues the item. A new leader restarts
+every timer.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from ...store.store import StoreCursor
 
 _FIRST_DELAY, _MAX_DELAY = 0.5, 30.0
 _MAX_PER_TICK = 200
-"""The maximum number of items returned in one tick, so that a burst of failures does not crowd out clients."""
+"""The maximum number of items requeued in one tick, so that a burst of failures does not crowd out clients."""
 
 
 def backoff_seconds(attempt: int) -> float:
-    """Return the delay before the delivery with the number ``attempt``."""
+    """Return the delay in seconds before delivery attempt number ``attempt``."""
     return min(_FIRST_DELAY * 2.0 ** min(attempt - FIRST_DELAYED_ATTEMPT, 32), _MAX_DELAY)
 
 
@@ -38,12 +39,13 @@ class QueueBackoff:
         self._term = 0
         self._cursor = StoreCursor()
         self._timers: list[tuple[float, str, int]] = []  # A heap of (due time, queue name, position).
-        self._failed: deque[tuple[str, int]] = deque()  # Any thread may append.
+        # The items whose proposal failed and is retried in the next tick. Any thread may append.
+        self._failed: deque[tuple[str, int]] = deque()
 
     def tick(self) -> None:
-        """Start a timer for each newly delayed item, and propose the return of those that are due.
+        """Start a timer for each newly delayed item, and propose to requeue the items that are due.
 
-        A repeated or late proposal has no effect, because an item gets a new position when it returns.
+        A repeated or late proposal has no effect, because an item gets a new position when it is requeued.
         """
         now, term = self._runtime.now(), self._raft.term
         if term != self._term:

@@ -37,8 +37,14 @@ from .versions import ClusterVersions, explain_rejection
 VERSION = 1
 MIN_TTL, MAX_TTL = 0.1, 86_400.0
 MAX_BATCH_COMMANDS = 1024
+"""The maximum number of commands in one batch, and also in all batches that a session has in flight."""
 MAX_BATCH_BYTES = 1 << 20
-"""Limit on the total size of a session's commands in flight. A single command may be larger."""
+"""The size limit in bytes for each of the following. A single command or result may exceed it.
+
+- The commands in one batch.
+- The commands in all batches that a session has in flight.
+- The results in one response.
+"""
 EXTENSION_BYTES = 64
 """The maximum number of bytes that a session adds to a command's log entry."""
 
@@ -46,7 +52,12 @@ OutcomeCallback = Callable[[ProposalOutcome], None]
 
 
 class OpenedSession(NamedTuple):
-    """A newly opened session: its id and the maximum size of a command in bytes."""
+    """A newly opened session.
+
+    Attributes:
+        id: The session ID.
+        most_command_bytes: The maximum size of one command in this session, in bytes.
+    """
 
     id: int
     most_command_bytes: int
@@ -61,16 +72,21 @@ class EncodedResults:
 
 
 class _CommandBatch(NamedTuple):
-    """Commands numbered consecutively from ``number``, each with the TTL of its own session or 0 for none.
+    """The commands that a client sends in one request.
 
-    The client has received the results of all commands numbered below ``answered_below``.
+    Attributes:
+        number: The sequence number of the first command. The others follow consecutively.
+        answered_below: The client has received the results of all commands below this number.
+        commands: Each encoded command with its TTL in seconds, or 0 for none. A command with a TTL, such as
+            ``put(..., ttl=60)``, gets a separate session that owns its ephemeral keys and grants and expires
+            after that time.
+        session_ttl: The TTL that the client opened its session with, or 0 if the client did not send it.
     """
 
     number: int
     answered_below: int
     commands: list[tuple[bytes, float]]
     session_ttl: float = 0.0
-    """The TTL that the client opened its session with, or 0 if the client did not send it."""
 
     @property
     def size(self) -> int:
@@ -86,7 +102,7 @@ class SessionHandler:
     """The executor of session proposals on the leader. Its methods are thread-safe and never block.
 
     Attributes:
-        versions: The control of the cluster version.
+        versions: The object that raises the cluster version once every member supports the new one.
     """
 
     def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime, index: Callable[[], int]) -> None:
@@ -105,7 +121,7 @@ class SessionHandler:
         self._in_flight: dict[int, tuple[int, int]] = {}
 
     def _on_leader_tick(self) -> None:
-        self.versions.raise_if_wanted()
+        self.versions.upgrade_if_due()
         if self._backoff is not None:
             self._backoff.tick()
 

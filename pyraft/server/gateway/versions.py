@@ -1,10 +1,12 @@
 """Raise the cluster version once every member supports it.
 
-Older releases cannot run in the cluster afterward, so the leader leaves an hour for a rollback unless a feature
-needs the version sooner. It does not wait longer, because the version cannot rise while a member is down.
+Older releases cannot run in the cluster afterward. The leader therefore waits for an hour after the last member
+has been upgraded, so that the operator can still roll back, unless a feature needs the new version sooner. The
+leader does not wait until the first use of such a feature, because a member may be down by then, and the
+version can be raised only while every member responds.
 
 Safety does not depend on this module: a member that is too old stops by itself (see ``pyraft.store.versions``).
-The checks here keep that from happening.
+The checks here protect availability, by not raising the version while such a member exists.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from ...runtime import Runtime
 from ...store import Sessions, pack_refusal
 from ...store.codec import command_error, pack, unpack
 from ...store.versions import INITIAL_VERSION, MAX_VERSION, raise_version
-from .futures import then, when_all_done
+from .futures import start_after, when_all_done
 from .proposals import VERSION
 
 _log = logging.getLogger(__name__)
@@ -36,7 +38,10 @@ _UNKNOWN_COMMAND = pack_refusal(command_error("BadCommand"))
 
 
 class ClusterVersions:
-    """The leader's control of the cluster version. Its methods are thread-safe and never block."""
+    """Checks which versions the members support, and raises the cluster version from the leader.
+
+    The methods are thread-safe and never block.
+    """
 
     def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime) -> None:
         self._raft = raft
@@ -58,8 +63,9 @@ class ClusterVersions:
     def require(self, version: int) -> RaftFuture[Any]:
         """Return a future that resolves once this server has applied at least ``version``.
 
-        Call this method on the leader. If the version is lower, the leader asks all members, including
-        non-voters, and raises it if they all support it. Concurrent calls share one attempt.
+        Call this method on the leader. If the cluster version is lower, the leader probes all members,
+        including non-voters, and raises the cluster version if they all support ``version``. Concurrent calls
+        share one attempt.
 
         Raises:
             UnsupportedProtocolError: Through the future, if members are too old or do not respond. The
@@ -81,8 +87,8 @@ class ClusterVersions:
             future.try_set_exception(error)
         return future
 
-    def raise_if_wanted(self) -> None:
-        """Raise the version if the state needs it or the rollback period is over.
+    def upgrade_if_due(self) -> None:
+        """Raise the cluster version if the state machine needs a newer one or the rollback period is over.
 
         The leader calls this method periodically.
         """
@@ -93,7 +99,7 @@ class ClusterVersions:
         if wanted > self.current and now >= self._retry_at:
             self._retry_at = now + _RETRY_SECONDS
             attempt = self.require(wanted)
-            attempt.add_done_callback(lambda _: self._log_obstacle(attempt.exception()))
+            attempt.add_done_callback(lambda _: self._log_failure(attempt.exception()))
 
     def add_if_supported(self, id: str, address: str, add: Callable[[], RaftFuture[Any]]) -> RaftFuture[Any]:
         """Call ``add`` and return its outcome, unless the server at ``address`` is too old for the cluster.
@@ -118,7 +124,7 @@ class ClusterVersions:
             return add()
 
         outcome: RaftFuture[Any] = RaftFuture(self._runtime)
-        then([probe], check_and_add, outcome)
+        start_after([probe], check_and_add, outcome)
         return outcome
 
     def _probe(self, id: str, address: str | None = None) -> RaftFuture[bytes]:
@@ -152,28 +158,29 @@ class ClusterVersions:
             if self._raft.status().configuration.servers != members:
                 raise NotAppliedError("the membership changed while the cluster version was being raised")
             reports = {id: _reported_version(probe) for id, probe in probes.items()}
-            if obstacles := _describe_obstacles(version, reports):
+            if advice := _advise_on_members(version, reports):
                 raise UnsupportedProtocolError(
                     f"cluster version {version} is required, but the cluster is at version "
-                    f"{self.current}: {obstacles}"
+                    f"{self.current}: {advice}"
                 )
             _log.info("raising the cluster version to %d, which every member supports", version)
             return self._raft.apply_log(Log(extensions=raise_version(version)), 0)
 
-        then(list(probes.values()), propose, future)
+        start_after(list(probes.values()), propose, future)
 
-    def _log_obstacle(self, error: BaseException | None) -> None:
+    def _log_failure(self, error: BaseException | None) -> None:
         if isinstance(error, UnsupportedProtocolError) and str(error) != self._logged_error:
             self._logged_error = str(error)
             _log.warning("failed to raise the cluster version: %s; retrying", error)
 
 
 def explain_rejection(result: bytes, attempt: RaftFuture[Any]) -> bytes:
-    """Return the result of a command that needs a newer version, with the reason if it was rejected.
+    """Return the result of a command that needs a newer version, adding the reason if it was rejected.
 
     Such a command is appended even if ``attempt``, the future of ``require``, has failed. Members of every
     release then reject it in the same way, and it uses up its sequence number. If the leader rejected it
-    instead, the client would reuse the number, and a delayed copy of the command could still be applied.
+    without appending it, the client would reuse the number, and a delayed copy of the command could still be
+    applied.
     """
     if result != _UNKNOWN_COMMAND:
         return result
@@ -193,7 +200,11 @@ def supported_version(description: Mapping[str, Any]) -> int:
 
 
 def summarize_versions(members: Iterable[Mapping[str, Any]]) -> dict[str, int | None]:
-    """Return the version fields of ``/v1/status``. The highest usable version is None if a member is silent."""
+    """Return the version fields of ``/v1/status``.
+
+    ``max_cluster_version`` is the highest version that all members support, or None if a member did not
+    respond.
+    """
     members = list(members)
     is_known = members and all(member["answers"] for member in members)
     return {
@@ -215,12 +226,13 @@ def _reported_version(probe: RaftFuture[bytes]) -> int | None:
     return supported_version(description) if isinstance(description, dict) else INITIAL_VERSION
 
 
-def _describe_obstacles(version: int, reports: Mapping[str, int | None]) -> str:
+def _advise_on_members(version: int, reports: Mapping[str, int | None]) -> str:
+    """Return what the operator must do before ``version`` can be reached, or an empty string if nothing."""
     outdated = [id for id, supported in reports.items() if supported is not None and supported < version]
-    silent = [id for id, supported in reports.items() if supported is None]
+    unreachable = [id for id, supported in reports.items() if supported is None]
     advice = []
     if outdated:
         advice.append(f"upgrade pyraft on {', '.join(outdated)}")
-    if silent:
-        advice.append(f"restart or remove {', '.join(silent)} (no response)")
+    if unreachable:
+        advice.append(f"restart or remove {', '.join(unreachable)} (no response)")
     return "; ".join(advice)

@@ -49,7 +49,7 @@ class Precondition:
 
     @property
     def only_revision(self) -> int | None:
-        """The revision that satisfies the condition, if there is exactly one."""
+        """The revision that satisfies the condition if there is exactly one, or None otherwise."""
         if self._match is None:
             return 0 if self._none_match == Tags(None) else None
         allowed = [revision for revision in self._match.revisions or () if self.holds(revision)]

@@ -13,13 +13,13 @@ from .messages import HttpError, Request
 
 _COMMON_PARAMETERS = ("timeout", "receipt")
 _CACHE_BUSTER = "_"
-"""The parameter with which JavaScript libraries ask for an uncached response, which every response is."""
+"""The parameter that JavaScript libraries add to bypass caches. Responses are never cached, so it is ignored."""
 _MAX_TIMEOUT = 86_400.0
-"""The limit for routes that do not wait. Routes that wait have lower limits."""
+"""The largest ``timeout`` in seconds on a route that ignores it. Routes that use it have lower limits."""
 _CONDITION_PARAMETERS = ("expect", "cas", "previndex", "prevexist", "prevvalue", "revision")
-"""The names that the CLI, Consul and etcd use for a condition."""
+"""The names that the CLI, Consul and etcd use for compare-and-set. The error for these suggests If-Match."""
 EMPTY_BODIES = (b"", b"{}", b"null")
-"""Bodies that request nothing. Some HTTP libraries send empty JSON with every POST."""
+"""The bodies that count as empty. Some HTTP libraries send empty JSON with every POST."""
 
 _NO_DATES = "keys have no modification time. Use If-Match with the key's ETag"
 _NO_CONDITIONS = "only GET, PUT and DELETE of a key can be conditional"
@@ -36,7 +36,7 @@ _UNSUPPORTED = {
 """The headers that are rejected on reads and writes, each with its advice."""
 _UNSUPPORTED_ON_WRITES = {
     **_UNSUPPORTED,
-    # On a read, these four only ask to save bandwidth, and a complete response with status 200 is correct.
+    # On a read, the next four headers only save bandwidth, so ignoring them still gives a correct response.
     b"if-none-match": _NO_CONDITIONS,
     b"if-modified-since": _NO_DATES,
     b"if-range": "a value can only be replaced as a whole",

@@ -7,6 +7,8 @@ timer restarts whenever the set of healthy servers changes, and it stops while a
 ``can_elect`` decides from the contents of their disks whether a set of servers can elect a leader. A majority
 of the committed configuration is neither necessary nor sufficient, because each candidate uses the latest
 configuration in its own log (dissertation §4.1).
+
+The docstring of invariants.py lists the invariants and their IDs.
 """
 
 from __future__ import annotations

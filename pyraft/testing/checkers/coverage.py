@@ -6,6 +6,8 @@ never reached, so that the fault mix can be tuned until that list is empty. This
 
 The situation names are the keys of the public ``RunResult.coverage``, so their spelling is fixed.
 ``SITUATIONS`` explains each of them.
+
+The docstring of invariants.py lists the invariants that are checked during a run.
 """
 
 from __future__ import annotations

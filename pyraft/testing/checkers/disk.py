@@ -1,4 +1,8 @@
-"""Checks the log entries, snapshots and hard states that become durable."""
+"""Checks the log entries, snapshots and hard states that become durable.
+
+The docstring of invariants.py lists the invariants and their IDs. The strings passed to ``reached`` are
+coverage keys, which ``SITUATIONS`` in coverage.py explains.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +62,7 @@ class DiskChecker:
         self._observed = observed
         self._on_violation = on_violation
 
-    def changed(self, server: str, transaction: Transaction) -> None:
+    def check_transaction(self, server: str, transaction: Transaction) -> None:
         """Check that a durable change keeps the log consistent, and that the term and vote stay valid."""
         owner, seen = self._cluster.servers[server], self._observed.seen(server)
         seen.latest_step = classify_step(transaction, seen.latest_step)
@@ -81,7 +85,7 @@ class DiskChecker:
             voter_states = [self._observed.seen(voter.id) for voter in seen.disk.members.voters]
             self._checker.coverage_observer.stored(seen, voter_states, len(self._observed.committed))
 
-    def snapshot_kept(self, server: str, stored: StoredSnapshot) -> None:
+    def check_snapshot(self, server: str, stored: StoredSnapshot) -> None:
         """Check that a snapshot which has become durable contains committed state or a user restore."""
         seen, meta = self._observed.seen(server), stored.meta
         seen.latest_step = snapshot_step(stored, seen)
@@ -223,6 +227,7 @@ class DiskChecker:
         if is_configuration:
             self._checker.timing.voters_changed(server.id)
         if any(self._observed.seen(voter.id).got_snapshot for voter in joined):
+            # This coverage key means that a server caught up from a snapshot before it became a voter.
             self._checker.coverage_observer.reached("new voter had got a snapshot")
         if index < len(self._observed.committed) and self._observed.committed[index].term != term:
             # This is not a violation. The server cannot win an election with this log, and

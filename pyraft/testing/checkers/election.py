@@ -1,6 +1,8 @@
 """Checks elections, votes, pre-votes and the commit indexes that servers publish.
 
 The module also records why votes were rejected, so that a failure report can explain why there is no leader.
+
+The docstring of invariants.py lists the invariants and their IDs.
 """
 
 from __future__ import annotations

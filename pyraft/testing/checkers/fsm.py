@@ -3,6 +3,8 @@
 A user restore behaves like a single entry that replaces the entire state, at an index where no log has an
 entry. The checkers therefore insert a placeholder entry at that index in their copies of the logs, so that
 all invariants about entries also apply to restores.
+
+The docstring of invariants.py lists the invariants and their IDs.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ changes and leadership transfers. Futures are tracked per incarnation, which is 
 and is identified by its ``TaskGroup``.
 
 The strings passed to ``reached`` are coverage keys, which ``SITUATIONS`` in coverage.py explains.
+
+The docstring of invariants.py lists the invariants and their IDs.
 """
 
 from __future__ import annotations

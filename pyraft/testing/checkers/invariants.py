@@ -333,12 +333,12 @@ class InvariantChecker:
     @_atomic
     def disk_changed(self, server: str, transaction: Transaction) -> None:
         """Check that a durable change keeps the log consistent, and that the term and vote stay valid."""
-        self.disks.changed(server, transaction)
+        self.disks.check_transaction(server, transaction)
 
     @_atomic
-    def snapshot_kept(self, server: str, stored: StoredSnapshot) -> None:
+    def snapshot_stored(self, server: str, stored: StoredSnapshot) -> None:
         """Check that a snapshot which has become durable contains committed state or a user restore."""
-        self.disks.snapshot_kept(server, stored)
+        self.disks.check_snapshot(server, stored)
 
     @_atomic
     def applying(self, server: SimServer, log: Log) -> None:

@@ -4,6 +4,8 @@
 sequential model produces every observed output. It uses the algorithm of Wing and Gong with Lowe's
 memoization. Keys are checked separately, because a history is linearizable if and only if the history of each
 key is (Herlihy and Wing 1990; Lowe 2017).
+
+The docstring of invariants.py lists the invariants that are checked during a run.
 """
 
 from __future__ import annotations

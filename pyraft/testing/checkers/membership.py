@@ -3,6 +3,8 @@
 A foreign log is one that was written by a different cluster, although it may share a prefix with this
 cluster's log. The module also defines ``VoterSets``, which faults and liveness checks use to find out which
 configurations still include a server.
+
+The docstring of invariants.py lists the invariants and their IDs.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Checks that servers start and stop cleanly, and that they log no unexplained errors."""
+"""Checks that servers start and stop cleanly, and that they log no unexplained errors.
+
+The docstring of invariants.py lists the invariants and their IDs.
+"""
 
 from __future__ import annotations
 

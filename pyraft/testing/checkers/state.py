@@ -10,6 +10,8 @@ process dies with the first step durable and the second in flight, and the secon
 Each step is atomic on a simulated disk. Crashes within a step on a real disk are covered by the tests of the
 stores: tests/unit/logstore/test_journal.py, tests/unit/logstore/test_lmdb_store.py and
 tests/unit/snapshots/test_file_store_crashes.py.
+
+The docstring of invariants.py lists the invariants and their IDs.
 """
 
 from __future__ import annotations

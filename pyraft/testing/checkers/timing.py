@@ -2,6 +2,8 @@
 
 Deadlines are measured in true virtual time, not by a server's own clock. Time in which a server could not
 act, for example because its threads were delayed, is "excused" and does not count toward a deadline.
+
+The docstring of invariants.py lists the invariants and their IDs.
 """
 
 from __future__ import annotations

@@ -193,7 +193,9 @@ def _import(module: str, name: str) -> Any:
 
 
 def describe(value: Any, depth: int = 0) -> str:
-    """Return text that is the same for equal values, regardless of the order of sets and dicts.
+    """Return a canonical description of a value, which does not depend on the order of sets and dicts.
+
+    Types are significant, so ``1`` and ``1.0`` have different descriptions although they are equal.
 
     An object without a custom ``repr`` is described by its attributes, and an exception by its arguments.
     Memory addresses are omitted, so an object such as a lock or a generator is described by little more than

@@ -83,7 +83,7 @@ class AskNewLeader(TargetedFault):
         new_leader = script.wait(lambda: _leader_after(others, term), 8.0, min_wait=1e-4)
         if new_leader is not None:
             cluster.slow_disk(new_leader, 0.0)
-            self.await_moment(script, new_leader)
+            self.wait_before_reading(script, new_leader)
             script.record("sends reads to the new leader", new_leader.id)
             _spawn_reads(cluster, new_leader, self.name, rng.choice([1, 3]))
             script.sleep(0.05)
@@ -91,7 +91,7 @@ class AskNewLeader(TargetedFault):
         script.revive(old_leader)
         script.sleep(rng.choice([0.1, 0.5]))
 
-    def await_moment(self, script: FaultScript, new: SimServer) -> None:
+    def wait_before_reading(self, script: FaultScript, new_leader: SimServer) -> None:
         """Wait for the right time to send reads to the new leader. By default, return immediately."""
 
     def repair(self, cluster: SimCluster) -> None:

@@ -3,6 +3,9 @@ reads.
 
 Each fault tries a different way to bypass the voters' lease grants: a restart, a suspended machine, a forced
 campaign, or a delayed TimeoutNow request.
+
+Saved scenarios and traces refer to a fault by its name, so the names are fixed. In them, "stand" means to
+campaign, "ask" means to send reads, and a "promise" is a lease grant.
 """
 
 from __future__ import annotations
@@ -33,17 +36,17 @@ class LeaseFault(TargetedFault):
         for server in cluster.servers.values():
             cluster.thaw(server)
 
-    def read_once_replaced(
-        self, script: FaultScript, old: SimServer, others: list[SimServer], seconds: float
+    def read_after_new_leader(
+        self, script: FaultScript, old_leader: SimServer, others: list[SimServer], seconds: float
     ) -> None:
         """Send reads to the old leader as soon as a new leader has committed an entry, or after ``seconds``."""
-        term = _term(old)
-        script.record("waits for another leader", self.name, old.id)
+        term = _term(old_leader)
+        script.record("waits for another leader", self.name, old_leader.id)
         script.wait(
             lambda: any([_has_committed_as_leader(server, term) for server in others]), seconds, min_wait=1e-4
         )
-        if leads(old):
-            _spawn_reads(script.cluster, old, self.name, 2)
+        if leads(old_leader):
+            _spawn_reads(script.cluster, old_leader, self.name, 2)
         script.sleep(0.05)
 
 
@@ -61,13 +64,17 @@ class RestartedVoters(LeaseFault):
         script.revive(*others)
         script.wait(lambda: all([voter.is_serving for voter in others]), 0.5, min_wait=1e-4)
         _spawn_campaign(cluster, max(others, key=lambda server: server.disk.last_index), self.name)
-        self.read_once_replaced(script, old_leader, others, cluster.config.heartbeat_timeout)
+        self.read_after_new_leader(script, old_leader, others, cluster.config.heartbeat_timeout)
         script.reconnect()
         script.sleep(rng.choice([0.1, 1.0]))
 
 
 class StandsByItself(LeaseFault):
-    """A server that was just in contact with the leader campaigns, and voters that lost contact elect it."""
+    """A follower is forced to campaign while its own lease grant to the leader is still valid.
+
+    Other voters have already lost contact with the leader and are free to vote for the follower. Its vote for
+    itself would then complete a quorum before the old leader's lease expires.
+    """
 
     name = "stands by itself"
 
@@ -78,7 +85,7 @@ class StandsByItself(LeaseFault):
         if leads(old_leader):
             script.cut_off(old_leader)
             _spawn_campaign(cluster, others[-1], self.name)
-            self.read_once_replaced(script, old_leader, others, cluster.config.heartbeat_timeout)
+            self.read_after_new_leader(script, old_leader, others, cluster.config.heartbeat_timeout)
         script.reconnect()
         script.sleep(rng.choice([0.1, 1.0]))
 
@@ -120,20 +127,27 @@ class StuckLeader(LeaseFault):
         ally_count = (len(others) - 1) // 2
         script.cut_off(old_leader, *others[:ally_count])
         script.hold(lambda task: task.group is old_leader.group and task.name.endswith("-main"))
-        self.read_once_replaced(script, old_leader, others[ally_count:], 5 * cluster.config.election_timeout)
+        self.read_after_new_leader(
+            script, old_leader, others[ally_count:], 5 * cluster.config.election_timeout
+        )
         script.release()
         script.reconnect()
         script.sleep(rng.choice([0.1, 1.0]))
 
 
 class AskPromisedLeader(AskNewLeader):
-    """A new leader receives reads once it has a lease grant, possibly before it has applied earlier commits."""
+    """A new leader receives reads as soon as a follower has granted ("promised") it a lease.
+
+    At that point, the leader may not yet have applied the entries that its predecessor committed.
+    """
 
     name = "ask promised leader"
 
-    def await_moment(self, script: FaultScript, new: SimServer) -> None:
+    def wait_before_reading(self, script: FaultScript, new_leader: SimServer) -> None:
         script.wait(
-            lambda: any([peer.lease_granted_until > 0 for peer in new.sessions.values()]), 0.1, min_wait=1e-5
+            lambda: any([peer.lease_granted_until > 0 for peer in new_leader.sessions.values()]),
+            0.1,
+            min_wait=1e-5,
         )
 
 
@@ -142,14 +156,14 @@ class HeldReaders(AskNewLeader):
 
     name = "held readers"
 
-    def await_moment(self, script: FaultScript, new: SimServer) -> None:
+    def wait_before_reading(self, script: FaultScript, new_leader: SimServer) -> None:
         scheduler = script.cluster.scheduler
         rng = scheduler.fresh_random(self.name)
 
         def draw() -> float:
             return rng.choice([0.005, 0.02, 0.04]) if scheduler.current.name.startswith("user-") else 0.0
 
-        new.clock.held_after_read = draw
+        new_leader.clock.held_after_read = draw
 
     def repair(self, cluster: SimCluster) -> None:
         super().repair(cluster)
@@ -170,6 +184,7 @@ class LateTransfer(LeaseFault):
         transfer = partial(
             call_api, cluster, old_leader, ApiCallKind.TRANSFER, call, _RESPONSE_TIMEOUT, target.id
         )
+        # Register the calling task in ``askers``, so that the final check waits for it.
         cluster.askers.append(
             cluster.scheduler.spawn(f"{self.name}-hands-over", lambda: _discard(transfer()))
         )
@@ -183,7 +198,7 @@ class LateTransfer(LeaseFault):
             script.wait(lambda: _is_candidate(target), 0.5, min_wait=1e-5)
             if leads(old_leader) and old_leader.group is group:
                 script.cut_off(old_leader)
-                self.read_once_replaced(script, old_leader, others, cluster.config.heartbeat_timeout)
+                self.read_after_new_leader(script, old_leader, others, cluster.config.heartbeat_timeout)
         script.reconnect()
         script.sleep(rng.choice([0.1, 1.0]))
 
@@ -199,6 +214,7 @@ def _disconnect_from_leader(script: FaultScript, leader: SimServer, *servers: Si
 
 
 def _spawn_campaign(cluster: SimCluster, server: SimServer, name: str) -> None:
+    """Call ``campaign`` on ``server`` in a new task, which the final check waits for."""
     work = partial(call_api, cluster, server, ApiCallKind.CAMPAIGN, _campaign, _RESPONSE_TIMEOUT)
     cluster.askers.append(cluster.scheduler.spawn(name, lambda: _discard(work())))
 

@@ -81,7 +81,7 @@ class BaseCluster:
         self.make_fsm = fsm
         self.commands: list[Operation] = []
         self.restores: list[Restored] = []
-        self.askers: list[SimTask] = []
+        self.askers: list[SimTask] = []  # The tasks that make API calls on behalf of faults.
         self._is_closed = False
         self._faults_active = True
         self.is_recovering = False

@@ -144,7 +144,7 @@ class Recorder:
         self._poll_server(server)
         self._add("write", server, self._without_preemption(lambda: format_transaction(transaction)))
 
-    def snapshot_kept(self, server: str, snapshot: StoredSnapshot) -> None:
+    def snapshot_stored(self, server: str, snapshot: StoredSnapshot) -> None:
         meta = snapshot.meta
         self._add("write", server, f"snapshot at entry {meta.index}, term {meta.term}")
 

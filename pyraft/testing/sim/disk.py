@@ -69,7 +69,7 @@ class DiskWatcher(Protocol):
 
     def disk_wiped(self, server: str) -> None: ...
 
-    def snapshot_kept(self, server: str, snapshot: StoredSnapshot) -> None: ...
+    def snapshot_stored(self, server: str, snapshot: StoredSnapshot) -> None: ...
 
 
 class Sync(Enum):
@@ -259,7 +259,7 @@ class SimDisk:
         newest_first = sorted([*self.snapshots, stored], key=lambda kept: kept.sort_key, reverse=True)
         self.snapshots = newest_first[:retain]
         for watcher in self.watchers:
-            watcher.snapshot_kept(self.server, stored)
+            watcher.snapshot_stored(self.server, stored)
 
     def settle_snapshot(self, stored: StoredSnapshot) -> None:
         """Decide at random whether a snapshot survives a failure that interrupted its close."""
