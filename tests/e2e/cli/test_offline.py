@@ -286,8 +286,8 @@ def test_check_reports_corrupt_entries_and_how_to_recover(tmp_path, capsys):
         flip(tmp_path / "n1" / "data.mdb", data.index(b"key%d" % number))
     before = directory_state(tmp_path)
     printed = pyraft(capsys, "check", tmp_path / "n1", code=5).out
-    assert "ends with 8 does not match" in printed
-    assert "ends with 28 does not match" in printed
+    assert "ends at index 8 does not match" in printed
+    assert "ends at index 28 does not match" in printed
     assert "To fix this: If the other servers have a quorum" in printed
     assert len(json.loads(pyraft(capsys, "check", tmp_path / "n1", "--json", code=5).out)["damage"]) == 2
     pyraft(capsys, "log", tmp_path / "n1", code=5)
