@@ -274,13 +274,31 @@ class Leader:
             rpc.respond(TransportError(f"{node.id} rejected TimeoutNow: it is the leader"))
             return None
         if isinstance(request, ReadIndexRequest):
-            self._reads.read(_rpc_callback(node, rpc, self._leadership.term), self._may_read())
+            self._on_read_index(rpc)
             return None
         handle_rpc(node, rpc)
         if node.state.hard_state.term > self._leadership.term:
             node.log.info("stepping down: received a vote request with a higher term")
             return Transition(RoleName.FOLLOWER)
         return None
+
+    def _on_read_index(self, rpc: IncomingRpc) -> None:
+        """Respond to a follower's ReadIndex request, and send it the commit index that its read waits for."""
+        sender, may_read = rpc.request.header.id, self._may_read()
+
+        def respond(result: int | RaftError) -> None:
+            if isinstance(result, RaftError):
+                rpc.respond(TransportError(str(result)))
+                return
+            rpc.respond(ReadIndexResponse(self._node.header, self._leadership.term, result))
+            if not may_read:  # the read was deferred, so its index was not known on arrival
+                self._peers.expedite_commit(sender)
+
+        if may_read:
+            # Committed entries are safe to apply whether or not this server still leads, so the follower can
+            # apply them while the quorum confirms the read.
+            self._peers.expedite_commit(sender)
+        self._reads.read(respond, may_read)
 
     def _adopt_term(self, term: int) -> Transition:
         self._leadership.alive = False
@@ -423,15 +441,3 @@ def _future_callback(node: NodeContext, future: RaftFuture[None]) -> Callable[[i
             node.notifier.resolve(future)
 
     return finish
-
-
-def _rpc_callback(node: NodeContext, rpc: IncomingRpc, term: int) -> Callable[[int | RaftError], None]:
-    """Return a read index callback that responds to another server's ReadIndex request."""
-
-    def respond(result: int | RaftError) -> None:
-        if isinstance(result, RaftError):
-            rpc.respond(TransportError(str(result)))
-        else:
-            rpc.respond(ReadIndexResponse(node.header, term, result))
-
-    return respond

@@ -96,6 +96,12 @@ class Peers:
         for peer in self.by_id.values():
             peer.heartbeat.beat_now()
 
+    def expedite_commit(self, server_id: str) -> None:
+        """Send the commit index to a peer now, because a caller on that peer is waiting for it."""
+        peer = self.by_id.get(server_id)
+        if peer is not None:
+            peer.replicator.expedite_commit(self._leadership.commit_index)
+
     def start_probe(self, now: float) -> None:
         """Send heartbeats, and wake the main thread for each response to a request sent after ``now``."""
         self._leadership.probed_at = now  # set before the heartbeat threads wake, because they read it

@@ -99,6 +99,7 @@ class Replicator:
         self._inbox: Inbox = runtime.inbox(f"{header.id}-repl-{replication.peer.id}")
         self._wakeup = NotifyChannel(self._inbox, _Notified())
         self._commit_due: float | None = None  # when to send the commit index if no other request carries it
+        self._awaited_commit = 0  # the commit index that the peer is waiting for; written by the main thread
         self._token = SendToken(self._inbox)
         self._wakes_at = 0.0
         self._checked_at = 0.0
@@ -119,6 +120,16 @@ class Replicator:
     def notify(self) -> None:
         """Notify the replicator of new entries or a new commit index."""
         self._wakeup.poke()
+
+    def expedite_commit(self, index: int) -> None:
+        """Send the commit index without waiting for ``commit_timeout``, unless the peer knows of ``index``.
+
+        ``index`` must be committed. Main thread only; never blocks.
+        """
+        if index > self._awaited_commit:
+            self._awaited_commit = index
+            if index > self._replication.acked_commit:
+                self._wakeup.poke()
 
     def try_send_inline(self, logs: Sequence[Log], size: int, before: LogPosition, now: float) -> bool:
         """Send newly staged entries from the main thread if the batch is small and the replicator is idle.
@@ -245,11 +256,14 @@ class Replicator:
     def _is_streaming(self) -> bool:
         return self._stream is not None
 
+    def _is_commit_awaited(self) -> bool:
+        return self._awaited_commit > self._progress.commit_sent
+
     def _park(self, wake_at: float) -> list[Any]:
         """Release the send token and wait for events. Return them once the token has been reacquired."""
         stream = self._stream
         assert stream is not None
-        defers_wakeup = self._entries.last.index < self._progress.next
+        defers_wakeup = self._entries.last.index < self._progress.next and not self._is_commit_awaited()
         if self._window.in_flight:
             check_at = self._window.in_flight[-1].at + self._replication.leadership.config.commit_timeout / 4
             # If the check is already overdue, let the response wake this thread.
@@ -389,7 +403,7 @@ class Replicator:
             due = self._commit_due = window.last_response_at + randomized(
                 leadership.config.commit_timeout, self._rng
             )
-        if now >= due:
+        if now >= due or self._is_commit_awaited():
             due = self._commit_due = now + randomized(leadership.config.commit_timeout, self._rng)
             if leadership.commit_index > progress.commit_sent:
                 request = self._requests.build(progress.next, window.slowness)

@@ -280,8 +280,8 @@ DISSERTATION = Suite(
         (
             "follower-read-skips-quorum-check",
             "core/leader/leader.py",
-            "            self._reads.read(_rpc_callback(node, rpc, self._leadership.term), self._may_read())",
-            "            _rpc_callback(node, rpc, self._leadership.term)(node.state.commit_index)",
+            "        self._reads.read(respond, may_read)",
+            "        respond(self._node.state.commit_index)",
         ),
         (
             "heartbeat-contact-timed-from-response",
