@@ -54,7 +54,8 @@ class Config:
     commit_timeout: float = 0.05
     """How long an idle leader waits before it sends a new commit index to a follower.
 
-    The actual delay is randomized between this value and twice this value.
+    The actual delay is randomized between this value and twice this value. The leader does not wait if the
+    follower is serving a linearizable read, a watch, or a client that waits for a lock or a queue item.
     """
 
     pre_vote: bool = True

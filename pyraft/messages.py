@@ -71,7 +71,7 @@ class AppendEntriesRequest:
 class AppendEntriesResponse:
     """A follower's response to an ``AppendEntriesRequest``.
 
-    Only pyraft sends ``hint_index``, ``hint_term``, ``foreign`` and ``promised_ms``.
+    Only pyraft sends ``hint_index``, ``hint_term``, ``foreign``, ``promised_ms`` and ``awaits_commit``.
 
     Attributes:
         last_log: The follower's last log index, as a hint for where to retry.
@@ -87,6 +87,8 @@ class AppendEntriesResponse:
             accepts no entries.
         promised_ms: The length of the granted read lease: the milliseconds after the request during which the
             follower will not help to elect another leader. It is set only if the leader requested a lease.
+        awaits_commit: Whether callers on the follower are waiting for new entries to be applied, so that the
+            leader should send each new commit index immediately. It is not set in response to a heartbeat.
     """
 
     header: RpcHeader
@@ -98,6 +100,7 @@ class AppendEntriesResponse:
     hint_term: int = 0
     foreign: bool = False
     promised_ms: int = 0
+    awaits_commit: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -86,6 +86,9 @@ class NodeContext(NodeServices):
         self.has_duplicate_id = False  # The result of the latest duplicate ID check; see roles/probes.py.
         self.voted_at = 0.0  # When this server last voted for another server.
         self.leadership: Leadership | None = None  # Set while this server is the leader.
+        # Returns whether callers on this server, such as watches, are waiting for new entries to be applied.
+        # Any thread may replace it. The main thread calls it for every append, so it must not block.
+        self.awaits_commit: Callable[[], bool] = bool
         uses_leases = config.lease_reads or state.hard_state.max_lease_s
         self.lease_grant = LeaseGrant(runtime, state) if uses_leases else None  # See read_lease.py.
         # The ID of the last rejected non-member leader, so that it is logged only once.

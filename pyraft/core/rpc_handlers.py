@@ -346,7 +346,12 @@ def _append_reply(
 ) -> AppendEntriesResponse:
     state = node.state
     return AppendEntriesResponse(
-        node.header, state.hard_state.term, state.log.last.index, success, no_retry_backoff
+        node.header,
+        state.hard_state.term,
+        state.log.last.index,
+        success,
+        no_retry_backoff,
+        awaits_commit=node.awaits_commit(),
     )
 
 

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%pyraft/transport/raft_transport.proto\x12\x13pyraft.transport.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"?\n\tRPCHeader\x12\x18\n\x10protocol_version\x18\x01 \x01(\x03\x12\n\n\x02id\x18\x02 \x01(\x0c\x12\x0c\n\x04\x61\x64\x64r\x18\x03 \x01(\x0c\"\xb5\x02\n\x03Log\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12.\n\x04type\x18\x03 \x01(\x0e\x32 .pyraft.transport.v1.Log.LogType\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\x12\n\nextensions\x18\x05 \x01(\x0c\x12/\n\x0b\x61ppended_at\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x8d\x01\n\x07LogType\x12\x0f\n\x0bLOG_COMMAND\x10\x00\x12\x0c\n\x08LOG_NOOP\x10\x01\x12\x1b\n\x17LOG_ADD_PEER_DEPRECATED\x10\x02\x12\x1e\n\x1aLOG_REMOVE_PEER_DEPRECATED\x10\x03\x12\x0f\n\x0bLOG_BARRIER\x10\x04\x12\x15\n\x11LOG_CONFIGURATION\x10\x05\"\x81\x02\n\x14\x41ppendEntriesRequest\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0e\n\x06leader\x18\x03 \x01(\x0c\x12\x16\n\x0eprev_log_entry\x18\x04 \x01(\x04\x12\x15\n\rprev_log_term\x18\x05 \x01(\x04\x12)\n\x07\x65ntries\x18\x06 \x03(\x0b\x32\x18.pyraft.transport.v1.Log\x12\x1b\n\x13leader_commit_index\x18\x07 \x01(\x04\x12\x10\n\x07lineage\x18\xe9\x07 \x01(\x0c\x12\x0e\n\x05lease\x18\xea\x07 \x01(\x04\"\x1d\n\nRawEntries\x12\x0f\n\x07\x65ntries\x18\x06 \x03(\x0c\"\xe7\x01\n\x15\x41ppendEntriesResponse\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x10\n\x08last_log\x18\x03 \x01(\x04\x12\x0f\n\x07success\x18\x04 \x01(\x08\x12\x18\n\x10no_retry_backoff\x18\x05 \x01(\x08\x12\x13\n\nhint_index\x18\xe9\x07 \x01(\x04\x12\x12\n\thint_term\x18\xea\x07 \x01(\x04\x12\x10\n\x07\x66oreign\x18\xeb\x07 \x01(\x08\x12\x14\n\x0bpromised_ms\x18\xec\x07 \x01(\x04\"\xc7\x01\n\x12RequestVoteRequest\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x11\n\tcandidate\x18\x03 \x01(\x0c\x12\x16\n\x0elast_log_index\x18\x04 \x01(\x04\x12\x15\n\rlast_log_term\x18\x05 \x01(\x04\x12\x1b\n\x13leadership_transfer\x18\x06 \x01(\x08\x12\x10\n\x07lineage\x18\xe9\x07 \x01(\x0c\"w\n\x13RequestVoteResponse\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\r\n\x05peers\x18\x03 \x01(\x0c\x12\x0f\n\x07granted\x18\x04 \x01(\x08\"\x9a\x01\n\x15RequestPreVoteRequest\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x16\n\x0elast_log_index\x18\x03 \x01(\x04\x12\x15\n\rlast_log_term\x18\x04 \x01(\x04\x12\x10\n\x07lineage\x18\xe9\x07 \x01(\x0c\"k\n\x16RequestPreVoteResponse\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0f\n\x07granted\x18\x03 \x01(\x08\"V\n\x11TimeoutNowRequest\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\r\n\x04term\x18\xe9\x07 \x01(\x04\"H\n\x12TimeoutNowResponse\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\"\xa4\x02\n\x16InstallSnapshotRequest\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0e\n\x06leader\x18\x03 \x01(\x0c\x12\x16\n\x0elast_log_index\x18\x04 \x01(\x04\x12\x15\n\rlast_log_term\x18\x05 \x01(\x04\x12\r\n\x05peers\x18\x06 \x01(\x0c\x12\x15\n\rconfiguration\x18\x07 \x01(\x0c\x12\x1b\n\x13\x63onfiguration_index\x18\x08 \x01(\x04\x12\x0c\n\x04size\x18\t \x01(\x03\x12\x0c\n\x04\x64\x61ta\x18\n \x01(\x0c\x12\x18\n\x10snapshot_version\x18\x0b \x01(\x03\x12\x10\n\x07lineage\x18\xe9\x07 \x01(\x0c\"~\n\x17InstallSnapshotResponse\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0f\n\x07success\x18\x03 \x01(\x08\x12\x10\n\x07\x66oreign\x18\xeb\x07 \x01(\x08\"\\\n\x0fStandingRequest\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x15\n\rfirst_members\x18\x02 \x01(\x0c\"\x94\x01\n\x10StandingResponse\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x10\n\x08last_log\x18\x03 \x01(\x04\x12\x15\n\rconfiguration\x18\x04 \x01(\x0c\x12\x15\n\rfirst_members\x18\x05 \x01(\x0c\"F\n\x10ReadIndexRequest\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\"d\n\x11ReadIndexResponse\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\r\n\x05index\x18\x03 \x01(\x04\"Z\n\nAskRequest\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\n\n\x02to\x18\x03 \x01(\t\"`\n\x0b\x41skResponse\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\x0f\n\x07refusal\x18\x03 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%pyraft/transport/raft_transport.proto\x12\x13pyraft.transport.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"?\n\tRPCHeader\x12\x18\n\x10protocol_version\x18\x01 \x01(\x03\x12\n\n\x02id\x18\x02 \x01(\x0c\x12\x0c\n\x04\x61\x64\x64r\x18\x03 \x01(\x0c\"\xb5\x02\n\x03Log\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12.\n\x04type\x18\x03 \x01(\x0e\x32 .pyraft.transport.v1.Log.LogType\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\x12\n\nextensions\x18\x05 \x01(\x0c\x12/\n\x0b\x61ppended_at\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x8d\x01\n\x07LogType\x12\x0f\n\x0bLOG_COMMAND\x10\x00\x12\x0c\n\x08LOG_NOOP\x10\x01\x12\x1b\n\x17LOG_ADD_PEER_DEPRECATED\x10\x02\x12\x1e\n\x1aLOG_REMOVE_PEER_DEPRECATED\x10\x03\x12\x0f\n\x0bLOG_BARRIER\x10\x04\x12\x15\n\x11LOG_CONFIGURATION\x10\x05\"\x81\x02\n\x14\x41ppendEntriesRequest\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0e\n\x06leader\x18\x03 \x01(\x0c\x12\x16\n\x0eprev_log_entry\x18\x04 \x01(\x04\x12\x15\n\rprev_log_term\x18\x05 \x01(\x04\x12)\n\x07\x65ntries\x18\x06 \x03(\x0b\x32\x18.pyraft.transport.v1.Log\x12\x1b\n\x13leader_commit_index\x18\x07 \x01(\x04\x12\x10\n\x07lineage\x18\xe9\x07 \x01(\x0c\x12\x0e\n\x05lease\x18\xea\x07 \x01(\x04\"\x1d\n\nRawEntries\x12\x0f\n\x07\x65ntries\x18\x06 \x03(\x0c\"\xff\x01\n\x15\x41ppendEntriesResponse\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x10\n\x08last_log\x18\x03 \x01(\x04\x12\x0f\n\x07success\x18\x04 \x01(\x08\x12\x18\n\x10no_retry_backoff\x18\x05 \x01(\x08\x12\x13\n\nhint_index\x18\xe9\x07 \x01(\x04\x12\x12\n\thint_term\x18\xea\x07 \x01(\x04\x12\x10\n\x07\x66oreign\x18\xeb\x07 \x01(\x08\x12\x14\n\x0bpromised_ms\x18\xec\x07 \x01(\x04\x12\x16\n\rawaits_commit\x18\xed\x07 \x01(\x08\"\xc7\x01\n\x12RequestVoteRequest\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x11\n\tcandidate\x18\x03 \x01(\x0c\x12\x16\n\x0elast_log_index\x18\x04 \x01(\x04\x12\x15\n\rlast_log_term\x18\x05 \x01(\x04\x12\x1b\n\x13leadership_transfer\x18\x06 \x01(\x08\x12\x10\n\x07lineage\x18\xe9\x07 \x01(\x0c\"w\n\x13RequestVoteResponse\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\r\n\x05peers\x18\x03 \x01(\x0c\x12\x0f\n\x07granted\x18\x04 \x01(\x08\"\x9a\x01\n\x15RequestPreVoteRequest\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x16\n\x0elast_log_index\x18\x03 \x01(\x04\x12\x15\n\rlast_log_term\x18\x04 \x01(\x04\x12\x10\n\x07lineage\x18\xe9\x07 \x01(\x0c\"k\n\x16RequestPreVoteResponse\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0f\n\x07granted\x18\x03 \x01(\x08\"V\n\x11TimeoutNowRequest\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\r\n\x04term\x18\xe9\x07 \x01(\x04\"H\n\x12TimeoutNowResponse\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\"\xa4\x02\n\x16InstallSnapshotRequest\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0e\n\x06leader\x18\x03 \x01(\x0c\x12\x16\n\x0elast_log_index\x18\x04 \x01(\x04\x12\x15\n\rlast_log_term\x18\x05 \x01(\x04\x12\r\n\x05peers\x18\x06 \x01(\x0c\x12\x15\n\rconfiguration\x18\x07 \x01(\x0c\x12\x1b\n\x13\x63onfiguration_index\x18\x08 \x01(\x04\x12\x0c\n\x04size\x18\t \x01(\x03\x12\x0c\n\x04\x64\x61ta\x18\n \x01(\x0c\x12\x18\n\x10snapshot_version\x18\x0b \x01(\x03\x12\x10\n\x07lineage\x18\xe9\x07 \x01(\x0c\"~\n\x17InstallSnapshotResponse\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0f\n\x07success\x18\x03 \x01(\x08\x12\x10\n\x07\x66oreign\x18\xeb\x07 \x01(\x08\"\\\n\x0fStandingRequest\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x15\n\rfirst_members\x18\x02 \x01(\x0c\"\x94\x01\n\x10StandingResponse\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x10\n\x08last_log\x18\x03 \x01(\x04\x12\x15\n\rconfiguration\x18\x04 \x01(\x0c\x12\x15\n\rfirst_members\x18\x05 \x01(\x0c\"F\n\x10ReadIndexRequest\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\"d\n\x11ReadIndexResponse\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\r\n\x05index\x18\x03 \x01(\x04\"Z\n\nAskRequest\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\n\n\x02to\x18\x03 \x01(\t\"`\n\x0b\x41skResponse\x12\x32\n\nrpc_header\x18\x01 \x01(\x0b\x32\x1e.pyraft.transport.v1.RPCHeader\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\x0f\n\x07refusal\x18\x03 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,33 +43,33 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RAWENTRIES']._serialized_start=732
   _globals['_RAWENTRIES']._serialized_end=761
   _globals['_APPENDENTRIESRESPONSE']._serialized_start=764
-  _globals['_APPENDENTRIESRESPONSE']._serialized_end=995
-  _globals['_REQUESTVOTEREQUEST']._serialized_start=998
-  _globals['_REQUESTVOTEREQUEST']._serialized_end=1197
-  _globals['_REQUESTVOTERESPONSE']._serialized_start=1199
-  _globals['_REQUESTVOTERESPONSE']._serialized_end=1318
-  _globals['_REQUESTPREVOTEREQUEST']._serialized_start=1321
-  _globals['_REQUESTPREVOTEREQUEST']._serialized_end=1475
-  _globals['_REQUESTPREVOTERESPONSE']._serialized_start=1477
-  _globals['_REQUESTPREVOTERESPONSE']._serialized_end=1584
-  _globals['_TIMEOUTNOWREQUEST']._serialized_start=1586
-  _globals['_TIMEOUTNOWREQUEST']._serialized_end=1672
-  _globals['_TIMEOUTNOWRESPONSE']._serialized_start=1674
-  _globals['_TIMEOUTNOWRESPONSE']._serialized_end=1746
-  _globals['_INSTALLSNAPSHOTREQUEST']._serialized_start=1749
-  _globals['_INSTALLSNAPSHOTREQUEST']._serialized_end=2041
-  _globals['_INSTALLSNAPSHOTRESPONSE']._serialized_start=2043
-  _globals['_INSTALLSNAPSHOTRESPONSE']._serialized_end=2169
-  _globals['_STANDINGREQUEST']._serialized_start=2171
-  _globals['_STANDINGREQUEST']._serialized_end=2263
-  _globals['_STANDINGRESPONSE']._serialized_start=2266
-  _globals['_STANDINGRESPONSE']._serialized_end=2414
-  _globals['_READINDEXREQUEST']._serialized_start=2416
-  _globals['_READINDEXREQUEST']._serialized_end=2486
-  _globals['_READINDEXRESPONSE']._serialized_start=2488
-  _globals['_READINDEXRESPONSE']._serialized_end=2588
-  _globals['_ASKREQUEST']._serialized_start=2590
-  _globals['_ASKREQUEST']._serialized_end=2680
-  _globals['_ASKRESPONSE']._serialized_start=2682
-  _globals['_ASKRESPONSE']._serialized_end=2778
+  _globals['_APPENDENTRIESRESPONSE']._serialized_end=1019
+  _globals['_REQUESTVOTEREQUEST']._serialized_start=1022
+  _globals['_REQUESTVOTEREQUEST']._serialized_end=1221
+  _globals['_REQUESTVOTERESPONSE']._serialized_start=1223
+  _globals['_REQUESTVOTERESPONSE']._serialized_end=1342
+  _globals['_REQUESTPREVOTEREQUEST']._serialized_start=1345
+  _globals['_REQUESTPREVOTEREQUEST']._serialized_end=1499
+  _globals['_REQUESTPREVOTERESPONSE']._serialized_start=1501
+  _globals['_REQUESTPREVOTERESPONSE']._serialized_end=1608
+  _globals['_TIMEOUTNOWREQUEST']._serialized_start=1610
+  _globals['_TIMEOUTNOWREQUEST']._serialized_end=1696
+  _globals['_TIMEOUTNOWRESPONSE']._serialized_start=1698
+  _globals['_TIMEOUTNOWRESPONSE']._serialized_end=1770
+  _globals['_INSTALLSNAPSHOTREQUEST']._serialized_start=1773
+  _globals['_INSTALLSNAPSHOTREQUEST']._serialized_end=2065
+  _globals['_INSTALLSNAPSHOTRESPONSE']._serialized_start=2067
+  _globals['_INSTALLSNAPSHOTRESPONSE']._serialized_end=2193
+  _globals['_STANDINGREQUEST']._serialized_start=2195
+  _globals['_STANDINGREQUEST']._serialized_end=2287
+  _globals['_STANDINGRESPONSE']._serialized_start=2290
+  _globals['_STANDINGRESPONSE']._serialized_end=2438
+  _globals['_READINDEXREQUEST']._serialized_start=2440
+  _globals['_READINDEXREQUEST']._serialized_end=2510
+  _globals['_READINDEXRESPONSE']._serialized_start=2512
+  _globals['_READINDEXRESPONSE']._serialized_end=2612
+  _globals['_ASKREQUEST']._serialized_start=2614
+  _globals['_ASKREQUEST']._serialized_end=2704
+  _globals['_ASKRESPONSE']._serialized_start=2706
+  _globals['_ASKRESPONSE']._serialized_end=2802
 # @@protoc_insertion_point(module_scope)

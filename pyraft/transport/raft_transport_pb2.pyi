@@ -79,7 +79,7 @@ class RawEntries(_message.Message):
     def __init__(self, entries: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class AppendEntriesResponse(_message.Message):
-    __slots__ = ("rpc_header", "term", "last_log", "success", "no_retry_backoff", "hint_index", "hint_term", "foreign", "promised_ms")
+    __slots__ = ("rpc_header", "term", "last_log", "success", "no_retry_backoff", "hint_index", "hint_term", "foreign", "promised_ms", "awaits_commit")
     RPC_HEADER_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     LAST_LOG_FIELD_NUMBER: _ClassVar[int]
@@ -89,6 +89,7 @@ class AppendEntriesResponse(_message.Message):
     HINT_TERM_FIELD_NUMBER: _ClassVar[int]
     FOREIGN_FIELD_NUMBER: _ClassVar[int]
     PROMISED_MS_FIELD_NUMBER: _ClassVar[int]
+    AWAITS_COMMIT_FIELD_NUMBER: _ClassVar[int]
     rpc_header: RPCHeader
     term: int
     last_log: int
@@ -98,7 +99,8 @@ class AppendEntriesResponse(_message.Message):
     hint_term: int
     foreign: bool
     promised_ms: int
-    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., last_log: _Optional[int] = ..., success: bool = ..., no_retry_backoff: bool = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., foreign: bool = ..., promised_ms: _Optional[int] = ...) -> None: ...
+    awaits_commit: bool
+    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., last_log: _Optional[int] = ..., success: bool = ..., no_retry_backoff: bool = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., foreign: bool = ..., promised_ms: _Optional[int] = ..., awaits_commit: bool = ...) -> None: ...
 
 class RequestVoteRequest(_message.Message):
     __slots__ = ("rpc_header", "term", "candidate", "last_log_index", "last_log_term", "leadership_transfer", "lineage")

@@ -92,6 +92,7 @@ class InflightList:
         self._leadership.write_started_at = None
         self._leadership.commit_index = commit
         self._send_to_fsm(before, commit)
+        self._peers.announce_commit()
         if before < self.first_of_term <= commit:
             self._reads.own_term_committed()
         if state.configurations.committed_index != configuration:

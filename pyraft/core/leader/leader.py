@@ -243,6 +243,8 @@ class Leader:
                 self._inflight.advance()
             self._transfers.advance()
             self._changes.advance()
+        if replication.awaits_commit:  # the other peers may have formed a quorum before this one asked
+            self._peers.expedite_commit(replication.peer.id)
         self._reads.poll()
 
     def _on_foreign_log(self, replication: PeerReplication) -> None:

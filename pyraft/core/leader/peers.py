@@ -102,6 +102,12 @@ class Peers:
         if peer is not None:
             peer.replicator.expedite_commit(self._leadership.commit_index)
 
+    def announce_commit(self) -> None:
+        """Send the commit index now to the peers that have asked for prompt commit notification."""
+        for peer in self.by_id.values():
+            if peer.replication.awaits_commit:
+                peer.replicator.expedite_commit(self._leadership.commit_index)
+
     def start_probe(self, now: float) -> None:
         """Send heartbeats, and wake the main thread for each response to a request sent after ``now``."""
         self._leadership.probed_at = now  # set before the heartbeat threads wake, because they read it

@@ -230,6 +230,7 @@ class ResponseHandler:
         elif response.term == term:
             is_awaited = replication.record_response(sent_at)
             if response.success:
+                replication.awaits_commit = response.awaits_commit  # set before the main thread is notified
                 round_trip_s = now - sent_at if request.entries else None
                 self._to_main(
                     PeerMatched(replication, request.prev_log_entry + len(request.entries), round_trip_s)

@@ -94,6 +94,8 @@ class PeerReplication:
             lower index has lost its log.
         acked_commit: The commit index that the peer has acknowledged on the current stream. A peer that
             reports a lower one has restarted.
+        awaits_commit: Whether the peer's latest response to the replicator asked for each new commit index
+            to be sent immediately. Written by the thread that receives the response.
         lease_granted_until: The expiry time of the peer's lease grant on the suspend-aware clock
             (``Runtime.through_sleep``). Written by the heartbeat thread.
         is_released: Whether the peer knows that its lease grant is no longer needed. Written by the heartbeat
@@ -104,6 +106,7 @@ class PeerReplication:
         "_alive",
         "acked_commit",
         "acked_index",
+        "awaits_commit",
         "contact",
         "in_flight",
         "in_flight_bytes",
@@ -125,6 +128,7 @@ class PeerReplication:
         self.next_index = next_index
         self.acked_index = 0
         self.acked_commit = 0
+        self.awaits_commit = False
         self.state = "probe"
         self.in_flight = 0
         self.in_flight_bytes: Callable[[], int] = int

@@ -40,6 +40,10 @@ class RequestCounters:
         self._counts: Counter[tuple[str, int]] = Counter()
         self._seconds: dict[str, Histogram] = {}
 
+    def has_watchers(self) -> bool:
+        """Return whether any event stream is open."""
+        return self.watchers > 0
+
     def add(self, route: str, code: int, seconds: float) -> None:
         """Record a request to ``route`` that completed with the status ``code``."""
         with self._lock:

@@ -128,6 +128,7 @@ class Gateway:
         )
         self.overview = Overview(self, self._runtime)
         self._join_handler = JoinHandler(raft, self._runtime)
+        raft._node.context.awaits_commit = self.requests.has_watchers
         raft.answer_with(self._handle_rpc)
 
     def close(self) -> None:

@@ -6,7 +6,8 @@ once as ``RawEntries``, which yields the entries as the raw bytes that the log s
 
 The byte literals in the encoders are protobuf tags, ``field_number << 3 | wire_type``, for the fields in
 raft_transport.proto. Field numbers from 1001 are pyraft extensions: ``lineage`` holds log checksums,
-``promised_ms`` is the duration of a lease grant, and ``foreign`` reports a log with another history.
+``promised_ms`` is the duration of a lease grant, ``foreign`` reports a log with another history, and
+``awaits_commit`` requests prompt commit notification.
 """
 
 from __future__ import annotations
@@ -102,7 +103,7 @@ def _raw_entries(data: bytes) -> Sequence[bytes]:
 LINEAGE = uvarint(1001 << 3 | 2)
 _LEASE = uvarint(1002 << 3)
 _HINT_INDEX, _HINT_TERM, _FOREIGN = uvarint(1001 << 3), uvarint(1002 << 3), uvarint(1003 << 3)
-_PROMISED_MS = uvarint(1004 << 3)
+_PROMISED_MS, _AWAITS_COMMIT = uvarint(1004 << 3), uvarint(1005 << 3)
 
 
 def encode_append_entries_response(response: AppendEntriesResponse) -> bytes:
@@ -122,6 +123,8 @@ def encode_append_entries_response(response: AppendEntriesResponse) -> bytes:
         parts.append(_FOREIGN + b"\x01")
     if response.promised_ms:
         parts.append(_PROMISED_MS + uvarint(response.promised_ms))
+    if response.awaits_commit:
+        parts.append(_AWAITS_COMMIT + b"\x01")
     return b"".join(parts)
 
 
@@ -137,6 +140,7 @@ def decode_append_entries_response(data: bytes) -> AppendEntriesResponse:
         message.hint_term,
         message.foreign,
         message.promised_ms,
+        message.awaits_commit,
     )
 
 

@@ -1,8 +1,9 @@
 """Encoding and decoding of responses in hashicorp/raft's msgpack format.
 
 Among the keys that pyraft adds, ``PromisedMs`` is the duration of a lease grant, ``Foreign`` reports a log
-with another history, ``FirstMembers`` is the initial configuration, and ``Refusal`` is the reason why an
-application RPC was rejected. See ``codec`` for the ``Standing`` and ``Ask`` RPCs.
+with another history, ``AwaitsCommit`` requests prompt commit notification, ``FirstMembers`` is the initial
+configuration, and ``Refusal`` is the reason why an application RPC was rejected. See ``codec`` for the
+``Standing`` and ``Ask`` RPCs.
 """
 
 from __future__ import annotations
@@ -28,12 +29,14 @@ if TYPE_CHECKING:
 
 def encode_append_response(response: AppendEntriesResponse) -> bytes:
     header = response.header
-    # HintIndex, HintTerm and PromisedMs are pyraft extensions.
+    # AwaitsCommit, HintIndex, HintTerm and PromisedMs are pyraft extensions.
     hint = {"HintIndex": response.hint_index, "HintTerm": response.hint_term} if response.hint_index else {}
     promised = {"PromisedMs": response.promised_ms} if response.promised_ms else {}
+    awaits = {"AwaitsCommit": True} if response.awaits_commit else {}
     return pack(
         {
             "Addr": header.addr or None,
+            **awaits,
             **foreign_field(response),
             **hint,
             "ID": header.id or None,
@@ -63,6 +66,7 @@ def decode_append_response(fields: Fields) -> AppendEntriesResponse:
         get_uint(fields, b"HintTerm"),
         get_bool(fields, b"Foreign"),
         get_uint(fields, b"PromisedMs") if b"PromisedMs" in fields else 0,
+        b"AwaitsCommit" in fields and get_bool(fields, b"AwaitsCommit"),
     )
 
 

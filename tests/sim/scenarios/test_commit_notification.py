@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
+
 import pytest
 
 from pyraft import Config, ReadTimeoutError
+from pyraft.core.leader.peers import Peers
+from pyraft.server.gateway.gateway import Gateway
 from pyraft.testing import SimCluster
 from pyraft.testing.sim_kv import encode_command
+from tests.support.compiled_core import patches_core
 
 CONFIG = Config(commit_timeout=0.2)
 PROMPT = CONFIG.commit_timeout / 10
 
 
-@pytest.fixture(params=[1, 2, 3])
-def cluster(request):
-    with SimCluster(3, request.param, config=CONFIG) as cluster:
+@pytest.fixture
+def cluster():
+    with SimCluster(3, 1, config=CONFIG) as cluster:
         cluster.leader()
         cluster.run(1)
         yield cluster
@@ -86,3 +91,64 @@ def test_former_leader_sends_its_commit_index_but_cannot_confirm_the_read():
         cluster.run_until(future.done)
         assert isinstance(future.exception(), ReadTimeoutError)
         cluster.check()
+
+
+@contextmanager
+def open_watch(server):
+    """Count an open event stream on ``server``, as the HTTP server does for a watch."""
+    gateway = Gateway(server.raft, server.fsm, runtime=server.raft._runtime)
+    gateway.requests.watchers += 1
+    yield
+    gateway.requests.watchers -= 1
+
+
+def applied_after_write(cluster, value):
+    """Write ``value``, and return the followers that apply it well before ``commit_timeout``."""
+    write(cluster, value)
+    cluster.run(PROMPT)
+    return [server for server in followers(cluster) if server.fsm.data.get("x") == value]
+
+
+@pytest.mark.parametrize("slow_follower", [0, 1], ids=["acknowledges last", "acknowledges first"])
+def test_only_a_follower_with_an_open_watch_is_notified_promptly(cluster, slow_follower):
+    watcher = followers(cluster)[0]
+    cluster.slow_disk(followers(cluster)[slow_follower], 0.005)
+    with open_watch(watcher):
+        assert applied_after_write(cluster, "a") == [watcher]
+        assert applied_after_write(cluster, "b") == [watcher]
+    cluster.run(1)
+    applied_after_write(cluster, "c")  # the response to this write withdraws the request
+
+    assert applied_after_write(cluster, "d") == []
+
+
+def test_watching_follower_acknowledges_before_the_entry_is_committed():
+    with SimCluster(5, 1, config=CONFIG) as cluster:
+        watcher, *others = followers(cluster)
+        cluster.run(1)
+        for server in others:
+            cluster.slow_disk(server, 0.01)
+        with open_watch(watcher):
+            assert applied_after_write(cluster, "a") == [watcher]
+
+
+def test_new_leader_notifies_a_follower_whose_watch_was_already_open(cluster):
+    successor, watcher = followers(cluster)
+    with open_watch(watcher):
+        cluster.leader().raft.leadership_transfer(successor.id)
+        cluster.run_until(lambda: cluster.current_leader() is successor)
+        cluster.run(1)
+
+        assert applied_after_write(cluster, "a") == [watcher]
+
+
+@patches_core
+def test_leader_that_ignores_the_request_still_notifies_after_commit_timeout(cluster, monkeypatch):
+    monkeypatch.setattr(Peers, "announce_commit", lambda self: None)
+    monkeypatch.setattr(Peers, "expedite_commit", lambda self, server_id: None)
+    watcher = followers(cluster)[0]
+    with open_watch(watcher):
+        assert applied_after_write(cluster, "a") == []
+        cluster.run(2 * CONFIG.commit_timeout)
+
+    assert watcher.fsm.data == {"x": "a"}

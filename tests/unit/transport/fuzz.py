@@ -75,7 +75,7 @@ PYRAFT_RESPONSES = [
     StandingResponse(HEADER, 7, 9, CONFIGURATION),
     ReadIndexResponse(HEADER, 7, 9),
     AppendEntriesResponse(HEADER, 7, 9, False, True, 8, 6),
-    AppendEntriesResponse(HEADER, 7, 9, True, promised_ms=1000),
+    AppendEntriesResponse(HEADER, 7, 9, True, promised_ms=1000, awaits_commit=True),
     AskResponse(HEADER, b"an answer", "or why not"),
 ]
 
