@@ -10,6 +10,7 @@ acknowledged write must be present exactly once, in the same order on all server
 from __future__ import annotations
 
 import argparse
+import os
 import shutil
 import signal
 import sys
@@ -157,4 +158,7 @@ def _interrupt(number: int, frame: FrameType | None) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    if exit_code := main():
+        # The servers are gone. A normal exit would wait up to the clients' timeout to flush their last writes.
+        sys.stdout.flush()
+        os._exit(exit_code)

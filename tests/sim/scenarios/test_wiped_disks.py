@@ -57,7 +57,7 @@ def test_wiped_server_does_not_vote_until_it_has_what_it_acked_to_an_unknown_lea
         links.connect((first, wiped), (first, unknown))
         change = first.raft.last_index + 1
         cluster.scheduler.spawn(
-            "operator", lambda: first.raft.add_voter(unknown.id, unknown.address), first.group
+            "operator", lambda: first.raft.add_voter(unknown.id, unknown.address, force=True), first.group
         )
         links.until(lambda: wiped.disk.last_index == unknown.disk.last_index == change)
 
