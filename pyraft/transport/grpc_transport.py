@@ -312,14 +312,17 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
             TransportError: A thread could not be started.
         """
         inboxes = [self._runtime.inbox("check") for _ in range(_THREADS_PER_STREAM)]
+        tasks = []
         try:
             for inbox in inboxes:
-                self._runtime.spawn(f"pyraft-grpc-{self._address}-check", inbox.take)
+                tasks.append(self._runtime.spawn(f"pyraft-grpc-{self._address}-check", inbox.take))
         except RuntimeError as error:
             raise TransportError(f"{label}: {error}") from error
         finally:
             for inbox in inboxes:
                 inbox.put(None)
+            for task in tasks:  # gRPC needs their slots, and they must not outlive a shutdown.
+                task.join()
 
     def _record_timeout(self, connections: PeerChannels) -> None:
         """Record an RPC timeout, and reconnect if the peer has been silent for too long.
