@@ -371,25 +371,25 @@ class Store(BatchingFSM):
         self._put(key, value, log.index, session)
         return old + amount
 
-    def _enqueue(self, log: Log, shelf: str, item: bytes) -> Any:
-        if self._semaphores.slots(shelf):
-            return command_error("WrongShelf", self._semaphores.slots(shelf))
+    def _enqueue(self, log: Log, name: str, item: bytes) -> Any:
+        if self._semaphores.slots(name):
+            return command_error("WrongShelf", self._semaphores.slots(name))
         if self._is_full(len(item) + OVERHEAD):
             return StateFullError()
-        self._semaphores.enqueue(shelf, item, log.index)
+        self._semaphores.enqueue(name, item, log.index)
         return log.index
 
-    def _acquire(self, log: Log, shelf: str, slots: int, note: bytes) -> Any:
+    def _acquire(self, log: Log, name: str, slots: int, note: bytes) -> Any:
         session = session_of(log)
         if not session:
             return command_error("NeedsSession")
-        existing_slots = self._semaphores.slots(shelf)
+        existing_slots = self._semaphores.slots(name)
         if existing_slots is not None and existing_slots != slots:
             return command_error("WrongShelf", existing_slots)
         if self._semaphores.tickets >= MAX_TICKETS:
             return StateFullError("tickets")
-        self._semaphores.acquire(shelf, slots, Requester(session, note), log.index)
-        grant = self._semaphores.get_grant(shelf, log.index)
+        self._semaphores.acquire(name, slots, Requester(session, note), log.index)
+        grant = self._semaphores.get_grant(name, log.index)
         if grant is None:
             return [log.index, 0, b"", 0]
         result = [log.index, grant.token, grant.item, grant.attempt]
@@ -397,18 +397,16 @@ class Store(BatchingFSM):
         # its grant. Omit the token and the item instead; the client then finds the grant through ``grants``.
         return [log.index, 0, b"", grant.attempt] if _is_too_large(result, grant.item) else result
 
-    def _end(self, log: Log, shelf: str, ticket: int, is_acked: bool) -> bool:
-        return self._semaphores.end(
-            shelf, ticket, session_of(log), log.index, is_acked, self._cluster_version
-        )
+    def _end(self, log: Log, name: str, ticket: int, is_acked: bool) -> bool:
+        return self._semaphores.end(name, ticket, session_of(log), log.index, is_acked, self._cluster_version)
 
-    def _release(self, log: Log, shelf: str, ticket: int) -> bool:
+    def _release(self, log: Log, name: str, ticket: int) -> bool:
         if not session_of(log):  # The leader ends a backoff, and passes the item's position as the ticket.
-            return self._semaphores.resume(shelf, ticket, log.index)
-        return self._end(log, shelf, ticket, False)
+            return self._semaphores.resume(name, ticket, log.index)
+        return self._end(log, name, ticket, False)
 
-    def _ack(self, log: Log, shelf: str, ticket: int) -> bool:
-        return self._end(log, shelf, ticket, True)
+    def _ack(self, log: Log, name: str, ticket: int) -> bool:
+        return self._end(log, name, ticket, True)
 
     def _put(self, key: str, value: bytes, index: int, session: int) -> None:
         self._table.put(key, value, index, session)
@@ -436,7 +434,7 @@ class Store(BatchingFSM):
                 _log.exception("a Store subscriber raised an exception; ignoring it")
 
 
-# The handler for each encoded verb. In the handlers, ``shelf`` is the name of a lock or queue.
+# The handler for each encoded verb.
 _VERBS: dict[str, Callable[..., Any]] = {
     "write": Store._write,
     "replace": Store._replace,
