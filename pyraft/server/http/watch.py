@@ -43,7 +43,7 @@ TRY_WRITE = "pyraft.try_write"
 
 MAX_WATCHES = 1024
 _KEEPALIVE_SECONDS = 5.0
-"""Seconds between keepalives on an idle stream."""
+"""Seconds after the last event or keepalive of a stream at which it receives a keepalive."""
 _DISCONNECT_DELAY = 0.5
 """Seconds to wait before ending a stream because this member has lost contact with the leader."""
 _EVENT_BYTES = 64 * 1024
@@ -133,6 +133,7 @@ class _ParkedWatch:
     prefix: str
     cursor: int
     epoch: int
+    sent_at: float = -inf
     resumed: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -158,6 +159,7 @@ class Watches:
         self._not_before = 0.0
         self._woken_at = -inf
         self._parked: set[_ParkedWatch] = set()
+        self._sent_at: dict[Send, float] = {}  # The time of the latest message of each stream.
         self._confirmed_epoch = -1
         self._cached_events: dict[tuple[str, int, int], tuple[bytes, int]] = {}
         self._snapshots: WeakValueDictionary[str, _FullSnapshot] = WeakValueDictionary()
@@ -173,7 +175,8 @@ class Watches:
 
     def _on_change(self) -> None:
         """Schedule a wake-up of the watches. The store calls this method on the thread that applies commands."""
-        if self._is_wake_scheduled:
+        # A new stream is counted before it reads the store, so it cannot miss a change that is skipped here.
+        if self._is_wake_scheduled or not self._count:
             return
         self._is_wake_scheduled = True
         try:
@@ -209,9 +212,12 @@ class Watches:
         # Read all updates before writing any, so that groups tend to reach the same cursor and merge.
         updates = [self._small_update(*position) for position in groups]
         for watches, update in zip(groups.values(), updates, strict=True):
+            event, cursor = update or (b"", 0)
             for watch in watches:
-                if update is not None and (not update[0] or watch.try_write(update[0])):
-                    watch.cursor = update[1]
+                if event and watch.try_write(event):
+                    watch.cursor, watch.sent_at = cursor, self._woken_at
+                elif update is not None and not event:
+                    watch.cursor = cursor
                 else:
                     self._resume(watch)
 
@@ -238,24 +244,25 @@ class Watches:
         is_complete = event.startswith(head.encode())
         return (event, changes.index) if is_complete and len(event) <= _EVENT_BYTES else None
 
-    async def _park(self, watch: _ParkedWatch) -> None:
+    async def _park(self, watch: _ParkedWatch, send: Send) -> None:
         """Leave ``watch`` to ``_feed_parked`` until it is resumed.
 
         Raises:
-            TimeoutError: If the store has not changed for the keepalive interval.
+            TimeoutError: If nothing was sent to the watch for the keepalive interval.
         """
         self._parked.add(watch)
-        idle_since = self._loop.time()
+        watch.sent_at = self._sent_at[send]
         try:
             while not watch.resumed.is_set():
+                idle_since = watch.sent_at
                 try:
                     async with asyncio.timeout_at(idle_since + _KEEPALIVE_SECONDS):
                         await watch.resumed.wait()
                 except TimeoutError:
-                    if self._woken_at <= idle_since:
+                    if watch.sent_at <= idle_since:
                         raise
-                    idle_since = self._woken_at
         finally:
+            self._sent_at[send] = watch.sent_at
             self._parked.discard(watch)
 
     def _resume(self, watch: _ParkedWatch) -> None:
@@ -295,10 +302,14 @@ class Watches:
             if is_following:  # A late cancellation would interrupt whatever this task does next.
                 task.cancel()
 
+        async def send_and_record(message: Any) -> None:
+            await send(message)
+            self._sent_at[send_and_record] = self._loop.time()
+
         disconnected.add_done_callback(on_disconnect)
         try:
-            await send({"type": "http.response.start", "status": 200, "headers": _HEADERS})
-            await follow(send)
+            await send_and_record({"type": "http.response.start", "status": 200, "headers": _HEADERS})
+            await follow(send_and_record)
             await send({"type": "http.response.body", "body": b"", "more_body": False})
         except asyncio.CancelledError:
             # Propagate a cancellation that did not come from the disconnect alone.
@@ -306,6 +317,7 @@ class Watches:
                 raise
         finally:
             is_following = False
+            self._sent_at.pop(send_and_record, None)
             self._count -= 1
             self._gateway.requests.watchers -= 1
             disconnected.cancel()
@@ -430,24 +442,29 @@ class Watches:
     async def wait_for_change(
         self, changed: asyncio.Event, send: Send, parked: _ParkedWatch | None = None
     ) -> bool:
-        """Wait for a change, or send a keepalive after a timeout. Return False if the stream must end.
+        """Wait for a change, or send a keepalive once it is due. Return False if the stream must end.
 
-        With ``parked``, wait for a change that cannot be fed to that watch directly.
+        Changes that send nothing to this stream do not postpone its keepalive.
+
+        Args:
+            send: The function that ``stream`` passed to ``follow``.
+            parked: If given, wait for a change that cannot be fed to this watch directly.
         """
-        try:
-            if (
-                parked is None or changed.is_set()
-            ):  # Closing also sets the event, and resumes watches only once.
-                async with asyncio.timeout(_KEEPALIVE_SECONDS):
-                    await changed.wait()
-            else:
-                await self._park(parked)
-        except TimeoutError:
-            if self._contact.is_lost:
-                await self._delay_disconnect(send)
-                return False
-            self._contact.start_check()  # The result is used at the next timeout, so that changes are not delayed.
-            await send({"type": "http.response.body", "body": self._keepalive(), "more_body": True})
+        due_at = self._sent_at[send] + _KEEPALIVE_SECONDS
+        if self._loop.time() < due_at:
+            with suppress(TimeoutError):
+                # Closing also sets the event, and resumes watches only once.
+                if parked is None or changed.is_set():
+                    async with asyncio.timeout_at(due_at):
+                        await changed.wait()
+                else:
+                    await self._park(parked, send)
+                return True
+        if self._contact.is_lost:
+            await self._delay_disconnect(send)
+            return False
+        self._contact.start_check()  # The next keepalive uses the result, so that changes are not delayed.
+        await send({"type": "http.response.body", "body": self._keepalive(), "more_body": True})
         return True
 
     def _keepalive(self) -> bytes:

@@ -7,6 +7,8 @@ import json
 import socket
 import ssl
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPResponse
 
@@ -196,3 +198,19 @@ def test_restore_at_the_same_index_resets_a_parked_watch(server, tmp_path):
         server.raft.restore(backup).result(WAIT_TIMEOUT)
         event = stream.next()
         assert (event["whole"], event["puts"][0]["value"]) == (True, "theirs")
+
+
+@pytest.mark.parametrize("is_parked", [True, False])
+def test_watch_on_a_quiet_prefix_of_a_busy_store_receives_keepalives(server, monkeypatch, is_parked):
+    monkeypatch.setattr(watching, "_KEEPALIVE_SECONDS", 0.3)
+    if not is_parked:
+        serve = watching.Watches.serve
+        monkeypatch.setattr(watching.Watches, "serve", lambda *arguments: serve(*arguments[:4]))
+    with closing(Stream(server, "quiet")) as stream, ThreadPoolExecutor(1) as reader:
+        received = reader.submit(lambda: [b": still here\n" in stream.response for _ in range(2)])
+        deadline = time.monotonic() + 5
+        while not received.done() and time.monotonic() < deadline:
+            server.raft.apply(commands.write({"busy": b"1"})).result(WAIT_TIMEOUT)
+        assert received.result(0) == [True, True]
+        put(server, "quiet", "1")
+        assert stream.next_puts() == {"quiet": "1"}

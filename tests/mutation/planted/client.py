@@ -132,8 +132,8 @@ UNAVAILABLE_MEMBERS = Suite(
         (
             "partitioned-member-keeps-watches",
             "server/http/watch.py",
-            "            if self._contact.is_lost:",
-            "            if False:",
+            "        if self._contact.is_lost:",
+            "        if False:",
         ),
         (
             "membership-change-skips-discovery",
