@@ -6,6 +6,7 @@ The history is limited in size and never waits for a slow watcher.
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -52,13 +53,17 @@ class ChangeHistory:
         # Any other cursor below the first command was issued for a different state.
         return self._first_command > 0 and cursor >= max(self._floor, self._first_command)
 
-    def add(self, index: int, change: Change) -> None:
-        """Append a change, evicting the oldest ones if the history exceeds its size limit."""
-        self._indexes.append(index)
-        self._changes.append(change)
-        self._bytes += _size(change)
-        while self._bytes > self._max_bytes:
-            self._drop_oldest()
+    def add(self, index: int, changes: Collection[Change], size: int) -> None:
+        """Append changes, evicting the oldest ones if the history exceeds its size limit.
+
+        Args:
+            size: The total length of the keys and values, plus ``OVERHEAD`` for each change.
+        """
+        self._indexes += [index] * len(changes)
+        self._changes += changes
+        self._bytes += size
+        if self._bytes > self._max_bytes:
+            self._evict()
 
     def after(self, cursor: int, last: int, max_bytes: int) -> tuple[int, list[tuple[int, Change]]]:
         """Return the index up to which the result is complete, and the changes after ``cursor``.
@@ -83,17 +88,18 @@ class ChangeHistory:
         selected = zip(self._indexes[start:position], self._changes[start:position], strict=True)
         return last, [(index, change) for index, change in selected if change is not None]
 
-    def _drop_oldest(self) -> None:
-        """Evict the oldest change.
+    def _evict(self) -> None:
+        """Evict the oldest changes until the history fits its size limit.
 
-        ``_floor`` then marks that change's entire command as evicted, so no reader sees part of a command.
+        ``_floor`` then marks their entire commands as evicted, so no reader sees part of a command.
         """
-        change = self._changes[self._first]
-        assert change is not None
-        self._floor = self._indexes[self._first]
-        self._bytes -= _size(change)
-        self._changes[self._first] = None
-        self._first += 1
+        while self._bytes > self._max_bytes:
+            change = self._changes[self._first]
+            assert change is not None
+            self._floor = self._indexes[self._first]
+            self._bytes -= _size(change)
+            self._changes[self._first] = None
+            self._first += 1
         # Removing evicted slots shifts the lists, so do it only once they make up more than half.
         if self._first > 1000 and self._first * 2 > len(self._indexes):
             del self._indexes[: self._first], self._changes[: self._first]

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
+from struct import Struct
 from typing import Any, NamedTuple
 
 import msgpack
@@ -99,6 +100,9 @@ def _encode(packer: msgpack.Packer, value: Any) -> bytes | Container:
 
 
 _SUCCESS_PREFIX = pack([0, None])[:2]
+# Most results are log indexes. Packing one directly saves the creation of a msgpack Packer.
+_UINT16_RESULT = partial(Struct(">3sH").pack, _SUCCESS_PREFIX + b"\xcd")
+_UINT32_RESULT = partial(Struct(">3sI").pack, _SUCCESS_PREFIX + b"\xce")
 
 OUT_OF_ORDER = "OutOfOrder"
 TOO_MANY_UNACKNOWLEDGED = "TooManyUnanswered"
@@ -110,6 +114,8 @@ def pack_answer(value: Any) -> bytes:
 
     If msgpack cannot encode the value, the result is an error of kind ``ResultNotSendable``.
     """
+    if type(value) is int and 0xFF < value <= 0xFFFF_FFFF:
+        return _UINT16_RESULT(value) if value <= 0xFFFF else _UINT32_RESULT(value)
     try:
         return pack([0, value])
     except ConfigError:

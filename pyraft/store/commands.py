@@ -57,7 +57,9 @@ def write(
         ConfigError: An argument is invalid.
         CommandTooLargeError: There are too many keys, or the values are too large.
     """
-    if isinstance(deletes, str | bytes) or not isinstance(deletes, Iterable):
+    if type(deletes) not in (list, tuple) and (
+        isinstance(deletes, str | bytes) or not isinstance(deletes, Iterable)
+    ):
         raise ConfigError(
             f"deletes must be a list of keys, got {_short_repr(deletes)}. For a single key, use [key]"
         )
@@ -207,7 +209,7 @@ def _encode(verb: str, *fields: Any) -> bytes:
 
 def _check_write(command: list[Any]) -> None:
     _expect_fields(command, 6)
-    puts, deletes, expect, bound = command[2:]
+    _, _, puts, deletes, expect, bound = command
     if type(puts) is not dict or type(deletes) is not list or type(expect) is not dict:
         raise ConfigError("write takes a dict of values, a list of keys and a dict of revisions")
     if type(bound) is not bool:
@@ -218,9 +220,13 @@ def _check_write(command: list[Any]) -> None:
         )
     size = 0
     for key, value in puts.items():
-        check_key("key", key)
-        size += _checked_length(key, value)
+        # Every member runs this for every key, so the common case makes no calls.
+        if type(key) is not str or not 0 < len(key) <= MOST_KEY_BYTES or not key.isascii():
+            check_key("key", key)
+        size += len(value) if type(value) is bytes else _checked_length(key, value)
     _check_size(size)
+    if not deletes and not expect:
+        return
     for key in deletes:
         check_key("key", key)
         if key in puts:
@@ -309,7 +315,7 @@ def _check_number(name: str, value: Any, minimum: int, maximum: int = LARGEST_NU
 def _as_dict(name: str, mapping: Any) -> dict[Any, Any]:
     if mapping is None:
         return {}
-    if not isinstance(mapping, Mapping):
+    if type(mapping) is not dict and not isinstance(mapping, Mapping):
         raise ConfigError(f"{name} must be a dict, got {_short_repr(mapping)}")
     return dict(mapping)
 

@@ -167,3 +167,7 @@ def _seconds(ttl: Any) -> float:
 
 def _is_count(number: Any) -> bool:
     return type(number) is int and 0 <= number <= LARGEST
+
+
+_NO_SESSION = do()
+"""The extension of a command with neither a session nor a TTL, which is common enough to match without decoding."""

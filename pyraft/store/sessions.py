@@ -4,28 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from math import inf, nextafter
-from typing import Any, BinaryIO, NamedTuple
+from typing import Any, BinaryIO
 
 from ..configuration import Configuration
 from ..errors import ConfigError, StateFullError
 from ..fsm import FSM, BackupRewriter, BatchingFSM, ConfigurationStore, FSMSnapshot, check_plain_methods
 from ..log import Log
 from .codec import applying, command_error, pack_answer, pack_refusal
-from .extensions import MARK, Do, End, Extension, Open, SetLimit, read_extension
+from .extensions import _NO_SESSION, MARK, Do, End, Extension, Open, SetLimit, read_extension
 from .formats.session_snapshot import read, wrap_snapshot
 from .semaphores import delay_grants
 from .session_table import CLIENT, MAX_RESULT_BYTES, SILENCE, ResultSlot, SessionState, SessionTable
 from .store import Store
 from .versions import INITIAL_VERSION, KEY_LIFETIMES, LIMIT_NAME, MAX_VERSION, QUEUE_BACKOFF, NewerFormatError
 
+_Admitted = tuple[int, Log, bool, ResultSlot | None]
+"""A command that is ready for the inner state machine, and the destination of its result.
 
-class _Admitted(NamedTuple):
-    """A command that is ready for the inner state machine, and the destination of its result."""
-
-    position: int
-    log: Log
-    encodes_result: bool
-    slot: ResultSlot | None
+The fields are the position in the batch, the entry, whether to encode the result, and the slot that stores it.
+This is a plain tuple because one is created for every command.
+"""
 
 
 class Sessions(ConfigurationStore, BackupRewriter):
@@ -210,8 +208,11 @@ class Sessions(ConfigurationStore, BackupRewriter):
         results: list[Any] = [None] * len(logs)
         pending: list[_Admitted] = []  # Passed to the inner state machine as one batch.
         for position, log in enumerate(logs):
+            if log.extensions == _NO_SESSION:
+                pending.append((position, log, True, None))
+                continue
             if not log.extensions.startswith(MARK):
-                pending.append(_Admitted(position, log, False, None))
+                pending.append((position, log, False, None))
                 continue
             extension = _read(log)
             if isinstance(extension, Do) and not extension.ttl:
@@ -222,7 +223,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
                 if isinstance(admitted, bytes):
                     results[position] = admitted
                 else:
-                    pending.append(_Admitted(position, log, True, admitted if extension.session else None))
+                    pending.append((position, log, True, admitted if extension.session else None))
                 continue
             self._apply_pending(pending, results)
             results[position] = self._apply_unbatched(log, extension)
@@ -250,11 +251,11 @@ class Sessions(ConfigurationStore, BackupRewriter):
         if isinstance(admitted, bytes):
             return admitted
         results = [None]
-        command = _Admitted(0, log, True, admitted if do.session else None)
+        slot = admitted if do.session else None
         if self._table.is_full(for_client=False):
-            return _store_result(command, pack_refusal(StateFullError("sessions")))
+            return _store_result(slot, pack_refusal(StateFullError("sessions")))
         self._table.add(log.index, SessionState(do.ttl, 0))
-        self._apply_pending([command], results)
+        self._apply_pending([(0, log, True, slot)], results)
         if _is_success(results[0]):
             self._remove_unused([log.index])
             return results[0]
@@ -322,16 +323,15 @@ class Sessions(ConfigurationStore, BackupRewriter):
         """Apply ``commands`` to the inner state machine, record their results, and clear the list."""
         if not commands:
             return
-        results = self._results([command.log for command in commands])
-        for command, (result, error) in zip(commands, results, strict=True):
-            if error is not None and (not command.encodes_result or self.fsm.is_fatal(error)):
-                outcomes[command.position] = error
-            elif command.encodes_result:
-                outcomes[command.position] = _store_result(
-                    command, pack_answer(result) if error is None else pack_refusal(error)
-                )
+        results = self._results([command[1] for command in commands])
+        for (position, _, encodes_result, slot), (result, error) in zip(commands, results, strict=True):
+            if error is not None and (not encodes_result or self.fsm.is_fatal(error)):
+                outcomes[position] = error
+            elif encodes_result:
+                encoded = pack_answer(result) if error is None else pack_refusal(error)
+                outcomes[position] = encoded if slot is None else _store_result(slot, encoded)
             else:
-                outcomes[command.position] = result
+                outcomes[position] = result
         commands.clear()
         if self._store is not None:
             self._remove_unused(self._store._pop_emptied_sessions())
@@ -388,11 +388,11 @@ def _read(log: Log) -> Extension | None:
         return None
 
 
-def _store_result(command: _Admitted, result: bytes) -> bytes:
+def _store_result(slot: ResultSlot | None, result: bytes) -> bytes:
     """Store the result if the command has a session, and return the result that every attempt receives."""
-    if command.slot is None:
+    if slot is None:
         return result
     if len(result) > MAX_RESULT_BYTES:
         result = pack_refusal(command_error("ResultTooLarge", len(result)))
-    command.slot.result = result
+    slot.result = result
     return result

@@ -344,21 +344,18 @@ class Store(BatchingFSM):
             }
             if mismatches:
                 return _conflict(mismatches)
-        if puts and self._is_full(table.growth(puts, deletes)):
+        if puts and not self._try_put(puts, deletes, log.index, session):
             return StateFullError()
-        for key, value in puts.items():
-            self._put(key, value, log.index, session)
+        if not deletes:
+            return log.index
         deleted = [key for key in deletes if self._delete(key, log.index)]
-        return log.index if puts or deleted or not deletes else 0
+        return log.index if puts or deleted else 0
 
     def _replace(self, log: Log, key: str, value: bytes, revision: int) -> Any:
         _, found, session = self._table.cells.get(key, (b"", 0, 0))
         if found != revision:
             return ConflictError({key: found})
-        if self._is_full(self._table.growth({key: value}, [])):
-            return StateFullError()
-        self._put(key, value, log.index, session)
-        return log.index
+        return log.index if self._try_put({key: value}, [], log.index, session) else StateFullError()
 
     def _add(self, log: Log, key: str, amount: int) -> Any:
         cell = self._table.cells.get(key)
@@ -366,10 +363,7 @@ class Store(BatchingFSM):
         if old is None or abs(old + amount) > LARGEST_NUMBER:
             return command_error("NotANumber")
         value = b"%d" % (old + amount)
-        if self._is_full(self._table.growth({key: value}, [])):
-            return StateFullError()
-        self._put(key, value, log.index, session)
-        return old + amount
+        return old + amount if self._try_put({key: value}, [], log.index, session) else StateFullError()
 
     def _enqueue(self, log: Log, name: str, item: bytes) -> Any:
         if self._semaphores.slots(name):
@@ -408,14 +402,22 @@ class Store(BatchingFSM):
     def _ack(self, log: Log, name: str, ticket: int) -> bool:
         return self._end(log, name, ticket, True)
 
-    def _put(self, key: str, value: bytes, index: int, session: int) -> None:
-        self._table.put(key, value, index, session)
-        self._history.add(index, (key, value))
+    def _try_put(self, puts: dict[str, bytes], deletes: list[str], index: int, session: int) -> bool:
+        """Write ``puts``, or return False if they would not fit even after the caller has applied ``deletes``."""
+        size = 0
+        for key, value in puts.items():
+            size += len(key) + len(value) + OVERHEAD
+        # The table grows by at most ``size``, so the exact growth matters only near the limit.
+        if self._is_full(size) and self._is_full(self._table.growth(puts, deletes)):
+            return False
+        self._table.put(puts, index, session)
+        self._history.add(index, puts.items(), size)
+        return True
 
     def _delete(self, key: str, index: int) -> bool:
         if not self._table.delete(key):
             return False
-        self._history.add(index, (key, None))
+        self._history.add(index, [(key, None)], len(key) + OVERHEAD)
         return True
 
     def _is_full(self, growth: int) -> bool:

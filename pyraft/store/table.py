@@ -54,18 +54,21 @@ class KeyTable:
         cell = self.cells.get(key)
         return cell[1] if cell else 0
 
-    def put(self, key: str, value: bytes, revision: int, session: int) -> None:
-        """Write a key. A nonzero ``session`` makes it ephemeral."""
-        old = self.cells.get(key)
-        if old is None:
-            self._order.add(key)
-            self.bytes += _size(key, value)
-        else:
+    def put(self, puts: dict[str, bytes], revision: int, session: int) -> None:
+        """Write keys. A nonzero ``session`` makes them ephemeral."""
+        cells = self.cells
+        for key, value in puts.items():
+            old = cells.get(key)
+            cells[key] = (value, revision, session)
+            if session:
+                self._bind(key, session)
+            if old is None:
+                self._order.add(key)
+                self.bytes += _size(key, value)
+                continue
             self.bytes += len(value) - len(old[0])
             if old[2] != session:
                 self._unbind(key, old[2])
-        self.cells[key] = (value, revision, session)
-        self._bind(key, session)
 
     def delete(self, key: str) -> bool:
         """Remove a key, and return whether it existed."""
