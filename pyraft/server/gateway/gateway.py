@@ -19,8 +19,8 @@ from ...futures import RaftFuture
 from ...log import Log
 from ...raft import Raft
 from ...runtime import Runtime, ThreadRuntime
-from ...store import Sessions, Store, extensions
-from ...store.codec import pack, unpack
+from ...store import Sessions, Store, commands, extensions
+from ...store.codec import pack, read_answer, unpack
 from ...store.dispatch import check_command_limits, required_version
 from ...store.versions import INITIAL_VERSION, MAX_VERSION
 from .counters import RequestCounters
@@ -163,7 +163,41 @@ class Gateway:
         if ttl:
             self._check_sessions()
             return self._propose(ApplyCommand(command, float(ttl)), timeout)
+        if self.store is not None and self._sessions is not None and self.tracing is None:
+            future = self._apply_as_leader(command, timeout)
+            if future is not None:
+                return future
         return self._propose(ApplyCommand(command), timeout)
+
+    def _apply_as_leader(self, command: bytes, timeout: float) -> RaftFuture[Any] | None:
+        """Submit a ``Store`` command without building a proposal, or return None if it needs ``_propose``.
+
+        The log entry and every outcome are the same as with ``_propose``.
+        """
+        if type(command) is not bytes or not self._is_leader():
+            return None
+        if commands.required_version(command) != INITIAL_VERSION:
+            return None
+        deadline = self._runtime.now() + timeout
+        try:
+            commands.check_cost(command)
+            applied = self.raft.apply_log(Log(data=command, extensions=extensions._NO_SESSION), 0)
+        except RaftError:  # Nothing was submitted, and ``_propose`` reports why.
+            return None
+        future: RaftFuture[Any] = RaftFuture(self._runtime)
+        applied.add_done_callback(partial(self._on_applied, command, deadline, future))
+        return future
+
+    def _on_applied(self, command: bytes, deadline: float, future: RaftFuture[Any], applied: Any) -> None:
+        if applied.exception() is not None:
+            proposal = ApplyCommand(command)
+            pending = PendingProposal(proposal, encode_proposal(proposal), deadline, future)
+            self._finish_or_forward(pending, to_outcome(applied))
+            return
+        try:
+            future.try_set_result(read_answer(applied.result()))
+        except Exception as error:
+            future.try_set_exception(error)
 
     def open_session(self, ttl: float, timeout: float = 10.0) -> RaftFuture[OpenedSession]:
         """Open a session that expires when its client has sent nothing for ``ttl`` seconds.
@@ -488,14 +522,13 @@ class Gateway:
 
     def _execute_or_forward(self, pending: PendingProposal) -> None:
         """Execute a proposal locally, and forward it if this server turns out not to be the leader."""
+        self._execute(pending.fields, partial(self._finish_or_forward, pending))
 
-        def done(outcome: ProposalOutcome) -> None:
-            if outcome.kind == NOT_LEADER and self._runtime.now() < pending.deadline:
-                self._forwarder.put(pending)
-            else:
-                pending.finish(outcome)
-
-        self._execute(pending.fields, done)
+    def _finish_or_forward(self, pending: PendingProposal, outcome: ProposalOutcome) -> None:
+        if outcome.kind == NOT_LEADER and self._runtime.now() < pending.deadline:
+            self._forwarder.put(pending)
+        else:
+            pending.finish(outcome)
 
     def _execute(self, fields: WireProposal, done: Callable[[ProposalOutcome], None]) -> None:
         """Validate and execute a proposal as the leader, and call ``done`` exactly once with its outcome."""
@@ -556,7 +589,8 @@ class Gateway:
         if self._sessions is not None:
             # Even without a TTL, the extension makes the state machine return an encoded result, as it does
             # for session commands.
-            return self.raft.apply_log(Log(data=command, extensions=extensions.do(ttl=ttl or 0.0)), 0)
+            extension = extensions.do(ttl=ttl) if ttl else extensions._NO_SESSION
+            return self.raft.apply_log(Log(data=command, extensions=extension), 0)
         if ttl is not None:
             raise ConfigError(UNKNOWN_PROPOSAL)
         return self.raft.apply(command, 0)
