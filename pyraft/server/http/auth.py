@@ -42,15 +42,18 @@ class Authorizer:
         """
         self._hosts = None if hosts is None else {"localhost", *map(_host_name, checked_hosts(hosts))}
         self._rights = rights
+        self._last_allowed_host: str | None = None  # Saves parsing the same IP address for every request.
 
-    def _is_allowed_host(self, name: str) -> bool:
-        """Return whether ``name`` is an accepted host name or an IP address, which cannot be rebound."""
-        if name in (self._hosts or ()):
-            return True
-        try:
-            ip_address(name.removeprefix("[").removesuffix("]"))
-        except ValueError:
-            return False
+    def _is_allowed_host(self, host: str) -> bool:
+        """Return whether ``host`` has an accepted host name or an IP address, which cannot be rebound."""
+        if host != self._last_allowed_host:
+            name = _host_name(host)
+            if name not in (self._hosts or ()):
+                try:
+                    ip_address(name.removeprefix("[").removesuffix("]"))
+                except ValueError:
+                    return False
+            self._last_allowed_host = host
         return True
 
     def check(self, request: Request, right: str | None) -> None:
@@ -61,7 +64,7 @@ class Authorizer:
                 a cross-origin write or an insufficient right.
         """
         host = request.header("host") or ""
-        if self._hosts is not None and not self._is_allowed_host(_host_name(host)):
+        if self._hosts is not None and not self._is_allowed_host(host):
             raise HttpError(
                 421,
                 f"unknown host {host!r:.200}: use one of this server's own names, or allow the name "

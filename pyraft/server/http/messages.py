@@ -14,6 +14,7 @@ from urllib.parse import parse_qsl, unquote_to_bytes
 
 from ...errors import OutcomeUnknownError
 from ...futures import RaftFuture
+from .deadlines import wait_for
 from .digests import DIGEST_HEADERS, BodyDigests
 
 T = TypeVar("T")
@@ -121,6 +122,12 @@ def json_response(status: int, value: Any, headers: Mapping[str, str] | None = N
 
 CERTIFICATE_NAMES = "pyraft.names"
 """The ASGI scope extension that holds the names in the client's certificate."""
+WHOLE_BODY = "pyraft.body"
+"""The ASGI scope extension that holds the body of a request that has been received completely."""
+SHARED_READS = "pyraft.reads"
+"""The ASGI scope extension that holds the ``SharedReads`` of requests that all arrived before any started."""
+SharedReads = dict[tuple[float, float, int], tuple[object, RaftFuture[None]]]
+"""The calls to ``Gateway.refresh`` by their arguments, each with the gateway's epoch before the call."""
 
 
 class Request:
@@ -137,7 +144,10 @@ class Request:
         self.version: str = scope.get("http_version", "1.1")
         self.server_port: int | None = (scope.get("server") or (None, None))[1]
         self.scheme: str = scope.get("scheme", "http")
-        self.names: Sequence[str] = (scope.get("extensions") or {}).get(CERTIFICATE_NAMES, ())
+        extensions = scope.get("extensions") or {}
+        self.names: Sequence[str] = extensions.get(CERTIFICATE_NAMES, ())
+        self.shared_reads: SharedReads = extensions.get(SHARED_READS, {})
+        self._whole_body: bytes | None = extensions.get(WHOLE_BODY)
         self.is_complete = False
         self._receive = receive
         self._budget = budget
@@ -146,16 +156,14 @@ class Request:
         try:
             raw = scope.get("raw_path")
             path = unquote_to_bytes(raw).decode() if raw else scope["path"]
-            pairs = parse_qsl(
-                scope.get("query_string", b"").decode("ascii"), keep_blank_values=True, errors="strict"
-            )
+            pairs = _parse_query(query.decode("ascii")) if (query := scope.get("query_string")) else ()
         except ValueError as error:
             raise HttpError(400, f"the URL must be percent-encoded UTF-8: {error}") from error
         self.query = dict(pairs)
         for name, value in pairs:
             if value != self.query[name]:
                 raise HttpError(400, f"parameter {name!r:.80} has more than one value: pass it only once")
-        self.path = _route_path(path, scope.get("root_path", ""))
+        self.path: str = _route_path(path, root) if (root := scope.get("root_path")) else path
 
     def header(self, name: str) -> str | None:
         """Return the value of a header, or None if it is absent. ``name`` must be lowercase."""
@@ -232,6 +240,19 @@ class Request:
             HttpError: If the chunk does not arrive in time, or the body does not match a declared checksum.
             ClientDisconnected: If the client disconnected.
         """
+        if self._whole_body is None:
+            chunk = await self._receive_chunk()
+        else:
+            chunk, self.is_complete = self._whole_body, True
+        if not self.headers.keys().isdisjoint(DIGEST_HEADERS):
+            try:
+                self._digests = self._digests or BodyDigests(self.headers)
+                self._digests.update(chunk, self.is_complete)
+            except ValueError as error:
+                raise HttpError(400, str(error)) from error
+        return chunk
+
+    async def _receive_chunk(self) -> bytes:
         try:
             async with asyncio.timeout(_BODY_SECONDS):
                 message = await self._receive()
@@ -243,12 +264,6 @@ class Request:
             raise ClientDisconnected
         self.is_complete = not message.get("more_body", False)
         chunk: bytes = message.get("body", b"")
-        if not self.headers.keys().isdisjoint(DIGEST_HEADERS):
-            try:
-                self._digests = self._digests or BodyDigests(self.headers)
-                self._digests.update(chunk, self.is_complete)
-            except ValueError as error:
-                raise HttpError(400, str(error)) from error
         return chunk
 
     async def wait_for_disconnect(self) -> None:
@@ -260,6 +275,8 @@ class Request:
         """Read and discard the rest of the body for a limited time, so that a sending client sees the
         response.
         """
+        if self._whole_body is not None:
+            return
         size = 0
         try:
             async with asyncio.timeout(_DRAIN_SECONDS):
@@ -276,6 +293,13 @@ class Request:
         """Return the request's memory to the budget."""
         self._budget.release(self._reserved)
         self._reserved = 0
+
+
+def _parse_query(query: str) -> Sequence[tuple[str, str]]:
+    if "%" in query or "+" in query:
+        return parse_qsl(query, keep_blank_values=True, errors="strict")
+    # With nothing to decode, splitting gives the same result in a fraction of the time.
+    return [field.partition("=")[::2] for field in query.split("&") if field]
 
 
 def _merge_headers(lines: Iterable[tuple[bytes, bytes]]) -> dict[bytes, bytes]:
@@ -351,8 +375,7 @@ async def await_result(future: RaftFuture[T], request: Request, seconds: float |
         OutcomeUnknownError: If the future does not complete within the timeout.
     """
     try:
-        async with asyncio.timeout((request.timeout if seconds is None else seconds) + _GRACE_SECONDS):
-            return await future
+        return await wait_for(future, (request.timeout if seconds is None else seconds) + _GRACE_SECONDS)
     except TimeoutError as error:
         raise OutcomeUnknownError(
             "timed out waiting for a response: the request may have been applied, or may still be"

@@ -7,6 +7,7 @@
 - It percent-encodes non-ASCII bytes in the request line, which curl sends as the user typed them.
 - It does not use chunked encoding for HTTP/1.0 clients.
 - It lets a watch write to its connection without going through its ASGI task.
+- It runs the most frequent requests without a task if they arrive in one piece (see ``direct``).
 
 The base class is not part of uvicorn's public API, so setup.cfg caps uvicorn at the newest tested version.
 This module requires the ``server`` extra.
@@ -23,11 +24,12 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
-from httptools import HttpParserUpgrade, HttpRequestParser
+from httptools import HttpParserUpgrade, HttpRequestParser, parse_url
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
+from .direct import DIRECT_TARGET, DirectCycle
 from .fork_safety import register_connection, unregister_connection
-from .messages import CERTIFICATE_NAMES, receipt_for
+from .messages import CERTIFICATE_NAMES, WHOLE_BODY, receipt_for
 from .watch import TRY_WRITE
 
 MAX_CONNECTIONS = 2048
@@ -42,12 +44,15 @@ _HEAD_SECONDS = 30.0
 _STALLED_SECONDS = 30.0
 """Seconds that a client may go without reading a pending response."""
 
+_DIRECT_METHODS = {b"GET": "GET", b"PUT": "PUT", b"POST": "POST", b"DELETE": "DELETE"}
 _NON_ASCII = re.compile(rb"[\x80-\xff]")
 _HEALTH_CHECK = re.compile(rb"(?:GET|HEAD|OPTIONS) (?:/v1)?/health[ ?]")
 
 
 class HttpProtocol(HttpToolsProtocol):
     """A client connection."""
+
+    cycle: Any
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -63,6 +68,10 @@ class HttpProtocol(HttpToolsProtocol):
         self._head_timer: asyncio.TimerHandle | None = None
         self._stalled_timer: asyncio.TimerHandle | None = None
         self._descriptor = -1
+        self._is_in_head = False
+        self._direct_body: list[bytes] | None = None  # Not None while a direct request is being parsed.
+        self._idle_timer: asyncio.TimerHandle | None = None
+        self._idle_since = 0.0
 
     def _new_parser(self) -> Any:
         parser = HttpRequestParser(self)
@@ -95,6 +104,7 @@ class HttpProtocol(HttpToolsProtocol):
         unregister_connection(self._descriptor)
         _cancel(self._head_timer)
         _cancel(self._stalled_timer)
+        _cancel(self._idle_timer)
         if not self._is_rejected:
             super().connection_lost(exc)
 
@@ -108,6 +118,10 @@ class HttpProtocol(HttpToolsProtocol):
             return
         self._made_progress = False
         super().data_received(encode_request_line(data) if self._is_between_requests else data)
+        if self._direct_body is not None:
+            self._continue_in_task(self._direct_body)
+        if self._is_in_head and self._head_timer is None:
+            self._head_timer = self.loop.call_later(_HEAD_SECONDS, self.transport.abort)
         self._idle_bytes = 0 if self._made_progress else self._idle_bytes + len(data)
         if self._idle_bytes > _MAX_HEAD_BYTES:
             if self._has_pending_response:
@@ -175,19 +189,50 @@ class HttpProtocol(HttpToolsProtocol):
             self.transport.close()
 
     def on_message_begin(self) -> None:
-        """Attach the certificate names to a new request, and start the timeout for its head."""
-        self._is_between_requests = False
-        super().on_message_begin()
-        self.scope["extensions"] = {CERTIFICATE_NAMES: self._names}
-        _cancel(self._head_timer)
-        self._head_timer = self.loop.call_later(_HEAD_SECONDS, self.transport.abort)
+        """Begin a request. Its head gets a timeout only if it is incomplete at the end of the data."""
+        self._is_between_requests = self.expect_100_continue = False
+        self._is_in_head = True
+        self.url = b""
+        self.headers: list[tuple[bytes, bytes]] = []
+        if self._head_timer is not None:
+            self._head_timer.cancel()
+            self._head_timer = None
 
     def on_headers_complete(self) -> None:
         """Pass the request to the application, unless its head is about to be parsed again."""
         if self.parser.is_at_upgrade:
             return
-        self._made_progress = True
+        self._made_progress, self._is_in_head = True, False
         _cancel(self._head_timer)
+        parser = self.parser.current
+        if (
+            DIRECT_TARGET.match(self.url)
+            and self.url.isascii()
+            and (self.cycle is None or self.cycle.response_complete)
+            and parser.get_method() in _DIRECT_METHODS
+            and parser.get_http_version() == "1.1"
+            and parser.should_keep_alive()
+            and not (self.expect_100_continue or self._is_over_limit)
+        ):
+            self._direct_body, self._direct_url = [], parse_url(self.url)
+        else:
+            self._start_task()
+
+    def _continue_in_task(self, body: list[bytes]) -> None:
+        """Pass a partly received request to uvicorn, which provides flow control for the rest of its body."""
+        self._direct_body = None
+        if not self.transport.is_closing():
+            self._start_task()
+            if body:
+                super().on_body(b"".join(body))
+
+    def _start_task(self) -> None:
+        """Have uvicorn run the request whose head has been parsed."""
+        url, headers, expects_continue = self.url, self.headers, self.expect_100_continue
+        super().on_message_begin()
+        self.url, self.expect_100_continue = url, expects_continue
+        self.headers += headers
+        self.scope["extensions"] = {CERTIFICATE_NAMES: self._names}
         super().on_headers_complete()
         # Older versions of uvicorn miss "close" in a Connection header with several options.
         if self._is_over_limit or not self.parser.should_keep_alive():
@@ -201,14 +246,52 @@ class HttpProtocol(HttpToolsProtocol):
     def on_body(self, body: bytes) -> None:
         """Record progress, and pass a chunk of the body to the application."""
         self._made_progress = True
-        super().on_body(body)
+        if self._direct_body is None:
+            super().on_body(body)
+        else:
+            self._direct_body.append(body)
 
     def on_message_complete(self) -> None:
         """Finish the request, unless its head is about to be parsed again."""
         if self.parser.is_at_upgrade:
             return
         self._made_progress = self._is_between_requests = True
-        super().on_message_complete()
+        body, self._direct_body = self._direct_body, None
+        if body is None:
+            super().on_message_complete()
+            return
+        scope = {
+            "type": "http",
+            "method": _DIRECT_METHODS[self.parser.current.get_method()],
+            "scheme": self.scheme,
+            "server": self.server,
+            "raw_path": self._direct_url.path,
+            "query_string": self._direct_url.query or b"",
+            "headers": self.headers,
+            "extensions": {CERTIFICATE_NAMES: self._names, WHOLE_BODY: b"".join(body)},
+        }
+        self.cycle = DirectCycle(self, scope)
+
+    def on_direct_response(self) -> None:
+        """Start the next pipelined request, or else the keep-alive timeout."""
+        if self.pipeline:
+            self.on_response_complete()
+            return
+        # Only the time is recorded, because replacing the timer after every response is expensive.
+        self._idle_since = self.loop.time()
+        if self._idle_timer is None:
+            self._idle_timer = self.loop.call_later(self.timeout_keep_alive, self._close_if_idle)
+
+    def _close_if_idle(self) -> None:
+        self._idle_timer = None
+        # If uvicorn's timer is running, more has happened on the connection since the direct response.
+        if not self.cycle.response_complete or self.timeout_keep_alive_task is not None:
+            return
+        remaining = self._idle_since + self.timeout_keep_alive - self.loop.time()
+        if remaining > 0:
+            self._idle_timer = self.loop.call_later(remaining, self._close_if_idle)
+        else:
+            self.timeout_keep_alive_handler()
 
     def pause_writing(self) -> None:
         """Start the stall timeout, because the client reads more slowly than the server writes."""
@@ -281,7 +364,11 @@ def _cancel(timer: asyncio.TimerHandle | None) -> None:
 
 
 class UpgradeIgnoringParser:
-    """A wrapper for the httptools request parser that ignores protocol upgrades."""
+    """A wrapper for the httptools request parser that ignores protocol upgrades.
+
+    Attributes:
+        current: The wrapped parser, which is replaced after each offer of an upgrade.
+    """
 
     def __init__(
         self,
@@ -295,11 +382,11 @@ class UpgradeIgnoringParser:
             latest_head: A function that returns the target and headers of the most recently parsed request.
         """
         self._new_parser = new_parser
-        self._parser = new_parser()
+        self.current = new_parser()
         self._latest_head = latest_head
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._parser, name)
+        return getattr(self.current, name)
 
     @property
     def is_at_upgrade(self) -> bool:
@@ -307,7 +394,7 @@ class UpgradeIgnoringParser:
 
         This is false for CONNECT, which is unsupported.
         """
-        return bool(self._parser.should_upgrade()) and self._parser.get_method() != b"CONNECT"
+        return bool(self.current.should_upgrade()) and self.current.get_method() != b"CONNECT"
 
     def feed_data(self, data: bytes) -> None:
         """Parse more data.
@@ -319,7 +406,7 @@ class UpgradeIgnoringParser:
         rest: bytes | memoryview = data
         while True:
             try:
-                self._parser.feed_data(rest)
+                self.current.feed_data(rest)
                 return
             except HttpParserUpgrade as upgrade:
                 if not self.is_at_upgrade:
@@ -327,12 +414,12 @@ class UpgradeIgnoringParser:
                 rest = memoryview(rest)[upgrade.args[0] :]
             # Use a new parser, because the old one discards all data if the request was the last one on its
             # connection ("Connection: close" or HTTP/1.0).
-            head, self._parser = self._head(), self._new_parser()
-            self._parser.feed_data(head)
+            head, self.current = self._head(), self._new_parser()
+            self.current.feed_data(head)
 
     def _head(self) -> bytes:
         target, headers = self._latest_head()
-        method, version = self._parser.get_method(), self._parser.get_http_version().encode()
+        method, version = self.current.get_method(), self.current.get_http_version().encode()
         return b"%b %b HTTP/%b\r\n%b\r\n" % (method, target, version, b"".join(_lines(headers)))
 
 

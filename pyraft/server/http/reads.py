@@ -8,26 +8,32 @@ from typing import TypeVar
 
 from ...errors import ReadTimeoutError
 from ..gateway.gateway import Gateway
+from .messages import Request
 
 T = TypeVar("T")
 
 
 async def read_fresh(
-    gateway: Gateway, read: Callable[[], Awaitable[T]], max_age: float, timeout: float, seen: int = 0
+    gateway: Gateway, request: Request, read: Callable[[], Awaitable[T]], max_age: float, seen: int = 0
 ) -> T:
     """Wait for ``Gateway.refresh``, and then call ``read`` and return its result.
 
     Between the two steps, the state machine may be restored from a backup that is never committed. Both steps
-    are repeated if the state was replaced.
+    are repeated if the state was replaced. Requests that arrived together share the first refresh.
 
     Raises:
-        ReadTimeoutError: If the refresh times out, or the state keeps being replaced for ``timeout`` seconds.
+        ReadTimeoutError: If the refresh times out, or the state keeps being replaced until the timeout.
     """
     now = asyncio.get_running_loop().time
+    timeout = request.timeout
     deadline = now() + timeout
+    arguments = max_age, timeout, seen if max_age else 0  # A new read index covers what any client has seen.
+    shared = request.shared_reads
+    if arguments not in shared:
+        shared[arguments] = gateway.epoch, gateway.refresh(max_age, timeout, seen)
+    epoch, refreshed = shared[arguments]
     while True:
-        epoch = gateway.epoch
-        await gateway.refresh(max_age, timeout, seen)
+        await refreshed
         result = await read()
         if gateway.epoch == epoch:
             return result
@@ -36,3 +42,4 @@ async def read_fresh(
             raise ReadTimeoutError(
                 "a snapshot or a backup replaced the state during the read; retry the request"
             )
+        epoch, refreshed = gateway.epoch, gateway.refresh(max_age, timeout, seen)

@@ -143,7 +143,7 @@ async def _read_store(gateway: Gateway, request: Request, read: Callable[[Store]
     async def read_now() -> T:
         return read(store)
 
-    return await read_fresh(gateway, read_now, request.seconds("max_age", 0.0, inf), request.timeout)
+    return await read_fresh(gateway, request, read_now, request.seconds("max_age", 0.0, inf))
 
 
 async def _get_key(gateway: Gateway, request: Request, key: str) -> Response:

@@ -63,7 +63,7 @@ async def read(gateway: Gateway, request: Request, name: str) -> Response:
             return await asyncio.to_thread(gateway.answer_reads, reads)
         return gateway.answer_reads(reads)
 
-    return _packed(await read_fresh(gateway, run_reads, max_age, request.timeout, seen))
+    return _packed(await read_fresh(gateway, request, run_reads, max_age, seen))
 
 
 def session_id(text: str) -> int:

@@ -28,7 +28,7 @@ from tests.support.http_clusters import running, send_http
 
 
 @pytest.fixture(scope="module")
-def servers(tmp_path_factory):
+def servers(tmp_path_factory, http_path):
     with running(tmp_path_factory.mktemp("servers")) as servers:
         eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         yield servers

@@ -24,7 +24,7 @@ DOCS = Path(__file__).parents[3] / "docs"
 
 
 @pytest.fixture(scope="module")
-def servers(tmp_path_factory):
+def servers(tmp_path_factory, http_path):
     with running(tmp_path_factory.mktemp("servers"), size=2) as servers:
         eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
         yield servers

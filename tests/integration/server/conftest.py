@@ -1,0 +1,18 @@
+"""Fixtures for the tests of the HTTP server."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from pyraft.server.http import protocol
+
+
+@pytest.fixture(scope="module", params=["direct", "task"])
+def http_path(request):
+    """Run a module's tests twice: with direct requests enabled, and with an ASGI task for every request."""
+    with pytest.MonkeyPatch.context() as patch:
+        if request.param == "task":
+            patch.setattr(protocol, "DIRECT_TARGET", re.compile(rb"(?!)"))
+        yield request.param
