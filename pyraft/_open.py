@@ -53,8 +53,12 @@ def open_components(
     tls: Tls | None,
     snapshot_store: SnapshotStore | None,
     retain: int | None,
+    new_transport: Callable[[str, str | None, Tls | None], Transport] | None = None,
 ) -> ServerComponents:
     """Validate the arguments as far as possible, then open the stores and the transport.
+
+    If ``transport`` is None, ``new_transport`` creates it from ``address``, ``advertise`` and ``tls``. The
+    default is ``GrpcTransport``.
 
     Raises:
         ConfigError, StorageError, TransportError: As described in ``Raft.open``. Nothing is left open.
@@ -79,7 +83,7 @@ def open_components(
             from .transport.grpc_transport import GrpcTransport
 
             assert address is not None
-            transport = own_transport = GrpcTransport(address, advertise=advertise, tls=tls)
+            transport = own_transport = (new_transport or GrpcTransport)(address, advertise, tls)
         _check_own_address(initial_members, id, transport)
         if snapshot_store is None:
             snapshot_store = FileSnapshotStore(path, RETAIN if retain is None else retain)

@@ -59,6 +59,7 @@ from .status import PeerState, PeerStatus, PendingLeader, RaftState, ServerInfo,
 from .transport.base import Transport, check_newcomers
 
 if TYPE_CHECKING:
+    from ._open import ServerComponents
     from .transport.tls import Tls
 
 
@@ -214,6 +215,13 @@ class Raft:
         components = open_components(
             path, id, fsm, address, bootstrap, config, advertise, transport, tls, snapshot_store, retain
         )
+        return cls._from_components(components, fsm, joining, owns_transport=transport is None)
+
+    @classmethod
+    def _from_components(
+        cls, components: ServerComponents, fsm: FSM, joining: bool, *, owns_transport: bool
+    ) -> Raft:
+        """Create a server from ``components``, or close them if that fails."""
         raft = cls.__new__(cls)
         try:
             raft._set_up(
@@ -229,7 +237,7 @@ class Raft:
             )
         except BaseException:
             components.close()
-            if transport is None:
+            if owns_transport:
                 components.transport.close()
             raise
         raft._node.initial_configuration = components.initial_configuration

@@ -12,6 +12,7 @@ from weakref import WeakSet
 
 from .. import __version__
 from .._addresses import check_dialable, is_wildcard_host, split_address
+from .._open import open_components
 from ..client import Client
 from ..client.context import ClientRuntime
 from ..client.http.asgi import AsgiTransport
@@ -21,6 +22,7 @@ from ..errors import ConfigError, NotStartedError, TransportError, WouldDeadlock
 from ..fsm import FSM
 from ..raft import Raft
 from ..runtime import ForkGuard, Signal, Task, ThreadRuntime
+from ..runtime.process import check_sockets_not_patched, check_threads_not_patched
 from ..store import Sessions, Store
 from .gateway.gateway import Gateway
 from .gateway.health import is_loopback
@@ -34,6 +36,7 @@ from .trust import MemberPortFilter, exposure, shares_ca
 if TYPE_CHECKING:
     import uvicorn
 
+    from ..transport._dual import DualTransport
     from ..transport.grpc_transport import GrpcTransport
     from ..transport.tls import Tls
 
@@ -125,16 +128,22 @@ class Server:
         self.clients = f"{clients.rpartition(':')[0]}:{bound_port}"
         try:
             self._reloader = CredentialReloader(self._runtime, rights, tls, self._review_trust)
-            network_args: dict[str, Any] = {"address": address, "advertise": advertise, "tls": tls}
-            self.raft = Raft.open(
+            check_threads_not_patched()
+            components = open_components(
                 path,
-                id=id,
-                fsm=self.fsm,
-                bootstrap=bootstrap,
-                config=config,
-                joining=join is not None,
-                **network_args,
+                id,
+                self.fsm,
+                address,
+                bootstrap,
+                config,
+                advertise,
+                None,
+                tls,
+                None,
+                None,
+                _member_transport,
             )
+            self.raft = Raft._from_components(components, self.fsm, join is not None, owns_transport=True)
         except BaseException:
             self._socket.close()
             raise
@@ -296,7 +305,7 @@ class Server:
         rights, caller_filter = self._rights, None
         if tls is not None and rights is not None and rights.limits_certificates and shares_ca(tls):
             caller_filter = MemberPortFilter(rights, tls, self._known_members)
-        transport = cast("GrpcTransport", self.raft._transport)
+        transport = cast("DualTransport | GrpcTransport", self.raft._transport)
         transport.caller_filter = caller_filter
         previous, self._exposure = self._exposure, exposure(tls, rights, transport.local_address)
         if self._exposure not in (None, previous):
@@ -324,6 +333,17 @@ class Server:
 
     def _set_join_problem(self, text: str | None) -> None:
         self._join_problem = text
+
+
+def _member_transport(address: str, advertise: str | None, tls: Tls | None) -> DualTransport | GrpcTransport:
+    from ..transport._dual import DualTransport
+    from ..transport.grpc_transport import GrpcTransport
+
+    try:
+        check_sockets_not_patched()
+    except ConfigError:  # Only the TCP protocol depends on Python's sockets.
+        return GrpcTransport(address, advertise, tls)
+    return DualTransport(address, advertise, tls)
 
 
 def _check_extra() -> None:

@@ -16,6 +16,7 @@ import socket
 import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, BinaryIO
 
 from .._addresses import split_address
@@ -95,18 +96,23 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
         self._timeout = float(timeout)
         self._inbound: StreamLimiter[InboundConnection] = StreamLimiter(self._runtime, _MAX_INBOUND)
         self._snapshots: StreamLimiter[SnapshotBody] = StreamLimiter(self._runtime, MAX_INBOUND_SNAPSHOTS)
-        self._accepting: Task | None = None
+        self._accepting: list[Task] = []
         self._stopped: Signal = self._runtime.signal()
-        self._listener = listen(*split_address(bind, "bind"))
+        self._listeners = self._listen(*split_address(bind, "bind"))
         host, _, port = advertised.rpartition(":")
-        self._address = f"{host}:{self._listener.getsockname()[1]}" if int(port) == 0 else advertised
+        self._address = f"{host}:{self._listeners[0].getsockname()[1]}" if int(port) == 0 else advertised
+
+    def _listen(self, host: str, port: int) -> list[socket.socket]:
+        return [listen(host, port)]
 
     def serve(self, handler: RpcHandler) -> None:
         super().serve(handler)
         with self._lock:
             if self._closed:
                 raise TransportError(self._close_reason())
-            self._accepting = self._runtime.spawn(f"pyraft-tcp-{self._address}-accept", self._accept)
+            name = f"pyraft-tcp-{self._address}-accept"
+            for listener in self._listeners:
+                self._accepting.append(self._runtime.spawn(name, partial(self._accept, listener)))
 
     def call(self, peer: Server, request: Request, timeout: float) -> Response:
         call = rpc_type(request)
@@ -266,15 +272,16 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
             inbound.end()
 
     def _stop_accepting(self) -> None:
-        if self._accepting is not None:
+        for listener, accepting in zip(self._listeners, self._accepting, strict=False):
             try:
-                self._listener.shutdown(socket.SHUT_RDWR)
+                listener.shutdown(socket.SHUT_RDWR)
             except OSError:
                 # On some platforms shutdown() cannot interrupt accept(), so connect to wake the thread.
                 with suppress(OSError):
-                    socket.create_connection(self._listener.getsockname()[:2], 1.0).close()
-            self._accepting.join(CLOSE_SECONDS)
-        self._listener.close()
+                    socket.create_connection(listener.getsockname()[:2], 1.0).close()
+            accepting.join(CLOSE_SECONDS)
+        for listener in self._listeners:
+            listener.close()
 
     def _connection(
         self, sock: socket.socket | None = None, peer_host: str = "", timeout: float = 0.0
@@ -321,10 +328,13 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
 
     # ── Server side ──
 
-    def _accept(self) -> None:
+    def _new_inbound(self, sock: socket.socket, name: str) -> InboundConnection:
+        return InboundConnection(self, sock, name)
+
+    def _accept(self, listener: socket.socket) -> None:
         while not self._closed:
             try:
-                sock, address = self._listener.accept()
+                sock, address = listener.accept()
             except OSError as error:
                 # Out of file descriptors, or the peer disconnected while in the backlog.
                 if not self._closed:
@@ -332,7 +342,7 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
                     self._stopped.wait(_ACCEPT_RETRY_SECONDS)
                 continue
             try:
-                inbound = InboundConnection(self, sock, _format_address(address))
+                inbound = self._new_inbound(sock, _format_address(address))
             except OSError:  # The peer has already disconnected.
                 sock.close()
                 continue

@@ -196,12 +196,21 @@ class ConnectionPool:
 
     def connect(self, connection: TcpConnection, deadline: float) -> None:
         connection.connect(self._lookup.resolve(deadline), deadline)
+        self._handshake(connection, deadline)
+
+    def _handshake(self, connection: TcpConnection, deadline: float) -> None:
         connection.handshake(deadline)
 
     def drop(self, connection: TcpConnection) -> None:
         with self._lock:
             self._active.discard(connection)
         connection.close()
+
+    def close_idle(self) -> None:
+        with self._lock:
+            idle, self._idle = self._idle, []
+        for pooled in idle:
+            pooled.connection.close()
 
     def close(self) -> None:
         """Abort the active connections and close the idle ones."""

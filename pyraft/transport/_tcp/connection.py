@@ -132,6 +132,11 @@ class TcpConnection:
                 sock.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, _MAX_RTO_MS)
 
     @property
+    def is_aborted(self) -> bool:
+        """Whether this side has shut down the connection."""
+        return self._aborted
+
+    @property
     def is_idle(self) -> bool:
         """Whether the connection is open and has no unread data, so that it can be reused."""
         sock = self._sock
@@ -421,6 +426,11 @@ class TlsConnection(TcpConnection):
             if not data:
                 raise _HandshakeAbortedError("the peer closed the connection during the TLS handshake")
             self._incoming.write(data)
+
+    def peer_certificate(self) -> tuple[dict[str, Any], bytes]:
+        """Return the peer's verified certificate, both decoded and in DER form."""
+        with self._tls_lock:
+            return self._tls.getpeercert() or {}, self._tls.getpeercert(binary_form=True) or b""
 
     @property
     def is_idle(self) -> bool:

@@ -85,6 +85,7 @@ class InboundConnection:
                 return
             while self._reader.start_message():
                 call, fields = read_request(self._reader)
+                self._check_caller()
                 self._transport._inbound.identify(self, self.name)
                 if call is INSTALL_SNAPSHOT:
                     if not self._serve_snapshot(fields):
@@ -113,6 +114,9 @@ class InboundConnection:
                 _log.warning("rejected a connection from=%s: %s", self.name, error)
             return False
         return True
+
+    def _check_caller(self) -> None:
+        """Raise ``PermissionError`` to close the connection instead of serving the request that was read."""
 
     def end(self) -> None:
         self._ended = True

@@ -316,7 +316,7 @@ class Exhausted:
 
 def test_listener_backs_off_and_retries_when_accept_fails(make, caplog):
     server = make()
-    server._listener = Exhausted(server._listener, failures=3)
+    server._listeners = [Exhausted(*server._listeners, failures=3)]
     pauses = SimpleQueue()
     wait, server._stopped.wait = server._stopped.wait, lambda seconds: pauses.put(seconds) or wait(0.001)
 
