@@ -186,3 +186,18 @@ def test_read_with_infinite_max_age_needs_no_quorum(stale_follower, is_cut_off):
     cluster.run_until(read.done)
     assert read.exception() is None
     assert bool(gateway.store.get("x")) != is_cut_off
+
+
+def test_command_that_a_leader_rejects_during_a_transfer_is_forwarded_to_the_next_leader():
+    with SimCluster(3, 3, fsm=lambda: Sessions(Store()), config=QUICK) as cluster:
+        leader = cluster.leader()
+        gateways = {
+            one.id: Gateway(one.raft, one.fsm, runtime=one.raft._runtime) for one in cluster.servers.values()
+        }
+        cluster.run(0.2)
+        transfer = leader.raft.leadership_transfer()
+        written = gateways[leader.id].apply(commands.add("n"), 5.0)
+        cluster.run_until(lambda: written.done() and transfer.done())
+        assert written.result() == 1
+        assert cluster.leader() is not leader
+        assert cluster.apply(commands.add("n", 0)) == 1

@@ -5,10 +5,12 @@ import random
 import sys
 import threading
 
+import msgpack
 import pytest
 
 from pyraft import CommandFailedError, ConfigError, ConflictError, CorruptStoreError, StateFullError, Store
 from pyraft.store import Entry, commands
+from pyraft.store.codec import pack_answer
 from pyraft.testing import SimCluster, check_fsm
 from tests.unit.store.logs import feed, state_of
 
@@ -313,3 +315,8 @@ def test_rejected_commands_do_not_stop_simulated_cluster():
 def test_recent_bytes_must_be_an_integer():
     with pytest.raises(ConfigError, match="recent_bytes"):
         Store(recent_bytes="64 MiB")
+
+
+@pytest.mark.parametrize("value", [True, -256, 0, 255, 256, 65_535, 65_536, (1 << 32) - 1, 1 << 32])
+def test_integer_results_have_the_same_bytes_as_with_msgpack(value):
+    assert pack_answer(value) == msgpack.packb([0, value])
