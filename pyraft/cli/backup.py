@@ -33,7 +33,7 @@ def backup(options: Namespace) -> int:
     path = f"/v1/backup?{urlencode({'max_age': options.max_age, 'timeout': options.timeout})}"
     with (
         ClusterClient(options).download(path, _IDLE_TIMEOUT) as response,
-        ProgressLine("backup", int(response.headers["content-length"] or 0)) as progress,
+        ProgressLine("backup", int(response.headers.get("content-length", 0))) as progress,
     ):
         try:
             meta, state = read_backup(progress.wrap(response))

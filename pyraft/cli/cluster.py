@@ -14,12 +14,12 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from http.client import HTTPResponse, RemoteDisconnected
 from itertools import count
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 from urllib.parse import quote, urlencode
 
 from .._addresses import client_address, split_address
+from ..client.http.connection import ClosedWithoutResponseError, LivenessCheck, ResponseStream
 from ..client.http.endpoints import EndpointPool, parse_endpoints
 from ..client.http.retry import AttemptTimeout, RetryPolicy, error_text, is_retryable
 from ..client.http.transport import (
@@ -28,7 +28,6 @@ from ..client.http.transport import (
     HandshakeRejectedError,
     HttpRequest,
     HttpResponse,
-    LivenessCheck,
     SocketTransport,
     StatusError,
     new_nonce,
@@ -351,7 +350,7 @@ class ClusterClient:
         return [*probe.details] == ["error"] and error_text(probe).endswith(f"{path}'")
 
     @contextmanager
-    def download(self, path: str, idle_timeout: float) -> Iterator[HTTPResponse]:
+    def download(self, path: str, idle_timeout: float) -> Iterator[ResponseStream]:
         """Yield the first successful response, to be read in chunks at most ``idle_timeout`` seconds apart.
 
         A server that sends no data and ignores health checks for ``--timeout`` is abandoned earlier.
@@ -362,7 +361,7 @@ class ClusterClient:
         try:
             with ExitStack() as stack:
 
-                def attempt(endpoint: Endpoint, remaining: float) -> HTTPResponse:
+                def attempt(endpoint: Endpoint, remaining: float) -> ResponseStream:
                     self._probe(endpoint)  # Even a single server, because ``idle_timeout`` is long.
                     liveness = LivenessCheck(
                         partial(self._responds, endpoint), max(self._timeout, _MIN_SILENCE_SECONDS)
@@ -570,7 +569,7 @@ def _explain(error: Exception) -> str:
     """Return the text of ``error``, with the option that may fix it."""
     if isinstance(error, HandshakeRejectedError):
         return f"{error}. See --certificate and --key"
-    if type(error.__cause__) is RemoteDisconnected:
+    if type(error.__cause__) is ClosedWithoutResponseError:
         return f"{error} (the server may require TLS; see --ca)"
     return str(error)
 

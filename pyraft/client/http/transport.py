@@ -9,25 +9,16 @@ from __future__ import annotations
 import encodings.idna  # noqa: F401  (otherwise the first DNS lookup imports it on a background thread)
 import json
 import os
-import selectors
 import socket
 import ssl
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from http.client import (
-    BadStatusLine,
-    HTTPConnection,
-    HTTPException,
-    HTTPResponse,
-    LineTooLong,
-    RemoteDisconnected,
-)
-from io import BufferedReader, RawIOBase
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
 from ...errors import NotDeliveredError, TransportError
+from .connection import Connection, FramingError, LivenessCheck, ResponseStream, encode_head
 
 if TYPE_CHECKING:
     from ...runtime import Runtime
@@ -38,6 +29,8 @@ _CHUNK_BYTES = 512 * 1024
 CONNECT_SECONDS = 3.0
 _STREAM_START_SECONDS = 4.0
 """The initial timeout for the headers of a streaming response, which servers send immediately."""
+_CONNECTION_ERRORS = (OSError, FramingError, ValueError)
+"""The errors of a failed exchange. A TLS socket raises ``ValueError`` after another thread has closed it."""
 
 
 class Endpoint(NamedTuple):
@@ -93,18 +86,6 @@ class HttpResponse:
     def is_denial(self) -> bool:
         """Whether the server rejects the client's credentials or the host name, or does not know the route."""
         return self.status in (401, 403, 404, 405, 421)
-
-
-class LivenessCheck(NamedTuple):
-    """A way to tell a server that is preparing a response from one that is paused.
-
-    Attributes:
-        probe: Returns whether the server responds on another connection within the given seconds.
-        seconds: How long the server may neither send data nor respond to a probe.
-    """
-
-    probe: Callable[[float], bool]
-    seconds: float
 
 
 class HttpTransport(ABC):
@@ -175,8 +156,8 @@ class SocketTransport(HttpTransport):
         self._connect_seconds = connect_seconds
         self._expects_receipts = False
         self._endpoint: Endpoint | None = None
-        self._connection: HTTPConnection | None = None
-        self._socket: _DeadlineSocket | None = None
+        self._host = ""  # The Host header for ``_endpoint``.
+        self._connection: Connection | None = None
         self._stream_start_seconds = _STREAM_START_SECONDS
         self._is_closed = False
         self._is_busy = False
@@ -184,58 +165,51 @@ class SocketTransport(HttpTransport):
     def request(self, endpoint: Endpoint, request: HttpRequest, seconds: float) -> HttpResponse:
         self._is_busy = True
         try:
-            return self._round_trip(endpoint, request, self._runtime.now() + seconds)
+            nonce = new_nonce() if request.wants_receipt else ""
+            incoming = self._send(endpoint, request, self._runtime.now() + seconds, nonce)
+            return self._receive(endpoint, incoming, nonce)
         finally:
             self._is_busy = False
 
-    def _round_trip(self, endpoint: Endpoint, request: HttpRequest, deadline: float) -> HttpResponse:
-        nonce = new_nonce() if request.wants_receipt else ""
-        return self._receive(endpoint, self._send(endpoint, request, deadline, nonce), nonce)
-
-    def _receive(self, endpoint: Endpoint, response: HTTPResponse, nonce: str = "") -> HttpResponse:
+    def _receive(self, endpoint: Endpoint, incoming: _Incoming, nonce: str = "") -> HttpResponse:
         """Read the entire response, and check the receipt of an error if the request had a ``nonce``."""
+        connection, status, headers = incoming
         try:
-            body = response.read(_MAX_RESPONSE_BYTES + 1)
-            if len(body) > _MAX_RESPONSE_BYTES:
-                raise OSError(f"the response exceeds {_MAX_RESPONSE_BYTES} bytes")
-            if response.length:  # With a size limit, read() does not raise for a truncated body.
-                raise OSError(f"the connection closed {response.length} bytes before the end of the response")
-        except (OSError, HTTPException, ValueError) as error:
+            reply = HttpResponse(status, headers, connection.read_body(_MAX_RESPONSE_BYTES))
+        except _CONNECTION_ERRORS as error:
             self._disconnect()
             raise _no_response(endpoint, error) from error
-        reply = HttpResponse(
-            response.status, {name.lower(): value for name, value in response.getheaders()}, body
-        )
         if reply.status < 300:
             self._expects_receipts = "pyraft-receipts" in reply.headers
         elif nonce and reply.details.get("receipt") == f"{nonce} {reply.status}":
             reply = replace(reply, has_receipt=True)
         elif nonce and self._expects_receipts:
             reply = replace(reply, lacks_receipt=True)
-        if reply.is_denial:
-            self._disconnect()  # Behind a load balancer, a new connection may reach another server.
+        # After a denial, a new connection through a load balancer may reach another server.
+        if connection.will_close or reply.is_denial:
+            self._disconnect()
         return reply
 
     def stream(self, endpoint: Endpoint, request: HttpRequest, idle_timeout: float) -> Iterator[bytes]:
         self._is_busy = True
         try:
-            response = self._start_stream(endpoint, request, idle_timeout)
-            if response.status != 200:
-                raise StatusError(self._receive(endpoint, response))
+            incoming = self._start_stream(endpoint, request, idle_timeout)
+            if incoming.status != 200:
+                raise StatusError(self._receive(endpoint, incoming))
+            body = ResponseStream(incoming.connection, incoming.headers)
             while True:
-                assert self._socket is not None
-                self._socket.deadline = self._runtime.now() + idle_timeout
-                line = response.readline(_MAX_LINE_BYTES + 1)
+                incoming.connection.deadline = self._runtime.now() + idle_timeout
+                line = body.readline(_MAX_LINE_BYTES + 1)
                 if not line or len(line) > _MAX_LINE_BYTES:
                     return
                 yield line
-        except (OSError, HTTPException, ValueError) as error:
+        except _CONNECTION_ERRORS as error:
             raise _no_response(endpoint, error) from error
         finally:
             self._disconnect()
             self._is_busy = False
 
-    def _start_stream(self, endpoint: Endpoint, request: HttpRequest, idle_timeout: float) -> HTTPResponse:
+    def _start_stream(self, endpoint: Endpoint, request: HttpRequest, idle_timeout: float) -> _Incoming:
         """Send a streaming request.
 
         A timeout doubles the next attempt's limit, because the network may be slow.
@@ -256,7 +230,7 @@ class SocketTransport(HttpTransport):
         request: HttpRequest,
         idle_timeout: float,
         liveness: LivenessCheck | None = None,
-    ) -> Iterator[HTTPResponse]:
+    ) -> Iterator[ResponseStream]:
         """Yield a response of any size, to be read in chunks that arrive at most ``idle_timeout`` seconds
         apart. With ``liveness``, a read times out earlier if the server fails that check.
 
@@ -265,15 +239,14 @@ class SocketTransport(HttpTransport):
             TransportError: No response arrived, or a chunked response was cut off.
         """
         try:
-            self._open_for_transfer(endpoint, idle_timeout)
-            assert self._socket is not None
-            self._socket.liveness = liveness
-            response = self._write_request(endpoint, request)
-            if response.status != 200:
-                raise StatusError(self._receive(endpoint, response))
-            with response:
-                yield response
-        except HTTPException as error:
+            connection = self._open_for_transfer(endpoint, idle_timeout)
+            connection.liveness = liveness
+            incoming = self._exchange(endpoint, connection, request)
+            if incoming.status != 200:
+                raise StatusError(self._receive(endpoint, incoming))
+            with ResponseStream(connection, incoming.headers) as body:
+                yield body
+        except FramingError as error:
             raise TransportError(
                 f"the response from {endpoint} was cut off: {describe_error(error)}"
             ) from error
@@ -292,16 +265,17 @@ class SocketTransport(HttpTransport):
             TransportError: The outcome is unknown.
         """
         connection = self._open_for_transfer(endpoint, idle_timeout)
-        connection.blocksize = _CHUNK_BYTES
         is_sent, nonce = False, new_nonce()
-        headers = {**self._headers, "content-length": str(size)}
         try:
             with suppress(ConnectionError):  # The server may have responded early and closed the connection.
-                connection.request("PUT", _with_nonce(target, nonce), body, headers)
+                connection.send(
+                    encode_head("PUT", _with_nonce(target, nonce), self._host, self._headers, size)
+                )
+                while chunk := body.read(_CHUNK_BYTES):
+                    connection.send(chunk)
                 is_sent = True
-            response = connection.getresponse()
-            reply = self._receive(endpoint, response, nonce)
-        except (OSError, HTTPException, ValueError) as error:
+            reply = self._receive(endpoint, _Incoming(connection, *connection.read_head("PUT")), nonce)
+        except _CONNECTION_ERRORS as error:
             error_type = TransportError if is_sent else NotDeliveredError
             raise error_type(str(_no_response(endpoint, error))) from error
         finally:
@@ -310,17 +284,16 @@ class SocketTransport(HttpTransport):
             raise StatusError(reply)
         return reply
 
-    def _open_for_transfer(self, endpoint: Endpoint, idle_timeout: float) -> HTTPConnection:
+    def _open_for_transfer(self, endpoint: Endpoint, idle_timeout: float) -> Connection:
         """Open a new connection that limits idle time rather than total time."""
-        self._open(endpoint, self._runtime.now() + 2 * CONNECT_SECONDS)
-        assert self._connection is not None and self._socket is not None
-        self._socket.idle_timeout = idle_timeout
-        return self._connection
+        connection = self._open(endpoint, self._runtime.now() + 2 * CONNECT_SECONDS)
+        connection.idle_timeout = idle_timeout
+        return connection
 
     def interrupt(self) -> None:
-        sock = self._socket
-        if self._is_busy and sock is not None:
-            sock.interrupt()
+        connection = self._connection
+        if self._is_busy and connection is not None:
+            connection.interrupt()
 
     def close(self) -> None:
         # Set this first: a concurrent ``_connect`` stores its socket and then reads the flag.
@@ -329,60 +302,53 @@ class SocketTransport(HttpTransport):
         if not self._is_busy:
             self._disconnect()
 
-    def _send(
-        self, endpoint: Endpoint, request: HttpRequest, deadline: float, nonce: str = ""
-    ) -> HTTPResponse:
-        if endpoint != self._endpoint or not self._is_connected():
-            self._open(endpoint, deadline)
-        assert self._socket is not None
-        self._socket.deadline = deadline
+    def _send(self, endpoint: Endpoint, request: HttpRequest, deadline: float, nonce: str = "") -> _Incoming:
+        connection = self._connection
+        if connection is None or endpoint != self._endpoint or connection.is_stale():
+            connection = self._open(endpoint, deadline)
+        connection.deadline = deadline
         if not request.should_send():
             raise RequestExpiredError("the deadline passed before the request was sent")
-        return self._write_request(endpoint, request, nonce)
+        return self._exchange(endpoint, connection, request, nonce)
 
-    def _open(self, endpoint: Endpoint, deadline: float) -> None:
-        self._connect(endpoint, deadline)
-        if self._context is not None and not self._verify_accepted(endpoint, deadline):
-            self._connect(endpoint, deadline)
+    def _open(self, endpoint: Endpoint, deadline: float) -> Connection:
+        connection = self._connect(endpoint, deadline)
+        if self._context is None or self._verify_accepted(endpoint, connection, deadline):
+            return connection
+        return self._connect(endpoint, deadline)
 
-    def _write_request(self, endpoint: Endpoint, request: HttpRequest, nonce: str = "") -> HTTPResponse:
-        assert self._connection is not None
+    def _exchange(
+        self, endpoint: Endpoint, connection: Connection, request: HttpRequest, nonce: str = ""
+    ) -> _Incoming:
+        """Send ``request`` and read the head of the response."""
         target, headers = _with_nonce(request.target, nonce), {**self._headers, **request.headers}
         try:
-            self._connection.request(request.method, target, request.body or None, headers)
-            return self._connection.getresponse()
-        except (OSError, HTTPException, ValueError) as error:
+            head = encode_head(request.method, target, self._host, headers, len(request.body))
+        except ValueError as error:
+            raise NotDeliveredError(f"cannot send the request to {endpoint}: {error}") from error
+        try:
+            connection.send(head + request.body)
+            return _Incoming(connection, *connection.read_head(request.method))
+        except _CONNECTION_ERRORS as error:
             self._disconnect()
             raise _no_response(endpoint, error) from error
 
-    def _is_connected(self) -> bool:
-        if self._connection is None or self._connection.sock is None or self._socket is None:
-            return False
-        return not self._socket.is_stale()
-
-    def _connect(self, endpoint: Endpoint, deadline: float) -> None:
+    def _connect(self, endpoint: Endpoint, deadline: float) -> Connection:
         self._disconnect()
         seconds = min(deadline - self._runtime.now(), self._connect_seconds)
         try:
-            sock = socket.create_connection(endpoint, timeout=max(seconds, 0.001))
-            try:
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                if self._context is not None:
-                    sock = self._context().wrap_socket(sock, server_hostname=endpoint.host)
-            except BaseException:
-                sock.close()
-                raise
+            self._host = _host_header(endpoint)
+            sock = _open_socket(endpoint, max(seconds, 0.001), self._context)
         except (OSError, ValueError) as error:  # ValueError means that the host name is invalid.
             raise NotDeliveredError(f"failed to connect to {endpoint}: {describe_error(error)}") from error
-        self._socket = _DeadlineSocket(sock, self._runtime.now)
-        connection: Any = HTTPConnection(*endpoint)
-        connection.sock = self._socket
+        connection = Connection(sock, self._runtime.now)
         self._connection, self._endpoint = connection, endpoint
         if self._is_closed:
             self._disconnect()
             raise NotDeliveredError("the client is closed")
+        return connection
 
-    def _verify_accepted(self, endpoint: Endpoint, deadline: float) -> bool:
+    def _verify_accepted(self, endpoint: Endpoint, connection: Connection, deadline: float) -> bool:
         """Verify that the server accepted the client certificate, and return whether the connection is
         reusable.
 
@@ -392,108 +358,50 @@ class SocketTransport(HttpTransport):
         Raises:
             HandshakeRejectedError: The server closed the connection or did not respond.
         """
-        assert self._connection is not None and self._socket is not None
-        self._socket.deadline = deadline
+        connection.deadline = deadline
         try:
-            self._connection.request("GET", "/v1/health", headers=self._headers)
-            self._connection.getresponse().read(_MAX_RESPONSE_BYTES)
-        except (OSError, HTTPException, ValueError) as error:
+            connection.send(encode_head("GET", "/v1/health", self._host, self._headers, 0))
+            connection.read_head("GET")
+            connection.read_body(_MAX_RESPONSE_BYTES)
+        except _CONNECTION_ERRORS as error:
             self._disconnect()
             raise HandshakeRejectedError(
                 f"{endpoint} closed the connection after the TLS handshake, and may require a different client "
                 f"certificate ({describe_error(error)})"
             ) from error
-        return self._is_connected()
+        return not connection.will_close and not connection.is_stale()
 
     def _disconnect(self) -> None:
-        if self._connection is not None:
-            self._connection.close()
-        if self._socket is not None:
-            self._socket.close()
-        self._connection = self._socket = None
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.close()
 
 
-class _DeadlineSocket:
-    """A socket wrapper for ``http.client`` whose operations all time out at ``deadline``."""
+class _Incoming(NamedTuple):
+    """A response whose body has yet to be read from ``connection``."""
 
-    def __init__(self, sock: socket.socket, now: Callable[[], float]) -> None:
-        self.deadline = now()
-        self.idle_timeout: float | None = None  # If set, each call may take this long, whatever the deadline.
-        self.liveness: LivenessCheck | None = None
-        self._sock = sock
-        self._now = now
-
-    def arm(self) -> None:
-        """Set the socket's timeout for the next operation."""
-        remaining = self.idle_timeout or self.deadline - self._now()
-        if remaining <= 0:
-            raise TimeoutError("timed out")
-        self._sock.settimeout(remaining)
-
-    def sendall(self, data: bytes) -> None:
-        self.arm()
-        self._sock.sendall(data)
-
-    def receive_while_alive(self, buffer: Any, liveness: LivenessCheck) -> int:
-        """Wait up to ``idle_timeout`` for data, for as long as the server responds to probes."""
-        assert self.idle_timeout is not None
-        started = responded = self._now()
-        # Probe several times, because a load balancer may send one probe to another server that is paused.
-        interval = min(liveness.seconds / 6, self.idle_timeout)
-        self._sock.settimeout(interval)
-        while True:
-            try:
-                return self._sock.recv_into(buffer)
-            except TimeoutError:
-                if self._now() >= min(started + self.idle_timeout, responded + liveness.seconds):
-                    raise
-            if liveness.probe(interval):
-                responded = self._now()
-
-    def makefile(self, mode: str) -> BufferedReader:
-        return BufferedReader(_DeadlineReader(self, self._sock.makefile("rb", buffering=0)), 1 << 16)
-
-    def is_stale(self) -> bool:
-        """Return whether the server has closed this idle connection.
-
-        An idle socket becomes readable only in that case.
-        """
-        try:
-            with selectors.DefaultSelector() as selector:
-                selector.register(self._sock, selectors.EVENT_READ)
-                return bool(selector.select(0))
-        except (OSError, ValueError):
-            return True
-
-    def interrupt(self) -> None:
-        """Wake any thread that is blocked on the socket."""
-        try:
-            self._sock.shutdown(socket.SHUT_RDWR)
-        except OSError:
-            pass  # The socket is already closed.
-
-    def close(self) -> None:
-        self._sock.close()
+    connection: Connection
+    status: int
+    headers: dict[str, str]
 
 
-class _DeadlineReader(RawIOBase):
-    def __init__(self, timed: _DeadlineSocket, raw: Any) -> None:
-        self._timed = timed
-        self._raw = raw
+def _open_socket(
+    endpoint: Endpoint, seconds: float, context: Callable[[], ssl.SSLContext] | None
+) -> socket.socket:
+    """Connect to ``endpoint``, and complete the TLS handshake if there is a ``context``."""
+    sock = socket.create_connection(endpoint, timeout=seconds)
+    try:
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return sock if context is None else context().wrap_socket(sock, server_hostname=endpoint.host)
+    except BaseException:
+        sock.close()
+        raise
 
-    def readable(self) -> bool:
-        return True
 
-    def readinto(self, buffer: Any) -> int | None:
-        if self._timed.liveness is not None:
-            return self._timed.receive_while_alive(buffer, self._timed.liveness)
-        self._timed.arm()
-        count: int | None = self._raw.readinto(buffer)
-        return count
-
-    def close(self) -> None:
-        self._raw.close()
-        super().close()
+def _host_header(endpoint: Endpoint) -> str:
+    host = endpoint.host.partition("%")[0]  # The zone of an IPv6 address has no meaning on another host.
+    name = host if host.isascii() else host.encode("idna").decode()
+    return str(Endpoint(name, endpoint.port)).removesuffix(":80")
 
 
 def new_nonce() -> str:
@@ -526,8 +434,6 @@ def _no_response(endpoint: Endpoint, error: Exception) -> TransportError:
 
 def describe_error(error: Exception) -> str:
     """Describe a connection error, naming the likely cause if the server speaks another protocol."""
-    if isinstance(error, BadStatusLine | LineTooLong) and not isinstance(error, RemoteDisconnected):
-        return "the server does not speak HTTP. Check that this is its client port and not its member port"
     if getattr(error, "reason", None) in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):
         return "the client is configured for TLS, but the server does not use TLS"
     return str(error) or type(error).__name__

@@ -315,7 +315,7 @@ def test_calls_raise_after_close_and_in_a_forked_child(servers):
     next(watch)
     table = client.mapping("fo")
     assert table.keys() == {"rk"}
-    connection = watch._stream._transport._socket._sock
+    connection = watch._stream._transport._connection._sock
     calls = [client.get, client.delete, client.add, lambda _: hold.check(), lambda _: hold.release()]
     calls += [
         lambda _: "rk" in table,
