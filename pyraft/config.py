@@ -48,7 +48,8 @@ class Config:
     leader_lease_timeout: float = 0.5
     """How long a leader waits without responses from a quorum before it steps down.
 
-    etcd calls this mechanism CheckQuorum. The value must not exceed ``heartbeat_timeout``.
+    etcd calls this mechanism CheckQuorum. The value must not exceed ``heartbeat_timeout``. A leader whose
+    own process was paused first waits for one more round of heartbeats.
     """
 
     commit_timeout: float = 0.05

@@ -1,5 +1,9 @@
 """CheckQuorum: the leader steps down if a quorum of voters has not responded within ``leader_lease_timeout``.
 
+A leader whose own process was paused, for example by a call that held the GIL, could not send heartbeats, so
+the silence says nothing about its peers. It gets one grace period in which to reach them. Safety does not
+depend on this check: commits and reads count responses, and read leases have their own expiry time.
+
 Main thread only.
 
 Source: dissertation §6.2.
@@ -8,11 +12,14 @@ Source: dissertation §6.2.
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 
 from ..context import NodeContext
-from ..rules.timing import check_quorum_deadline
+from ..rules.timing import check_quorum_deadline, pause_grace_period, quorum_contact
 
 _MIN_CHECK_INTERVAL = 0.01  # seconds
+_PAUSE_FRACTION = 0.1
+"""A check that is late by this fraction of ``leader_lease_timeout`` shows that the leader was paused."""
 
 
 class CheckQuorum:
@@ -22,15 +29,21 @@ class CheckQuorum:
         check_at: When to call ``has_lost_quorum`` next.
     """
 
-    def __init__(self, node: NodeContext, contacts: Callable[[], list[float]]) -> None:
+    def __init__(
+        self, node: NodeContext, contacts: Callable[[], list[float]], beat_now: Callable[[], None]
+    ) -> None:
         """Initialize the check.
 
         Args:
             contacts: Returns, for each voter, the send time of the latest request that it responded to.
+            beat_now: Sends a heartbeat to every peer.
         """
         self._node = node
         self._contacts = contacts
+        self._beat_now = beat_now
         self.check_at = 0.0
+        self._grace_ends_at = -inf
+        self._grace_started_at = -inf
 
     def schedule(self) -> None:
         """Schedule the next check for the time when quorum would be lost if no more responses arrived."""
@@ -39,9 +52,14 @@ class CheckQuorum:
         self.check_at = min(max(self._expires_at(now), now + _MIN_CHECK_INTERVAL), now + timeout)
 
     def has_lost_quorum(self) -> bool:
-        """Return whether the leader must step down because no quorum has responded recently."""
+        """Return whether the leader must step down because no quorum has responded recently.
+
+        Call this before ``schedule``, which overwrites the time at which this check was due.
+        """
         now = self._node.runtime.now()
         if self._expires_at(now) > now:
+            return False
+        if self._start_grace_period(now):
             return False
         self._node.log.info(
             "stepping down: no response from a quorum of voters for %.3f s",
@@ -49,6 +67,21 @@ class CheckQuorum:
         )
         return True
 
+    def _start_grace_period(self, now: float) -> bool:
+        """Start one more round of heartbeats if the leader was paused, and return whether it did."""
+        config, late = self._node.config, now - self.check_at
+        if late < _PAUSE_FRACTION * config.leader_lease_timeout:
+            return False
+        # Without this limit, an isolated leader that is always late would never step down.
+        if quorum_contact(self._contacts()) < self._grace_started_at:
+            return False
+        self._grace_started_at = now
+        self._grace_ends_at = now + pause_grace_period(config.heartbeat_timeout, config.leader_lease_timeout)
+        self._node.log.info("the quorum check is %.3f s late; waiting for one more round of heartbeats", late)
+        self._beat_now()
+        return True
+
     def _expires_at(self, now: float) -> float:
         timeout = self._node.config.leader_lease_timeout
-        return check_quorum_deadline([min(contact, now) for contact in self._contacts()], timeout)
+        deadline = check_quorum_deadline([min(contact, now) for contact in self._contacts()], timeout)
+        return max(deadline, self._grace_ends_at)

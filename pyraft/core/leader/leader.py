@@ -86,7 +86,7 @@ class Leader:
         self._restore = UserRestore(node, self)
         # A pending step-down, which takes effect after the current event.
         self._step_down: Transition | None = None
-        self._check_quorum = CheckQuorum(node, self._peers.contacts)
+        self._check_quorum = CheckQuorum(node, self._peers.contacts, self._peers.beat_now)
         self._duplicate_check = DuplicateIdCheck(node)
         self._inflight = InflightList(node, self._leadership, self._peers, self._reads, self._changes, self)
         self._appender = Appender(
@@ -213,10 +213,10 @@ class Leader:
         self._peers.expire(now)
         transition = None
         if now >= self._check_quorum.check_at:
-            self._check_quorum.schedule()
-            self._duplicate_check.poll()
             if self._check_quorum.has_lost_quorum():
                 transition = Transition(RoleName.FOLLOWER)
+            self._check_quorum.schedule()
+            self._duplicate_check.poll()
         if now >= self._batch_delay.ends_at and transition is None and self._step_down is None:
             transition = self._appender.append_queued()
         return transition

@@ -58,3 +58,8 @@ def check_quorum_deadline(contacts: Collection[float], lease: float) -> float:
         lease: The number of seconds for which a response counts as recent.
     """
     return quorum_contact(contacts) + lease
+
+
+def pause_grace_period(heartbeat_timeout: float, lease: float) -> float:
+    """Return the seconds that a leader has to reach a quorum after a pause: one heartbeat interval."""
+    return min(heartbeat_timeout / 5, lease)

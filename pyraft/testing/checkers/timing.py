@@ -14,6 +14,7 @@ from functools import lru_cache
 from typing import Protocol
 
 from ...core.rules.election import majority
+from ...core.rules.timing import pause_grace_period
 from ...core.state.node_state import RaftState
 from ...messages import (
     AnyRequest,
@@ -195,15 +196,22 @@ class TimingChecker:
 
     def silence(self, leader: str) -> float:
         """Return the seconds since ``leader`` last had responses from a quorum, excluding its own delays."""
-        responses = self._responses.get(leader)
-        if responses is None:
-            return 0.0
+        return self._since(leader, self._quorum_response(leader))
+
+    def _quorum_response(self, leader: str) -> Instant:
+        """Return when ``leader`` last had responses from a quorum."""
+        responses, now = self._responses.get(leader, {}), self.instant(leader)
         voters = [voter.id for voter in self._checker.seen(leader).disk.members.voters]
-        silences = sorted(
-            self._since(leader, responses[voter]) if voter != leader and voter in responses else 0.0
-            for voter in voters
-        )
-        return silences[majority(len(silences)) - 1] if silences else 0.0
+        instants = [now if voter == leader else responses.get(voter, now) for voter in voters]
+        instants.sort(key=lambda instant: self._since(leader, instant))
+        return instants[majority(len(instants)) - 1] if instants else now
+
+    def _allowed_silence(self, leader: str) -> float:
+        """Return the lease timeout, plus one grace period if the leader was delayed during its silence."""
+        config = self._cluster.config
+        lease = config.leader_lease_timeout
+        was_delayed = self.instant(leader).excused > self._quorum_response(leader).excused
+        return lease + (pause_grace_period(config.heartbeat_timeout, lease) if was_delayed else 0.0)
 
     def could_act_for(self, server: str, since: float) -> float:
         """Return for how many seconds the server has been able to act, since ``since`` or its last delay."""
@@ -217,7 +225,7 @@ class TimingChecker:
         if seen.role is RaftState.LEADER:
             self._check_leader_is_voter(server)
             silence = self.silence(id)
-            if silence > config.leader_lease_timeout / _SLOWEST_CLOCK + _SLACK:
+            if silence > self._allowed_silence(id) / _SLOWEST_CLOCK + _SLACK:
                 self._on_violation(
                     "lease",
                     f"{id} is still the leader of term {seen.last_led_term} after {silence:.3f} s without a "

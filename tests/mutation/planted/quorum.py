@@ -1,4 +1,4 @@
-"""Mutants of the two guards that keep an operator's mistake from costing the quorum or a committed write."""
+"""Mutants of the guards that keep an operator's mistake or a pause from costing the quorum or a write."""
 
 from __future__ import annotations
 
@@ -66,4 +66,29 @@ JOINING_VOTE_GUARD = Suite(
     ),
 )
 
-SUITES = (QUORUM_PROTECTION, JOINING_VOTE_GUARD)
+PAUSED_LEADER = Suite(
+    "only a paused leader gets a grace period, and only one until a quorum has responded",
+    ("tests/sim/scenarios/test_paused_leader.py",),
+    (
+        (
+            "pause-grace-repeats",
+            "core/leader/check_quorum.py",
+            "        self._grace_started_at = now\n",
+            "",
+        ),
+        (
+            "pause-grace-without-pause",
+            "core/leader/check_quorum.py",
+            "        if late < _PAUSE_FRACTION * config.leader_lease_timeout:\n            return False\n",
+            "",
+        ),
+        (
+            "pause-grace-once-per-term",
+            "core/leader/check_quorum.py",
+            "if quorum_contact(self._contacts()) < self._grace_started_at:",
+            "if self._grace_started_at > -inf:",
+        ),
+    ),
+)
+
+SUITES = (QUORUM_PROTECTION, JOINING_VOTE_GUARD, PAUSED_LEADER)
