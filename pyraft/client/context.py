@@ -179,7 +179,7 @@ class ClientContext:
             self._check_open()
             reader = self._readers.get(is_local)
             if reader is None:
-                reader = ReadBatcher(self.runtime, self._new_transport(), self.endpoints, self.timers)
+                reader = ReadBatcher(self.runtime, self._new_transport, self.endpoints, self.timers)
                 self._readers[is_local] = reader
         reader.submit(PendingRead(read, max_age, self.deadline() if deadline is None else deadline, done))
 
@@ -342,6 +342,7 @@ class ClientContext:
             elif response.status == 200:
                 members = json.loads(response.body).get("members")
                 self.endpoints.update_members(self._identity_check.without_foreign(members, transport))
+                self.endpoints.verified = self._identity_check.verified
         except TransportError:
             self.endpoints.schedule_discovery()
         except (ValueError, AttributeError):

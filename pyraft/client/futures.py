@@ -88,6 +88,10 @@ class ClientFuture(RaftFuture[T]):
         except TimeoutError:
             pass
 
+    def ignore_error(self) -> None:
+        """Do not log an error that is never retrieved. Unlike a done callback, this wakes no thread."""
+        self._is_retrieved = True
+
     def _notify_watchers(self, run_callbacks: bool) -> None:
         super()._notify_watchers(False)
         if run_callbacks and "_callbacks" in self.__dict__:
@@ -161,6 +165,19 @@ def _run_leftover(call: Call | None) -> None:
         run_safely(call)
 
 
+class Timer:
+    """A scheduled call."""
+
+    __slots__ = ("call",)
+
+    def __init__(self, call: Call) -> None:
+        self.call: Call | None = call
+
+    def cancel(self) -> None:
+        """Drop the call, so that the timer thread need not wake for it. A call that is due may still run."""
+        self.call = None
+
+
 class Timers:
     """A dedicated timer thread, so that deadlines fire even while other threads are blocked.
 
@@ -172,18 +189,20 @@ class Timers:
         self._inbox = runtime.inbox("pyraft-client-alarms")
         self._lock = runtime.lock()
         self._task: Task | None = None
-        self._heap: list[tuple[float, int, Call]] = []
+        self._heap: list[tuple[float, int, Timer]] = []
         self._sequence = count()
         self._is_stopped = False
 
-    def call_at(self, when: float, call: Call) -> None:
+    def call_at(self, when: float, call: Call) -> Timer:
         """Schedule ``call`` for the time ``when`` on ``Runtime.now``. Thread-safe."""
+        timer = Timer(call)
         with self._lock:
-            heappush(self._heap, (when, next(self._sequence), call))
-            is_first = self._heap[0][2] is call
+            heappush(self._heap, (when, next(self._sequence), timer))
+            is_first = self._heap[0][2] is timer
         self.start()
         if is_first:
             self._inbox.put(True)
+        return timer
 
     def start(self) -> None:
         """Start the thread if it is not running. ``call_at`` does this automatically, but ``call_soon``
@@ -209,6 +228,9 @@ class Timers:
     def _run(self) -> None:
         while not self._is_stopped:
             with self._lock:
+                # Keep the last timer even if it is canceled: with an empty heap, the next one wakes this thread.
+                while len(self._heap) > 1 and self._heap[0][2].call is None:
+                    heappop(self._heap)
                 next_at = self._heap[0][0] if self._heap else None
             if next_at is None or next_at > self._runtime.now():
                 event = self._inbox.take(next_at)
@@ -216,8 +238,9 @@ class Timers:
                     run_safely(event)
                 continue
             with self._lock:
-                _, _, call = heappop(self._heap)
-            run_safely(call)
+                call = heappop(self._heap)[2].call
+            if call is not None:
+                run_safely(call)
 
 
 def run_safely(call: Call) -> None:

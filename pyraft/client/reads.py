@@ -1,10 +1,14 @@
-"""The read path of a client. Pending reads are batched and sent to any server that responds."""
+"""The read path of a client. Pending reads are batched and sent to any server that responds.
+
+Linearizable reads move to the leader, which saves a round trip between members. Other reads stay where they are.
+"""
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ..errors import ConfigError, NotAppliedError, ReadTimeoutError, TransportError
 from ..runtime import NotifyChannel
@@ -45,14 +49,24 @@ class PendingRead:
         self.size = sum(len(field) for field in operation if isinstance(field, bytes | str))
 
 
+class _Route(NamedTuple):
+    """A connection and the choice of its server."""
+
+    transport: HttpTransport
+    retry: RetryPolicy
+
+
 class ReadBatcher:
     """A thread that sends batches of reads and retries them until their deadlines."""
 
     def __init__(
-        self, runtime: Runtime, transport: HttpTransport, endpoints: EndpointPool, timers: Timers
+        self,
+        runtime: Runtime,
+        new_transport: Callable[[], HttpTransport],
+        endpoints: EndpointPool,
+        timers: Timers,
     ) -> None:
         self._runtime = runtime
-        self._transport = transport
         self._endpoints = endpoints
         self._timers = timers
         self._inbox = runtime.inbox("pyraft-client-reads")
@@ -62,7 +76,9 @@ class ReadBatcher:
         self._timer_at = inf
         self._task: Task | None = None
         self._is_closing = False
-        self._retry = RetryPolicy(endpoints, runtime, "client-reads")
+        # Each kind of read has its own connection, so that alternating between them does not reconnect.
+        self._linearizable = _Route(new_transport(), RetryPolicy(endpoints, runtime, "client-reads"))
+        self._stale = _Route(new_transport(), RetryPolicy(endpoints, runtime, "client-reads"))
         self._attempt_timeout = AttemptTimeout(_MIN_ATTEMPT_TIMEOUT, _MAX_ATTEMPT_TIMEOUT, runtime)
         self._last_error = ""  # The last error since a successful response.
 
@@ -96,7 +112,7 @@ class ReadBatcher:
             self._is_closing = True
             is_needed = any(not read.is_reported for read in self._waiting)
         if not is_needed:
-            self._transport.interrupt()
+            self._interrupt()
         self._wakeup.poke()
 
     def join(self, timeout: float | None) -> None:
@@ -114,7 +130,11 @@ class ReadBatcher:
                 None,
                 ReadTimeoutError(f"the client was closed before a server responded. {self._last_error}"),
             )
-        self._transport.interrupt()
+        self._interrupt()
+
+    def _interrupt(self) -> None:
+        self._linearizable.transport.interrupt()
+        self._stale.transport.interrupt()
 
     def _run(self) -> None:
         while True:
@@ -125,7 +145,8 @@ class ReadBatcher:
             if self._is_closing and not self._next_batch():
                 break
             self._inbox.take()
-        self._transport.close()
+        self._linearizable.transport.close()
+        self._stale.transport.close()
 
     def _next_batch(self) -> list[PendingRead]:
         """Return the oldest pending read and those directly after it that have the same ``max_age``."""
@@ -146,7 +167,9 @@ class ReadBatcher:
             return batch
 
     def _send_batch(self, batch: list[PendingRead]) -> None:
-        endpoint = self._retry.endpoint
+        is_linearizable = batch[0].max_age == 0
+        transport, retry = self._linearizable if is_linearizable else self._stale
+        endpoint = retry.endpoint
         remaining = batch[0].deadline - self._runtime.now()
         # Leave time to try other servers before the deadline.
         seconds = self._attempt_timeout.start(remaining / 3)
@@ -161,38 +184,42 @@ class ReadBatcher:
         request = HttpRequest("POST", f"/v1/read?timeout={seconds:.3f}", body)
         self._last_error = self._last_error or no_response_yet(endpoint)
         try:
-            response = self._transport.request(endpoint, request, limit)
+            response = transport.request(endpoint, request, limit)
             if response.status != 200:
-                self._handle_rejection(endpoint, response, batch)
+                self._handle_rejection(retry, endpoint, response, batch)
                 return
             _, index, results, *_ = decode_fields(endpoint, response, 3)
         except Exception as error:  # No error may kill the reader thread.
             if isinstance(error, TransportError):
                 self._attempt_timeout.record_failure()
-                self._retry.record_unreachable(endpoint)
-            self._fail_over(error)
+                retry.record_unreachable(endpoint)
+            self._fail_over(retry, error)
             return
         self._attempt_timeout.reset()
         self._endpoints.record_members_version(response.headers.get("pyraft-members"))
         self._endpoints.record_response(endpoint, index)
-        self._retry.record_success()
+        retry.record_success()
         self._last_error = ""
         for read, result in zip(batch, results, strict=False):
             self._report(read, *decode_result(result))
         if not results:
-            self._fail_over(NotAppliedError(f"{endpoint} returned no results"))
+            self._fail_over(retry, NotAppliedError(f"{endpoint} returned no results"))
+        elif is_linearizable:
+            retry.follow_read_hint(response.headers.get("pyraft-leader"))
 
-    def _handle_rejection(self, endpoint: Endpoint, response: HttpResponse, batch: list[PendingRead]) -> None:
+    def _handle_rejection(
+        self, retry: RetryPolicy, endpoint: Endpoint, response: HttpResponse, batch: list[PendingRead]
+    ) -> None:
         error = response_error(endpoint, response)
-        if self._retry.is_final(endpoint, response):
+        if retry.is_final(endpoint, response):
             for read in batch:
                 self._report(read, None, error)
             return
-        self._fail_over(error)
+        self._fail_over(retry, error)
 
-    def _fail_over(self, error: Exception) -> None:
-        self._last_error = self._retry.explain(error)
-        self._retry.rotate()
+    def _fail_over(self, retry: RetryPolicy, error: Exception) -> None:
+        self._last_error = retry.explain(error)
+        retry.rotate()
 
     def _report(self, read: PendingRead, value: Any, error: BaseException | None) -> None:
         with self._lock:

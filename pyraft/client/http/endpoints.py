@@ -38,6 +38,7 @@ class EndpointPool:
     Attributes:
         follow: Whether the client uses discovered members and leader hints.
         max_seen_index: The highest log index in any response. Later reads must be at least this recent.
+        verified: The advertised addresses at which this client has reached the expected member.
         discover: Called with a working endpoint when member discovery is due. It must not block.
     """
 
@@ -54,6 +55,7 @@ class EndpointPool:
         """
         self.follow = follow
         self.max_seen_index = 0
+        self.verified: frozenset[Endpoint] = frozenset()
         self.discover: Callable[[Endpoint], None] | None = None
         self._discover_at = self._discovered_at = -inf
         self._members_version = 0  # The highest version of the member list that a server has reported.
@@ -140,6 +142,8 @@ class EndpointPool:
 
         Only known endpoints are accepted: from this host, an unchecked address may lead to another cluster.
         """
+        if self._leader is not None and address == str(self._leader):
+            return  # Nearly every response repeats the hint, and parsing it is slow.
         endpoint = parse_advertised(address) if self.follow and address else None
         if endpoint is None or self._is_avoided(endpoint):
             return
@@ -147,6 +151,19 @@ class EndpointPool:
             self._leader = endpoint
         else:
             self.schedule_discovery()
+
+    def leader_for_reads(self, address: str) -> Endpoint | None:
+        """Return the endpoint for a leader hint, or None if linearizable reads should stay where they are.
+
+        A working server is given up only for an address that is configured or verified, because a firewall
+        may silently drop connections to an advertised one. The hint is not recorded, so that it does not
+        draw stale reads and watches to the leader.
+        """
+        endpoint = parse_advertised(address) if self.follow else None
+        if endpoint is None or self._is_avoided(endpoint):
+            return None
+        is_verified = endpoint in self.verified and endpoint in self._discovered
+        return endpoint if is_verified or endpoint in self._configured else None
 
     @property
     def leader(self) -> Endpoint | None:
@@ -207,6 +224,11 @@ class IdentityCheck:
 
     def __init__(self) -> None:
         self._verified: dict[Endpoint, str] = {}
+
+    @property
+    def verified(self) -> frozenset[Endpoint]:
+        """The addresses that have passed the check."""
+        return frozenset(self._verified)
 
     def without_foreign(self, members: Any, transport: HttpTransport) -> Any:
         """Return ``members``, omitting each member whose advertised address leads to a different server."""

@@ -138,6 +138,11 @@ class RetryPolicy:
         """Send the next request to the leader, if it is known."""
         self._endpoint = self._endpoints.leader or self._endpoint
 
+    def follow_read_hint(self, address: str | None) -> None:
+        """Send the next request to the leader at ``address``, if the pool accepts it for reads."""
+        if address and address != str(self._endpoint):
+            self._endpoint = self._endpoints.leader_for_reads(address) or self._endpoint
+
     def record_success(self) -> None:
         """Reset the backoff and forget earlier rejections."""
         self._backoff.reset()

@@ -205,16 +205,18 @@ class GrantTracker:
         """
 
         def on_result(value: Any, error: BaseException | None) -> None:
+            if timer is not None:
+                timer.cancel()
             if done is not None:  # The end of the session has released the grant too.
                 done(value, None if isinstance(error, SessionEndedError) else error)
 
-        until = -inf
+        until, timer = -inf, None
         if done is not None:
             until = self.context.deadline(timeout)
             timeout_error = OutcomeUnknownError(
                 "timed out waiting for a response; the client keeps retrying in the background"
             )
-            self.context.timers.call_at(until, partial(done, None, timeout_error))
+            timer = self.context.timers.call_at(until, partial(done, None, timeout_error))
         try:
             self._session.send(Command(command, inf, on_result, flush_until=until, session=session))
         except NotAppliedError as error:  # The client is closed, and closing its session releases the grant.
@@ -571,7 +573,7 @@ class Hold:
         """Release the grant, and return a future that completes once other clients can acquire it."""
         return self._end(commands.release(self._name, self._ticket), lambda _: None)
 
-    def leave(self) -> RaftFuture[bool]:
+    def leave(self) -> ClientFuture[bool]:
         """Release the grant like ``release``, and report whether it had been lost unnoticed.
 
         This method is internal: ``Lock`` calls it when a ``with`` block exits. Applications call ``release``.
@@ -624,7 +626,7 @@ class Hold:
         if self.lost.done():
             call()
 
-    def _end(self, command: bytes, transform: Callable[[Any], T]) -> RaftFuture[T]:
+    def _end(self, command: bytes, transform: Callable[[Any], T]) -> ClientFuture[T]:
         # In a forked child, raise: the grant belongs to the parent process, which may still rely on it.
         self._tracker.context.check_process()
         future: ClientFuture[T] = self._tracker.context.new_future("release")

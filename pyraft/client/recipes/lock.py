@@ -164,7 +164,7 @@ class Lock:
         was_lost = hold.is_lost
         canceled_by_loss = guard is not None and guard.disarm()
         released = hold.leave()
-        released.add_done_callback(lambda done: done.exception())
+        released.ignore_error()  # A cancellation or a lost lock may keep this task from awaiting it.
         if canceled_by_loss and isinstance(error, asyncio.CancelledError):
             raise _lost_error(self._name) from error
         try:

@@ -442,3 +442,16 @@ def test_queue_delivers_items_near_the_command_size_limit(servers, clients):
     with clients[1].queue("large").take().result() as job:
         assert job.item == item
     eventually(lambda: is_idle(servers, "large"), "the job is acknowledged")
+
+
+def test_async_release_leaves_no_work_for_the_callback_and_timer_threads(tmp_path):
+    async def use(client):
+        for _ in range(20):
+            async with client.lock("x"):
+                pass
+
+    with running(tmp_path, size=1) as (server,), Client(server.clients, timeout=600) as client:
+        asyncio.run(use(client))
+        assert client._context.callbacks._task is None
+        # One timer is for the outbox and one for the expiry of holds.
+        assert sum(timer.call is not None for _, _, timer in [*client._context.timers._heap]) <= 2
