@@ -32,8 +32,8 @@ from ..messages import (
     Response,
 )
 from ._grpc.server import CallerFilter
-from ._tcp.client import FOREVER, ConnectionPool
-from ._tcp.connection import RECEIVE_BYTES, TcpConnection, TlsConnection, listen
+from ._tcp.client import FOREVER, ConnectionPool, _PooledConnection
+from ._tcp.connection import RECEIVE_BYTES, TcpConnection, TlsConnection, closed_after_fork, listen
 from ._tcp.server import InboundConnection
 from .base import AppendPipeline, RpcHandler
 from .grpc_transport import GrpcTransport
@@ -66,6 +66,7 @@ class DualTransport(TcpTransport):
     def __init__(self, bind: str, advertise: str | None = None, tls: Tls | None = None) -> None:
         """Bind the listen address. The arguments and errors are those of ``GrpcTransport``."""
         super().__init__(bind, advertise, tls, max_pool=_MAX_POOL)
+        closed_after_fork.update(self._listeners)  # A child cannot use gRPC, even before ``serve``.
         self._preface = _PLAIN_PREFACE if tls is None else _TLS_PREFACE
         try:
             self._grpc = _RelayedGrpc(bind, self._address, tls)
@@ -273,6 +274,12 @@ class _NegotiatingPool(ConnectionPool):
             self.close_idle()
             raise _TcpDeclinedError(f"it declined the TCP protocol: {error}") from error
         self._use_grpc(False)
+
+    def release(self, pooled: _PooledConnection, reusable: bool) -> None:
+        super().release(pooled, reusable)
+        if not reusable:
+            # If the peer's host has failed, the idle connections are dead too, and each would fail a request.
+            self.close_idle()
 
     def _use_grpc(self, uses_grpc: bool) -> None:
         if uses_grpc != self.uses_grpc:

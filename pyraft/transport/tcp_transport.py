@@ -36,7 +36,7 @@ from ..runtime.threads import Signal, Task
 from ._snapshot_stream import SnapshotSender
 from ._tcp.client import FOREVER, ConnectionPool, NotConnectedError, PeerClosedError, TcpPipeline, TcpUpload
 from ._tcp.codec import RpcType, encode_request, rpc_type
-from ._tcp.connection import TcpConnection, TlsConnection, listen
+from ._tcp.connection import TcpConnection, TlsConnection, closed_after_fork, listen
 from ._tcp.requests import encode_install_snapshot
 from ._tcp.server import MAX_INBOUND_SNAPSHOTS, InboundConnection, SnapshotBody
 from .base import AppendPipeline, RpcHandler
@@ -112,6 +112,7 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
                 raise TransportError(self._close_reason())
             name = f"pyraft-tcp-{self._address}-accept"
             for listener in self._listeners:
+                closed_after_fork.add(listener)
                 self._accepting.append(self._runtime.spawn(name, partial(self._accept, listener)))
 
     def call(self, peer: Server, request: Request, timeout: float) -> Response:

@@ -13,6 +13,7 @@ at a time and releases that lock before it writes, so that the receiving thread 
 from __future__ import annotations
 
 import errno
+import os
 import socket
 import ssl
 import struct
@@ -22,6 +23,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import inf
 from typing import Any
+from weakref import WeakSet
 
 from ...errors import TransportError
 from ...runtime.threads import Runtime
@@ -45,6 +47,22 @@ _KEEPALIVE = (("TCP_KEEPIDLE", 10), ("TCP_KEEPALIVE", 10), ("TCP_KEEPINTVL", 5),
 """TCP keepalive settings: idle seconds, seconds between probes, and failed probes before the peer is dead."""
 
 _TLS_ALERT_SECONDS = 0.2
+
+closed_after_fork: WeakSet[socket.socket] = WeakSet()
+"""The sockets that a forked child closes.
+
+If the child outlived the server, its copies would keep the port bound and hide the server's death from peers.
+"""
+
+
+def _close_in_child() -> None:
+    for sock in list(closed_after_fork):
+        with suppress(OSError):
+            sock.close()  # Unlike shutdown(), this does not affect the parent's socket.
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_close_in_child)
 
 
 class _HandshakeAbortedError(ConnectionAbortedError, PossibleProtocolMismatchError):
@@ -119,6 +137,7 @@ class TcpConnection:
         """Perform the handshake, which plain TCP does not need. Called by the receiving thread."""
 
     def _prepare(self, sock: socket.socket) -> None:
+        closed_after_fork.add(sock)
         # Use the operating system's timeouts, because Python's add a poll() to every socket call.
         sock.settimeout(None)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

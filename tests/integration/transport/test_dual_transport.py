@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import socket
+import subprocess
+import sys
 from contextlib import ExitStack, closing, suppress
 from queue import SimpleQueue
+from types import SimpleNamespace
 
+import grpc
 import pytest
 
 from pyraft import Client, TransportError
@@ -14,6 +18,8 @@ from pyraft.messages import AppendEntriesRequest, AppendEntriesResponse, RpcHead
 from pyraft.testing import check_transport
 from pyraft.transport import GrpcTransport, Tls, _dual
 from pyraft.transport._dual import DualTransport
+from pyraft.transport._grpc.codec import METHODS
+from tests.e2e.cli.test_serve_processes import environment
 from tests.support.authorities import Authority
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
@@ -45,8 +51,8 @@ def tls(request):
 def serving():
     with ExitStack() as stack:
 
-        def serve(kind, tls=None, bind="127.0.0.1:0"):
-            transport = stack.enter_context(closing(kind(bind, tls=tls)))
+        def serve(kind, tls=None, bind="127.0.0.1:0", advertise=None):
+            transport = stack.enter_context(closing(kind(bind, advertise, tls)))
             transport.serve(Accepting())
             return transport
 
@@ -157,3 +163,122 @@ def test_a_paused_peer_is_reported_and_not_mistaken_for_an_old_one(serving):
     with socket.create_server(("127.0.0.1", 0)) as paused, pytest.raises(TransportError, match="is paused"):
         sender.call(Server("b", f"127.0.0.1:{paused.getsockname()[1]}"), HEARTBEAT, 0.2)
     assert not sender._grpc._peers
+
+
+def assert_both_protocols_reach(serving, receiver, hosts):
+    port = receiver.local_address.rpartition(":")[2]
+    for kind in (DualTransport, GrpcTransport):
+        sender = serving(kind)
+        for host in hosts:
+            assert sender.call(Server("b", f"{host}:{port}"), HEARTBEAT, WAIT_TIMEOUT) == ACCEPTED
+
+
+def loopback_hosts():
+    with suppress(OSError), socket.create_server(("::1", 0), family=socket.AF_INET6):
+        return ["127.0.0.1", "[::1]"]
+    return ["127.0.0.1"]
+
+
+@pytest.mark.parametrize("bind", [":0", "0.0.0.0:0", "[::]:0"])
+def test_a_wildcard_accepts_both_protocols_on_both_ip_versions(serving, bind):
+    assert_both_protocols_reach(serving, serving(DualTransport, None, bind, "127.0.0.1:0"), loopback_hosts())
+
+
+def test_a_name_is_bound_on_all_of_its_addresses_until_the_transport_closes(serving, monkeypatch):
+    resolve, addresses = socket.getaddrinfo, ["127.0.0.1", "127.0.0.2"]
+    try:
+        socket.create_server((addresses[1], 0)).close()
+    except OSError:
+        pytest.skip("needs a second loopback address")
+
+    def getaddrinfo(host, *arguments, **options):
+        hosts = addresses if host == "member.test" else [host]
+        return [info for one in hosts for info in resolve(one, *arguments, **options)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    receiver = serving(DualTransport, None, "member.test:0")
+    assert_both_protocols_reach(serving, receiver, addresses)
+    receiver.close()
+    for address in addresses:
+        socket.create_server((address, int(receiver.local_address.rpartition(":")[2]))).close()
+
+
+def test_the_relay_uses_a_loopback_port_without_abstract_sockets(serving, tls, monkeypatch):
+    monkeypatch.setattr(_dual, "sys", SimpleNamespace(platform="darwin"))
+    sender, receiver = serving(GrpcTransport, tls), serving(DualTransport, tls)
+    assert receiver._grpc._target[0] == "127.0.0.1"
+    assert call(sender, receiver) == ACCEPTED
+    assert open_pipeline(sender, receiver)[1].get(timeout=WAIT_TIMEOUT) == ACCEPTED
+
+
+def test_the_socket_behind_the_relay_enforces_tls_and_the_caller_filter(serving, ca, tmp_path):
+    receiver = serving(DualTransport, ca.tls("member"))
+    receiver.caller_filter = lambda names, pem: "it is a client" if names[0] == "client" else None
+    target = receiver._grpc._target
+    address = f"unix-abstract:{target[1:]}" if isinstance(target, str) else f"127.0.0.1:{target[1]}"
+    method = METHODS[AppendEntriesRequest]
+
+    def status(channel):
+        with channel:
+            send = channel.unary_unary(f"/{method.service}/{method.name}")
+            return send.future(method.encode_request(HEARTBEAT), timeout=WAIT_TIMEOUT).code().name
+
+    def secure(tls=None):
+        keys = () if tls is None else (tls.private_key, tls.certificate)
+        credentials = grpc.ssl_channel_credentials(ca.file.read_bytes(), *keys)
+        return grpc.secure_channel(address, credentials, [("grpc.ssl_target_name_override", "127.0.0.1")])
+
+    assert status(grpc.insecure_channel(address)) == "UNAVAILABLE"
+    assert status(secure()) == "UNAVAILABLE"
+    assert status(secure(Authority(tmp_path, "other").tls("member"))) == "UNAVAILABLE"
+    assert status(secure(ca.tls("client"))) == "PERMISSION_DENIED"
+    assert receiver._handler.requests == 0
+    assert status(secure(ca.tls("peer"))) == "OK"
+
+
+@pytest.mark.parametrize("kind", [GrpcTransport, DualTransport])
+def test_a_grpc_health_check_gets_the_same_response_through_the_relay(serving, kind):
+    with grpc.insecure_channel(serving(kind).local_address, [("grpc.enable_http_proxy", 0)]) as channel:
+        checked = channel.unary_unary("/grpc.health.v1.Health/Check").future(b"", timeout=WAIT_TIMEOUT)
+        assert checked.code() is grpc.StatusCode.UNIMPLEMENTED
+
+
+CRASH_AFTER_FORK = """
+import os, sys
+from pyraft.transport._dual import DualTransport
+
+transport = DualTransport("127.0.0.1:0")
+transport.serve(None)
+print(transport.local_address, flush=True)
+input()
+if os.fork() == 0:
+    print("forked", flush=True)
+    sys.stdin.read()
+os._exit(0)
+"""
+
+
+def test_a_forked_child_holds_neither_the_port_nor_the_connections_of_a_dead_parent():
+    command, pipe = [sys.executable, "-c", CRASH_AFTER_FORK], subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, bufsize=0, env=environment()) as parent:
+        address = "127.0.0.1", int(parent.stdout.readline().rpartition(b":")[2])
+        with socket.create_connection(address, 5) as connection:
+            connection.sendall(_dual._PLAIN_PREFACE)
+            assert connection.recv(100) == _dual._GREETING
+            parent.stdin.write(b"\n")
+            assert parent.stdout.readline() == b"forked\n"
+            parent.wait(WAIT_TIMEOUT)
+            socket.create_server(address).close()
+            assert connection.recv(1) == b""
+
+
+def test_a_peer_that_lost_its_connections_silently_fails_only_one_request(serving):
+    sender, receiver = serving(DualTransport), serving(DualTransport)
+    pool = sender._pool(peer(receiver))
+    for pooled in [pool.acquire(sender._runtime.now() + WAIT_TIMEOUT) for _ in range(3)]:
+        pool.release(pooled, True)
+    for inbound in receiver._inbound:  # As after a power failure, only new connections get a response.
+        inbound._dispatch = lambda *request: None
+    with pytest.raises(TransportError, match="no response"):
+        sender.call(peer(receiver), HEARTBEAT, 0.05)
+    assert sender.call(peer(receiver), HEARTBEAT, 5) == ACCEPTED
