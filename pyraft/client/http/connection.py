@@ -98,12 +98,14 @@ class Connection:
         self._now = now
         self._timeout = 0.0  # The socket's current timeout.
         self._buffer = bytearray()
+        self._awaits_head = False
         self._remaining = 0  # The unread bytes of the body or of the current chunk.
         self._has_more_chunks = False
         self._is_first_chunk = False
 
     def send(self, data: bytes) -> None:
         """Send all of ``data``."""
+        self._awaits_head = True
         sent = self._call(self._sock.send, data)
         while sent < len(data):
             sent += self._call(self._sock.send, memoryview(data)[sent:])
@@ -123,6 +125,7 @@ class Connection:
                 self.will_close = "close" in options or (match[1] == "0" and "keep-alive" not in options)
                 if method != "HEAD" and status not in (204, 304):
                     self._start_body(headers)
+                self._awaits_head = False
                 return status, headers
         raise FramingError(f"the server sent {_MAX_SKIPPED} interim responses and no final one")
 
@@ -159,7 +162,8 @@ class Connection:
 
     def is_stale(self) -> bool:
         """Return whether this idle connection is closed, or has data that no request asked for."""
-        if self._buffer:
+        # After an interrupted exchange, the next request would receive the earlier response.
+        if self._buffer or self._awaits_head or self._remaining or self._has_more_chunks:
             return True
         try:
             try:

@@ -13,6 +13,7 @@ from pyraft.client.http.connection import Connection, FramingError
 from pyraft.client.http.transport import Endpoint, HttpRequest, SocketTransport
 from pyraft.errors import NotDeliveredError, TransportError
 from pyraft.runtime import ThreadRuntime
+from tests.support.clusters import eventually
 
 WAIT = 10.0
 GET = HttpRequest("GET", "/")
@@ -203,3 +204,23 @@ def test_a_request_that_could_inject_a_header_is_not_sent(invalid):
             transport.request(endpoint, invalid, WAIT)
         assert "secret" not in str(info.value)
     assert not received
+
+
+@pytest.mark.parametrize("step", ["read_head", "read_body"])
+def test_an_interrupted_request_does_not_leave_its_response_to_the_next_one(monkeypatch, step):
+    def interrupt(*arguments):
+        raise KeyboardInterrupt
+
+    late = OK + b"Content-Length: 4\r\n\r\n"
+    early = late if step == "read_body" else b""
+    responses = [early, (late + b"late").removeprefix(early)]
+
+    def respond(sock):
+        sock.sendall(responses.pop(0) if sock is accepted[0] else HELLO)
+
+    with serving(respond) as (transport, endpoint, accepted):
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+            patch.setattr(Connection, step, interrupt)
+            transport.request(endpoint, GET, WAIT)
+        eventually(lambda: len(responses) == 1, "the server has received the first request")
+        assert transport.request(endpoint, GET, WAIT).body == b"hello"
