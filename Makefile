@@ -94,6 +94,7 @@ LOWEST_TESTS = tests/unit/store/test_commands.py tests/unit/store/test_store.py 
     tests/unit/transport/test_grpc_codec.py tests/unit/transport/test_tcp_codec.py \
     tests/integration/storage/test_lmdb_store.py tests/integration/transport/test_grpc_transport.py \
     tests/integration/transport/test_grpc_snapshots.py tests/integration/server/test_http.py \
+    tests/integration/server/test_http_watches.py tests/integration/server/test_direct_requests.py \
     tests/integration/server/test_limits.py tests/integration/server/test_metrics.py \
     tests/integration/server/test_credential_reload.py tests/integration/client/test_client.py \
     tests/integration/server/test_proxy_requests.py tests/released/test_data.py tests/released/test_store_data.py

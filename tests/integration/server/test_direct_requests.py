@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import ssl
 import threading
 from contextlib import ExitStack, contextmanager
 from http.client import parse_headers
@@ -10,8 +11,10 @@ from http.client import parse_headers
 import pytest
 
 from pyraft.futures import RaftFuture
+from pyraft.server import AccessList
 from pyraft.server.http import messages, protocol
 from pyraft.server.http.direct import DirectCycle
+from tests.support.authorities import Authority
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
 
@@ -29,9 +32,11 @@ def request(method, target, body=b"", headers=""):
 
 
 class Connection:
-    def __init__(self, server):
+    def __init__(self, server, context=None):
         host, port = server.clients.rsplit(":", 1)
         self.socket = socket.create_connection((host, int(port)), WAIT_TIMEOUT)
+        if context is not None:
+            self.socket = context.wrap_socket(self.socket, server_hostname=host)
         self.file, self.send = self.socket.makefile("rb"), self.socket.sendall
         self._server = server
 
@@ -224,3 +229,23 @@ def test_shutdown_lets_a_request_finish_and_cancels_one_that_does_not(tmp_path, 
         writes[0].set_result(7)
         assert (quick.response()[0], quick.headers["connection"]) == (204, "close")
         assert stuck.file.read() == b""
+
+
+def test_direct_requests_over_tls_have_the_permissions_of_their_certificate(tmp_path):
+    ca, tokens = Authority(tmp_path, "members"), tmp_path / "tokens"
+    tokens.write_text("writer write certificate\nreader read certificate\n")
+    value = bytes(range(256)) * 4
+    with running(tmp_path, 1, tls=ca.tls("member"), rights=AccessList.load(tokens)) as (server,):
+        for name, statuses in [("writer", [204, 200]), ("reader", [403, 200]), (None, [401, 401])]:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.load_verify_locations(ca.file)
+            if name is not None:
+                context.load_cert_chain(*ca.issue(name))
+            requests = request("PUT", "/v1/keys/a", value), request("GET", "/v1/keys/a")
+            for data, expected in zip(requests, statuses, strict=True):
+                with Connection(server, context) as connection:
+                    accepted = connection.protocol
+                    connection.send(data)
+                    status, body = connection.response()
+                    assert (status, body == value) == (expected, expected == 200)
+                    assert isinstance(accepted.cycle, DirectCycle)
