@@ -16,6 +16,7 @@ from tests.released.make_data import IDS
 from tests.released.test_rolling_upgrade import PROJECT, code_of
 from tests.support.authorities import Authority
 from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import send_http
 from tests.support.ports import free_ports
 
 
@@ -89,3 +90,35 @@ def test_upgrade_and_rollback_under_load_with_unchanged_command_lines(tmp_path, 
     assert logged("gRPC"), "new members fell back to gRPC"
     for member in members:
         assert not re.search(r" ERROR |Traceback|^E\d{4} ", member.log.read_text(), re.MULTILINE)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("joiner_is_old", [True, False])
+def test_a_member_joins_a_leader_of_another_release_and_receives_a_snapshot(tmp_path, joiner_is_old):
+    old, ports = code_of("3a9a34c", tmp_path / "old"), free_ports(4)
+    leader = Process(tmp_path, "n1", ports[0], {"n1": ports[1]}, PROJECT if joiner_is_old else old)
+    leader.command += ["--set", "trailing_logs=1"]
+    joiner = Process(tmp_path, "n2", ports[2], {}, old if joiner_is_old else PROJECT)
+    at = joiner.command.index("--members")
+    joiner.command[at : at + 2] = ["--address", f"127.0.0.1:{ports[3]}", "--join", f"127.0.0.1:{ports[1]}"]
+    values = {f"key{number}": bytes([number]) * 500_000 for number in range(8)}  # Several chunks.
+
+    def is_voter():
+        members = send_http(leader, "GET", "/v1/members").json["members"]
+        return [member["suffrage"] for member in members] == ["voter", "voter"]
+
+    with ExitStack() as stack:
+        leader.start()
+        stack.callback(leader.kill)
+        with Client(leader.clients, timeout=WAIT_TIMEOUT) as client:
+            for key, value in values.items():
+                client.put(key, value).result()
+        assert send_http(leader, "POST", "/v1/snapshot").status == 200
+        joiner.start()
+        stack.callback(joiner.kill)
+        eventually(is_voter, "the new member votes")
+        assert send_http(joiner, "PUT", "/v1/keys/forwarded", b"1").status == 204
+        for key, value in values.items():
+            assert send_http(joiner, "GET", f"/v1/keys/{key}").body == value
+        assert any((tmp_path / "n2" / "snapshots").iterdir())
