@@ -215,6 +215,21 @@ class RaftFuture(Future[T]):
         """
         return self._finish(value, error, run_callbacks=False)
 
+    def add_waker(self, wake: Callable[[], None]) -> None:
+        """Call ``wake`` once the future is done, before any callback. This method is internal.
+
+        ``wake`` may run on a transport thread, so it must not block or run user code.
+        """
+        wakers = self._queue("_wakers")
+        wakers.append(wake)
+        if self._is_done:
+            _call_all(wakers)
+
+    @property
+    def has_callbacks(self) -> bool:
+        """Whether any callback has yet to run. This property is internal."""
+        return self._is_watched and bool(self.__dict__.get("_callbacks"))
+
     def run_callbacks(self) -> None:
         """Run the callbacks that have not run yet. This method is internal, and the future must be done."""
         _call_all(self._queue("_callbacks"), self)

@@ -17,6 +17,7 @@ from ..runtime.waiters import Waiters
 from ..snapshots.base import SnapshotMeta
 from ..transport.base import IncomingRpc, Transport
 from .apply.fsm_runner import FsmRunner
+from .direct_reads import DirectReads
 from .notifier import Notifier
 from .rules.election import LogPosition
 from .rules.membership import Configurations
@@ -86,6 +87,7 @@ class NodeContext(NodeServices):
         self.has_duplicate_id = False  # The result of the latest duplicate ID check; see roles/probes.py.
         self.voted_at = 0.0  # When this server last voted for another server.
         self.leadership: Leadership | None = None  # Set while this server is the leader.
+        self.direct_reads: DirectReads | None = None  # Likewise.
         # Returns whether callers on this server, such as watches, are waiting for new entries to be applied.
         # Any thread may replace it. The main thread calls it for every append, so it must not block.
         self.awaits_commit: Callable[[], bool] = bool

@@ -29,6 +29,7 @@ from ..messages import (
     AskRequest,
     InstallSnapshotRequest,
     InstallSnapshotResponse,
+    ReadIndexRequest,
     RequestPreVoteRequest,
     RequestVoteRequest,
 )
@@ -239,6 +240,8 @@ class Node:
             return
         if isinstance(request, AskRequest):
             self.app_rpc.receive(rpc, request)
+            return
+        if isinstance(request, ReadIndexRequest) and self.reader.submit_remote(rpc):
             return
         if not context.reserve_rpc_bytes(rpc.size_bytes, self._runtime.limits.waiting_rpc_bytes):
             rpc.respond(

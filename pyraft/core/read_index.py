@@ -6,6 +6,9 @@ next one, because the current round's index may predate a write that completed b
 Requests to a remote leader run on the ``pyraft-<id>-call`` thread, so that each read can time out at its own
 deadline while the shared request is still in flight.
 
+On the leader, a read first tries a direct round (direct_reads.py). The read thread then only watches
+the round's deadline, and takes over the reads that fall back.
+
 ``StateRead`` additionally runs a user function on the FSM thread, between two commands, once the index is
 applied.
 
@@ -15,20 +18,22 @@ Source: dissertation §6.4.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Sequence
+from functools import partial
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
 from math import inf
 from typing import Any, NamedTuple
 
 from ..configuration import Server
-from ..errors import ConfigError, RaftError, ReadTimeoutError, UnsupportedProtocolError
+from ..errors import ConfigError, RaftError, ReadTimeoutError, TransportError, UnsupportedProtocolError
 from ..fsm import FSM
 from ..futures import RaftFuture
 from ..messages import ReadIndexRequest, ReadIndexResponse, Response
 from ..runtime.introspection import signature
 from ..runtime.threads import Inbox, Runtime
-from ..transport.base import ask_peer
+from ..transport.base import IncomingRpc, ask_peer
 from .apply.fsm_runner import FsmRunner
-from .services import NodeServices
+from .context import NodeContext
+from .direct_reads import ROUND_TIMEOUT, DirectRead, DirectReads
 from .state.events import ReadIndexRequested
 from .state.node_state import RaftState
 
@@ -56,6 +61,7 @@ class _RoundRequest(NamedTuple):
     round: object
     leader: Server
     until: float
+    reads: Sequence[_Read]
 
 
 class _RoundResult(NamedTuple):
@@ -67,6 +73,12 @@ class _RetryReads(NamedTuple):
     futures: Sequence[RaftFuture[int]]
 
 
+class _Confirmed(NamedTuple):
+    """A read that a direct round has passed to the FSM thread, and whose deadline must be watched."""
+
+    read: _Read
+
+
 class _Stop:
     pass
 
@@ -74,7 +86,7 @@ class _Stop:
 class ReadIndexThread:
     """The state of the read thread and the call thread. ``submit`` and ``stop`` never block."""
 
-    def __init__(self, node: NodeServices) -> None:
+    def __init__(self, node: NodeContext) -> None:
         self._node = node
         self._inbox: Inbox = node.runtime.inbox(f"{node.id}-read")
         self._calls: Inbox = node.runtime.inbox(f"{node.id}-call")
@@ -83,6 +95,7 @@ class ReadIndexThread:
         self._confirmed: list[_Read] = []  # Reads waiting for the FSM to apply their index.
         self._next_deadline = inf  # A lower bound on the deadlines of all pending reads.
         self._slow_check_at = inf  # When to check next for slow read functions.
+        self._watched: dict[DirectReads, float] = {}  # When to check the deadline of the direct rounds.
         self._has_failed = False  # Whether the last round failed.
         self._stopping = False
 
@@ -90,7 +103,52 @@ class ReadIndexThread:
 
     def submit(self, future: RaftFuture[Any], deadline: float | None) -> None:
         """Resolve ``future`` with a read index once the FSM has applied that index."""
-        self._inbox.put(_Read(future, inf if deadline is None else deadline))
+        node, read = self._node, _Read(future, inf if deadline is None else deadline)
+        direct = node.direct_reads
+        # Direct rounds ignore the deadlines of reads, and may hold a read for up to two rounds.
+        if (
+            direct is None
+            or node.config.lease_reads
+            or read.deadline < node.runtime.now() + 3 * ROUND_TIMEOUT
+        ):
+            self._inbox.put(read)
+        else:
+            direct.submit(
+                DirectRead(partial(self._on_confirmed, read), partial(self._inbox.put, read)), self._inbox.put
+            )
+
+    def submit_remote(self, rpc: IncomingRpc) -> bool:
+        """Try to serve a follower's ReadIndex request directly. Return False if the main thread must do it."""
+        node = self._node
+        direct = node.direct_reads
+        if direct is None or node.config.lease_reads:
+            return False
+
+        def fall_back() -> None:
+            if node.reserve_rpc_bytes(rpc.size_bytes, node.runtime.limits.waiting_rpc_bytes):
+                node.inbox.put(rpc)
+            else:
+                rpc.respond(TransportError(f"{node.id} is busy: its backlog of requests is full"))
+
+        direct.submit_remote(rpc, fall_back, self._inbox.put)
+        return True
+
+    def _on_confirmed(self, read: _Read, index: int) -> None:
+        if self._try_complete(read.future, index):
+            return
+        if read.deadline < inf or isinstance(read.future, StateRead):
+            self._inbox.put(_Confirmed(read))  # First, so that a retry after a restore finds the deadline.
+        self._node.fsm.read_at(index, [read.future])
+
+    def _try_complete(self, future: RaftFuture[Any], index: int) -> bool:
+        """Resolve ``future`` on this thread if ``index`` is applied and no user code has to run."""
+        if isinstance(future, StateRead) or future.has_callbacks or not self._node.fsm.can_read_at(index):
+            return False
+        if future.try_finish_quietly(index, None) and future.has_callbacks:  # One was added just now.
+            late: RaftFuture[None] = RaftFuture(self._node.runtime)
+            late.add_done_callback(lambda _: future.run_callbacks())
+            self._node.notifier.resolve(late)
+        return True
 
     def resubmit(self, futures: Sequence[RaftFuture[int]]) -> None:
         """Request a new read index for ``futures``, whose previous index is no longer valid."""
@@ -119,6 +177,11 @@ class ReadIndexThread:
                 )
             except RaftError as error:
                 result = error
+            if not isinstance(result, RaftError) and isinstance(
+                index := self._index_from_response(result), int
+            ):
+                for read in call.reads:  # Save these the handoffs to the read and FSM threads, if possible.
+                    self._try_complete(read.future, index)
             self._inbox.put(_RoundResult(call.round, result))
 
     # -- Read thread --
@@ -151,8 +214,12 @@ class ReadIndexThread:
         Returns:
             The result of a round as soon as one is found, or None if there is none.
         """
+        if self._watched:
+            until = min(inf if until is None else until, *self._watched.values())
         event = self._inbox.take(until)
         now = self._node.runtime.now()
+        for direct in [direct for direct, due in self._watched.items() if due <= now]:
+            self._watch(direct)
         while event is not None:
             if isinstance(event, _RoundResult):
                 return event
@@ -161,11 +228,23 @@ class ReadIndexThread:
                 return None
             if isinstance(event, _RetryReads):
                 self._waiting += self._unconfirm(event.futures)
+            elif isinstance(event, DirectReads):
+                self._watch(event)
+            elif isinstance(event, _Confirmed):
+                self._confirmed.append(event.read)
+                self._next_deadline = min(self._next_deadline, event.read.deadline)
+                if isinstance(event.read.future, StateRead):
+                    self._slow_check_at = min(self._slow_check_at, now + _SLOW_READ_SECONDS)
             else:
                 self._waiting.append(event)
                 self._next_deadline = min(self._next_deadline, event.deadline)
             event = self._inbox.take(now)  # Does not block.
         return None
+
+    def _watch(self, direct: DirectReads) -> None:
+        self._watched[direct] = direct.expire()
+        if self._watched[direct] == inf:
+            del self._watched[direct]
 
     def _unconfirm(self, futures: Sequence[RaftFuture[int]]) -> list[_Read]:
         """Remove the reads for ``futures`` from the confirmed list, and return those that are still pending."""
@@ -185,7 +264,9 @@ class ReadIndexThread:
         reads, self._in_round = self._in_round, []
         self._has_failed = False
         if isinstance(result, int):
-            self._node.fsm.read_at(result, [read.future for read in reads])
+            reads = [read for read in reads if not read.future.done()]
+            if reads:
+                self._node.fsm.read_at(result, [read.future for read in reads])
             self._confirmed += [r for r in reads if r.deadline < inf or isinstance(r.future, StateRead)]
             if self._slow_check_at == inf and any(isinstance(read.future, StateRead) for read in reads):
                 self._slow_check_at = self._node.runtime.now() + _SLOW_READ_SECONDS
@@ -214,7 +295,7 @@ class ReadIndexThread:
                 ReadIndexRequested(lambda result: self._inbox.put(_RoundResult(this_round, result)))
             )
         else:
-            self._calls.put(_RoundRequest(this_round, Server(*leader), until))
+            self._calls.put(_RoundRequest(this_round, Server(*leader), until, tuple(self._in_round)))
         result = self._await_result(this_round, until)
         return result if isinstance(result, int | RaftError) else self._index_from_response(result)
 

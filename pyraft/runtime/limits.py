@@ -35,3 +35,6 @@ class Limits(NamedTuple):
 
     waiting_rpc_bytes: int = 64 * 1024 * 1024
     """The maximum total size of the requests that wait for the main thread. Further requests are rejected."""
+
+    direct_reads: int = 1
+    """0 disables direct read index rounds, so that the simulator also exercises the regular ones."""

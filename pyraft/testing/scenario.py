@@ -306,6 +306,7 @@ def _draw_limits(rng: Random) -> dict[str, int]:
         "chunk_entries": [0, 4],
         "window_bytes": [1, 500],
         "waiting_rpc_bytes": [1, 2000],
+        "direct_reads": [0],
     }
     return {name: rng.choice(values) for name, values in small_values.items() if rng.random() < 0.7}
 

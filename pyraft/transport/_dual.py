@@ -105,6 +105,9 @@ class DualTransport(TcpTransport):
         with pool.grpc_request():
             return self._grpc.call(peer, request, timeout)
 
+    def allows_second_pipeline(self, peer: Server) -> bool:
+        return not self._pool(peer).uses_grpc  # A gRPC server ends the older of two streams from one sender.
+
     def pipeline(
         self,
         peer: Server,

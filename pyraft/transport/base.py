@@ -294,6 +294,14 @@ class Transport(ABC):
             TransportError: The stream could not be opened.
         """
 
+    def allows_second_pipeline(self, peer: Server) -> bool:
+        """Return whether a second pipeline to ``peer`` would work independently of the first.
+
+        If so, the leader confirms linearizable reads on it, which is faster than using ``call``. It then calls
+        ``send`` on the threads that read, and from ``on_reply``. The default is False.
+        """
+        return False
+
     def install_snapshot(
         self,
         peer: Server,

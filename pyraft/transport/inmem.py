@@ -293,6 +293,9 @@ class InmemTransport(Transport):
         assert outcome is not None
         return outcome
 
+    def allows_second_pipeline(self, peer: Server) -> bool:
+        return True
+
     def pipeline(
         self,
         peer: Server,

@@ -229,6 +229,9 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
         finally:
             pool.release(pooled, reusable)
 
+    def allows_second_pipeline(self, peer: Server) -> bool:
+        return True
+
     def pipeline(
         self,
         peer: Server,

@@ -139,6 +139,17 @@ class FsmRunner:
         """Resolve ``futures`` with ``index`` once that index is applied, unless they are already done."""
         self._inbox.put(ReadAt(index, futures))
 
+    def can_read_at(self, index: int) -> bool:
+        """Return whether a read at ``index`` may complete now. If not, ``read_at`` must decide."""
+        # The order matters: a restore is announced before it changes the applied index, and a staged restore
+        # records its index before it counts as finished.
+        return (
+            index <= self.applied_index
+            and not self.has_staged_restore
+            and max(self._restored_at, self._fsm_log.snapshot.index) <= index
+            and not self.stopping
+        )
+
     def wait_applied(self, index: int, timeout: float | None) -> bool:
         """Block until ``index`` is applied, the FSM thread stops, or ``timeout`` seconds have passed.
 

@@ -115,6 +115,7 @@ class Leader:
         node = self._node
         node.metrics.leaderships_total += 1
         node.leadership = self._leadership
+        node.direct_reads = self._peers.direct_reads
         node.enter(RaftState.LEADER, (node.id, node.header.addr))
         for server in node.state.configuration.servers:
             if server.id != node.id:
@@ -399,6 +400,8 @@ class Leader:
             peer.stop()
             record_advertised_address(node, peer.replication.peer, peer.replication.peer.address)
         node.problems.clear_failures("entries")
+        node.direct_reads = None
+        self._peers.direct_reads.stop()
         self._transfers.on_step_down()
         self._changes.fail_all(self._not_leader_error)
         self._reads.fail_all(self._not_leader_error)

@@ -20,6 +20,7 @@ from ...messages import Response, StandingRequest, StandingResponse
 from ...observers import PeerObservation
 from ...transport.base import transport_errors
 from ..context import NodeContext
+from ..direct_reads import DirectReads
 from ..replication.heartbeat import Heartbeat
 from ..replication.replicator import Replicator
 from ..rules.election import LogPosition
@@ -54,6 +55,7 @@ class Peers:
         self._leadership = leadership
         self.by_id: dict[str, PeerHandle] = {}
         self._leaving: dict[str, RemovedPeer] = {}
+        self.direct_reads = DirectReads(node, leadership, self.expedite_commit)
 
     # -- queries --
 
@@ -218,6 +220,8 @@ class Peers:
             lineage=state.log.checksum.encode(commit_position),
             on_address=partial(record_advertised_address, node, server),
             on_lease_grants=partial(self._record_lease_grants, server),
+            on_confirmed=partial(self.direct_reads.maintain, replication),
+            on_exit=partial(self.direct_reads.close, replication),
         )
         record_advertised_address(node, server, server.address)
         node.problems.set_foreign_log(server.id, None)  # until the peer rejects this leader's log

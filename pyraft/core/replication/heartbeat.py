@@ -67,6 +67,8 @@ class Heartbeat:
         lineage: bytes = b"",
         on_address: Callable[[str], None] = lambda address: None,
         on_lease_grants: Callable[[bool], None] = lambda is_granting: None,
+        on_confirmed: Callable[[AppendEntriesRequest], None] = lambda request: None,
+        on_exit: Callable[[], None] = lambda: None,
     ) -> None:
         """Initialize the sender.
 
@@ -79,6 +81,8 @@ class Heartbeat:
                 configured address.
             on_lease_grants: Called with False when the peer keeps denying lease requests, and with True when
                 that ends.
+            on_confirmed: Called with a plain heartbeat each time the peer has responded in the leader's term.
+            on_exit: Called when the thread exits.
         """
         self._runtime = runtime
         self._request = AppendEntriesRequest(header, replication.leadership.term, lineage=lineage)
@@ -90,6 +94,8 @@ class Heartbeat:
         self._on_result = on_result
         self._on_address = on_address
         self._on_lease_grants = on_lease_grants
+        self._on_confirmed = on_confirmed
+        self._on_exit = on_exit
         self._denials = 0  # consecutive denied lease requests
         self._peer_address = replication.peer.address
         self._rng = runtime.random(f"heartbeat:{header.id}:{replication.peer.id}")
@@ -115,6 +121,7 @@ class Heartbeat:
             self._loop()
         finally:
             self._reset_denials()
+            self._on_exit()
 
     def _loop(self) -> None:
         while self._replication.alive:
@@ -165,6 +172,7 @@ class Heartbeat:
             is_released = request.lease and self._record_grant(request, requested_at, response)
             if replication.record_response(sent_at) or is_released:
                 self._to_main(PeerResponded(replication))
+            self._on_confirmed(self._request)
 
     def _with_lease(self) -> tuple[AppendEntriesRequest, float]:
         """Return the heartbeat with its lease flag set, and the current time on the suspend-aware clock."""

@@ -47,7 +47,7 @@ from .proposals import (
     pack_outcomes,
     to_outcome,
 )
-from .reads import run_reads
+from .reads import RefreshFuture, run_reads
 from .sessions import EXTENSION_BYTES, EncodedResults, OpenedSession, SessionHandler, pack_request
 from .tracing import Tracing
 from .versions import version_too_low
@@ -352,16 +352,17 @@ class Gateway:
                 monotonic when the client switches members. The exception is an infinite ``max_age`` when no
                 leader confirms the read.
         """
-        future: RaftFuture[None] = RaftFuture(self._runtime)
+        future: RaftFuture[None]
         now = self._runtime.through_sleep()  # The other members keep writing while this machine is suspended.
         local_index = self.raft.applied_index if self.store is None else self.store.index
         epoch = self.epoch
         if seen <= local_index and (max_age == inf or self._last_read_index_at >= (epoch, now - max_age)):
+            future = RaftFuture(self._runtime)
             future.try_set_result(None)
             return future
 
-        def on_read_index(done: Any) -> None:
-            error = done.exception()
+        def on_read_index() -> None:
+            error = read_index.exception()
             if error is None:
                 self._last_read_index_at = max(self._last_read_index_at, (epoch, now))
             if error is None or max_age == inf:
@@ -370,7 +371,9 @@ class Gateway:
                 future.try_set_exception(self._with_problems(error))
 
         # A client that accepts any staleness must get its response before its own timeout expires.
-        self.raft.read_index(timeout / 2 if max_age == inf else timeout).add_done_callback(on_read_index)
+        read_index = self.raft.read_index(timeout / 2 if max_age == inf else timeout)
+        future = RefreshFuture(self._runtime, read_index)
+        read_index.add_waker(on_read_index)
         return future
 
     def _with_problems(self, error: BaseException) -> BaseException:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from typing import Any
 
 from ...errors import CommandTooLargeError, ConfigError
 from ...fsm import FSM
+from ...futures import RaftFuture
+from ...runtime.threads import Runtime
 from ...store import Sessions, Store, answer_query, pack_answer, pack_refusal
 
 NO_STORE = (
@@ -18,6 +21,22 @@ _MAX_RESPONSE_BYTES = 4 << 20
 """Limit on the total size of the results in one response. The client requests the remaining ones again."""
 _PAGE_BYTES = 1 << 20
 _MAX_PAGE_KEYS = 10_000
+
+
+class RefreshFuture(RaftFuture[None]):
+    """A future that follows a read index, and may be completed by the transport thread that confirms it.
+
+    Awaiting it therefore takes a single thread handoff. Its callbacks are held back until those of the read
+    index run, which keeps them off the transport thread.
+    """
+
+    def __init__(self, runtime: Runtime, read_index: RaftFuture[int]) -> None:
+        super().__init__(runtime)
+        self._read_index = read_index
+
+    def add_done_callback(self, fn: Callable[[Future[None]], Any]) -> None:
+        add = super().add_done_callback
+        self._read_index.add_done_callback(lambda _: add(fn))
 
 
 def check_reads(reads: Any) -> list[Any]:

@@ -333,6 +333,9 @@ class SimTransport(Transport):
             )
         return call.outcome
 
+    def allows_second_pipeline(self, peer: Server) -> bool:
+        return True
+
     def pipeline(
         self,
         peer: Server,

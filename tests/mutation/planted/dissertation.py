@@ -205,7 +205,7 @@ DISSERTATION = Suite(
         (
             "follower-reads-locally",
             "core/read_index.py",
-            "self._calls.put(_RoundRequest(this_round, Server(*leader), until))",
+            "self._calls.put(_RoundRequest(this_round, Server(*leader), until, tuple(self._in_round)))",
             "return node.state.commit_index",
         ),
         (

@@ -1,4 +1,4 @@
-"""Mutants of reads with bounded staleness."""
+"""Mutants of reads with bounded staleness, and of direct read index rounds."""
 
 from __future__ import annotations
 
@@ -23,4 +23,78 @@ BOUNDED_STALENESS = Suite(
     ),
 )
 
-SUITES = (BOUNDED_STALENESS,)
+DIRECT_ROUNDS = Suite(
+    "only a quorum of responses to heartbeats sent after a read began confirms that read",
+    ("tests/sim/scenarios/test_direct_reads.py",),
+    (
+        (
+            "direct-round-lacks-a-voter",
+            "core/direct_reads.py",
+            "needed = len(voters) // 2 ",
+            "needed = (len(voters) - 1) // 2 ",
+        ),
+        (
+            "direct-round-ends-at-first-response",
+            "core/direct_reads.py",
+            "            if current.awaited:\n",
+            "            if False:\n",
+        ),
+        (
+            "late-read-joins-direct-round",
+            "core/direct_reads.py",
+            "self._waiting.append(read)",
+            "(self._round.reads if self._round else self._waiting).append(read)",
+        ),
+        (
+            "direct-round-ignores-term",
+            "core/direct_reads.py",
+            "response.term != self._leadership.term or ",
+            "",
+        ),
+        (
+            "direct-round-ignores-sender",
+            "core/direct_reads.py",
+            "check_sender(replication.peer, response)",
+            "pass",
+        ),
+        (
+            "direct-round-counts-late-response",
+            "core/direct_reads.py",
+            "            if current is None or channel not in current.awaited:\n",
+            "            if current is not None and channel not in current.awaited:\n"
+            "                current.awaited[0] = channel\n            if current is None:\n",
+        ),
+        (
+            "direct-round-ignores-configuration-change",
+            "core/direct_reads.py",
+            "and node.state.configurations is confirmed.configurations",
+            "",
+        ),
+        (
+            "direct-round-starts-while-unreadable",
+            "core/direct_reads.py",
+            "if not leadership.is_readable:",
+            "if False:",
+        ),
+        (
+            "direct-round-never-expires",
+            "core/direct_reads.py",
+            "if now < self._expires_at:",
+            "if now < self._expires_at or self._round:\n                self._expires_at = now + 1",
+        ),
+        (
+            "direct-read-does-not-wait-for-apply",
+            "core/apply/fsm_runner.py",
+            "index <= self.applied_index\n            and not",
+            "not",
+        ),
+        (
+            "direct-read-completes-future-with-callbacks",
+            "core/read_index.py",
+            " or future.has_callbacks or ",
+            " or ",
+        ),
+    ),
+)
+
+SUITES = (BOUNDED_STALENESS, DIRECT_ROUNDS)

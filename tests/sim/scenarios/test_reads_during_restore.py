@@ -37,6 +37,7 @@ def confirmed_read(cluster, server):
     """Start a read that is quorum-confirmed and waits only for the paused state machine thread."""
     hold(cluster, server, "-fsm")
     read = server.raft.read_index(5.0)
+    read.add_done_callback(lambda _: None)  # Otherwise another thread could complete the read.
     cluster.run(0.05)
     return read
 
