@@ -37,6 +37,8 @@ _UNCHECKED_CONTAINERS = 256  # This many lists and maps are accepted regardless 
 _MIN_CONTAINER_BYTES = 16
 """The minimum average size of a list or map. A Go struct is larger, even when it is encoded as an array."""
 _FIRST_BUFFER_BYTES = 16 * 1024
+_SMALL_REQUEST_BYTES = 2048
+"""The most buffered data that is unpacked in one call. Beyond this size, the batch decoder is faster."""
 
 
 class MalformedError(TransportError, PossibleProtocolMismatchError):
@@ -59,6 +61,8 @@ class MessageReader:
         """
         self._fill = fill
         self._max_message_bytes = max_message_bytes
+        # An entry takes at least one byte, so a request of this size cannot exceed the limit on entries.
+        self._small_bytes = min(_SMALL_REQUEST_BYTES, max_message_bytes // _MIN_ENTRY_BYTES)
         self._fed = 0
         self._start = 0
         self._containers = 0
@@ -173,7 +177,43 @@ class MessageReader:
         raise MalformedError(f"expected a struct, got {value!r:.60}")
 
     def append_entries(self) -> Fields:
-        """Read an AppendEntries struct.
+        """Read an AppendEntries struct."""
+        size = self._fed - int(self._unpacker.tell())
+        fields = self._small_append_entries(size) if 0 < size <= self._small_bytes else None
+        return self._any_append_entries() if fields is None else fields
+
+    def _small_append_entries(self, size: int) -> Fields | None:
+        """Unpack an ordinary request from the ``size`` buffered bytes in one call.
+
+        Returns:
+            None, without consuming anything, if the request is incomplete, invalid or encoded in an unusual
+            way. ``_any_append_entries`` then reads it or reports the error.
+        """
+        block, containers, rest = self.raw(size), self._containers, b""
+        try:
+            value = msgpack.unpackb(
+                block,
+                raw=True,
+                max_array_len=_MAX_CONTAINER_LENGTH,
+                max_map_len=_MAX_CONTAINER_LENGTH,
+                max_ext_len=_MAX_CONTAINER_LENGTH,
+                object_hook=self._count_container,
+                list_hook=self._count_container,
+            )
+        except msgpack.ExtraData as more:  # The next request has arrived too.
+            value, rest = more.unpacked, bytes(more.extra)
+        except (ValueError, TypeError, msgpack.UnpackException, MalformedError):
+            value = None
+        # The first byte of a short map holds its length, which differs from the dict's if a key is repeated.
+        if type(value) is dict and block[0] == 0x80 + len(value) and _is_entry_list(value.get(b"Entries")):
+            self._unread(rest)
+            return value
+        self._containers = containers
+        self._unread(block)
+        return None
+
+    def _any_append_entries(self) -> Fields:
+        """Read an AppendEntries struct of any size and encoding.
 
         Entries are read one at a time, so that no memory is allocated for entries that are announced but
         never sent.
@@ -216,11 +256,19 @@ class MessageReader:
             return []
         block = self.raw(self._fed - int(self._unpacker.tell()))
         logs, used = unpack_commands(block, max_entries, term, decode_time_bytes, pack)
-        rest = block[used:]
-        if rest:  # Feed the rest back, and move the start so that these bytes are not counted twice.
-            self._feed_bytes(rest)
-            self._start += len(rest)
+        self._unread(block[used:])
         return logs
+
+    def _unread(self, data: bytes) -> None:
+        """Return ``data`` to the buffer, which must be empty."""
+        if data:
+            self._feed_bytes(data)
+            self._start += len(data)  # Otherwise these bytes would count twice toward the message's size.
+
+
+def _is_entry_list(value: Any) -> bool:
+    """Return whether ``value`` is nil or an array of map-encoded entries."""
+    return value is None or (type(value) is list and all([type(entry) is dict for entry in value]))
 
 
 def bytes_reader(data: bytes) -> MessageReader:

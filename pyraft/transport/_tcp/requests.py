@@ -7,6 +7,7 @@ configuration. See ``codec`` for the ``Standing`` and ``Ask`` RPCs.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from ...configuration import decode_configuration, decode_peers, encode_configuration, encode_peers
@@ -51,7 +52,9 @@ _LOG_TYPES = {int(member): member for member in LogType}
 
 def encode_append_entries(request: AppendEntriesRequest) -> bytes:
     header = request.header
-    addr = pack(header.addr or None)
+    before_entries, before_commit, before_term = _append_sender(
+        header.id, header.addr, header.protocol_version
+    )
     # Go recognizes a heartbeat only if its entries are nil, not an empty array.
     entries = (
         b"\xc0" if request.is_heartbeat else pack_entries(request.entries, encode_log, encode_time, pack)
@@ -61,14 +64,9 @@ def encode_append_entries(request: AppendEntriesRequest) -> bytes:
     return b"".join(
         (
             _APPEND_MAPS[bool(lineage) + bool(lease)],
-            addr,
-            _APPEND_ENTRIES,
+            before_entries,
             entries,
-            _APPEND_ID,
-            pack(header.id or None),
-            _APPEND_LEADER,
-            addr,
-            _APPEND_COMMIT,
+            before_commit,
             pack(request.leader_commit_index),
             lease,
             lineage,
@@ -76,11 +74,20 @@ def encode_append_entries(request: AppendEntriesRequest) -> bytes:
             pack(request.prev_log_entry),
             _APPEND_PREV_TERM,
             pack(request.prev_log_term),
-            _APPEND_VERSION,
-            pack(header.protocol_version),
-            _APPEND_TERM,
+            before_term,
             pack(request.term),
         )
+    )
+
+
+@lru_cache(maxsize=64)
+def _append_sender(id_: str, addr: str, protocol_version: int) -> tuple[bytes, bytes, bytes]:
+    """Return the three parts of an AppendEntries request that depend only on its sender."""
+    packed_addr = pack(addr or None)
+    return (
+        packed_addr + _APPEND_ENTRIES,
+        _APPEND_ID + pack(id_ or None) + _APPEND_LEADER + packed_addr + _APPEND_COMMIT,
+        _APPEND_VERSION + pack(protocol_version) + _APPEND_TERM,
     )
 
 

@@ -55,7 +55,15 @@ def foreign_field(response: AppendEntriesResponse | InstallSnapshotResponse) -> 
     return {"Foreign": True} if response.foreign else {}
 
 
+_APPEND_EXTENSIONS = frozenset((b"AwaitsCommit", b"Foreign", b"HintIndex", b"HintTerm", b"PromisedMs"))
+
+
 def decode_append_response(fields: Fields) -> AppendEntriesResponse:
+    is_accepted = fields.get(b"Success") is True and fields.get(b"NoRetryBackoff") is False
+    if is_accepted and _APPEND_EXTENSIONS.isdisjoint(fields):  # Nearly every response takes this path.
+        return AppendEntriesResponse(
+            get_header(fields), get_uint(fields, b"Term"), get_uint(fields, b"LastLog"), True
+        )
     return AppendEntriesResponse(
         get_header(fields),
         get_uint(fields, b"Term"),
