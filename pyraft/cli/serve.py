@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gc
 import json
 import logging
 import os
@@ -31,6 +32,12 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 _MAX_OPEN_FILES = 8192
 _POLL_INTERVAL = 0.2
+_GC_THRESHOLD = 5000
+"""The net number of new objects that starts a garbage collection.
+
+A few dozen concurrent requests exceed the default of Python 3.11, which is 700. Their objects then survive
+into the oldest generation and cause full collections, each of which stalls every request.
+"""
 _EXHAUSTED = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM}
 """Errors that mean that a resource ran out, and leave the stored data intact."""
 
@@ -85,6 +92,7 @@ def serve(options: Namespace) -> int:
     _warn_if_root(options.directory)
     ensure_temp_dir(options.directory)
     _raise_file_limit()
+    gc.set_threshold(_GC_THRESHOLD)  # Not in Server, which may share its process with an application.
     stopping = threading.Event()
     signals: list[int] = []
 

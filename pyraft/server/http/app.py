@@ -231,6 +231,9 @@ def _error_response(error: Exception, query: bytes = b"") -> Response:
         _log.error(
             "failed to handle a request: %r", error, exc_info=None if isinstance(error, RaftError) else error
         )
+    # The traceback refers to the future that holds the error. This cycle would keep the request's body in
+    # memory until the next garbage collection.
+    error.__traceback__ = None
     fields: dict[str, Any] = {"found": error.found} if isinstance(error, ConflictError) else {}
     if isinstance(error, InvalidCommandError):
         status, fields = 413 if error.is_too_large else 400, {"number": error.number}
