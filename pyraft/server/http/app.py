@@ -124,7 +124,10 @@ class App:
                     try_write = self._guard._write_while_allowed(request, route.right, try_write)
                 await self._stream(request, name, receive, send, try_write)
                 return
-            response = await self._handle(route, request, name, query)
+            if self.gateway.tracing is None or route.is_stream:
+                response = await route.serve(self.gateway, request, name)
+            else:
+                response = await self._handle_traced(route, request, name, query)
         except ClientDisconnected:
             return
         except Exception as error:
@@ -146,12 +149,10 @@ class App:
             )
             await write(send, _error_response(unknown if is_change else error, query), None, self._budget)
 
-    async def _handle(self, route: Route, request: Request, name: str, query: bytes) -> Response:
-        """Call the route's handler, inside a span if tracing is enabled."""
-        assert route.serve is not None
+    async def _handle_traced(self, route: Route, request: Request, name: str, query: bytes) -> Response:
+        """Call the route's handler inside a span."""
         tracing = self.gateway.tracing
-        if tracing is None or route.is_stream:
-            return await route.serve(self.gateway, request, name)
+        assert route.serve is not None and tracing is not None
         with tracing.request(
             request.method, metric_label(route), request.scheme, request.version, request.header
         ) as record_status:

@@ -39,8 +39,10 @@ class Precondition:
         Raises:
             HttpError: If a header is malformed.
         """
-        self._match = _parse(request, "If-Match", allow_weak=False)
-        self._none_match = _parse(request, "If-None-Match", allow_weak=True)
+        self._match = self._none_match = None
+        if b"if-match" in request.headers or b"if-none-match" in request.headers:
+            self._match = _parse(request, "If-Match", allow_weak=False)
+            self._none_match = _parse(request, "If-None-Match", allow_weak=True)
 
     @property
     def is_empty(self) -> bool:

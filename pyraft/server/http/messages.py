@@ -155,7 +155,7 @@ class Request:
         self._digests: BodyDigests | None = None
         try:
             raw = scope.get("raw_path")
-            path = unquote_to_bytes(raw).decode() if raw else scope["path"]
+            path = (unquote_to_bytes(raw) if b"%" in raw else raw).decode() if raw else scope["path"]
             pairs = _parse_query(query.decode("ascii")) if (query := scope.get("query_string")) else ()
         except ValueError as error:
             raise HttpError(400, f"the URL must be percent-encoded UTF-8: {error}") from error
@@ -305,9 +305,11 @@ def _parse_query(query: str) -> Sequence[tuple[str, str]]:
 def _merge_headers(lines: Iterable[tuple[bytes, bytes]]) -> dict[bytes, bytes]:
     headers: dict[bytes, bytes] = {}
     for raw_name, value in lines:
-        name = bytes(raw_name).lower()
+        if type(raw_name) is not bytes or type(value) is not bytes:  # Even a needless conversion is slow.
+            raw_name, value = bytes(raw_name), bytes(value)
+        name = raw_name.lower()
         is_continued = name in headers and name in _LIST_HEADERS
-        headers[name] = b"%b, %b" % (headers[name], value) if is_continued else bytes(value)
+        headers[name] = b"%b, %b" % (headers[name], value) if is_continued else value
     return headers
 
 
@@ -341,11 +343,16 @@ async def write(send: Send, response: Response, request: Request | None, budget:
         await _write_chunks(send, response, response.chunks, request)
         return
     body = response.body
+    head = _head(response, None if response.status in (204, 304) else len(body))
+    if len(body) <= _CHUNK_BYTES and "connection" not in response.headers:
+        await send(head)
+        await send({"type": "http.response.body", "body": body, "more_body": False})
+        return
     # Small responses are exempt, so that the acknowledgment of a write is never rejected.
     reserved = len(body) if len(body) > _CHUNK_BYTES else 0
     budget.reserve(reserved)
     try:
-        await _send_head(send, response, None if response.status in (204, 304) else len(body))
+        await send(head)
         last_offset = max(len(body) - 1, 0) // _CHUNK_BYTES * _CHUNK_BYTES
         for offset in range(0, last_offset, _CHUNK_BYTES):
             await send(
@@ -382,12 +389,12 @@ async def await_result(future: RaftFuture[T], request: Request, seconds: float |
         ) from error
 
 
-async def _send_head(send: Send, response: Response, length: int | None) -> None:
+def _head(response: Response, length: int | None) -> dict[str, Any]:
     headers = {"cache-control": "no-store", "x-content-type-options": "nosniff", **response.headers}
     if length is not None:
         headers["content-length"] = str(length)
     encoded = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in headers.items()]
-    await send({"type": "http.response.start", "status": response.status, "headers": encoded})
+    return {"type": "http.response.start", "status": response.status, "headers": encoded}
 
 
 async def _write_chunks(
@@ -400,7 +407,7 @@ async def _write_chunks(
             # Fetch the first chunk before sending the headers, because the generator may still reject the
             # request.
             chunk = await anext(chunks, b"")
-            await _send_head(send, response, None)
+            await send(_head(response, None))
             while chunk and not disconnected.done():
                 await send({"type": "http.response.body", "body": chunk, "more_body": True})
                 chunk = await anext(chunks, b"")

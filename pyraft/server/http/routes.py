@@ -156,11 +156,11 @@ async def _get_key(gateway: Gateway, request: Request, key: str) -> Response:
         "content-type": "application/octet-stream",
         "content-security-policy": "default-src 'none'; sandbox",  # A value may be an HTML page with scripts.
     }
+    if condition.is_empty or condition.holds(entry.revision):
+        return Response(200, entry.value, headers)
     if not condition.passes_if_match(entry.revision):
         raise ConflictError({key: entry.revision})
-    if not condition.holds(entry.revision):
-        return Response(304, b"", headers)
-    return Response(200, entry.value, headers)
+    return Response(304, b"", headers)
 
 
 async def _put_key(gateway: Gateway, request: Request, key: str) -> Response:
@@ -211,19 +211,18 @@ async def _write_key(
         ConflictError: If the condition does not hold.
         NotAppliedError: If other writes keep coming first until the request times out.
     """
-    now = asyncio.get_running_loop().time
-    deadline = now() + request.timeout
 
-    async def write(expect: dict[str, int], timeout: float) -> int:
+    def write(expect: dict[str, int], timeout: float) -> Awaitable[int]:
         puts, deletes = ({}, [key]) if value is None else ({key: value}, [])
         command = commands.write(puts, deletes, expect, bound=ttl > 0)
-        result: int = await await_result(gateway.apply(command, timeout, ttl), request, timeout)
-        return result
+        return await_result(gateway.apply(command, timeout, ttl), request, timeout)
 
     if condition.is_empty:
         return await write({}, request.timeout)
     if (revision := condition.only_revision) is not None:
         return await write({key: revision}, request.timeout)
+    now = asyncio.get_running_loop().time
+    deadline = now() + request.timeout
     entry = await _read_store(gateway, request, lambda store: store.get(key))
     revision = 0 if entry is None else entry.revision
     while condition.holds(revision):

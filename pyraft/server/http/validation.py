@@ -43,10 +43,13 @@ _UNSUPPORTED_ON_WRITES = {
     b"range": "a value can only be replaced as a whole",
     b"idempotency-key": "use a session or If-Match to make a retry safe",
 }
+_CHECKED_HEADERS = frozenset((*_UNSUPPORTED_ON_WRITES, b"content-encoding", b"transfer-encoding"))
 
 
 def check_parameters(request: Request, parameters: Sequence[str]) -> None:
     """Raise ``HttpError`` unless the query has only ``parameters`` and those that every route accepts."""
+    if not request.query:
+        return
     for name in request.query:
         if name == _CACHE_BUSTER and request.method in ("GET", "HEAD"):
             continue
@@ -73,6 +76,8 @@ def check_headers(request: Request, *, is_conditional: bool) -> None:
     Args:
         is_conditional: Whether the route evaluates ``If-Match`` and ``If-None-Match``.
     """
+    if _CHECKED_HEADERS.isdisjoint(request.headers):
+        return
     unsupported = _UNSUPPORTED if request.method in ("GET", "HEAD") else _UNSUPPORTED_ON_WRITES
     for name in request.headers:
         if name in unsupported and not (is_conditional and name in (b"if-match", b"if-none-match")):
