@@ -42,7 +42,7 @@ from ...errors import (
     TransferFailedError,
     TransportError,
 )
-from ...futures import ApplyFuture
+from ...futures import ApplyFuture, RaftFuture
 from ...log import Log, LogType
 from ...raft import Raft
 from ..sim.server import SimServer
@@ -371,7 +371,15 @@ class ApiCallChecker:
         call.future = future
         self._pending[call.kind].append(call)
         self._calls.setdefault(call.group, []).append(call)
-        future.add_done_callback(partial(self._done, call))
+        if (
+            call.kind is ApiCallKind.READ
+            and isinstance(future, RaftFuture)
+            and len(self._calls[call.group]) % 2
+        ):
+            # A callback would send every read to the FSM thread, and leave direct completion untested.
+            future.add_waker(partial(self._done, call, future))
+        else:
+            future.add_done_callback(partial(self._done, call))
 
     def transfers(self, group: TaskGroup) -> list[TrackedCall]:
         """Return the pending leadership transfers of an incarnation."""

@@ -11,6 +11,7 @@ from pyraft.core.app_rpc import AppRpc
 from pyraft.core.apply import fsm_runner
 from pyraft.core.apply.fsm_runner import FsmRunner
 from pyraft.core.context import NodeContext
+from pyraft.core.direct_reads import DirectReads
 from pyraft.core.leader.peers import Peers
 from pyraft.core.leader.read_index import ReadIndexRounds
 from pyraft.core.leader.transfer import LeadershipTransfer
@@ -247,10 +248,20 @@ def test_cluster_recovers_from_a_targeted_fault(kind):
         assert cluster.strikes
 
 
-def test_stale_read_index_under_load_is_detected(cluster, monkeypatch):
-    leader, ask_leader = cluster.leader(), ReadIndexThread._request_read_index
+@pytest.mark.parametrize("rounds", ["regular", "direct"])
+def test_stale_read_index_under_load_is_detected(cluster, monkeypatch, rounds):
+    leader, ask_leader, finish = cluster.leader(), ReadIndexThread._request_read_index, DirectReads._finish
     cluster.run(0.5)
-    monkeypatch.setattr(ReadIndexThread, "_request_read_index", lambda reader: ask_leader(reader) - 1)
+    if rounds == "regular":
+        cluster.use_limits(cluster.limits._replace(direct_reads=0))
+        monkeypatch.setattr(ReadIndexThread, "_try_complete", lambda reader, future, index: False)
+        monkeypatch.setattr(ReadIndexThread, "_request_read_index", lambda reader: ask_leader(reader) - 1)
+    else:
+        leader.raft.read_index().result(1.0)  # The first read opens the pipelines.
+        cluster.run(0.5)
+        monkeypatch.setattr(
+            DirectReads, "_finish", lambda direct, done: finish(direct, done._replace(commit=done.commit - 1))
+        )
 
     with pytest.raises(
         Violation, match=r"I13: n\d returned read index \d+, but entry \d+ was committed before"
