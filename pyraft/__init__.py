@@ -86,7 +86,7 @@ if TYPE_CHECKING:
     from .raft import Raft, bootstrap_cluster, has_existing_state
     from .recovery import read_config_json, read_peers_json, recover_cluster
     from .snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
-    from .status import PeerState, PeerStatus, RaftState, ServerInfo, Status
+    from .status import Divergence, PeerState, PeerStatus, RaftState, ServerInfo, Status
     from .store import Changes, Entry, Replicated, Sessions, Store, command, query
     from .transport.base import Transport
 
@@ -99,6 +99,7 @@ __all__ = [
     "Observer",
     "PeerObservation",
     "ResumedHeartbeatObservation",
+    "Divergence",
     "PeerState",
     "PeerStatus",
     "Status",
@@ -223,7 +224,7 @@ _NAMES_BY_MODULE = {
     "raft": ["Raft", "bootstrap_cluster", "has_existing_state"],
     "recovery": ["read_config_json", "read_peers_json", "recover_cluster"],
     "snapshots.base": ["SnapshotMeta", "SnapshotSink", "SnapshotStore"],
-    "status": ["PeerState", "PeerStatus", "RaftState", "ServerInfo", "Status"],
+    "status": ["Divergence", "PeerState", "PeerStatus", "RaftState", "ServerInfo", "Status"],
     "store": ["Changes", "Entry", "Replicated", "Sessions", "Store", "command", "query"],
     "transport.base": ["Transport"],
 }

@@ -1011,6 +1011,7 @@ class Raft:
         # Read the configurations once, and after the commit index, because an uncommitted configuration may
         # be replaced concurrently.
         commit_index, configurations = state.commit_index, state.configurations
+        divergences = context.divergences.current()
         return Status(
             id=self._config.local_id,
             address=self._transport.local_address,
@@ -1034,7 +1035,8 @@ class Raft:
             unapplied_entries=max(state.commit_index - context.fsm.applied_index, 0),
             peers=self._peers(),
             failure=self._node.failure,
-            problems=context.problems.describe(),
+            problems=(*map(str, divergences), *context.problems.describe()),
+            divergences=divergences,
             core="compiled" if is_compiled() else "source",
         )
 

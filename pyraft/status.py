@@ -6,8 +6,9 @@ import warnings
 from collections.abc import Callable, Coroutine, Generator, Mapping
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, NoReturn
+from typing import Any, Literal, NoReturn
 
+from ._addresses import display_name
 from .configuration import Configuration, Suffrage
 from .errors import NodeFailedError, WouldDeadlockError
 
@@ -121,6 +122,42 @@ class PeerStatus:
 
 
 @dataclass(frozen=True, slots=True)
+class Divergence:
+    """A report that members applied the same log with different effects. ``str()`` describes it."""
+
+    kind: Literal["results", "state"]
+    """What differs: the ``results`` and exceptions of commands, or the digests of the ``state``."""
+    members: tuple[str, ...]
+    """The IDs of the members that differ from the majority, or of all compared members if there is none."""
+    has_majority: bool
+    """Whether a majority of the voters agree with each other."""
+    first_index: int
+    """The lowest log index at which the divergence may have begun."""
+    last_index: int
+    """The highest log index at which the divergence may have begun."""
+
+    def __str__(self) -> str:
+        *others, last = map(display_name, self.members)
+        names = f"{', '.join(others)} and {last}" if others else last
+        where = f"between log indexes {self.first_index} and {self.last_index}"
+        if self.first_index >= self.last_index:
+            where = f"at log index {self.last_index}"
+        what = (
+            "commands had different results or exceptions" if self.kind == "results" else "the states differ"
+        )
+        if self.has_majority:
+            return (
+                f"{names} diverged from the majority {where}: {what}. Find the cause, then rebuild {names} "
+                "from a healthy member; see docs/operations/repair-a-diverged-member.md"
+            )
+        return (
+            f"{names} diverged from each other {where}, and no majority agrees: {what}. Check that the state "
+            "machine is deterministic, then restore one member's state on all members; see "
+            "docs/operations/repair-a-diverged-member.md"
+        )
+
+
+@dataclass(frozen=True, slots=True)
 class Status:
     """The status of a server, as returned by ``Raft.status()``.
 
@@ -181,3 +218,5 @@ class Status:
     """Descriptions of the current problems, such as unreachable peers. It is empty if the server is healthy."""
     core: str = "source"
     """The build of the core that is running: ``source`` or ``compiled`` (see docs/reference/performance.md)."""
+    divergences: tuple[Divergence, ...] = ()
+    """The replica divergences that this server knows of. Each is also described in ``problems``."""

@@ -13,9 +13,11 @@ from ..config import Config
 from ..errors import NodeFailedError, RaftShutdownError
 from ..messages import RpcHeader
 from ..runtime.threads import Inbox, Runtime
+from ..status import Divergence
 from ..transport.base import Transport
 from .apply.fsm_runner import FsmRunner
 from .notifier import Notifier
+from .state.divergences import Divergences
 from .state.node_state import NodeState
 from .state.problems import Problems
 
@@ -48,6 +50,10 @@ class NodeServices:
         self.metrics = fsm.metrics
         self.log = NodeLogger(logging.getLogger("pyraft"), {"state": state})
         self.failure: NodeFailedError | None = None  # The fatal error that stopped the server, if any.
+        self.divergences = Divergences(runtime, state, self._on_divergence)
+
+    def _on_divergence(self, divergence: Divergence) -> None:
+        self.log.error("%s", divergence)
 
     def shut_down_error(self, outcome_unknown: bool = False) -> RaftShutdownError:
         """Return the error for calls to a stopped server, including the cause if it failed."""
