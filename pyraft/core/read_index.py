@@ -18,6 +18,7 @@ Source: dissertation §6.4.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Sequence
+from contextvars import ContextVar
 from functools import partial
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
 from math import inf
@@ -55,6 +56,10 @@ _DEFERRED_CODE_FLAGS = CO_COROUTINE | CO_GENERATOR | CO_ASYNC_GENERATOR
 class _Read(NamedTuple):
     future: RaftFuture[Any]  # Resolves to the read index or, for a StateRead, to the function's result.
     deadline: float
+
+
+_submitting: ContextVar[_Read | None] = ContextVar("submitting", default=None)
+"""The read that the current thread is submitting. Unlike a thread-local, this also works on greenlets."""
 
 
 class _RoundRequest(NamedTuple):
@@ -112,10 +117,14 @@ class ReadIndexThread:
             or read.deadline < node.runtime.now() + 3 * ROUND_TIMEOUT
         ):
             self._inbox.put(read)
-        else:
+            return
+        token = _submitting.set(read)
+        try:
             direct.submit(
                 DirectRead(partial(self._on_confirmed, read), partial(self._inbox.put, read)), self._inbox.put
             )
+        finally:
+            _submitting.reset(token)
 
     def submit_remote(self, rpc: IncomingRpc) -> bool:
         """Try to serve a follower's ReadIndex request directly. Return False if the main thread must do it."""
@@ -134,7 +143,9 @@ class ReadIndexThread:
         return True
 
     def _on_confirmed(self, read: _Read, index: int) -> None:
-        if self._try_complete(read.future, index):
+        # A single voter or an in-memory network confirms the read inside submit(). If every future were done on
+        # return, a coroutine that reads in a loop would never yield, and a chain of callbacks would recurse.
+        if _submitting.get() is not read and self._try_complete(read.future, index):
             return
         if read.deadline < inf or isinstance(read.future, StateRead):
             self._inbox.put(_Confirmed(read))  # First, so that a retry after a restore finds the deadline.

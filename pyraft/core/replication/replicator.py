@@ -124,7 +124,8 @@ class Replicator:
     def expedite_commit(self, index: int) -> None:
         """Send the commit index without waiting for ``commit_timeout``, unless the peer knows of ``index``.
 
-        ``index`` must be committed. Main thread only; never blocks.
+        ``index`` must be committed. Never blocks. A thread other than the main thread may overwrite a higher
+        index, so it must repeat the call if the commit index has advanced meanwhile.
         """
         if index > self._awaited_commit:
             self._awaited_commit = index
