@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import errno
 import inspect
+import re
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from .errors import ConfigError
+from .runtime.introspection import signature
 
 if TYPE_CHECKING:
     from .configuration import Configuration
@@ -27,6 +30,12 @@ _SERVER_ERRNOS = frozenset(
     }
 )
 
+Digest = bytes | Callable[[], bytes]
+"""The result of a state machine's ``digest()``: the hash, or a function that computes it later."""
+
+_NOT_A_DIGEST = re.compile(r"(None|bool|int|float|str|list|dict|tuple|set)\b")
+"""The return annotations that show a method named ``digest`` to have another purpose."""
+
 
 class FSM(ABC):
     """The application's finite state machine, to which pyraft applies committed commands.
@@ -34,7 +43,15 @@ class FSM(ABC):
     pyraft calls its methods from one thread, in log order. Every server calls ``apply`` for every committed
     command. After a restart, a server restores the latest snapshot and applies the later commands again, so
     each start needs a new instance.
+
+    To take part in state verification, define the optional method ``digest(self)``. It runs on the FSM thread
+    and must not change the state. It returns a hash of the state as bytes, or a function without arguments
+    that computes those bytes later, on another thread, from a copy of the state. Equal states must have equal
+    digests on every server, whether or not they were restored from a snapshot.
     """
+
+    # ``digest`` is not declared here, because it would hide a mixin's method or become the default of a
+    # dataclass field in applications that use the name for something else.
 
     @abstractmethod
     def apply(self, log: Log) -> Any:
@@ -83,6 +100,23 @@ class FSM(ABC):
             return True
         return isinstance(error, OSError) and error.errno in _SERVER_ERRNOS
 
+    def _find_digest_method(self) -> Callable[[], Digest] | None:
+        """Return the bound method that hashes the state, or None if there is none."""
+        method = inspect.getattr_static(type(self), "digest", None)
+        if not inspect.isfunction(method) or "digest" in getattr(self, "__dict__", ()):
+            return None
+        if _is_deferred(method):
+            return None
+        declared = signature(method)
+        try:
+            declared.bind(self)
+        except TypeError:
+            return None
+        returns = declared.return_annotation
+        if _NOT_A_DIGEST.match(returns.__name__ if isinstance(returns, type) else str(returns)):
+            return None
+        return partial(method, self)
+
 
 class BatchingFSM(FSM):
     """A state machine that applies several committed commands in one call."""
@@ -127,6 +161,53 @@ class BackupRewriter(FSM):
         """
 
 
+def has_digest(fsm: FSM) -> bool:
+    """Return whether ``fsm`` can hash its state for state verification.
+
+    Its class must define ``digest`` as a plain method that needs no arguments. Anything else of that name
+    belongs to the application and is never called, such as an attribute, a property or a method that is
+    annotated to return ``str`` or ``None``.
+    """
+    return _digest_method(fsm) is not None
+
+
+def capture_digest(fsm: FSM) -> Callable[[], bytes]:
+    """Capture the state of ``fsm``, and return a function that computes its digest on any thread.
+
+    Call this function on the FSM thread. Use it instead of ``fsm.digest()``, because a subclass of
+    ``Replicated`` or ``Store`` may use that name for something else.
+
+    Raises:
+        ConfigError: ``fsm`` has no digest. The returned function raises it if the digest is not bytes.
+    """
+    method, name = _digest_method(fsm), type(fsm).__name__
+    if method is None:
+        raise ConfigError(f"{name} has no digest() method. Define one that returns a hash of the state")
+    captured = method()
+
+    def compute() -> bytes:
+        digest: object = captured() if callable(captured) else captured
+        if not isinstance(digest, bytes):
+            raise ConfigError(
+                f"{name}.digest() must return bytes, or a function that returns bytes, got "
+                f"{type(digest).__name__}"
+            )
+        return digest
+
+    return compute
+
+
+def _digest_method(fsm: FSM) -> Callable[[], Digest] | None:
+    # A class that is only registered with ``FSM`` does not inherit the method.
+    return getattr(type(fsm), "_find_digest_method", FSM._find_digest_method)(fsm)
+
+
+def _is_deferred(method: object) -> bool:
+    """Return whether calling ``method`` creates a coroutine or generator instead of running its body."""
+    kinds = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction
+    return any(is_kind(method) for is_kind in kinds)
+
+
 def check_plain_methods(fsm: FSM) -> None:
     """Raise ConfigError if a method of ``fsm`` is a coroutine function or a generator function.
 
@@ -138,9 +219,7 @@ def check_plain_methods(fsm: FSM) -> None:
     if isinstance(fsm, ConfigurationStore):
         names.append("store_configuration")
     for name in names:
-        method = getattr(fsm, name)
-        kinds = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction
-        if any(is_kind(method) for is_kind in kinds):
+        if _is_deferred(getattr(fsm, name)):
             raise ConfigError(
                 f"{type(fsm).__name__}.{name} must be a plain function, because pyraft calls it on a thread "
                 "without an event loop. Define it without async or yield"
