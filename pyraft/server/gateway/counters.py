@@ -29,12 +29,14 @@ class RequestCounters:
     ``add`` is thread-safe, because in-process clients run their own event loops.
 
     Attributes:
+        total: The number of completed requests.
         watchers: The number of open event streams.
         watches_restarted: The number of times that a watch was reset with a full snapshot.
     """
 
     def __init__(self, lock: AbstractContextManager[Any]) -> None:
         self._lock = lock
+        self.total = 0
         self.watchers = 0
         self.watches_restarted = 0
         self._counts: Counter[tuple[str, int]] = Counter()
@@ -47,6 +49,7 @@ class RequestCounters:
     def add(self, route: str, code: int, seconds: float) -> None:
         """Record a request to ``route`` that completed with the status ``code``."""
         with self._lock:
+            self.total += 1
             self._counts[route, code] += 1
             histogram = self._seconds.get(route)
             if histogram is None:

@@ -51,6 +51,8 @@ _DELAY_PER_WATCH = 0.0001
 """Seconds of delay between wake-ups per stream that is not parked, so that their tasks do not starve other
 requests.
 """
+_FEED_DELAY_PER_REQUEST = 0.002
+"""Seconds. This is longer than a request takes, so the delay keeps growing while any client is held up."""
 _MAX_FEED_DELAY = 0.5
 """The maximum delay in seconds after feeding the parked watches. The measured time includes any pause of the
 process.
@@ -158,6 +160,7 @@ class Watches:
         self._count = 0
         self._not_before = 0.0
         self._woken_at = -inf
+        self._requests_at_feed = self._index_at_feed = 0
         self._parked: set[_ParkedWatch] = set()
         self._sent_at: dict[Send, float] = {}  # The time of the latest message of each stream.
         self._confirmed_epoch = -1
@@ -199,10 +202,20 @@ class Watches:
         changed, self.changed = self.changed, asyncio.Event()
         changed.set()
         self._feed_parked()
-        # Leave the loop to other requests for as long as feeding took, which limits it to half of the time.
         now = self._loop.time()
-        feed_delay = min(now - self._woken_at, _MAX_FEED_DELAY) if self._parked else 0.0
+        feed_delay = self._feed_delay(now - self._woken_at) if self._parked else 0.0
         self._not_before = now + feed_delay + (self._count - len(self._parked)) * _DELAY_PER_WATCH
+
+    def _feed_delay(self, feed_seconds: float) -> float:
+        """Return how long to leave the loop to other work after feeding the parked watches.
+
+        A busy member pauses for as long as feeding took, which limits feeding to half of the time. A member
+        that has handled few requests and entries since the previous feed pauses only briefly.
+        """
+        requests, index = self._gateway.requests.total, self._store.index
+        work = max(requests - self._requests_at_feed, index - self._index_at_feed)
+        self._requests_at_feed, self._index_at_feed = requests, index
+        return min(feed_seconds, work * _FEED_DELAY_PER_REQUEST, _MAX_FEED_DELAY)
 
     def _feed_parked(self) -> None:
         """Write the next update to each parked watch, or resume its task."""

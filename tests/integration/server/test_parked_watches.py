@@ -214,3 +214,17 @@ def test_watch_on_a_quiet_prefix_of_a_busy_store_receives_keepalives(server, mon
         assert received.result(0) == [True, True]
         put(server, "quiet", "1")
         assert stream.next_puts() == {"quiet": "1"}
+
+
+def test_pause_after_feeding_grows_with_the_load_up_to_the_time_that_feeding_took(server):
+    def delay_after(method, requests):
+        for _ in range(requests):
+            assert send_http(server, method, "/v1/keys/a", b"1" if method == "PUT" else None).status < 300
+        return server._app._watches._feed_delay(0.01)
+
+    with closing(Stream(server)):
+        parked(server, 1)
+    parked(server, 0)  # From here on, only this test asks for a delay.
+    delay_after("PUT", 1)
+    assert delay_after("GET", 1) == delay_after("PUT", 1) == 0.002
+    assert delay_after("GET", 8) == delay_after("PUT", 8) == 0.01
