@@ -36,6 +36,15 @@ def signature(function: Callable[..., Any]) -> inspect.Signature:
     return inspect.signature(function)
 
 
+def annotated_names(kind: type) -> set[str]:
+    """Return the names that the body of a class annotates, without evaluating the annotations."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format, get_annotations
+
+        return set(get_annotations(kind, format=Format.STRING))
+    return set(inspect.get_annotations(kind))
+
+
 def assigned_attributes(members: Iterable[object]) -> tuple[dict[str, set[type]], bool]:
     """Return the attributes that the code of ``members`` assigns, and whether it can also assign others.
 

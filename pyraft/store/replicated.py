@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from threading import RLock
 from typing import Any, BinaryIO, Self
 
 from ..configuration import Configuration
 from ..errors import CommandTooLargeError, ConfigError, CorruptStoreError
-from ..fsm import FSM, ConfigurationStore
+from ..fsm import FSM, ConfigurationStore, Digest
 from ..log import Log
+from ..runtime.introspection import annotated_names, assigned_attributes
 from .calls import MARK, MethodSpec, UnknownCallError, decode_call, is_query
 from .codec import (
     DIRECT_CALL,
@@ -23,6 +25,7 @@ from .codec import (
     pack_refusal,
     unpack,
 )
+from .formats.digests import replicated_digest
 from .limits import check_limits
 from .replicated_state import SUPPORTED_TYPES, Attributes, describe_drift, is_method, unpack_state
 
@@ -89,7 +92,7 @@ class Replicated(FSM):
         super().__init_subclass__(**kwargs)
         for name, value in vars(cls).items():
             is_marked = isinstance(getattr(value, MARK, None), MethodSpec)
-            if is_marked and hasattr(Replicated, name):
+            if is_marked and name != "digest" and hasattr(Replicated, name):
                 raise ConfigError(
                     f"{cls.__name__}.{name} shadows a method that the state machine needs. Rename it"
                 )
@@ -97,6 +100,7 @@ class Replicated(FSM):
                 raise ConfigError(
                     f"{cls.__name__}.{name} overrides a command or query, so it also needs @command or @query"
                 )
+        _release_digest_name(cls)
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Reject values that a snapshot cannot store, because they would be lost or altered by a restart."""
@@ -167,6 +171,20 @@ class Replicated(FSM):
                 "; ".join(drift),
             )
 
+    def digest(self) -> Digest:
+        """Serialize all attributes, and return a function that hashes them.
+
+        A subclass may use the name ``digest`` for an attribute or method of its own. State verification always
+        uses this implementation, because it covers the entire state.
+        """
+        with self._replicated.lock:
+            # Do not attach: an object that belongs to no server must still accept direct calls afterwards.
+            attributes = self._replicated.state or Attributes(self)
+            return partial(replicated_digest, attributes.pack_for_digest(self))
+
+    def _find_digest_method(self) -> Callable[[], Digest]:
+        return partial(Replicated.digest, self)
+
     def store_configuration(self, index: int, configuration: Configuration) -> None:
         """Mark the object as used by a server, which rejects direct calls even before the first command."""
         # If the state cannot be serialized, apply() reports that to the sender of each command.
@@ -187,6 +205,33 @@ class Replicated(FSM):
 
 # Registered rather than inherited, so that a subclass can list both classes as bases in either order.
 ConfigurationStore.register(Replicated)
+
+
+class _Absent:
+    """A class attribute that hides an inherited one, until the instance gets an attribute of the same name."""
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        raise AttributeError(f"{owner.__name__!r} object has no attribute 'digest'")
+
+
+def _release_digest_name(cls: type[Replicated]) -> None:
+    """Keep ``Replicated.digest`` out of the way of a subclass that uses the name for something else.
+
+    The method would otherwise hide the definition in a mixin, become the default of a dataclass field, or make
+    ``hasattr(self, "digest")`` true before the attribute is set.
+    """
+    inherited = Replicated.digest
+    found = [vars(base)["digest"] for base in cls.__mro__ if "digest" in vars(base)]
+    own = [value for value in found if value is not inherited and not isinstance(value, _Absent)]
+    if own:
+        if own[0] is not found[0]:
+            setattr(cls, "digest", own[0])  # noqa: B010  (mypy rejects an assignment to a method)
+        return
+    members = [member for base in cls.__mro__ for member in vars(base).values()]
+    if "digest" in assigned_attributes(members)[0] or any(
+        "digest" in annotated_names(base) for base in cls.__mro__
+    ):
+        setattr(cls, "digest", _Absent())  # noqa: B010
 
 
 def run_query(owner: Replicated, data: bytes) -> bytes:

@@ -92,6 +92,22 @@ class Attributes:
         deleted = [name for name in self._names if name not in current]
         return pack_state({**state, _DELETED_KEY: deleted} if deleted else state)
 
+    def pack_for_digest(self, owner: object) -> bytes:
+        """Serialize the current state of ``owner`` in a form that does not reveal whether it was restored.
+
+        Raises:
+            ConfigError: An attribute holds a value that cannot be stored in a snapshot.
+        """
+        current = {**self._modified_class_attributes(), **dict(_instance_attributes(owner))}
+        # A restore turns a modified class attribute into an instance attribute. It remains one even if later
+        # commands change it back, whereas other servers then regard it as a constant again.
+        constants = {
+            name
+            for name, packed in self._class_defaults.items()
+            if name in current and pack_state({name: current[name]}) == packed
+        }
+        return pack_state({name: current[name] for name in sorted(current.keys() - constants)})
+
     def replace(self, owner: object, state: dict[str, Any]) -> None:
         """Replace the attributes of ``owner`` with ``state``. Omitted attributes get their initial values."""
         for name, _ in list(_instance_attributes(owner)):

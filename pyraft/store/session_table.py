@@ -110,6 +110,13 @@ class SessionState:
         age -= len(self._new)
         return self._old[-age] if age <= len(self._old) else None
 
+    def miscounted_bytes(self) -> int:
+        """Return the error in the size that counts toward the limit, which is 0 in a consistent state.
+
+        The digest uses this instead of the size itself, which depends on the wording of error messages.
+        """
+        return self._old_bytes - (sum(len(slot.result or b"") for slot in self._old) if self._old else 0)
+
     def serialize(self) -> list[Any]:
         """Return the snapshot representation, ``[ttl, next, results]``."""
         return [self.ttl, self.next, [slot.result for slot in (*self._old, *self._new)]]

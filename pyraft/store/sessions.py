@@ -2,16 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf, nextafter
 from typing import Any, BinaryIO
 
 from ..configuration import Configuration
 from ..errors import ConfigError, StateFullError
-from ..fsm import FSM, BackupRewriter, BatchingFSM, ConfigurationStore, FSMSnapshot, check_plain_methods
+from ..fsm import (
+    FSM,
+    BackupRewriter,
+    BatchingFSM,
+    ConfigurationStore,
+    Digest,
+    FSMSnapshot,
+    capture_digest,
+    check_plain_methods,
+    has_digest,
+)
 from ..log import Log
 from .codec import applying, command_error, pack_answer, pack_refusal
 from .extensions import _NO_SESSION, MARK, Do, End, Extension, Open, SetLimit, read_extension
+from .formats.digests import capture_sessions
 from .formats.session_snapshot import read, wrap_snapshot
 from .semaphores import delay_grants
 from .session_table import CLIENT, MAX_RESULT_BYTES, SILENCE, ResultSlot, SessionState, SessionTable
@@ -183,6 +194,17 @@ class Sessions(ConfigurationStore, BackupRewriter):
         semaphores = delay_grants(restored, table, replaced, replaced_ttls, index)
         store._replace_semaphores(semaphores)
         return has_other_version or bool(clients) or semaphores != restored
+
+    def digest(self) -> Digest:
+        """Return a function that hashes the current sessions and inner state.
+
+        Raises:
+            ConfigError: The inner state machine has no digest.
+        """
+        return capture_sessions(self._table, capture_digest(self.fsm))
+
+    def _find_digest_method(self) -> Callable[[], Digest] | None:
+        return super()._find_digest_method() if has_digest(self.fsm) else None
 
     def is_fatal(self, error: Exception) -> bool:
         """Return whether ``error`` must stop the server.

@@ -11,13 +11,14 @@ from threading import Lock
 from typing import Any, BinaryIO, NamedTuple
 
 from ..errors import CommandTooLargeError, ConfigError, ConflictError, StateFullError
-from ..fsm import BatchingFSM
+from ..fsm import BatchingFSM, Digest
 from ..log import Log
 from .changes import OVERHEAD, ChangeHistory, Changes, Entry, Page, Sizes
 from .codec import command_error, pack_answer, pack_refusal
 from .commands import LARGEST_NUMBER, VERB_VERSIONS, decode
 from .extensions import session_of
 from .formats import store_snapshot
+from .formats.digests import store_digest
 from .semaphores import (
     MAX_TICKETS,
     Grant,
@@ -134,6 +135,17 @@ class Store(BatchingFSM):
             self._table, self._semaphores = table, semaphores
             self._history = ChangeHistory(self._recent_bytes, start=self._index)
         self._notify_watchers()
+
+    def digest(self) -> Digest:
+        """Return a function that hashes the current state. Like ``snapshot``, this makes a shallow copy."""
+        with self._lock:
+            table, semaphores = self._table, self._semaphores
+            counters = [self._index, self._max_bytes, table.bytes, semaphores.bytes, semaphores.tickets]
+            return partial(store_digest, counters, dict(table.cells), semaphores.capture())
+
+    def _find_digest_method(self) -> Callable[[], Digest]:
+        # A subclass may use the name for something else.
+        return super()._find_digest_method() or partial(Store.digest, self)
 
     def _capture_semaphores(self) -> list[SemaphoreSnapshot]:
         """Return a copy of all locks and queues, for ``Sessions.restore_backup``."""

@@ -11,12 +11,14 @@ from __future__ import annotations
 
 import io
 import sys
+import warnings
 from collections.abc import Callable, Iterable, Sequence
+from itertools import pairwise
 from types import ModuleType
 from typing import Any, BinaryIO, cast
 
 from ..errors import ConfigError
-from ..fsm import FSM, BatchingFSM, FSMSnapshot
+from ..fsm import FSM, BatchingFSM, FSMSnapshot, capture_digest, has_digest
 from ..log import Log
 from .conformance.common import NotImportableError, _ContractViolation, checking, short
 from .conformance.fsm import (
@@ -24,6 +26,7 @@ from .conformance.fsm import (
     _apply,
     _batch,
     _classify_result,
+    _digest,
     _feed,
     _on_another_thread,
     _outcome,
@@ -41,7 +44,8 @@ def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
     """Check that a state machine is deterministic and that its snapshots and restores are correct.
 
     Snapshots are compared byte for byte, so equal states must produce equal snapshots. The simulator uses the
-    same comparison to check that two servers agree.
+    same comparison to check that two servers agree. If the state machine defines ``digest()``, that is
+    checked too.
 
     If the factory is importable (a top-level class or function in a module other than ``__main__``), it is
     also run in subprocesses with a different hash seed, clock and time zone. Only those runs reliably detect
@@ -425,17 +429,82 @@ def restore_handles_short_reads(fixture: _FsmFixture) -> None:
             )
 
 
+def digest_depends_only_on_state(fixture: _FsmFixture) -> None:
+    """Equal states have equal digests, whether they were restored from a snapshot or not.
+
+    State verification reports a member whose digest differs as diverged. Leave out caches and anything else
+    that the snapshot omits, and sort whatever a restore may put in a different order.
+    """
+    if _digest(fixture.make()) is None:
+        if has_digest(fsm := fixture.make()):
+            # This is not a violation, because the method may have a purpose of its own.
+            warnings.warn(
+                f"{type(fsm).__name__}.digest() does not return bytes, so state verification will skip it",
+                stacklevel=3,
+            )
+        return
+    for cut in fixture.cuts():
+        original = fixture.make_with_commands(cut)
+        expected, taken = _digest(original), _persisted(original.snapshot())
+        with shifted_clock_and_random(_defining_modules(original)):
+            actual = _digest(fixture.make_with_commands(cut))
+        _expect_digest(actual, expected, f"in a second instance after {cut} commands")
+        restored = [_restore(fsm, taken) for fsm in (fixture.make(), fixture.make_with_commands())]
+        where = f"in an instance restored from a snapshot after {cut} commands"
+        for fsm in restored:
+            _expect_digest(_digest(fsm), expected, where)
+        _feed(original, fixture.logs()[cut:])
+        for fsm in restored:
+            _feed(fsm, fixture.logs()[cut:])
+            _expect_digest(_digest(fsm), _digest(original), f"{where} that applied the remaining ones")
+
+
+def digest_is_point_in_time(fixture: _FsmFixture) -> None:
+    """digest() has no side effects, and a function that it returns hashes the state as of the digest() call.
+
+    That function runs on another thread while commands continue to be applied. Copy the state, or share only
+    data that is never modified in place. The digest must also change when the state does.
+    """
+    initial = _digest(fixture.make())
+    if initial is None:
+        return
+    outcomes, snapshot = fixture.expected()
+    fsm, logs, actual, captured = fixture.make(), fixture.logs(), [], {}
+    for start, end in pairwise([0, *fixture.cuts()]):
+        actual += _feed(fsm, logs[start:end])
+        captured[end] = capture_digest(fsm)
+    digests = {cut: _on_another_thread(compute).hex() for cut, compute in captured.items()}
+    fixture.compare(actual, outcomes, 0, "with digests between the commands")
+    state = _persisted(fsm.snapshot())
+    if state != snapshot:
+        raise _ContractViolation(f"digest() changed the state: {_describe_difference(state, snapshot)}")
+    for cut, digest in digests.items():
+        where = f"when captured after {cut} commands and computed after {len(logs)}"
+        _expect_digest(digest, _digest(fixture.make_with_commands(cut)), where)
+    if set(digests.values()) == {initial} and snapshot != _persisted(fixture.make().snapshot()):
+        raise _ContractViolation("the commands changed the state, but the digest never changed")
+
+
+def _expect_digest(actual: str | None, expected: str | None, where: str) -> None:
+    if actual != expected:
+        raise _ContractViolation(
+            f"{where}, the digest is {short(str(actual))} instead of {short(str(expected))}"
+        )
+
+
 def deterministic_across_processes(fixture: _FsmFixture) -> None:
     """A process with a different hash seed, clock and time zone produces the same results and final state.
 
     Each server is a separate process. Sort the items of a set wherever their order matters, including in
-    snapshots. Take timestamps from the commands, and compute with them in UTC.
+    snapshots and digests. Take timestamps from the commands, and compute with them in UTC.
     """
     outcomes, snapshot = fixture.expected()
     for hash_seed in (1, 2):
         where = f"in a process with PYTHONHASHSEED={hash_seed} and a different clock and time zone"
         try:
-            actual, state = replay_in_subprocess(fixture.factory, [*map(_parts, fixture.commands)], hash_seed)
+            actual, state, digest = replay_in_subprocess(
+                fixture.factory, [*map(_parts, fixture.commands)], hash_seed
+            )
         except NotImportableError:
             return
         fixture.compare(actual, outcomes, 0, where)
@@ -443,6 +512,7 @@ def deterministic_across_processes(fixture: _FsmFixture) -> None:
             raise _ContractViolation(
                 f"{where}, the final state differs: {_describe_difference(state, snapshot)}"
             )
+        _expect_digest(digest, _digest(fixture.make_with_commands()), where)
 
 
 CONTRACTS: tuple[Callable[[_FsmFixture], None], ...] = (
@@ -457,5 +527,7 @@ CONTRACTS: tuple[Callable[[_FsmFixture], None], ...] = (
     restore_matches_replay,
     restore_discards_previous_state,
     restore_handles_short_reads,
+    digest_depends_only_on_state,
+    digest_is_point_in_time,
     deterministic_across_processes,
 )

@@ -14,9 +14,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from types import ModuleType
-from typing import Any
+from typing import Any, cast
 
-from ...fsm import FSM, BatchingFSM, FSMSnapshot
+from ...errors import ConfigError
+from ...fsm import FSM, BatchingFSM, FSMSnapshot, capture_digest, has_digest
 from ...log import Log
 from .common import MemorySink, _ContractViolation, call_in_subprocess, describe, short
 
@@ -70,8 +71,8 @@ def _shifted_clock(name: str, thread: int | None) -> Callable[[], float]:
 
 def replay_in_subprocess(
     factory: Callable[[], Any], commands: Sequence[tuple[bytes, bytes]], hash_seed: int
-) -> tuple[list[str], bytes]:
-    """Apply the commands in a subprocess, and return their outcomes and the final snapshot.
+) -> tuple[list[str], bytes, str | None]:
+    """Apply the commands in a subprocess, and return their outcomes, the final snapshot and its digest.
 
     Args:
         factory: An importable callable that creates the state machine.
@@ -84,17 +85,19 @@ def replay_in_subprocess(
     """
     environment = {"PYTHONHASHSEED": str(hash_seed), "TZ": "AAA-14" if hash_seed % 2 else "ZZZ+11"}
     texts = [[part.hex() for part in command] for command in commands]
-    outcomes, snapshot = call_in_subprocess(_replay_with_shifted_clocks, factory, texts, environment)
-    return outcomes, bytes.fromhex(snapshot)
+    outcomes, snapshot, digest = call_in_subprocess(_replay_with_shifted_clocks, factory, texts, environment)
+    return outcomes, bytes.fromhex(snapshot), digest
 
 
-def _replay_with_shifted_clocks(load: Callable[[], Any], commands: list[list[str]]) -> tuple[list[str], str]:
+def _replay_with_shifted_clocks(
+    load: Callable[[], Any], commands: list[list[str]]
+) -> tuple[list[str], str, str | None]:
     _shift_every_clock()
     entries = [
         Log(data=bytes.fromhex(data), extensions=bytes.fromhex(extensions)) for data, extensions in commands
     ]
-    outcomes, snapshot = replay(load(), entries)
-    return outcomes, snapshot.hex()
+    fsm = load()()
+    return _feed(fsm, _to_logs(entries)), _persisted(fsm.snapshot()).hex(), _digest(fsm)
 
 
 def _shift_every_clock() -> None:
@@ -123,12 +126,6 @@ def _shift_every_clock() -> None:
     Shifted.__name__ = Shifted.__qualname__ = "datetime"
     Shifted.__module__ = "datetime"
     datetime.datetime = Shifted  # type: ignore[misc]
-
-
-def replay(factory: FsmFactory, commands: Sequence[bytes | Log]) -> tuple[list[str], bytes]:
-    """Apply the commands to a new state machine, and return each outcome as text and the final snapshot."""
-    fsm = factory()
-    return _feed(fsm, _to_logs(commands)), _persisted(fsm.snapshot())
 
 
 def _to_logs(commands: Sequence[bytes | Log]) -> list[Log]:
@@ -221,6 +218,14 @@ def _on_another_thread(function: Callable[[], Any]) -> Any:
     if error is not None:
         raise error
     return value
+
+
+def _digest(fsm: FSM) -> str | None:
+    """Return the digest of ``fsm`` in hexadecimal, or None if a server would report it as unchecked."""
+    try:
+        return cast(bytes, _on_another_thread(capture_digest(fsm))).hex() if has_digest(fsm) else None
+    except ConfigError:
+        return None
 
 
 def _persisted(captured: Any) -> bytes:

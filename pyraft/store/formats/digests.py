@@ -1,0 +1,81 @@
+"""The state digests of ``Store``, ``Sessions`` and ``Replicated``.
+
+Members of different versions compare these digests, so the hashed records are a wire format: any change makes
+a rolling upgrade look like a divergence.
+
+A digest includes the counters that enforce limits, although a restore derives them from the rest of the state.
+A wrong counter would otherwise go unnoticed until one member rejects a command that the others accept.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from hashlib import sha256
+from operator import itemgetter
+from typing import Any
+
+import msgpack
+
+from ..semaphores import SemaphoreSnapshot
+from ..session_table import SessionTable
+from ..table import Cell
+
+_ERROR_PREFIX = b"\x94\x01"  # [1, kind, text, value]
+
+
+def store_digest(counters: list[int], cells: dict[str, Cell], semaphores: list[SemaphoreSnapshot]) -> bytes:
+    """Hash a copy of the state of a ``Store``."""
+
+    def records() -> Iterator[Any]:
+        yield ["store", *counters, len(cells), len(semaphores)]
+        for key in sorted(cells):
+            yield [key, *cells[key]]
+        for name, slots, unused, free, waiters, granted, delayed in sorted(semaphores, key=itemgetter(0)):
+            yield [name, slots, unused, len(free), len(waiters), len(granted), len(delayed)]
+            yield from sorted(free)
+            yield from waiters  # Their order decides who is served next.
+            yield from sorted(granted)
+            yield from sorted(delayed)
+
+    return _hash(records())
+
+
+def capture_sessions(table: SessionTable, inner: Callable[[], bytes]) -> Callable[[], bytes]:
+    """Copy ``table``, and return a function that hashes it together with the inner state machine's digest."""
+    header = ["sessions", table.version, table.max_sessions, table.without_client, len(table.open)]
+    sessions = [(id, session.miscounted_bytes(), *session.serialize()) for id, session in table.open.items()]
+
+    def records() -> Iterator[Any]:
+        yield header
+        for id, miscounted, ttl, next, results in sorted(sessions, key=itemgetter(0)):
+            yield [id, float(ttl), next, miscounted, len(results)]
+            yield from map(_without_message, results)
+        yield inner()
+
+    return lambda: _hash(records())
+
+
+def replicated_digest(packed: bytes) -> bytes:
+    """Hash the serialized attributes of a ``Replicated`` object."""
+    digest = sha256(b"replicated")
+    digest.update(packed)
+    return digest.digest()
+
+
+def _without_message(result: bytes) -> Any:
+    """Remove the message from a stored error. It may differ between Python versions, or contain an address."""
+    if not result.startswith(_ERROR_PREFIX):
+        return result
+    fields = msgpack.Unpacker()
+    fields.feed(result[len(_ERROR_PREFIX) :])
+    kind = fields.unpack()
+    fields.skip()
+    return [kind, result[len(_ERROR_PREFIX) + fields.tell() :]]
+
+
+def _hash(records: Iterable[Any]) -> bytes:
+    """Hash one record at a time, so that the state is never serialized as a whole."""
+    digest, pack = sha256(), msgpack.Packer().pack
+    for record in records:
+        digest.update(pack(record))
+    return digest.digest()
