@@ -43,7 +43,9 @@ def store_digest(counters: list[int], cells: dict[str, Cell], semaphores: list[S
 def capture_sessions(table: SessionTable, inner: Callable[[], bytes]) -> Callable[[], bytes]:
     """Copy ``table``, and return a function that hashes it together with the inner state machine's digest."""
     header = ["sessions", table.version, table.max_sessions, table.without_client, len(table.open)]
-    sessions = [(id, session.miscounted_bytes(), *session.serialize()) for id, session in table.open.items()]
+    sessions: list[Any] = [
+        (id, session.miscounted_bytes(), *session.serialize()) for id, session in table.open.items()
+    ]
 
     def records() -> Iterator[Any]:
         yield header
