@@ -69,6 +69,7 @@ if TYPE_CHECKING:
         TransferFailedError,
         TransportError,
         UnsupportedProtocolError,
+        VerificationFailedError,
         WouldDeadlockError,
     )
     from .fsm import FSM, BatchingFSM, ConfigurationStore, FSMSnapshot
@@ -86,7 +87,7 @@ if TYPE_CHECKING:
     from .raft import Raft, bootstrap_cluster, has_existing_state
     from .recovery import read_config_json, read_peers_json, recover_cluster
     from .snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
-    from .status import Divergence, PeerState, PeerStatus, RaftState, ServerInfo, Status
+    from .status import Divergence, PeerState, PeerStatus, RaftState, ServerInfo, Status, Verification
     from .store import Changes, Entry, Replicated, Sessions, Store, command, query
     from .transport.base import Transport
 
@@ -103,6 +104,7 @@ __all__ = [
     "PeerState",
     "PeerStatus",
     "Status",
+    "Verification",
     "ReloadableConfig",
     "FSM",
     "AbortedByRestoreError",
@@ -178,6 +180,7 @@ __all__ = [
     "StoreFullError",
     "Suffrage",
     "TransferFailedError",
+    "VerificationFailedError",
     "Transport",
     "TransportError",
     "UnsupportedProtocolError",
@@ -224,7 +227,7 @@ _NAMES_BY_MODULE = {
     "raft": ["Raft", "bootstrap_cluster", "has_existing_state"],
     "recovery": ["read_config_json", "read_peers_json", "recover_cluster"],
     "snapshots.base": ["SnapshotMeta", "SnapshotSink", "SnapshotStore"],
-    "status": ["Divergence", "PeerState", "PeerStatus", "RaftState", "ServerInfo", "Status"],
+    "status": ["Divergence", "PeerState", "PeerStatus", "RaftState", "ServerInfo", "Status", "Verification"],
     "store": ["Changes", "Entry", "Replicated", "Sessions", "Store", "command", "query"],
     "transport.base": ["Transport"],
 }

@@ -363,6 +363,13 @@ class TransferFailedError(RaftError):
     """A leadership transfer did not complete. The message names the step that failed."""
 
 
+class VerificationFailedError(NotAppliedError):
+    """A state verification could not be carried out, for example because the leader lost leadership.
+
+    The error says nothing about whether the members agree. It is safe to retry.
+    """
+
+
 class ReadTimeoutError(RaftError, TimeoutError):
     """A linearizable read timed out before its read index was confirmed and applied locally.
 

@@ -55,7 +55,7 @@ from .runtime.compiled import is_compiled
 from .runtime.process import ForkGuard, check_gil_enabled, check_threads_not_patched
 from .runtime.threads import Runtime, ThreadRuntime, checked_timeout
 from .snapshots.base import SnapshotMeta, SnapshotStore
-from .status import PeerState, PeerStatus, PendingLeader, RaftState, ServerInfo, Status
+from .status import PeerState, PeerStatus, PendingLeader, RaftState, ServerInfo, Status, Verification
 from .transport.base import Transport, check_newcomers
 
 if TYPE_CHECKING:
@@ -784,6 +784,36 @@ class Raft:
                 f"handler must be a function that takes bytes and returns bytes, got {handler!r}"
             )
         self._node.app_rpc.handler = handler
+
+    # State verification
+
+    def verify_state(self, timeout: float = 30.0) -> RaftFuture[Verification]:
+        """Have every member hash its state at the same log index, and return a future for the comparison.
+
+        This method works on any member; a follower forwards the call to the leader. The leader appends one
+        barrier entry, at which each member calls its state machine's ``digest()`` (see ``FSM``). Commands
+        continue to be applied while the digests are computed. A member that cannot take part, for example
+        because it is down or has no ``digest()``, is listed in ``Verification.unchecked`` with the reason.
+
+        A divergence also appears in ``status()`` on the leader and on the compared members, until a later
+        verification finds the states equal.
+
+        Args:
+            timeout: Seconds for the whole verification. Members that take longer are unchecked. None is not
+                allowed.
+
+        Raises:
+            ConfigError: If ``timeout`` is not a positive number.
+            NotLeaderError: Through the future, if no leader is known.
+            VerificationFailedError: Through the future, if the leader is unreachable or could not commit the
+                entry.
+            UnsupportedProtocolError: Through the future, if the leader does not support state verification.
+        """
+        seconds = checked_timeout(timeout)
+        if seconds is None or seconds <= 0:
+            raise ConfigError(f"timeout must be a positive number of seconds, got {timeout!r}")
+        self._check_usable()
+        return self._node.verifier.verify(seconds)
 
     # Snapshots and backups
 

@@ -158,6 +158,27 @@ class Divergence:
 
 
 @dataclass(frozen=True, slots=True)
+class Verification:
+    """The result of ``Raft.verify_state``. Each member is in either ``digests`` or ``unchecked``."""
+
+    index: int
+    """The log index at which the members hashed their states, or 0 if fewer than two could take part."""
+    digests: Mapping[str, str]
+    """The digest of each member that computed one, in hexadecimal, by ID."""
+    unchecked: Mapping[str, str]
+    """The reason why each of the other members was not compared, by ID."""
+    divergence: Divergence | None = None
+    """The members that differ and the range of indexes in which they diverged, or None if none differ."""
+
+    @property
+    def outcome(self) -> Literal["equal", "diverged", "inconclusive"]:
+        """Whether the digests are ``equal`` or ``diverged``. With fewer than two, it is ``inconclusive``."""
+        if self.divergence is not None:
+            return "diverged"
+        return "equal" if len(self.digests) >= 2 else "inconclusive"
+
+
+@dataclass(frozen=True, slots=True)
 class Status:
     """The status of a server, as returned by ``Raft.status()``.
 

@@ -39,14 +39,24 @@ _JOIN_TIMEOUT = 5.0
 class AppRpc:
     """The sender and receiver of one server's application RPCs. All methods are thread-safe."""
 
-    def __init__(self, node: NodeServices) -> None:
+    def __init__(
+        self, node: NodeServices, channel: str = "", threads: tuple[str, str] = ("question", "answer")
+    ) -> None:
+        """Create the endpoint without starting a thread.
+
+        Args:
+            channel: The prefix of the receiver's ID in each request. It is empty for the application's
+                requests, and keeps pyraft's own requests away from the application's handler.
+            threads: The names of the sending and the handling threads.
+        """
         self.handler: Handler | None = None
+        self._channel = channel
         self._node = node
         runtime = node.runtime
         # The executors are unbounded, because a job still waiting for a thread would be dropped at shutdown.
-        self._senders = DaemonExecutor(runtime, f"pyraft-{node.id}-question", _NO_LIMIT)
+        self._senders = DaemonExecutor(runtime, f"pyraft-{node.id}-{threads[0]}", _NO_LIMIT)
         self._handlers = DaemonExecutor(
-            runtime, f"pyraft-{node.id}-answer", _NO_LIMIT, spawn=runtime.spawn_for_program
+            runtime, f"pyraft-{node.id}-{threads[1]}", _NO_LIMIT, spawn=runtime.spawn_for_program
         )
         self._lock = runtime.lock()
         self._outbound = 0
@@ -90,7 +100,7 @@ class AppRpc:
     def _send(self, peer: Server, data: bytes, deadline: float, future: RaftFuture[bytes]) -> None:
         node = self._node
         timeout = max(deadline - node.runtime.now(), 0.001)
-        request = AskRequest(node.header, peer.id, data)
+        request = AskRequest(node.header, self._channel + peer.id, data)
         error: RaftError | None = None
         try:
             response = ask_peer(node.transport, peer, request, timeout)
@@ -124,8 +134,9 @@ class AppRpc:
     def receive(self, rpc: IncomingRpc, request: AskRequest) -> None:
         """Dispatch ``request`` to the handler, or reject it. Runs on a transport thread and never blocks."""
         node, handler = self._node, self.handler
-        if request.to not in ("", node.id):
-            self._reject(rpc, f"the server at {node.header.addr} is {node.id}, not {request.to!r:.200}")
+        to = request.to.removeprefix(self._channel)
+        if to not in ("", node.id):
+            self._reject(rpc, f"the server at {node.header.addr} is {node.id}, not {to!r:.200}")
         elif not request.data:
             rpc.respond(AskResponse(node.header))
         elif len(request.data) > MAX_APP_RPC_BYTES:

@@ -70,6 +70,7 @@ from .state.node_state import NodeState, RaftState
 from .state.problems import startup_warnings
 from .state.proposals import ProposalQueue, futures_of
 from .supervisor import Supervisor
+from .verification import VERIFY_CHANNEL, Verifier
 
 _WITH_FUTURE = BootstrapRequested | CampaignRequested | LeaderRequest
 _VOTE_REQUESTS = (RequestVoteRequest, RequestPreVoteRequest)
@@ -142,6 +143,7 @@ class Node:
         if config.restore_committed_logs:
             self._restore_committed()
         self.app_rpc = AppRpc(self.context)
+        self.verifier = Verifier(self.context, fsm)
         self.reader = ReadIndexThread(self.context)
         self.context.fsm.retry_reads = self.reader.resubmit
         self.snapshotter = self.context.snapshots = Snapshotter(
@@ -239,7 +241,8 @@ class Node:
             rpc.respond(error)
             return
         if isinstance(request, AskRequest):
-            self.app_rpc.receive(rpc, request)
+            receiver = self.verifier.rpc if request.to.startswith(VERIFY_CHANNEL) else self.app_rpc
+            receiver.receive(rpc, request)
             return
         if isinstance(request, ReadIndexRequest) and self.reader.submit_remote(rpc):
             return
@@ -356,6 +359,7 @@ class Node:
         try:
             self._reject_pending()
             stuck = self._threads.join(self._grace)
+            self.verifier.join()
             if stuck is not None:
                 problem = ShutdownTimeoutError(stuck)
         # After any error, the stores must still be released and waiters woken.
@@ -391,6 +395,7 @@ class Node:
         except Exception:
             context.log.exception("failed to close the transport")
         self.app_rpc.stop()
+        self.verifier.stop()
         context.fsm.stop(drain=self._drain)
 
     def _finish(self, problem: RaftError | None) -> None:

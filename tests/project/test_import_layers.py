@@ -46,7 +46,7 @@ ORDERS = {
         "services",
         "snapshot replication direct_reads app_rpc disk_monitor",
         "context",
-        "read_lease read_index",
+        "read_lease read_index verification",
         "rpc_handlers",
         "install_snapshot",
         "roles",

@@ -54,6 +54,8 @@ class FsmRunner:
         unread_errors: The record of exceptions that commands raised.
         calling: The name of the user code that is running, for error messages, or None.
         retry_reads: Called with the futures of reads whose index a restore has overtaken. Must not block.
+        on_marker: Called with each barrier entry that has data, before the entry counts as applied. Must not
+            raise.
     """
 
     def __init__(
@@ -82,6 +84,7 @@ class FsmRunner:
         self._restored_at = self.applied_index  # the index of the latest restored snapshot
         self.has_changed = restored is not None
         self.retry_reads: Callable[[Sequence[RaftFuture[int]]], None] = lambda futures: None
+        self.on_marker: Callable[[Log], None] = lambda log: None
         self.metrics = Metrics()
         self.unread_errors = UnreadErrors(server_id, self.metrics)
         self._runtime = runtime
@@ -422,6 +425,10 @@ class FsmRunner:
                 self.calling = None
             elif log.type is LogType.CONFIGURATION:
                 self._configuration_committed(log, future)
+            elif log.type is LogType.BARRIER and log.data:
+                self.calling = "digest"
+                self.on_marker(log)
+                self.calling = None
             self._applied_term = log.term
             self.applied_index = log.index
             if not log.index & 63:  # report progress every 64 entries, so that a long batch frees capacity

@@ -1,0 +1,451 @@
+"""State verification: every member hashes its state at the same log index, and the leader compares the digests.
+
+The leader runs four steps on a ``verify-<n>`` thread:
+
+1. It announces a unique token to every member.
+2. It appends a marker, which is a barrier entry with the token as its data. Every Raft implementation skips
+   barriers. A member that expects the token captures its state there and hashes it on a ``digest-<n>`` thread.
+3. It collects the digests.
+4. It sends the verdict to the members that it compared.
+
+Tokens are kept only in memory, so a marker that is replayed after a restart is an ordinary barrier.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import asdict
+from functools import partial
+from typing import Any
+
+from ..configuration import Configuration, Server
+from ..errors import (
+    NotLeaderError,
+    RaftError,
+    RaftShutdownError,
+    UnsupportedProtocolError,
+    VerificationFailedError,
+)
+from ..fsm import FSM, capture_digest, has_digest
+from ..futures import IndexFuture, RaftFuture
+from ..log import Log, LogType
+from ..runtime.executor import DaemonExecutor
+from ..status import Divergence, RaftState, Verification
+from .app_rpc import AppRpc
+from .context import NodeContext
+
+VERIFY_CHANNEL = "\0verify\0"
+"""The prefix of the receiver's ID in a verification request.
+
+A member without state verification finds that the request is addressed to another server, and rejects it
+without calling the application's handler.
+"""
+_MARKER = b"pyraft verify "
+_MAX_CONCURRENT = 8
+"""The maximum number of verifications that a leader runs, and of digests that a member computes, at a time."""
+_STEP_SECONDS = 2.0
+"""The longest time that the leader waits for a member to acknowledge a token or a verdict."""
+_MAX_DIGEST_BYTES = 64
+_JOIN_SECONDS = 1.0
+
+_Message = dict[str, Any]
+"""A request or a response. A member that cannot take part responds with the reason under "unchecked"."""
+
+
+class _Expected:
+    """A member's part in one verification.
+
+    Attributes:
+        is_wanted: Whether to compute a digest at the marker.
+        reached: Resolves to the marker's index when the FSM thread gets there.
+        response: Resolves to the response that carries the digest, or the reason why there is none.
+    """
+
+    def __init__(self, node: NodeContext, expires_at: float) -> None:
+        self.expires_at = expires_at
+        self.is_wanted = False
+        self.reached: RaftFuture[int] = RaftFuture(node.runtime)
+        self.response: RaftFuture[_Message] = RaftFuture(node.runtime)
+
+
+class _Run:
+    """One verification on the leader. Callers with the same timeout share it until its marker is proposed."""
+
+    def __init__(self, token: str, timeout: float, now: float) -> None:
+        self.token = token
+        self.timeout = timeout
+        self.deadline = now + timeout
+        self.futures: list[RaftFuture[Verification]] = []
+        self.is_open = True
+
+
+class Verifier:
+    """The leader's and the member's side of state verification. All methods are thread-safe.
+
+    Attributes:
+        rpc: The channel for verification requests, which is separate from the application's.
+        marker_index: The index of the latest marker that this server has applied, or 0.
+    """
+
+    def __init__(self, node: NodeContext, fsm: FSM) -> None:
+        self._node = node
+        self._fsm = fsm
+        self._runtime = runtime = node.runtime
+        self.rpc = AppRpc(node, VERIFY_CHANNEL, ("verify-call", "verify-answer"))
+        self.rpc.handler = self._handle
+        self.marker_index = 0
+        # The limits are enforced before a job is submitted, because a queued job would miss its deadline.
+        self._runners, self._hashers = (
+            DaemonExecutor(runtime, f"pyraft-{node.id}-{name}", 1 << 30, spawn=runtime.spawn_for_program)
+            for name in ("verify", "digest")
+        )
+        self._lock = runtime.lock()
+        self._runs: list[_Run] = []
+        self._started = 0
+        self._expected: dict[str, _Expected] = {}
+        self._hashing = 0
+        self._is_stopped = False
+        self._verdict_index = 0
+        self._agreed_index = 0  # The latest index at which this process's state equaled that of the others.
+        node.fsm.on_marker = self._on_marker
+
+    def verify(self, timeout: float, may_forward: bool = True) -> RaftFuture[Verification]:
+        """Start a verification, or ask the leader to. Never blocks."""
+        node = self._node
+        future: RaftFuture[Verification] = RaftFuture(self._runtime)
+        role, leader = node.state.role, node.state.leader
+        if role is RaftState.SHUTDOWN:
+            future.try_set_exception(node.shut_down_error())
+        elif role is RaftState.LEADER:
+            self._start(timeout, future)
+        elif may_forward and leader is not None and leader[0] != node.id:
+            # The leader gets less time, so that its result arrives before this server gives up.
+            request = {"step": "run", "seconds": timeout - min(timeout / 10, 1.0)}
+            call = self._call(Server(*leader), request, self._runtime.now() + timeout)
+            call.add_done_callback(lambda _: self._finish_forwarded(leader[0], call, future))
+        else:
+            future.try_set_exception(NotLeaderError(node.id, *(leader or (None, None))))
+        return future
+
+    def stop(self) -> None:
+        """Fail the running verifications and wake every thread that waits for one."""
+        with self._lock:
+            self._is_stopped = True
+            futures = [future for run in self._runs for future in run.futures]
+            expected = list(self._expected.values())
+        self._node.notifier.fail(futures, self._node.shut_down_error)
+        for waiting in expected:
+            waiting.reached.try_set_exception(self._node.shut_down_error())
+            waiting.response.try_set_result({"unchecked": "it is shutting down"})
+        self.rpc.stop()
+        self._runners.shutdown(wait=False)
+        self._hashers.shutdown(wait=False)
+
+    def join(self) -> None:
+        """Wait briefly for the threads. A digest that is still being computed only reads a captured state."""
+        self._node.fsm.wake_waiting()  # The FSM thread has not done this if it is stuck.
+        self.rpc.join(self._runtime.now() + _JOIN_SECONDS)
+        for executor in (self._runners, self._hashers):
+            if not executor.is_terminated:
+                executor.join(_JOIN_SECONDS)
+
+    # -- The leader --
+
+    def _start(self, timeout: float, future: RaftFuture[Verification]) -> None:
+        node = self._node
+        now, unique = self._runtime.now(), f"{node.state.hard_state.term}-{self._runtime.wall_time_ns():x}"
+        with self._lock:
+            for run in self._runs:
+                if run.is_open and run.timeout == timeout and not self._is_stopped:
+                    run.futures.append(future)
+                    return
+            self._started += 1
+            run = _Run(f"{unique}-{self._started}", timeout, now)
+            run.futures.append(future)
+            self._runs.append(run)
+            is_busy = len(self._runs) > _MAX_CONCURRENT
+        if is_busy:
+            self._finish(run, self._failure(f"{_MAX_CONCURRENT} verifications are already running"))
+            return
+        try:
+            self._runners.run_detached(partial(self._run, run))
+        except RuntimeError as error:  # The executor is shut down, or no thread could be started.
+            self._finish(run, self._failure(str(error)))
+
+    def _failure(self, reason: str) -> RaftError:
+        if self._is_stopped:
+            return self._node.shut_down_error()
+        return VerificationFailedError(f"{self._node.id} cannot verify the state: {reason}. Retry later")
+
+    def _run(self, run: _Run) -> None:
+        try:
+            result = self._compare(run)
+        except RaftShutdownError:
+            self._finish(run, self._node.shut_down_error())
+        except RaftError as error:
+            self._finish(run, self._failure(str(error)))
+        except Exception as error:
+            self._node.log.exception("state verification crashed")
+            self._finish(run, self._failure(repr(error)))
+        else:
+            self._finish(run, result)
+
+    def _finish(self, run: _Run, outcome: Verification | RaftError) -> None:
+        with self._lock:
+            if run in self._runs:
+                self._runs.remove(run)
+        for future in run.futures:
+            if isinstance(outcome, Verification):
+                self._node.notifier.resolve(future, outcome)
+            elif isinstance(outcome, RaftShutdownError):
+                self._node.notifier.fail_one(future, self._node.shut_down_error())
+            else:
+                self._node.notifier.fail_one(future, type(outcome)(*outcome.args))
+
+    def _compare(self, run: _Run) -> Verification:
+        node, now = self._node, self._runtime.now
+        configuration = node.state.configurations.latest
+        step = min(run.timeout / 4, _STEP_SECONDS)
+        unchecked: dict[str, str] = {}
+
+        def ask(ids: Iterable[str], request: _Message, deadline: float) -> dict[str, _Message]:
+            members = [member for member in configuration.servers if member.id in ids]
+            responses = self._ask(members, {**request, "token": run.token}, deadline)
+            unchecked.update((id, r["unchecked"]) for id, r in responses.items() if "unchecked" in r)
+            return {id: response for id, response in responses.items() if id not in unchecked}
+
+        # The leader tracks the marker even if it has no digest itself, or has just removed itself.
+        own = self._expect(run.token, run.timeout)
+        everyone = [member.id for member in configuration.servers]
+        ready = ask(everyone, {"step": "expect", "seconds": run.timeout}, now() + step)
+        with self._lock:
+            run.is_open = False
+        if len(ready) < 2:
+            unchecked.update(dict.fromkeys(ready, "there is no other member to compare it with"))
+            return Verification(0, {}, dict(sorted(unchecked.items())))
+        deadline = run.deadline - step / 2  # Leaves time for the verdict.
+        index = self._append_marker(run.token, own, deadline)
+        # A member gives up shortly before the leader does, so that it can still report why.
+        seconds = max(deadline - now() - step / 2, 0.0)
+        responses = ask(ready, {"step": "collect", "index": index, "seconds": seconds}, deadline)
+        digests = {id: str(response["digest"]) for id, response in responses.items()}
+        differing, has_majority = find_differing(digests, configuration)
+        divergence = None
+        if differing:
+            first_index = min(int(responses[id]["agreed"]) for id in differing) + 1
+            divergence = Divergence("state", differing, has_majority, min(first_index, index), index)
+        result = Verification(index, digests, dict(sorted(unchecked.items())), divergence)
+        if len(digests) >= 2:
+            self._announce(run, result, configuration, min(run.deadline, now() + step))
+        return result
+
+    def _append_marker(self, token: str, own: _Expected, deadline: float) -> int:
+        """Append the marker and return its index once the FSM thread has reached it."""
+        appended: IndexFuture[Any] = IndexFuture(self._runtime)
+
+        def pass_on_failure(_: object) -> None:
+            error = appended.exception()
+            if error is not None:
+                own.reached.try_set_exception(error)
+
+        appended.add_done_callback(pass_on_failure)
+        proposal = LogType.BARRIER, _MARKER + token.encode(), b"", appended
+        self._node.proposals.put(proposal, max(deadline - self._runtime.now(), 0.0))
+        try:
+            # Do not wait for ``appended``, which resolves only after this server's digest() has returned.
+            return own.reached.result(max(deadline - self._runtime.now(), 0.0))
+        except TimeoutError:
+            raise RaftError("the leader did not commit and apply the marker entry in time") from None
+
+    def _announce(self, run: _Run, result: Verification, members: Configuration, deadline: float) -> None:
+        """Deliver the verdict. The leader is last, because a verdict against it may stop it."""
+        others = [m for m in members.servers if m.id in result.digests and m.id != self._node.id]
+        self._ask(others, {"step": "verdict", "token": run.token, "result": asdict(result)}, deadline)
+        with self._lock:  # A shutdown that the verdict causes must not fail the callers' futures.
+            self._runs.remove(run)
+        self._record(result)
+
+    def _ask(self, members: list[Server], request: _Message, deadline: float) -> dict[str, _Message]:
+        """Send ``request`` to ``members`` in parallel, and return a response or a reason for each."""
+        own_id = self._node.id
+        calls = {m.id: self._call(m, request, deadline) for m in members if m.id != own_id}
+        responses = {own_id: self._respond(request)} if len(calls) < len(members) else {}
+        for id, call in calls.items():
+            try:
+                responses[id] = json.loads(call.result(max(deadline - self._runtime.now(), 0.0)))
+            except (RaftError, TimeoutError) as error:
+                responses[id] = {"unchecked": _reason(error)}
+        return dict(sorted(responses.items()))
+
+    def _call(self, member: Server, request: _Message, deadline: float) -> RaftFuture[bytes]:
+        future: RaftFuture[bytes] = RaftFuture(self._runtime)
+        self.rpc.send(member, json.dumps(request).encode(), deadline, future)
+        return future
+
+    # -- A follower that forwards a call to the leader --
+
+    def _finish_forwarded(
+        self, leader: str, call: RaftFuture[bytes], future: RaftFuture[Verification]
+    ) -> None:
+        try:
+            response = json.loads(call.result())
+            if "error" in response:
+                future.try_set_exception(VerificationFailedError(response["error"]))
+            else:
+                future.try_set_result(_decode(response))
+        except Exception as error:
+            text = f"the request to the leader {leader} failed because {_reason(error)}"
+            if self._node.state.role is RaftState.SHUTDOWN:
+                future.try_set_exception(self._node.shut_down_error())
+            elif _is_unsupported(error):
+                text = f"cannot verify the state: {text}. Transfer leadership to a member that supports it"
+                future.try_set_exception(UnsupportedProtocolError(text))
+            else:
+                future.try_set_exception(self._failure(text))
+
+    # -- Every member --
+
+    def _handle(self, data: bytes) -> bytes:
+        """Respond to another member's request. Runs on a thread of its own, which may block."""
+        return json.dumps(self._respond(json.loads(data))).encode()
+
+    def _respond(self, request: _Message) -> _Message:
+        match request:
+            case {"step": "run", "seconds": float(seconds)}:
+                try:
+                    return asdict(self.verify(seconds, may_forward=False).result(seconds + _STEP_SECONDS))
+                except (RaftError, TimeoutError) as error:
+                    return {"error": str(error)}
+            case {"step": "expect", "token": str(token), "seconds": float(seconds)}:
+                if not has_digest(self._fsm):
+                    return {"unchecked": "its state machine does not define digest()"}
+                self._expect(token, seconds).is_wanted = True
+                return {}
+            case {"step": "collect", "token": str(token), "index": int(index), "seconds": float(seconds)}:
+                return self._collect(token, index, self._runtime.now() + seconds)
+            case {"step": "verdict", "token": str(token), "result": dict(result)}:
+                if token in self._expected:  # Otherwise the verdict is about the state before a restart.
+                    self._record(_decode(result))
+                return {}
+        return {"unchecked": "its version of pyraft does not recognize the request"}
+
+    def _expect(self, token: str, seconds: float) -> _Expected:
+        now = self._runtime.now()
+        new = _Expected(self._node, now + seconds + _STEP_SECONDS)
+        with self._lock:
+            if self._is_stopped:
+                raise self._node.shut_down_error()
+            self._expected = {key: old for key, old in self._expected.items() if old.expires_at > now}
+            return self._expected.setdefault(token, new)
+
+    def _collect(self, token: str, index: int, deadline: float) -> _Message:
+        fsm, expected = self._node.fsm, self._expected.get(token)
+        if expected is None:
+            return {"unchecked": "it restarted during the verification"}
+        fsm.wait_applied(index, max(deadline - self._runtime.now(), 0.0))
+        applied = fsm.applied_index  # Read this first: the FSM thread sets it after it has handled the marker.
+        if not expected.reached.done():
+            if applied >= index:
+                return {"unchecked": f"it skipped entry {index} by installing a snapshot"}
+            return {"unchecked": f"it is behind: it has applied entry {applied} of {index}"}
+        with suppress(TimeoutError):
+            response = expected.response.result(max(deadline - self._runtime.now(), 0.0))
+            return {**response, "agreed": self._agreed_index}
+        return {"unchecked": "its digest() did not finish in time"}
+
+    def _on_marker(self, log: Log) -> None:
+        """Capture the state if the leader has announced this marker. Runs on the FSM thread and never raises."""
+        if not log.data.startswith(_MARKER):
+            return
+        self.marker_index = log.index
+        expected = self._expected.get(log.data[len(_MARKER) :].decode(errors="replace"))
+        if expected is None or expected.expires_at < self._runtime.now():
+            return
+        if not expected.reached.try_set_result(log.index) or not expected.is_wanted:
+            return
+        with self._lock:
+            is_busy = self._hashing >= _MAX_CONCURRENT
+            self._hashing += not is_busy
+        if is_busy:
+            expected.response.try_set_result({"unchecked": "its earlier digest() calls have not finished"})
+            return
+        try:
+            self._hashers.run_detached(partial(self._hash, expected, capture_digest(self._fsm)))
+        except BaseException as error:  # Includes SystemExit: user code must not end the FSM thread.
+            self._finish_hash(expected, self._digest_failure(error))
+
+    def _hash(self, expected: _Expected, compute: Callable[[], bytes]) -> None:
+        try:
+            digest = compute()
+            if len(digest) > _MAX_DIGEST_BYTES:
+                digest = hashlib.sha256(digest).digest()
+            response: _Message = {"digest": digest.hex()}
+        except BaseException as error:
+            response = self._digest_failure(error)
+        self._finish_hash(expected, response)
+
+    def _finish_hash(self, expected: _Expected, response: _Message) -> None:
+        with self._lock:
+            self._hashing -= 1
+        expected.response.try_set_result(response)
+
+    def _digest_failure(self, error: BaseException) -> _Message:
+        if not self._is_stopped:
+            self._node.log.warning("failed to compute the state's digest: %r", error, exc_info=error)
+        return {"unchecked": f"its digest() failed with {error!r:.300}"}
+
+    def _record(self, result: Verification) -> None:
+        """Report the divergence in ``result``, and clear the earlier ones that it disproves."""
+        node, divergence = self._node, result.divergence
+        agreeing = [id for id in result.digests if divergence is None or id not in divergence.members]
+        with self._lock:
+            if result.index <= self._verdict_index:  # A later verification has overtaken this one.
+                return
+            self._verdict_index = result.index
+            if node.id in agreeing:
+                self._agreed_index = result.index
+        for id in agreeing:
+            node.divergences.clear("state", id)
+        if divergence is not None:
+            node.divergences.report(divergence)
+
+
+def find_differing(digests: dict[str, str], configuration: Configuration) -> tuple[tuple[str, ...], bool]:
+    """Return the members that differ from the majority, or all if there is none, and whether there is one.
+
+    A majority is more than half of the compared members and includes a quorum of the voters, so the cluster
+    keeps its quorum if the other members stop.
+    """
+    if len(set(digests.values())) < 2:
+        return (), True
+    voters = [voter.id for voter in configuration.voters]
+    for digest in digests.values():
+        group = [id for id in digests if digests[id] == digest]
+        if 2 * len(group) > len(digests) and 2 * sum(id in group for id in voters) > len(voters):
+            return tuple(sorted(id for id in digests if id not in group)), True
+    return tuple(sorted(digests)), False
+
+
+def _is_unsupported(error: Exception) -> bool:
+    # A member without state verification quotes the receiver's ID when it rejects the request.
+    return isinstance(error, UnsupportedProtocolError) or repr(VERIFY_CHANNEL)[1:-1] in str(error)
+
+
+def _reason(error: Exception) -> str:
+    if isinstance(error, UnsupportedProtocolError):
+        return f"it does not support state verification ({error})"
+    if _is_unsupported(error):
+        return "it runs a version of pyraft without state verification"
+    return f"it did not respond ({error})" if isinstance(error, RaftError) else "it did not respond in time"
+
+
+def _decode(fields: _Message) -> Verification:
+    found, divergence = fields["divergence"], None
+    if found is not None:
+        divergence = Divergence(
+            "state", tuple(found["members"]), found["has_majority"], found["first_index"], found["last_index"]
+        )
+    return Verification(fields["index"], fields["digests"], fields["unchecked"], divergence)
