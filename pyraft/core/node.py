@@ -240,9 +240,11 @@ class Node:
         if error is not None:
             rpc.respond(error)
             return
+        if isinstance(request, AskRequest) and request.to.startswith(VERIFY_CHANNEL):
+            self.verifier.rpc.receive(rpc, request)
+            return
         if isinstance(request, AskRequest):
-            receiver = self.verifier.rpc if request.to.startswith(VERIFY_CHANNEL) else self.app_rpc
-            receiver.receive(rpc, request)
+            self.app_rpc.receive(rpc, request)
             return
         if isinstance(request, ReadIndexRequest) and self.reader.submit_remote(rpc):
             return

@@ -132,12 +132,10 @@ class Verifier:
 
     def stop(self) -> None:
         """Fail the running verifications and wake every thread that waits for one."""
-        with self._lock:
-            self._is_stopped = True
-            futures = [future for run in self._runs for future in run.futures]
-            expected = list(self._expected.values())
+        self._is_stopped = True  # Set first: _expect() registers its waiter before it reads this flag.
+        futures = [future for run in list(self._runs) for future in run.futures]
         self._node.notifier.fail(futures, self._node.shut_down_error)
-        for waiting in expected:
+        for waiting in list(self._expected.values()):
             waiting.reached.try_set_exception(self._node.shut_down_error())
             waiting.response.try_set_result({"unchecked": "it is shutting down"})
         self.rpc.stop()
@@ -146,8 +144,9 @@ class Verifier:
 
     def join(self) -> None:
         """Wait briefly for the threads. A digest that is still being computed only reads a captured state."""
-        self._node.fsm.wake_waiting()  # The FSM thread has not done this if it is stuck.
-        self.rpc.join(self._runtime.now() + _JOIN_SECONDS)
+        if self._expected:
+            self._node.fsm.wake_waiting()  # The FSM thread has not done this if it is stuck.
+        self.rpc.join(0.0)
         for executor in (self._runners, self._hashers):
             if not executor.is_terminated:
                 executor.join(_JOIN_SECONDS)
@@ -322,7 +321,10 @@ class Verifier:
             case {"step": "expect", "token": str(token), "seconds": float(seconds)}:
                 if not has_digest(self._fsm):
                     return {"unchecked": "its state machine does not define digest()"}
-                self._expect(token, seconds).is_wanted = True
+                try:
+                    self._expect(token, seconds).is_wanted = True
+                except RaftShutdownError:
+                    return {"unchecked": "it is shutting down"}
                 return {}
             case {"step": "collect", "token": str(token), "index": int(index), "seconds": float(seconds)}:
                 return self._collect(token, index, self._runtime.now() + seconds)
@@ -336,17 +338,20 @@ class Verifier:
         now = self._runtime.now()
         new = _Expected(self._node, now + seconds + _STEP_SECONDS)
         with self._lock:
-            if self._is_stopped:
-                raise self._node.shut_down_error()
             self._expected = {key: old for key, old in self._expected.items() if old.expires_at > now}
-            return self._expected.setdefault(token, new)
+            expected = self._expected.setdefault(token, new)
+        if self._is_stopped:
+            raise self._node.shut_down_error()
+        return expected
 
     def _collect(self, token: str, index: int, deadline: float) -> _Message:
         fsm, expected = self._node.fsm, self._expected.get(token)
         if expected is None:
             return {"unchecked": "it restarted during the verification"}
         fsm.wait_applied(index, max(deadline - self._runtime.now(), 0.0))
-        applied = fsm.applied_index  # Read this first: the FSM thread sets it after it has handled the marker.
+        applied = (
+            fsm.applied_index
+        )  # Read this first: the FSM thread sets it after it has handled the marker.
         if not expected.reached.done():
             if applied >= index:
                 return {"unchecked": f"it skipped entry {index} by installing a snapshot"}

@@ -9,6 +9,7 @@ import pytest
 from pyraft import Config, Configuration, Divergence, Server, Suffrage
 from pyraft.core.verification import find_differing
 from pyraft.errors import ConfigError, NotLeaderError, RaftShutdownError, VerificationFailedError
+from pyraft.runtime.limits import Limits
 from pyraft.testing import SimCluster
 from pyraft.testing.sim_kv import KvFsm, encode_command
 
@@ -46,8 +47,7 @@ def start(size=3, config=QUICK):
 def diverge(cluster, server):
     """Change the state of ``server`` alone, and let the cluster log that as an error."""
     server.fsm.hidden = b"x"
-    check = cluster.checker.logged_error
-    cluster.checker.logged_error = lambda text, *more: "diverged from" in text or check(text, *more)
+    cluster.checker.foreign_logs.expects = lambda text: "diverged from" in text
 
 
 def write(cluster):
@@ -128,7 +128,9 @@ def test_a_divergence_is_not_cleared_while_its_member_is_unchecked():
     ],
 )
 def test_a_majority_needs_most_compared_members_and_a_quorum_of_voters(voters, digests, expected):
-    members = [Server(str(n), f"h:{n}", Suffrage.VOTER if n < voters else Suffrage.NONVOTER) for n in range(5)]
+    members = [
+        Server(str(n), f"h:{n}", Suffrage.VOTER if n < voters else Suffrage.NONVOTER) for n in range(5)
+    ]
     by_id = {str(n): digest for n, digest in enumerate(digests)}
     assert find_differing(by_id, Configuration(tuple(members))) == expected
 
@@ -208,13 +210,15 @@ def test_a_member_that_skips_the_marker_by_a_snapshot_is_unchecked():
     config = Config(heartbeat_timeout=2, election_timeout=2, trailing_logs=0)
     with start(config=config) as cluster:
         leader, behind, _ = roles(cluster)
+        cluster.use_limits(Limits(recent_entries=1, chunk_entries=1))
         # Only the requests of the verification reach the follower until the marker has been compacted.
         behind.raft._node.context.reserve_rpc_bytes = lambda *sizes: False
         future = leader.raft.verify_state(30)
         cluster.run_until(lambda: leader.fsm.captures)
-        write(cluster)
-        leader.raft.snapshot().result(5)
-        cluster.run(1)
+        for _ in range(2):
+            write(cluster)
+            leader.raft.snapshot().result(5)
+        cluster.run(5)
         del behind.raft._node.context.reserve_rpc_bytes
 
         result = future.result(30)
