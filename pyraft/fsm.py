@@ -197,6 +197,15 @@ def capture_digest(fsm: FSM) -> Callable[[], bytes]:
     return compute
 
 
+def digest_schema(fsm: FSM) -> str:
+    """Return a label for the layout of the state. Digests are comparable only if their labels are equal.
+
+    This function is internal. Call it on the FSM thread.
+    """
+    schema = getattr(type(fsm), "_digest_schema", None)
+    return "" if schema is None else str(schema(fsm))
+
+
 def _digest_method(fsm: FSM) -> Callable[[], Digest] | None:
     # A class that is only registered with ``FSM`` does not inherit the method.
     return getattr(type(fsm), "_find_digest_method", FSM._find_digest_method)(fsm)

@@ -29,7 +29,7 @@ from ..errors import (
     UnsupportedProtocolError,
     VerificationFailedError,
 )
-from ..fsm import FSM, capture_digest, has_digest
+from ..fsm import FSM, capture_digest, digest_schema, has_digest
 from ..futures import IndexFuture, RaftFuture
 from ..log import Log, LogType
 from ..runtime.executor import DaemonExecutor
@@ -50,6 +50,7 @@ _STEP_SECONDS = 2.0
 """The longest time that the leader waits for a member to acknowledge a token or a verdict."""
 _MAX_DIGEST_BYTES = 64
 _JOIN_SECONDS = 1.0
+_OTHER_SCHEMA = "it runs a version of the state machine with different attributes"
 
 _Message = dict[str, Any]
 """A request or a response. A member that cannot take part responds with the reason under "unchecked"."""
@@ -230,7 +231,8 @@ class Verifier:
         # A member gives up shortly before the leader does, so that it can still report why.
         seconds = max(deadline - now() - step / 2, 0.0)
         responses = ask(ready, {"step": "collect", "index": index, "seconds": seconds}, deadline)
-        digests = {id: str(response["digest"]) for id, response in responses.items()}
+        digests = _comparable_digests(responses)
+        unchecked.update((id, _OTHER_SCHEMA) for id in responses if id not in digests)
         differing, has_majority = find_differing(digests, configuration)
         divergence = None
         if differing:
@@ -378,16 +380,17 @@ class Verifier:
             expected.response.try_set_result({"unchecked": "its earlier digest() calls have not finished"})
             return
         try:
-            self._hashers.run_detached(partial(self._hash, expected, capture_digest(self._fsm)))
+            compute, schema = capture_digest(self._fsm), digest_schema(self._fsm)
+            self._hashers.run_detached(partial(self._hash, expected, compute, schema))
         except BaseException as error:  # Includes SystemExit: user code must not end the FSM thread.
             self._finish_hash(expected, self._digest_failure(error))
 
-    def _hash(self, expected: _Expected, compute: Callable[[], bytes]) -> None:
+    def _hash(self, expected: _Expected, compute: Callable[[], bytes], schema: str) -> None:
         try:
             digest = compute()
             if len(digest) > _MAX_DIGEST_BYTES:
                 digest = hashlib.sha256(digest).digest()
-            response: _Message = {"digest": digest.hex()}
+            response: _Message = {"digest": digest.hex(), "schema": schema}
         except BaseException as error:
             response = self._digest_failure(error)
         self._finish_hash(expected, response)
@@ -416,6 +419,15 @@ class Verifier:
             node.divergences.clear("state", id)
         if divergence is not None:
             node.divergences.report(divergence)
+
+
+def _comparable_digests(responses: dict[str, _Message]) -> dict[str, str]:
+    """Return the digests of the largest group of members whose states have the same layout."""
+    schemas = [response.get("schema") for response in responses.values()]
+    common = max(schemas, key=schemas.count, default=None)
+    return {
+        id: str(response["digest"]) for id, response in responses.items() if response.get("schema") == common
+    }
 
 
 def find_differing(digests: dict[str, str], configuration: Configuration) -> tuple[tuple[str, ...], bool]:

@@ -185,6 +185,11 @@ class Replicated(FSM):
     def _find_digest_method(self) -> Callable[[], Digest]:
         return partial(Replicated.digest, self)
 
+    def _digest_schema(self) -> str:
+        # A new version of the class may add an attribute, which the members that run the old one lack.
+        with self._replicated.lock:
+            return " ".join(sorted(self._attach().initial_types))
+
     def store_configuration(self, index: int, configuration: Configuration) -> None:
         """Mark the object as used by a server, which rejects direct calls even before the first command."""
         # If the state cannot be serialized, apply() reports that to the sender of each command.

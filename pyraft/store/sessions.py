@@ -17,6 +17,7 @@ from ..fsm import (
     FSMSnapshot,
     capture_digest,
     check_plain_methods,
+    digest_schema,
     has_digest,
 )
 from ..log import Log
@@ -205,6 +206,9 @@ class Sessions(ConfigurationStore, BackupRewriter):
 
     def _find_digest_method(self) -> Callable[[], Digest] | None:
         return super()._find_digest_method() if has_digest(self.fsm) else None
+
+    def _digest_schema(self) -> str:
+        return digest_schema(self.fsm)
 
     def is_fatal(self, error: Exception) -> bool:
         """Return whether ``error`` must stop the server.
