@@ -152,13 +152,20 @@ class ClusterClient:
         return self._with_failover(path, attempt, can_repeat=not is_write)
 
     def post_idempotent(
-        self, path: str, body: bytes, decode: Callable[[Endpoint, HttpResponse], T], *, is_write: bool
+        self,
+        path: str,
+        body: bytes,
+        decode: Callable[[Endpoint, HttpResponse], T],
+        *,
+        is_write: bool,
+        min_timeout: float = 0.0,
     ) -> T:
         """POST a request that is safe to repeat, with failover, and return the decoded response.
 
         Args:
             decode: Decodes a response with status 200. If it raises OutcomeUnknownError, the request is retried.
             is_write: Whether the request changes data, so that a lost response leaves the outcome unknown.
+            min_timeout: As for ``request``.
 
         Raises:
             ExitError: The request was rejected, timed out, or has an unknown outcome.
@@ -169,7 +176,7 @@ class ClusterClient:
             nonlocal may_be_applied
             try:
                 request = HttpRequest("POST", path, body, wants_receipt=True)
-                response = self._send_with_timeout(endpoint, request, remaining)
+                response = self._send_with_timeout(endpoint, request, max(remaining, min_timeout))
                 if response.status == 200:
                     return decode(endpoint, response)
                 if is_write:

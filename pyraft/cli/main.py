@@ -90,6 +90,7 @@ def make_parser() -> argparse.ArgumentParser:
         "members:status",
         "show the state of each member; exit with 1 if the cluster cannot accept writes",
     )
+    _add_verify(commands)
     _add_keys(add)
     _add_lock(add)
     _add_members(commands)
@@ -219,6 +220,14 @@ def _add_serving(commands: Any) -> None:
         "servers or on none",
     )
     serve.add_argument(
+        "--verify-interval",
+        type=_age,
+        default=300.0,
+        metavar="SECONDS",
+        help="time between two comparisons of the members' states while this server leads; 0 disables them "
+        "(default: 300)",
+    )
+    serve.add_argument(
         "--set",
         action="append",
         default=[],
@@ -263,6 +272,17 @@ def _add_serving(commands: Any) -> None:
         "--members-port", type=int, default=7000, help="member port of the first server (default: 7000)"
     )
     dev.set_defaults(run="dev:dev")
+
+
+def _add_verify(commands: Any) -> None:
+    help = (
+        "compare the states of the members at one log index; exit with 5 if they differ, and with 1 if fewer "
+        "than two could be compared"
+    )
+    verify = commands.add_parser(
+        "verify", help=help, description=help, epilog=_EXIT_CODES_HELP, parents=[_client_options(30.0, "30")]
+    )
+    verify.set_defaults(run="members:verify")
 
 
 def _add_keys(add: _Add) -> None:

@@ -1,4 +1,4 @@
-"""The ``status`` and ``members`` commands."""
+"""The ``status``, ``verify`` and ``members`` commands."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ from argparse import Namespace
 from typing import Any
 from urllib.parse import quote
 
-from .cluster import ClusterClient, checked_text
-from .exit_codes import NEGATIVE, NOT_APPLIED, SUCCESS, UNKNOWN, USAGE, ExitError
+from ..client.http.transport import Endpoint, HttpResponse
+from .cluster import ClusterClient, RejectedError, checked_text
+from .exit_codes import CORRUPT, NEGATIVE, NOT_APPLIED, SUCCESS, UNKNOWN, USAGE, ExitError
 from .output import print_json, print_out, print_safely, print_table, printable
 
 _CATCH_UP_SECONDS = 30.0
@@ -106,6 +107,51 @@ def _row(member: dict[str, Any], last_index: int) -> list[object]:
 def _milliseconds(seconds: float | None) -> str | None:
     """Format a duration, which is None if the server is too old to report it."""
     return None if seconds is None else f"{1000 * seconds:.1f} ms"
+
+
+def verify(options: Namespace) -> int:
+    """Compare the members' states, and print a row for each member.
+
+    Exit with 5 if the states differ, and with 1 if fewer than two members could be compared.
+    """
+    client = ClusterClient(options)
+    try:
+        result = client.post_idempotent(
+            "/v1/verify", b"", _decode_verification, is_write=False, min_timeout=options.timeout
+        )
+    except RejectedError as error:
+        if error.code != NEGATIVE:
+            raise
+        raise ExitError(
+            USAGE, f"{error}. The server may run an older version; list an upgraded member in --servers"
+        ) from error
+    if options.json:
+        print_json(result)
+    else:
+        _print_verification(result)
+    if result["outcome"] == "diverged":
+        raise ExitError(CORRUPT, result["problem"])
+    if result["outcome"] != "equal":
+        raise ExitError(NEGATIVE, "nothing was compared, because fewer than two members could take part")
+    return SUCCESS
+
+
+def _decode_verification(endpoint: Endpoint, response: HttpResponse) -> dict[str, Any]:
+    if "outcome" not in response.details:
+        raise ExitError(USAGE, f"{endpoint} sent an unexpected response; check that it is a pyraft server")
+    return response.details
+
+
+def _print_verification(result: dict[str, Any]) -> None:
+    digests, unchecked = result["digests"], result["unchecked"]
+    differing = result["divergence"]["members"] if result["divergence"] else ()
+    rows = [(id, None, f"unchecked: {reason}") for id, reason in unchecked.items()]
+    agreeing = "equal" if len(digests) > 1 else "unchecked: there is no other digest to compare it with"
+    rows += [(id, digest[:16], "diverged" if id in differing else agreeing) for id, digest in digests.items()]
+    print_table(["ID", "DIGEST", "STATE"], sorted(rows, key=lambda row: row[0]))
+    if result["outcome"] == "equal":
+        total = len(digests) + len(unchecked)
+        print_out(f"{len(digests)} of {total} members have equal states at log index {result['index']}")
 
 
 def list_members(options: Namespace) -> int:

@@ -205,6 +205,7 @@ def _open(options: Namespace) -> Server:
         rights=Rights.load(options.tokens) if options.tokens else None,
         insecure=options.insecure,
         hosts=options.host,
+        verify_interval=options.verify_interval,
         advertise=advertised if advertised != address else None,
         config=parse_config(options.set, lease_reads=options.lease_reads),
     )

@@ -32,6 +32,7 @@ from .http.fork_safety import register_listener
 from .join import join_cluster
 from .reload import CredentialReloader
 from .trust import MemberPortFilter, exposure, shares_ca
+from .verification import PeriodicVerification
 
 if TYPE_CHECKING:
     import uvicorn
@@ -76,6 +77,7 @@ class Server:
         insecure: bool = False,
         hosts: Iterable[str] = (),
         advertise: str | None = None,
+        verify_interval: float = 300.0,
     ) -> None:
         """Bind both ports and open the data directory. Nothing runs until ``start`` is called.
 
@@ -93,6 +95,8 @@ class Server:
             rights: The access list that grants rights to bearer tokens and client certificates.
             insecure: Whether to allow unauthenticated access on an address other than loopback.
             hosts: Additional host names to accept in the ``Host`` header. IP addresses are always accepted.
+            verify_interval: Seconds between two runs of ``Raft.verify_state`` while this server is the leader,
+                or 0 for none. A run is skipped if nothing was applied since the previous one.
 
         Raises:
             ConfigError: If an argument is invalid or the ``server`` extra is not installed.
@@ -121,6 +125,7 @@ class Server:
         self._tls = tls
         self._directory = os.path.abspath(path)
         self._runtime = ThreadRuntime()
+        self._verification = PeriodicVerification(self._runtime, verify_interval)
         self._fork_guard = ForkGuard()
         self._socket = _listen(host, port, clients)
         register_listener(self._socket)
@@ -173,6 +178,7 @@ class Server:
         self._app = App(self.raft, self.fsm, guard=self._guard, gateway=gateway)
         self._http = _http_server(self._app, self._reloader)
         self._reloader.start(f"pyraft-{id}-renewal")
+        self._verification.start(self.raft, self.fsm)
         self._task = self._runtime.spawn(f"pyraft-{id}-http", self._serve)
         if self._join is not None:
             self._joining = self._runtime.spawn_for_program(f"pyraft-{id}-join", self._join_cluster)
@@ -188,6 +194,7 @@ class Server:
         self._fork_guard.check("the server")
         self._stopping.set()
         self._reloader.stop()
+        self._verification.stop()
         with self._lock:
             clients = [*self._clients]
         for client in clients:

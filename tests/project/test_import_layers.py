@@ -55,7 +55,7 @@ ORDERS = {
         "node",
     ],
     "client": ["http", "futures", "outbox", "tracing reads session exit", "context", "recipes", "client"],
-    "server": ["gateway", "http", "trust reload join", "server"],
+    "server": ["gateway", "http", "trust reload join verification", "server"],
     "testing": [
         "sim_kv",
         "sim",

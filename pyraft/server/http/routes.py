@@ -6,6 +6,7 @@ import asyncio
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import asdict
 from math import inf
 from typing import Any, NamedTuple, TypeVar
 
@@ -47,6 +48,7 @@ from .watch import as_json
 T = TypeVar("T")
 
 _READY_SECONDS = 5.0
+_MIN_VERIFY_SECONDS, _VERIFY_SECONDS = 0.1, 30.0
 _MEMBERS_SECONDS = 2.0
 """Seconds that the member list waits for a leader to confirm it."""
 
@@ -382,6 +384,18 @@ async def _status(gateway: Gateway, request: Request, name: str) -> Response:
     )
 
 
+async def _verify(gateway: Gateway, request: Request, name: str) -> Response:
+    """Compare the members' states. The status is 200 whatever the outcome of the comparison."""
+    now = asyncio.get_running_loop().time
+    deadline = now() + request.seconds("timeout", _VERIFY_SECONDS, MAX_TIMEOUT)
+    if gateway.raft.leader_id is None:
+        await gateway.refresh(0.0, max(deadline - now(), 0.0))  # Wait for the election.
+    seconds = max(deadline - now(), _MIN_VERIFY_SECONDS)
+    result = await await_result(gateway.raft.verify_state(seconds), request, seconds)
+    problem = None if result.divergence is None else str(result.divergence)
+    return json_response(200, {"outcome": result.outcome, **asdict(result), "problem": problem})
+
+
 async def _health(gateway: Gateway, request: Request, name: str) -> Response:
     failure = gateway.describe()["failure"]
     is_down = gateway.raft.state.name == "SHUTDOWN"
@@ -449,6 +463,7 @@ _ROUTES: dict[str, dict[str, Route]] = {
     "members//lead": {"POST": Route(_transfer_leadership, ADMIN)},
     "members//join": {"POST": Route(_join, ADMIN, has_body=True)},
     "snapshot": {"POST": Route(_snapshot, ADMIN)},
+    "verify": {"POST": Route(_verify, ADMIN)},
     "backup": {
         "GET": Route(_backup, ADMIN, ("max_age",)),
         "PUT": Route(_restore, ADMIN, ("forward",), has_body=True),

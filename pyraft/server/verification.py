@@ -1,0 +1,73 @@
+"""Verify the members' states periodically while this server is the leader."""
+
+from __future__ import annotations
+
+import logging
+from math import inf
+
+from ..errors import ConfigError
+from ..fsm import FSM, has_digest
+from ..futures import RaftFuture
+from ..raft import Raft
+from ..runtime import Runtime
+from ..status import RaftState, Verification
+
+_log = logging.getLogger(__name__)
+_TIMEOUTS = 30.0, 600.0
+"""The bounds in seconds of a run's timeout, which otherwise equals the interval."""
+
+
+class PeriodicVerification:
+    """The ``pyraft-<id>-verifier`` thread, which calls ``Raft.verify_state`` at a fixed interval."""
+
+    def __init__(self, runtime: Runtime, interval: float) -> None:
+        """Check the interval, in seconds, without starting the thread. 0 disables it.
+
+        Raises:
+            ConfigError: If ``interval`` is not a non-negative number.
+        """
+        if isinstance(interval, bool) or not isinstance(interval, int | float) or not 0 <= interval < inf:
+            raise ConfigError(
+                f"verify_interval must be a number of seconds, or 0 to disable it, got {interval!r:.80}"
+            )
+        self._runtime = runtime
+        self._interval = interval
+        self._stopping = runtime.signal()
+
+    def start(self, raft: Raft, fsm: FSM) -> None:
+        """Start the thread, unless it is disabled or the state machine has no digest."""
+        if self._interval and has_digest(fsm):
+            self._runtime.spawn(f"pyraft-{raft.config.local_id}-verifier", lambda: self._run(raft))
+
+    def stop(self) -> None:
+        """Signal the thread to exit. A running verification ends when the Raft server shuts down."""
+        self._stopping.set()
+
+    def _run(self, raft: Raft) -> None:
+        running: RaftFuture[Verification] | None = None
+        while not self._stopping.wait(self._interval) and raft.state is not RaftState.SHUTDOWN:
+            if (running is None or running.done()) and _is_due(raft):
+                running = raft.verify_state(min(max(self._interval, _TIMEOUTS[0]), _TIMEOUTS[1]))
+                running.add_done_callback(_log_outcome)  # type: ignore[arg-type]
+
+
+def _is_due(raft: Raft) -> bool:
+    """Return whether a verification could find something new. An idle cluster's log must not grow."""
+    status, node = raft.status(), raft._node
+    if status.state is not RaftState.LEADER or len(status.configuration.servers) < 2:
+        return False
+    # Only a verification clears a divergence, and a member may be rebuilt without any new entry.
+    if any(divergence.kind == "state" for divergence in status.divergences):
+        return True
+    return node.context.fsm.has_changed and status.applied_index > node.verifier.marker_index
+
+
+def _log_outcome(future: RaftFuture[Verification]) -> None:
+    error = future.exception()
+    if error is not None:
+        _log.info("failed to verify the state: %s", error)
+        return
+    result = future.result()
+    _log.info(
+        "verified the state outcome=%s index=%d unchecked=%r", result.outcome, result.index, result.unchecked
+    )

@@ -1,0 +1,77 @@
+"""State verification through HTTP, the CLI and the periodic run."""
+
+from __future__ import annotations
+
+import json
+import logging
+
+import pytest
+
+from pyraft import ConfigError, Replicated, command
+from pyraft.cli.main import main
+from pyraft.server import Server
+from pyraft.server.verification import _is_due
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import running, send_http
+
+
+class Notes(Replicated):
+    def __init__(self):
+        self.notes = []
+
+    @command
+    def add(self, note: str):
+        self.notes.append(note)
+
+
+def test_the_leader_verifies_after_writes_and_reports_a_state_that_differs(tmp_path, capsys, caplog):
+    caplog.set_level(logging.INFO, "pyraft.server.verification")
+    states = {id: Notes() for id in ("n1", "n2", "n3")}
+    with running(tmp_path, each=lambda id: {"fsm": states[id]}, verify_interval=0.05) as servers:
+        arguments = ["verify", "--servers", servers[2].clients]
+
+        def write():
+            with servers[0].client(timeout=WAIT_TIMEOUT) as client:
+                client.call(Notes.add, "tea").result()
+
+        def is_verified():
+            return all(s.raft._node.verifier.marker_index == s.raft.last_index > 0 for s in servers)
+
+        def reported():
+            return {tuple(d.members for d in server.raft.status().divergences) for server in servers}
+
+        write()
+        eventually(is_verified, "the periodic run verifies the last entry")
+        eventually(lambda: "outcome=equal" in caplog.text, "the run is logged")
+        assert main(arguments) == 0
+        assert "3 of 3 members have equal states at log index" in capsys.readouterr().out
+
+        states["n2"].notes.append("stray")
+        write()
+        eventually(lambda: reported() == {(("n2",),)}, "every member reports n2")
+        assert main([*arguments, "--json"]) == 5
+        output = capsys.readouterr()
+        result = json.loads(output.out)
+        assert (result["outcome"], result["divergence"]["members"]) == ("diverged", ["n2"])
+        assert result["digests"]["n1"] == result["digests"]["n3"] != result["digests"]["n2"]
+        assert "n2 diverged from the majority" in output.err
+
+        states["n2"].notes.remove("stray")
+        eventually(lambda: reported() == {()}, "the report is cleared without another write")
+
+        eventually(is_verified, "the last marker is applied")
+        assert not any(_is_due(server.raft) for server in servers)
+
+
+def test_a_single_server_has_nothing_to_compare(tmp_path, capsys):
+    with running(tmp_path, 1) as (server,):
+        assert main(["verify", "--servers", server.clients]) == 1
+        assert "unchecked: there is no other member to compare it with" in capsys.readouterr().out
+        assert send_http(server, "POST", "/v1/verify?timeout=0").json["outcome"] == "inconclusive"
+        assert send_http(server, "GET", "/v1/verify").status == 405
+
+
+@pytest.mark.parametrize("interval", [-1, "60", None, True, float("nan"), float("inf")])
+def test_the_interval_must_be_a_number_of_seconds(tmp_path, interval):
+    with pytest.raises(ConfigError, match="verify_interval must be"):
+        Server(tmp_path, id="n1", address="127.0.0.1:0", clients="127.0.0.1:0", verify_interval=interval)

@@ -1,0 +1,65 @@
+"""State verification in real processes, beside a member that runs a released version."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from pyraft import Client
+from pyraft.cli.main import main
+from tests.e2e.cli.test_serve_processes import Process, is_ready
+from tests.released.test_rolling_upgrade import PROJECT, code_of
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.ports import free_ports
+
+IDS = ("n1", "n2", "n3")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ["3a9a34c", "4baf5b55"])
+def test_a_released_member_is_unchecked_until_it_is_upgraded(tmp_path, capsys, release):
+    ports = free_ports(6)
+    members = dict(zip(IDS, ports[:3], strict=True))
+    servers = [Process(tmp_path, id, port, members) for id, port in zip(IDS, ports[3:], strict=True)]
+    new, _, old = servers
+    old.code = code_of(release, tmp_path / "old")
+
+    def run(*arguments, server=new):
+        capsys.readouterr()
+        return main([*arguments, "--servers", server.clients]), capsys.readouterr()
+
+    def verify():
+        code, output = run("verify", "--json")
+        assert code == 0, output
+        return json.loads(output.out)
+
+    for server in servers:
+        server.start()
+    try:
+        eventually(lambda: all(map(is_ready, servers)), "the cluster is ready")
+        eventually(lambda: run("members", "lead", "n3")[0] == 0, "the old member leads")
+        with Client([new.clients], timeout=WAIT_TIMEOUT) as client:
+            client.put("colour", b"red").result()
+        assert run("backup", str(tmp_path / "backup"))[0] == 0
+        code, output = run("verify")
+        assert (code, "Transfer leadership" in output.err) == (2, True)
+        code, output = run("verify", server=old)
+        assert (code, "older version" in output.err) == (2, True)
+
+        eventually(lambda: run("members", "lead", "n1")[0] == 0, "a new member leads")
+        assert verify()["unchecked"] == {"n3": "it runs a version of pyraft without state verification"}
+        assert run("restore", str(tmp_path / "backup"), "--yes")[0] == 0
+        assert run("put", "size", "7")[0] == 0
+        assert sorted(verify()["digests"]) == ["n1", "n2"]
+        assert run("get", "size", server=old)[1].out.strip() == "7"
+
+        old.kill()
+        assert verify()["unchecked"]["n3"].startswith("it did not respond")
+        old.code = PROJECT
+        old.start()
+        eventually(lambda: is_ready(old), "the upgraded member is ready")
+        eventually(lambda: sorted(verify()["digests"]) == list(IDS), "all members are compared")
+    finally:
+        for server in servers:
+            server.kill()
