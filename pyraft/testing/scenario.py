@@ -19,6 +19,7 @@ import gc
 import json
 from collections.abc import Callable, Container, Iterable
 from dataclasses import asdict, dataclass, field, fields, replace
+from functools import partial
 from math import isfinite
 from pathlib import Path
 from pkgutil import resolve_name
@@ -44,6 +45,9 @@ from .faults.profiles import (
     draw_standalone_faults,
 )
 from .harness.trace import Recorder
+from .service.actors import ROLES
+from .service.cluster import ServiceCluster
+from .service.faults import CORE_FAULTS, SERVICE_FAULTS, draw_service_faults
 from .sim.arguments import check_fsm_factory, check_probability
 from .sim.policies import POLICIES, NoPreemptionPolicy, Policy, draw_policy
 from .sim.tasks import SimulationError
@@ -57,10 +61,13 @@ _MAX_SERVERS = 25
 _EPISODE_PROBABILITY = 0.25  # the probability that a seed runs episodes instead of other faults
 _MAX_COMMAND_BYTES = 1000  # bytes; longer than any KvFsm command
 
+WORKLOADS = ("core", "service")
+"""The workloads: commands submitted directly to ``Raft``, or real clients that use the key-value service."""
+
 OF_SHORT_COMMANDS = ("max_command_bytes", "max_proposal_bytes", "max_uncommitted_bytes")
 """The size limits whose drawn values assume the short commands of a ``KvFsm``."""
 
-KIND_OF = {kind.name: kind for kind in (*KINDS, *EXPERIMENTS, *STANDALONE)}
+KIND_OF = {kind.name: kind for kind in (*KINDS, *EXPERIMENTS, *STANDALONE, *SERVICE_FAULTS)}
 """The fault classes, keyed by the names used in scenarios."""
 
 
@@ -134,6 +141,8 @@ class Scenario:
         calm: Half-open ranges of scheduling decisions in which the current thread is not preempted.
         fsm: The state machine as ``module:Class``, or "" for ``KvFsm``.
         note: A free-form description.
+        workload: "core" submits commands directly to ``Raft``. "service" runs real clients against the
+            gateway and ``Sessions(Store())``; a client's position then determines what it does.
 
     Raises:
         ConfigError: If a value is invalid.
@@ -152,6 +161,7 @@ class Scenario:
     fsm: str = ""
     note: str = ""
     limits: dict[str, int] = field(default_factory=dict)
+    workload: str = "core"
 
     def __post_init__(self) -> None:
         if not _is_integer(self.seed):
@@ -166,9 +176,22 @@ class Scenario:
         for first, end in self.calm:
             _check_count("calm: from", first, 0, None)
             _check_count("calm: to", end, first, None)
+        self._check_workload()
         self.make_config()
         self.make_limits()
         self.make_policy()
+
+    def _check_workload(self) -> None:
+        if self.workload not in WORKLOADS:
+            raise ConfigError(f"unknown workload {self.workload!r}; the workloads are {', '.join(WORKLOADS)}")
+        is_service = self.workload == "service"
+        if is_service and self.fsm:
+            raise ConfigError(
+                "the service workload runs Sessions(Store()), so it cannot be combined with fsm"
+            )
+        for spec in self.faults:
+            if KIND_OF[spec.kind] in (CORE_FAULTS if is_service else SERVICE_FAULTS):
+                raise ConfigError(f"the {self.workload} workload does not support the fault {spec.kind!r}")
 
     def make_config(self) -> Config:
         """Create the ``Config`` for the servers."""
@@ -312,7 +335,11 @@ def _draw_limits(rng: Random) -> dict[str, int]:
 
 
 def draw_scenario(
-    seed: int, servers: int | None = None, seconds: float = 30.0, episodes: float = _EPISODE_PROBABILITY
+    seed: int,
+    servers: int | None = None,
+    seconds: float = 30.0,
+    episodes: float = _EPISODE_PROBABILITY,
+    workload: str = "core",
 ) -> Scenario:
     """Derive a scenario from a seed: the cluster size, settings, faults, clients and scheduling policy.
 
@@ -321,7 +348,8 @@ def draw_scenario(
         servers: The number of servers. By default, the seed chooses 3 or 5.
         seconds: The virtual seconds to run with faults.
         episodes: The probability that the scenario runs episodes (short, scripted failure sequences) instead
-            of other faults.
+            of other faults. The service workload has no episodes.
+        workload: "core" or "service", as in ``Scenario``.
 
     Raises:
         ConfigError: If an argument is invalid.
@@ -375,7 +403,26 @@ def draw_scenario(
         policy_parameters=policy.parameters,
         preempt_lines=preempt_lines,
     )
-    return _with_episodes(scenario, episodes)
+    if workload == "service":
+        return _with_service(scenario, faults)
+    return _with_episodes(replace(scenario, workload=workload), episodes)
+
+
+def _with_service(scenario: Scenario, faults: list[Fault]) -> Scenario:
+    """Return ``scenario`` with the clients and the additional faults of the service workload."""
+    rng = Random(f"scenario/{scenario.seed}/service")
+    keys = rng.choice([2, 5])
+    rates = {"keys": [3.0, 8.0], "locks": [3.0], "producer": [1.0, 3.0], "worker": [5.0], "watcher": [0.5]}
+    clients = [
+        ClientSpec(rng.choice(rates[kind.role]), keys, rng.choice([1, 4]), haste=0.3) for kind in ROLES
+    ]
+    faults = draw_service_faults(Random(f"scenario/{scenario.seed}/service faults"), faults)
+    return replace(
+        scenario,
+        workload="service",
+        clients=tuple(clients),
+        faults=tuple(FaultSpec(fault.name, fault.every, fault.lasting) for fault in faults),
+    )
 
 
 def _with_episodes(scenario: Scenario, probability: float) -> Scenario:
@@ -413,14 +460,14 @@ class RunResult:
 
     Attributes:
         digest: A hash of all decisions in the run. Identical runs have identical digests.
-        operations: The number of operations in ``history``, including those with an unknown outcome.
+        operations: The number of operations that the clients recorded, including those with an unknown outcome.
         coverage: The number of times that each situation was reached.
         failure: The exception that ended the run, or None if it passed. Its ``__notes__`` describe the
             cluster's state.
         events: The most recent events, as (virtual time, thread, event, ...) tuples.
         strikes: A (fault number, injection number) pair for every fault injection.
         begun: For each client, the number of the last operation that it started.
-        history: The clients' operations and their results.
+        history: The clients' operations and their results. Empty for the service workload.
     """
 
     scenario: Scenario
@@ -487,20 +534,22 @@ def run_scenario(
         recorder: A recorder that traces the run.
 
     Raises:
-        ConfigError: If the state machine cannot be created.
+        ConfigError: If the state machine cannot be created, or is given for the service workload.
     """
+    if fsm is not None and scenario.workload == "service":
+        raise ConfigError("the service workload runs Sessions(Store()), so it cannot be combined with fsm")
     result = _run(scenario, load_fsm(scenario.fsm) if fsm is None else fsm, recorder)
     gc.collect()  # Collect only now that the cluster is unreachable; collecting earlier would scan it twice.
     return result
 
 
 def _run(scenario: Scenario, fsm: Callable[[], FSM], recorder: Recorder | None) -> RunResult:
-    cluster = SimCluster(
+    new_cluster = ServiceCluster if scenario.workload == "service" else partial(SimCluster, fsm=fsm)
+    cluster: SimCluster = new_cluster(
         scenario.servers,
         scenario.seed,
-        fsm,
-        scenario.make_config(),
-        scenario.make_faults(),
+        config=scenario.make_config(),
+        faults=scenario.make_faults(),
         policy=scenario.make_policy(),
         preempt_lines=scenario.preempt_lines,
         recorder=recorder,
@@ -516,18 +565,19 @@ def _run(scenario: Scenario, fsm: Callable[[], FSM], recorder: Recorder | None) 
     except Exception as error:
         failure = error
     scheduler = cluster.scheduler
+    service = cluster if isinstance(cluster, ServiceCluster) else None
     result = RunResult(
         scenario=scenario,
         digest=scheduler.digest,
         steps=scheduler.steps,
         virtual_seconds=scheduler.time,
         real_seconds=cluster.real_seconds,
-        operations=len(cluster.history),
+        operations=len(cluster.history if service is None else service.records),
         coverage=dict(cluster.checker.coverage),
         failure=failure,
         events=list(scheduler.events),
         strikes=list(cluster.strikes),
-        begun=[client.last_started for client in cluster.clients],
+        begun=[client.last_started for client in (cluster.clients if service is None else service.actors)],
         history=list(cluster.history),
     )
     cluster._stop_threads()

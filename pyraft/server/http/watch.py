@@ -161,7 +161,7 @@ class Watches:
         self._not_before = 0.0
         self._woken_at = -inf
         self._requests_at_feed = self._index_at_feed = 0
-        self._parked: set[_ParkedWatch] = set()
+        self._parked: dict[_ParkedWatch, None] = {}  # An ordered set, so that simulations are repeatable.
         self._sent_at: dict[Send, float] = {}  # The time of the latest message of each stream.
         self._confirmed_epoch = -1
         self._cached_events: dict[tuple[str, int, int], tuple[bytes, int]] = {}
@@ -263,7 +263,7 @@ class Watches:
         Raises:
             TimeoutError: If nothing was sent to the watch for the keepalive interval.
         """
-        self._parked.add(watch)
+        self._parked[watch] = None
         watch.sent_at = self._sent_at[send]
         try:
             while not watch.resumed.is_set():
@@ -276,10 +276,10 @@ class Watches:
                         raise
         finally:
             self._sent_at[send] = watch.sent_at
-            self._parked.discard(watch)
+            self._parked.pop(watch, None)
 
     def _resume(self, watch: _ParkedWatch) -> None:
-        self._parked.discard(watch)
+        self._parked.pop(watch, None)
         watch.resumed.set()
 
     async def serve(

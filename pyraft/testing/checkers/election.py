@@ -184,6 +184,7 @@ class ElectionChecker:
     def record_committed(self, leader: str, log: Log, term: int) -> None:
         self._observed.committed.append(log)
         self._observed.committed_in.append(term)
+        self._observed.committed_at.append(self._cluster.now)
         self._observed.command_indexes[log.data] = log.index
         self._checker.membership.committed(leader, log)
         if log.data in self._observed.rejected:

@@ -189,6 +189,10 @@ class RestoreChecker:
         """Return whether the snapshot at this index and term is a user restore."""
         return (index, term) in self._logs
 
+    def state_of(self, index: int, term: int) -> bytes:
+        """Return the snapshot that the leader stored for the user restore at this index and term."""
+        return self._states[index, term][0]
+
     def log_for(self, snapshot: SnapshotMeta, committed: list[Log]) -> list[Log]:
         """Return the log that ``snapshot`` represents, which is ``committed`` for an ordinary snapshot."""
         return self._logs.get((snapshot.index, snapshot.term), committed)

@@ -90,6 +90,7 @@ class ObservedCluster:
         results: The first server to apply an entry and its FSM's result, by index and term.
         committed: The committed entries, by index. The first entry committed at an index is kept.
         committed_in: The term of the leader that committed each entry, by index.
+        committed_at: The virtual time at which each entry was committed, by index.
         command_indexes: The log index of each committed command.
         rejected: Commands that were reported as not applied.
         in_doubt: Commands whose outcome was reported as unknown.
@@ -99,6 +100,7 @@ class ObservedCluster:
         self.servers: dict[str, ObservedServer] = {}
         self.committed: list[Log] = [Log()]
         self.committed_in: list[int] = [0]
+        self.committed_at: list[float] = [0.0]
         self.command_indexes: dict[bytes, int] = {}
         self.rejected: dict[bytes, None] = {}
         self.in_doubt: dict[bytes, None] = {}

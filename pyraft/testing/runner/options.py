@@ -12,7 +12,8 @@ from ...errors import ConfigError
 from ..cluster import check_compatible
 from ..faults.episodes import Episodes
 from ..faults.profiles import KINDS
-from ..scenario import KIND_OF, OF_SHORT_COMMANDS, ClientSpec, FaultSpec, Scenario, draw_scenario
+from ..scenario import KIND_OF, OF_SHORT_COMMANDS, WORKLOADS, ClientSpec, FaultSpec, Scenario, draw_scenario
+from ..service.faults import CLIENT_FAULTS, CORE_FAULTS
 
 _FAULT_DURATIONS = [0.1, 0.5, 2.0, 5.0]
 
@@ -35,6 +36,7 @@ class ScenarioOptions:
     policy: str | None = None
     preempt_lines: float | None = None
     fsm: str = ""
+    workload: str | None = None
 
     def scenario(self, seed: int) -> Scenario:
         """Return the scenario for ``seed`` with these overrides applied.
@@ -42,16 +44,17 @@ class ScenarioOptions:
         Raises:
             ConfigError: If an option is invalid.
         """
-        has_episodes = self.faults == (Episodes.name,)
+        workload = self.workload or "core"
+        has_episodes = self.faults == (Episodes.name,) and workload == "core"
         if self.faults is None:
-            drawn = draw_scenario(seed, self.servers, self.seconds)
+            drawn = draw_scenario(seed, self.servers, self.seconds, workload=workload)
         else:
-            drawn = draw_scenario(seed, self.servers, self.seconds, episodes=float(has_episodes))
+            drawn = draw_scenario(seed, self.servers, self.seconds, float(has_episodes), workload)
         changes: dict[str, Any] = {"fsm": self.fsm}
         if self.clients is not None or self.rate is not None:
             changes["clients"] = self._clients(drawn)
         if self.faults is not None and not has_episodes:
-            changes["faults"] = _faults(self.faults, seed)
+            changes["faults"] = _faults(self.faults, seed, workload)
             check_compatible([KIND_OF[fault.kind] for fault in changes["faults"]])
         if self.fsm:  # Drop the size limits drawn for KvFsm, because the user's commands may be longer.
             changes["config"] = {
@@ -89,6 +92,11 @@ class ScenarioOptions:
 def add_options(parser: argparse.ArgumentParser) -> None:
     """Add the scenario options to ``parser``."""
     group = parser.add_argument_group("scenario (omitted options are drawn from the seed)")
+    group.add_argument(
+        "--workload",
+        choices=WORKLOADS,
+        help="core: commands go directly to Raft; service: real clients use keys, locks, queues and watches",
+    )
     group.add_argument("--servers", type=int, help="number of servers, all of them voters")
     group.add_argument(
         "--seconds", type=float, default=30.0, help="virtual seconds to run with faults (default: 30)"
@@ -125,6 +133,7 @@ def read_options(arguments: argparse.Namespace) -> ScenarioOptions:
         policy=arguments.policy,
         preempt_lines=arguments.preempt_lines,
         fsm=arguments.fsm,
+        workload=arguments.workload,
     )
     options.scenario(0)
     return options
@@ -134,7 +143,7 @@ def _names(text: str) -> tuple[str, ...]:
     return tuple(name.strip() for name in text.split(","))
 
 
-def _faults(names: tuple[str, ...], seed: int) -> tuple[FaultSpec, ...]:
+def _faults(names: tuple[str, ...], seed: int, workload: str) -> tuple[FaultSpec, ...]:
     if names == ("none",):
         return ()
     rng = Random(f"rates/{seed}")
@@ -143,6 +152,9 @@ def _faults(names: tuple[str, ...], seed: int) -> tuple[FaultSpec, ...]:
     # Draw a timing for every kind, so that a fault's timing does not depend on which others are selected.
     rates = {kind.name: (rng.choice(intervals), rng.choice(_FAULT_DURATIONS)) for kind in KINDS}
     if names == ("all",):
+        if workload == "service":
+            rates = {name: rate for name, rate in rates.items() if KIND_OF[name] not in CORE_FAULTS}
+            rates |= {kind.name: (3.0, 1.0) for kind in CLIENT_FAULTS}
         return tuple(FaultSpec(name, *rates[name]) for name in rates)
     name_by_option = {name.replace(" ", "-"): name for name in KIND_OF}
     kinds = [name_by_option.get(name.replace(" ", "-"), name) for name in names]

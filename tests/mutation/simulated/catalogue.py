@@ -25,6 +25,7 @@ from . import (
     proposals,
     reads,
     replication,
+    service_restores,
     snapshots,
     wakeups,
 )
@@ -43,6 +44,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *membership.MUTANTS,
     *reads.MUTANTS,
     *leases.MUTANTS,
+    *service_restores.MUTANTS,
     *lease_timing.MUTANTS,
     *empty_disks.MUTANTS,
     *overtaken_snapshots.MUTANTS,

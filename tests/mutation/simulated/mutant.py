@@ -23,6 +23,7 @@ class Mutant:
         source: The rule, defect or risk that the mutant is based on.
         also: Further edits, for a bug that needs changes in several places.
         threads: Whether the bug appears only under certain thread interleavings.
+        workload: The workload whose seeds must catch the bug: "core" or "service".
     """
 
     name: str
@@ -32,6 +33,7 @@ class Mutant:
     source: str
     also: tuple[Edit, ...] = ()
     threads: bool = False
+    workload: str = "core"
 
     @property
     def edits(self) -> tuple[Edit, ...]:

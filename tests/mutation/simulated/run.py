@@ -106,7 +106,7 @@ class Runner:
         self._jobs = jobs
         self._state = state
         self._deadline = None if limit is None else monotonic() + limit
-        self._unchanged: dict[int, str] = {}
+        self._unchanged: dict[tuple[str, int], str] = {}
         self._lock = Lock()
         self._slots: SimpleQueue[int] = SimpleQueue()
         for slot in range(jobs):
@@ -116,7 +116,9 @@ class Runner:
         self.records: dict[str, Record] = {}
         self._others = {name: record for name, record in known.items() if name not in self._mutants}
         for name, mutant in self._mutants.items():
-            digest = blake2b(f"{library}{mutant.edits!r}{seconds}".encode(), digest_size=8).hexdigest()
+            digest = blake2b(
+                f"{library}{mutant.edits!r}{mutant.workload}{seconds}".encode(), digest_size=8
+            ).hexdigest()
             record = known.get(name)
             self.records[name] = record if record and record.digest == digest else Record(digest)
 
@@ -161,16 +163,16 @@ class Runner:
 
     def _try_seeds(self, name: str, record: Record, end: int) -> None:
         """Run the seeds before ``end``, stopping at the first failure."""
-        started = monotonic()
+        started, workload = monotonic(), self._mutants[name].workload
         # Read all results first, because confirming a failure needs this worker's slot.
-        for result in list(self._run_worker(name, "seeds", record.tried, end)):
+        for result in list(self._run_worker(name, "seeds", record.tried, end, workload)):
             seed, failure = result["seed"], result["failure"]
             if failure and (error := reference_error(result["traceback"])):
                 record.broken = error
             elif failure and not result["detected"]:
                 record.odd[str(seed)] = f"{failure}: {result['text']}"
             elif failure:
-                shared = self._fails_without(seed)
+                shared = self._fails_without(seed, workload)
                 if shared:
                     record.shared[str(seed)] = shared
                     _print(f"seed {seed} also fails without {name}: {shared}")
@@ -179,22 +181,26 @@ class Runner:
             record.tried = seed + 1
         record.seconds += monotonic() - started
 
-    def _fails_without(self, seed: int) -> str:
+    def _fails_without(self, seed: int, workload: str) -> str:
         """Return the failure of the unmodified library with this seed, or "" if it passes."""
-        if seed not in self._unchanged:  # The same few seeds catch most mutants.
-            result = list(self._run_worker("original", "seeds", seed, seed + 1))
-            self._unchanged[seed] = (
+        if (workload, seed) not in self._unchanged:  # The same few seeds catch most mutants.
+            result = list(self._run_worker("original", "seeds", seed, seed + 1, workload))
+            self._unchanged[workload, seed] = (
                 f"{result[0]['failure']}: {result[0]['text']}" if result[0]["failure"] else ""
             )
-        return self._unchanged[seed]
+        return self._unchanged[workload, seed]
 
     def _is_calm(self, name: str) -> bool:
         return any(result.get("calm") for result in self._run_worker(name, "calm", 0, 0))
 
-    def _run_worker(self, name: str, mode: str, first: int, end: int) -> Iterator[dict[str, Any]]:
+    def _run_worker(
+        self, name: str, mode: str, first: int, end: int, workload: str = "core"
+    ) -> Iterator[dict[str, Any]]:
         """Run a worker and yield its results, or a synthetic failure if it exits or hangs without any."""
         copy = self._folder / name
-        arguments = [str(copy), mode] + ([] if mode == "calm" else [str(first), str(end), str(self._seconds)])
+        arguments = [str(copy), mode] + (
+            [] if mode == "calm" else [str(first), str(end), str(self._seconds), workload]
+        )
         with self._slot() as slot:
             environment = {**os.environ, "PYTHONPATH": str(copy), "PYTHONHASHSEED": "0", "WORKER": str(slot)}
             process = subprocess.Popen(

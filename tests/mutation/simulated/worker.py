@@ -1,6 +1,6 @@
 """Run seeds against one copy of the library, which must be first on the import path.
 
-    PYTHONPATH=<copy> python worker.py <copy> seeds <first> <end> <seconds>
+    PYTHONPATH=<copy> python worker.py <copy> seeds <first> <end> <seconds> <workload>
     PYTHONPATH=<copy> python worker.py <copy> calm
 
 The worker prints one line of JSON per seed and exits after the first failure. It is run as a script rather
@@ -31,13 +31,13 @@ _DETECTED = (Violation, SimulationError, TimeoutError, RaftError)
 _MAX_CPU_SECONDS = 90.0  # CPU seconds per seed, many times what any seed needs.
 
 
-def run_seeds(first: int, end: int, seconds: float) -> None:
+def run_seeds(first: int, end: int, seconds: float, workload: str) -> None:
     """Run the seeds in ``range(first, end)`` until one fails."""
     for seed in range(first, end):
         # Limit CPU time, which does not depend on the machine's load. The signal terminates the process.
         signal.setitimer(signal.ITIMER_PROF, _MAX_CPU_SECONDS)
         try:
-            failure = run_scenario(draw_scenario(seed, seconds=seconds)).failure
+            failure = run_scenario(draw_scenario(seed, seconds=seconds, workload=workload)).failure
         except _DETECTED as raised:  # The cluster failed to start.
             failure = raised
         _print_result(
@@ -95,7 +95,7 @@ def main(arguments: list[str]) -> None:
     if mode == "calm":
         run_calm()
     else:
-        run_seeds(int(rest[0]), int(rest[1]), float(rest[2]))
+        run_seeds(int(rest[0]), int(rest[1]), float(rest[2]), rest[3])
 
 
 if __name__ == "__main__":

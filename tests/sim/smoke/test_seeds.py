@@ -23,3 +23,12 @@ def test_seed(seed):
     if result.failure is not None:
         raise result.failure
     assert result.operations
+
+
+@pytest.mark.parametrize("seed", range(*map(int, CHOSEN.split(":"))) if CHOSEN else (1, 12, 16))
+def test_seed_of_the_service_workload(seed):
+    result = run_scenario(draw_scenario(seed, seconds=5, workload="service"))
+
+    if result.failure is not None:
+        raise result.failure
+    assert result.operations

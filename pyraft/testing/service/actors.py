@@ -1,0 +1,318 @@
+"""The applications that use the service, each with a real ``Client`` in a simulated process of its own.
+
+Each operation has its own random stream, so skipping some operations does not change the draws of the others.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Container, Iterable
+from contextlib import suppress
+from functools import partial
+from math import inf
+from random import Random
+from typing import Any, ClassVar
+
+from ...client.client import Client
+from ...client.recipes.grants import Hold
+from ...client.recipes.watch import Watch
+from ...errors import (
+    ClusterUnavailableError,
+    LockLostError,
+    LockTimeoutError,
+    NotAppliedError,
+    OutcomeUnknownError,
+    ReadTimeoutError,
+    SessionEndedError,
+)
+from ...futures import RaftFuture
+from ...store import Entry, commands
+from ..harness.cluster import BaseCluster
+from ..sim.runtime import SimClock, SimRuntime
+from ..sim.tasks import TaskGroup
+from .frontend import CLIENT_PORT, Frontend
+from .history import LOCKS, PREFIX, QUEUE, History, Holding, Keys, Read, View, Write
+from .link import Link, SimHttpTransport
+
+EXPECTED_ERRORS = (
+    NotAppliedError,
+    OutcomeUnknownError,
+    SessionEndedError,
+    ReadTimeoutError,
+    ClusterUnavailableError,
+    LockTimeoutError,
+    LockLostError,
+)
+"""The errors that faults can cause. Any other error fails the run."""
+
+_CHECK_INTERVAL = 0.1  # virtual seconds between two readings of Hold.remaining
+
+
+class _ClientRuntime(SimRuntime):
+    def enter(self) -> None:
+        self.scheduler.switch()  # The client's finalizers still use the runtime after the simulation.
+
+
+class Actor(ABC):
+    """An application that performs operations until it is stopped.
+
+    Attributes:
+        client: The application's client.
+        ttl: The TTL of the client's sessions.
+        link: The conditions between the client and the servers.
+        runtime: The runtime of the application's process, with its own drifting clock.
+        task: The application's thread.
+        last_started: The number of the most recently started operation, or 0.
+    """
+
+    role: ClassVar[str]
+
+    def __init__(
+        self,
+        cluster: BaseCluster,
+        history: History,
+        resolve: Callable[[str], Frontend | None],
+        number: int,
+        rate: float,
+        keys: int,
+        burst: int,
+        left_out: Container[int],
+        haste: float,
+    ) -> None:
+        """Start the application.
+
+        Args:
+            resolve: A function that returns the frontend that listens on a host, if there is one.
+            number: The number of the client, counted from 1.
+            rate: The mean number of operations per second, assuming immediate results.
+            keys: The number of keys to use.
+            burst: The maximum number of writes to submit before waiting for a result.
+            left_out: The numbers of the operations to skip, counted from 1.
+            haste: The probability that the client has a timeout that is too short for a leader change.
+        """
+        self.name = f"{self.role}{number}"
+        self.last_started = 0
+        self.link = Link()
+        self._cluster = cluster
+        self._history = history
+        self._number, self._rate, self._keys, self._burst = number, rate, keys, burst
+        self._left_out = left_out
+        self._is_running = True
+        self._writes = 0
+        self._revisions: dict[str, int] = {}
+        # Objects whose finalizers use the runtime. A finalizer cannot propagate the end of the simulation.
+        self._retained: list[object] = []
+        scheduler = cluster.scheduler
+        rng = scheduler.random(f"settings:{self.name}")
+        clock = SimClock(scheduler, rng.random() * 1000, rng.choice([0.955, 1.0, 1.05]))
+        self.runtime = _ClientRuntime(scheduler, TaskGroup(self.name), clock)
+        self.ttl = rng.choice([1.0, 2.0, 4.0])
+        servers = [f"{id}:{CLIENT_PORT}" for id in cluster.servers]
+        rng.shuffle(servers)
+        self.client = Client.over(
+            partial(SimHttpTransport, self.runtime, self.link, resolve),
+            self.runtime,
+            servers=servers,
+            ttl=self.ttl,
+            timeout=rng.choice([0.1, 0.4, 1.0]) if rng.random() < haste else 5.0,
+            follow=rng.random() < 0.5,
+        )
+        self.task = scheduler.spawn(self.name, self._run, self.runtime.group)
+
+    def stop(self) -> None:
+        """Stop starting new operations."""
+        self._is_running = False
+
+    def _run(self) -> None:
+        while True:
+            number = self.last_started + 1
+            rng = self._cluster.scheduler.random(f"client:{self.name}:{number}")
+            self.runtime.sleep(min(rng.expovariate(self._rate), 3 / self._rate))
+            if not self._is_running:
+                return
+            self.last_started = number
+            if number not in self._left_out:
+                with suppress(*EXPECTED_ERRORS):
+                    self.operate(rng)
+
+    @abstractmethod
+    def operate(self, rng: Random) -> None:
+        """Perform and record one operation."""
+
+    def _unique(self) -> int:
+        self._writes += 1
+        return self._writes * 1000 + self._number
+
+    def _draw_key(self, rng: Random) -> str:
+        return f"{PREFIX}{rng.randrange(self._keys)}"
+
+    def _submit(self, command: bytes, call: Callable[[], RaftFuture[int]], ttl: float = 0.0) -> _Pending:
+        """Record a write, and start it with ``call``, which must send ``command``."""
+        write = Write(self.name, command, self._cluster.now, ttl)
+        self._history.writes.append(write)
+        return write, call()
+
+    def _finish(self, pending: Iterable[_Pending]) -> None:
+        for write, future in pending:
+            write.error = future.exception()
+            write.result = None if write.error else future.result()
+            write.returned = self._cluster.now
+
+    def _start_write(self, rng: Random) -> _Pending:
+        client, key, unique = self.client, self._draw_key(rng), self._unique()
+        value, kind = b"%d" % unique, rng.random()
+        if kind < 0.2:
+            return self._submit(commands.add(f"{PREFIX}n", unique), partial(client.add, f"{PREFIX}n", unique))
+        if kind < 0.35:
+            puts = {f"{PREFIX}deleted": value}
+            return self._submit(commands.write(puts, [key]), partial(client.write, puts, [key]))
+        expect = self._revisions.get(key, 0) if rng.random() < 0.25 else None
+        ttl, is_ephemeral = rng.choice([0.3, 1.0]) if kind < 0.55 else None, kind > 0.85
+        command = commands.write(
+            {key: value}, expect={} if expect is None else {key: expect}, bound=is_ephemeral or bool(ttl)
+        )
+        put = partial(client.put, key, value, expect=expect, ttl=ttl, bound=is_ephemeral)
+        return self._submit(command, put, ttl or 0.0)
+
+    def process_item(self, timeout: float, seconds: float, is_failing: bool) -> None:
+        """Wait up to ``timeout`` for a queue item, work on it for ``seconds``, and acknowledge or requeue it."""
+        job = self._claim(self.client.queue(QUEUE).take(timeout))
+        if job is None:
+            return
+        holding = self._rely_on(job, QUEUE, job.item, seconds)
+        if is_failing:
+            job.requeue().result()
+            return
+        holding.acked = self._cluster.now
+        job.done().result()
+        holding.is_ack_confirmed = True
+
+    def _claim(self, future: RaftFuture[Any]) -> Any:
+        self._retained.append(future)
+        return future.result()
+
+    def _rely_on(self, hold: Hold, name: str, item: bytes | None, seconds: float) -> Holding:
+        """Use a grant for ``seconds`` or until it is lost. The caller must release it next."""
+        cluster, rate = self._cluster, self.runtime.clock.rate
+        holding = Holding(self.name, name, item, hold.token, self.ttl, rate, cluster.now)
+        self._history.holdings.append(holding)
+
+        def give_up() -> None:
+            holding.given_up = min(holding.given_up, cluster.now)
+
+        hold.when_lost(give_up)
+        until = cluster.now + seconds
+        while True:
+            asked_at, remaining = cluster.now, hold.remaining
+            if remaining:
+                holding.promised = max(holding.promised, asked_at + remaining / rate)
+            if hold.is_lost or cluster.now >= until or not self._is_running:
+                give_up()
+                return holding
+            self.runtime.sleep(min(_CHECK_INTERVAL, until - cluster.now))
+
+
+_Pending = tuple[Write, RaftFuture[int]]
+
+
+def as_keys(entries: Iterable[Entry | None]) -> Keys:
+    """Return the value and the revision of each entry, by key."""
+    return {entry.key: (entry.value, entry.revision) for entry in entries if entry is not None}
+
+
+class KeyUser(Actor):
+    """An application that writes and reads keys, including counters, ephemeral keys and keys with a TTL."""
+
+    role = "keys"
+
+    def operate(self, rng: Random) -> None:
+        if rng.random() < 0.5:
+            self._finish([self._start_write(rng) for _ in range(rng.randint(1, self._burst))])
+            return
+        key = self._draw_key(rng) if rng.random() < 0.3 else None
+        max_age, called = rng.choice([0.0, 0.0, 0.2, 1.0]), self._cluster.now
+        if key is None:
+            found = as_keys(self.client.list(PREFIX, max_age=max_age).result())
+        else:
+            found = as_keys([self.client.get(key, max_age=max_age).result()])
+        self._history.reads.append(Read(self.name, key, max_age, called, self._cluster.now, found))
+        self._revisions.update({key: revision for key, (_, revision) in found.items()})
+
+
+class LockUser(Actor):
+    """An application that acquires locks and holds them for a while."""
+
+    role = "locks"
+
+    def operate(self, rng: Random) -> None:
+        name = "lock" if rng.random() < 0.8 else "semaphore"
+        lock = self.client.lock(name, slots=LOCKS[name])
+        hold = self._claim(lock.acquire(rng.choice([0.0, 0.5, 3.0, 3.0])))
+        pending = [self._start_write(rng)] if rng.random() < 0.3 else []
+        self._rely_on(hold, name, None, rng.choice([0.05, 0.5, 2.0]))
+        released = hold.release()
+        self._finish(pending)
+        released.result()
+
+
+class Producer(Actor):
+    """An application that adds items to the queue."""
+
+    role = "producer"
+
+    def operate(self, rng: Random) -> None:
+        item = b"%d" % self._unique()
+        put = partial(self.client.queue(QUEUE).put, item)
+        self._finish([self._submit(commands.enqueue(QUEUE, item), put)])
+
+
+class Worker(Actor):
+    """An application that takes items from the queue, and acknowledges or requeues them."""
+
+    role = "worker"
+
+    def operate(self, rng: Random) -> None:
+        self.process_item(rng.choice([0.0, 3.0, 3.0]), rng.choice([0.01, 0.3, 1.5]), rng.random() < 0.2)
+
+
+class Watcher(Actor):
+    """An application that maintains a copy of the keys from a watch. Each operation replaces the watch.
+
+    Attributes:
+        view: The copy, or None if no watch has delivered anything.
+    """
+
+    role = "watcher"
+    view: Keys | None = None
+    _watch: Watch | None = None
+    _consumer: Any = None
+    _started = inf
+
+    def operate(self, rng: Random) -> None:
+        cursor = None
+        if self._watch is not None:
+            self._watch.close()
+            self._consumer.join()
+            cursor = self._watch.cursor if rng.random() < 0.8 else None
+        if cursor is None:
+            self._started = self._cluster.now
+        self._watch = self.client.watch(PREFIX, after=cursor)
+        self._retained.append(self._watch)
+        consume = partial(self._consume, self._watch, rng.choice([0.0, 0.0, 0.5]))
+        self._consumer = self.runtime.spawn_for_program(f"{self.name}-consumer", consume)
+
+    def _consume(self, watch: Watch, pause: float) -> None:
+        for changes in watch:
+            kept = {} if changes.is_full else self.view or {}
+            view = {key: cell for key, cell in kept.items() if key not in changes.deletes}
+            self.view = view | as_keys(changes.puts.values())
+            self._history.views.append(View(self.name, self._started, self._cluster.now, self.view))
+            self.runtime.sleep(pause)
+
+    def has_converged(self, keys: Keys) -> bool:
+        """Return whether the copy equals ``keys``, or no watch was ever started."""
+        return self._watch is None or self.view == keys
+
+
+ROLES: tuple[type[Actor], ...] = (KeyUser, LockUser, LockUser, KeyUser, Producer, Worker, Watcher, Worker)
+"""The application of each client, by position. The sequence repeats for further clients."""

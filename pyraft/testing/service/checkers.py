@@ -1,0 +1,162 @@
+"""Checks what the clients were told against what really happened.
+
+docs/design/simulator.md states each invariant in full.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import pairwise
+from typing import NamedTuple
+
+from ...errors import ConflictError, NotAppliedError
+from ..sim.violation import Violation
+from .actors import EXPECTED_ERRORS
+from .history import LOCKS, History, Holding, Keys, Write
+from .timeline import ClockLog, Timeline
+
+_MAX_RATE = 1.05  # A TTL assumes that the leader's clock runs at most this much faster than the client's.
+_MIN_RATE = 0.9  # The speed of the slowest clock that can measure ``max_age``.
+
+
+class Evidence(NamedTuple):
+    """Everything that is known about a finished run."""
+
+    history: History
+    timeline: Timeline
+    clocks: ClockLog
+
+
+def _describe(write: Write) -> str:
+    return f"the command {write.command!r} that {write.client} sent at {write.called:.6f}"
+
+
+def check_writes(run: Evidence) -> None:
+    """Check that each write is applied at most once, in order, and as its outcome reports."""
+    latest: dict[str, int] = {}
+    for write in run.history.writes:
+        applied, error = run.timeline.applied.get(write.command, []), write.error
+        if len(applied) > 1:
+            indexes = [execution.log_index for execution in applied]
+            raise Violation("exactly once", f"{_describe(write)} was applied at each of {indexes}")
+        if error is not None and not isinstance(error, (ConflictError, *EXPECTED_ERRORS)):
+            raise Violation("outcome", f"{_describe(write)} failed with {error!r}")
+        is_acknowledged = error is None or isinstance(error, ConflictError)
+        if is_acknowledged and (not applied or run.timeline.times[applied[0].log_index] > write.returned):
+            raise Violation("outcome", f"{_describe(write)} was acknowledged without having been applied")
+        if not applied:
+            continue
+        index, result = applied[0]
+        if isinstance(error, NotAppliedError):
+            raise Violation("outcome", f"{_describe(write)} is entry {index}, but failed with {error!r}")
+        if is_acknowledged and repr(error or write.result) != repr(result):
+            reported = error or write.result
+            raise Violation("outcome", f"{_describe(write)} returned {reported!r} instead of {result!r}")
+        if index < latest.get(write.client, 0):
+            raise Violation("exactly once", f"{_describe(write)} was applied before an earlier command")
+        latest[write.client] = index
+
+
+def _find_state(timeline: Timeline, found: Keys, key: str | None, first: int, time: float) -> int | None:
+    """Return the first index from ``first`` on that was committed by ``time`` and explains a read."""
+    for index in range(first, timeline.index_at(time) + 1):
+        keys = timeline.keys[index]
+        if keys == found if key is None else keys.get(key) == found.get(key):
+            return index
+    return None
+
+
+def check_reads(run: Evidence) -> None:
+    """Check that each read returns a committed state that is no older than its ``max_age`` allows."""
+    timeline = run.timeline
+    for read in run.history.reads:
+        first = timeline.index_at(read.called - read.max_age / _MIN_RATE)
+        if _find_state(timeline, read.found, read.key, first, read.returned) is None:
+            raise Violation(
+                "max_age" if read.max_age else "linearizability",
+                f"{read.client} read {read.key or 'all keys'} at {read.called:.6f} with "
+                f"max_age={read.max_age:g} and got {read.found}, which matches no state from entry {first} "
+                f"to entry {timeline.index_at(read.returned)}",
+            )
+
+
+def check_watches(run: Evidence) -> None:
+    """Check that a watch starts with a current state, and then passes through committed states in order."""
+    reached: dict[str, int] = {}
+    for view in run.history.views:
+        first = max(reached.get(view.client, 0), run.timeline.index_at(view.started))
+        index = _find_state(run.timeline, view.found, None, first, view.returned)
+        if index is None:
+            raise Violation(
+                "watch",
+                f"the watch of {view.client} showed {view.found} at {view.returned:.6f}, which matches no "
+                f"state from entry {first} to entry {run.timeline.index_at(view.returned)}",
+            )
+        reached[view.client] = index
+
+
+def check_ttls(run: Evidence) -> None:
+    """Check that no key expires before its TTL has passed."""
+    timeline = run.timeline
+    for write in run.history.writes:
+        for index, _ in timeline.applied.get(write.command, []):
+            if write.ttl and index in timeline.expired:
+                start, end = timeline.times[index], timeline.times[timeline.expired[index]]
+                if end - start + run.clocks.excess(start, end, _MAX_RATE) < write.ttl / _MAX_RATE:
+                    raise Violation(
+                        "ttl", f"{_describe(write)} with ttl={write.ttl:g} expired after {end - start:.3f} s"
+                    )
+
+
+def _guaranteed_end(run: Evidence, holding: Holding) -> float:
+    """Return the end of a holding, less the time by which the servers' clocks broke their bound."""
+    since = holding.end - 2 * holding.ttl
+    excess = run.clocks.excess(since, holding.end, _MAX_RATE * holding.clock_rate)
+    return min(holding.promised - excess, holding.given_up)
+
+
+def check_grants(run: Evidence) -> None:
+    """Check mutual exclusion by the holders' own clocks, and that fencing tokens increase."""
+    by_resource: dict[tuple[str, bytes | None], list[tuple[Holding, float]]] = {}
+    for holding in run.history.holdings:
+        end = _guaranteed_end(run, holding)
+        if end <= holding.start:
+            continue
+        earlier = by_resource.setdefault((holding.name, holding.item), [])
+        others = [other for other, other_end in earlier if other_end > holding.start]
+        if len(others) >= LOCKS.get(holding.name, 1):
+            raise Violation("exclusion", f"{holding} overlaps with {others}")
+        earlier.append((holding, end))
+        index = run.timeline.revoked.get((holding.name, holding.token))
+        if index is not None and run.timeline.times[index] < end:
+            raise Violation(
+                "exclusion", f"entry {index} revoked {holding} at {run.timeline.times[index]:.6f}"
+            )
+    for (name, _), holdings in by_resource.items():
+        for (before, _), (after, _) in pairwise(holdings):
+            if LOCKS.get(name, 1) == 1 and after.token <= before.token:
+                raise Violation("fencing", f"the token of {after} does not exceed that of {before}")
+
+
+def check_queue(run: Evidence) -> None:
+    """Check that an item leaves the queue if and only if a worker has acknowledged that item."""
+    timeline, holdings = run.timeline, run.history.holdings
+    for index, item in timeline.removed:
+        if not any(job.item == item and job.acked <= timeline.times[index] for job in holdings):
+            raise Violation("queue", f"entry {index} removed the item {item!r}, which no worker acknowledged")
+    for job in holdings:
+        if job.is_ack_confirmed and not any(
+            item == job.item and timeline.times[index] >= job.acked for index, item in timeline.removed
+        ):
+            raise Violation("queue", f"done() succeeded for {job}, but did not remove the item")
+
+
+CHECKS: tuple[Callable[[Evidence], None], ...] = (
+    check_writes,
+    check_reads,
+    check_watches,
+    check_ttls,
+    check_grants,
+    check_queue,
+)
+"""The checks that run at the end of every run."""

@@ -1,0 +1,182 @@
+"""A simulated cluster that serves the key-value store to real clients."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Callable, Container, Sequence
+from functools import partial
+from random import Random
+from typing import Any
+
+from ...config import Config
+from ...errors import ConfigError
+from ...log import Log
+from ...store import Store
+from ..cluster import Fault, SimCluster
+from ..liveness.final import FinalChecks
+from ..sim.server import SimServer
+from ..sim.violation import Violation
+from .actors import EXPECTED_ERRORS, ROLES, Actor, Watcher, as_keys
+from .checkers import CHECKS, Evidence
+from .frontend import Frontend, new_state_machine
+from .history import LOCKS, PREFIX, QUEUE, History
+from .timeline import ClockLog, Timeline, queue_items
+
+
+class ServiceCluster(SimCluster):
+    """A cluster whose servers run ``Sessions(Store())`` behind the gateway and the HTTP application.
+
+    Attributes:
+        actors: The applications started by ``client``, oldest first.
+        records: What those applications requested and were told.
+    """
+
+    def __init__(
+        self,
+        servers: int = 3,
+        seed: int = 7,
+        config: Config | None = None,
+        faults: Sequence[Fault] | None = None,
+        **options: Any,
+    ) -> None:
+        """Start a cluster. The arguments are those of ``SimCluster``, except for ``fsm``."""
+        self.actors: list[Actor] = []
+        self.records = History()
+        self._frontends: dict[str, Frontend] = {}
+        super().__init__(servers, seed, partial(new_state_machine, self, seed), config, faults, **options)
+        self._clocks = ClockLog(self)
+
+    def client(
+        self,
+        rate: float = 4.0,
+        keys: int = 3,
+        burst: int = 1,
+        left_out: Container[int] = (),
+        draw_command: Callable[[Random], bytes | Log] | None = None,
+        haste: float = 0.0,
+    ) -> None:
+        """Start the next application in ``ROLES``. See ``Actor`` for the arguments."""
+        if draw_command is not None:
+            raise ConfigError("the service workload draws its own commands; omit draw_command")
+        role, number = ROLES[len(self.actors) % len(ROLES)], len(self.actors) + 1
+        self.actors.append(role(self, self.records, self.resolve, number, rate, keys, burst, left_out, haste))
+
+    def resolve(self, host: str) -> Frontend | None:
+        """Return the frontend that listens on ``host``, if there is one.
+
+        Once the faults have ended, the name of a removed server leads to a member, because a client may know
+        no other name.
+        """
+        members = self.checker.members
+        if not self._faults_active and members.find(host) is None:
+            host = members.servers[0].id
+        frontend = self._frontends.get(host)
+        return None if frontend is None or frontend.group.dead or frontend.app is None else frontend
+
+    def _start(self, server: SimServer) -> None:
+        super()._start(server)
+        current = self._frontends.get(server.id)
+        is_new = current is None or current.group is not server.group
+        # A server with a foreign log belongs to another cluster, which has other clients.
+        is_foreign = self.checker.foreign_logs.is_foreign(server.id)
+        if is_new and server.is_up and server.raft is not None and not is_foreign:
+            self._frontends[server.id] = Frontend(self.scheduler, server)
+
+    # -- final checks ------------------------------------------------------------------------------
+
+    def _run_final_checks(self, checks: FinalChecks, liveness: float) -> None:
+        gc_was_enabled = gc.isenabled()
+        gc.disable()  # The client has finalizers, so the timing of a collection would change the run.
+        try:
+            self.stop_faults()
+            checks.check_liveness(liveness)
+            for actor in self.actors:
+                actor.stop()
+            self._expect("a client's call did not return", liveness, self._are_actors_done)
+            self.check_history()
+            self._check_recovery(liveness)
+            self.check_history()
+            checks.check_equal_states(liveness)
+        finally:
+            if gc_was_enabled:
+                gc.enable()
+
+    def _are_actors_done(self) -> bool:
+        return all(actor.task.ended for actor in self.actors)
+
+    def check_history(self) -> None:
+        """Check everything that the clients were told against the committed log. They must have stopped.
+
+        Raises:
+            Violation: If the service broke a guarantee.
+        """
+        evidence = Evidence(self.records, Timeline(self), self._clocks)
+        for check in CHECKS:
+            check(evidence)
+
+    def _check_recovery(self, timeout: float) -> None:
+        """Check that the healthy cluster serves every client, and frees whatever the clients leave behind."""
+        self._on_clients("a client cannot write", timeout, _write_marker)
+        watchers = [actor for actor in self.actors if isinstance(actor, Watcher)]
+        self._expect_of_store(
+            "a watch did not converge",
+            timeout,
+            lambda store: all(w.has_converged(as_keys(store.page(PREFIX).entries)) for w in watchers),
+        )
+        self._expect_of_store(
+            "a lock or a queue item is still held although no client uses it",
+            timeout,
+            lambda store: not any(store.holders(name) for name in (*LOCKS, QUEUE)),
+        )
+        self._on_clients("the queue does not deliver its items", timeout, self._drain_queue)
+        self._on_clients("a client did not close", timeout, lambda actor: actor.client.close())
+        self._expect_of_store(
+            "an ephemeral key or a key with a TTL did not expire",
+            timeout,
+            lambda store: not any(session for _, _, session in store._table.cells.values()),
+        )
+
+    def _drain_queue(self, actor: Actor) -> None:
+        while actor is self.actors[0] and not self._holds_of_store(lambda store: not queue_items(store)):
+            actor.process_item(1.0, 0.0, is_failing=False)
+
+    def _on_clients(self, failure: str, timeout: float, work: Callable[[Actor], object]) -> None:
+        """Run ``work`` in each application's process, and repeat it until it succeeds."""
+
+        def persist(actor: Actor) -> None:
+            while True:
+                try:
+                    work(actor)
+                    return
+                except EXPECTED_ERRORS:
+                    actor.runtime.sleep(0.1)
+
+        tasks = [
+            self.scheduler.spawn(actor.name, partial(persist, actor), actor.runtime.group)
+            for actor in self.actors
+        ]
+        self._expect(failure, timeout, lambda: all(task.ended for task in tasks))
+
+    def _holds_of_store(self, condition: Callable[[Store], bool]) -> bool:
+        leader = self.current_leader()
+        return leader is not None and condition(leader.fsm.fsm)
+
+    def _expect_of_store(self, failure: str, timeout: float, condition: Callable[[Store], bool]) -> None:
+        self._expect(failure, timeout, lambda: self._holds_of_store(condition))
+
+    def _expect(self, failure: str, timeout: float, condition: Callable[[], bool]) -> None:
+        deadline = self.now + timeout
+        while not condition():
+            if self.now >= deadline:
+                raise Violation("recovery", f"{failure} within {timeout:g} s after the faults ended")
+            self.revive_all()  # A server may still stop when it reads a record that was corrupted earlier.
+            self.run(0.05)
+
+    def _stop_threads(self) -> None:
+        for actor in self.actors:
+            self.scheduler.kill(actor.runtime.group)
+        super()._stop_threads()
+
+
+def _write_marker(actor: Actor) -> None:
+    actor.client.delete("marker").result()

@@ -1,0 +1,152 @@
+"""The faults that concern clients, and the selection of faults for the service workload."""
+
+from __future__ import annotations
+
+from random import Random
+
+from ..cluster import Fault, SimCluster
+from ..conformance.common import captured_bytes
+from ..faults.episodes import Episodes
+from ..faults.foreign_logs import OtherClustersDisk
+from ..faults.membership import ChangeAtThaw
+from ..faults.process import RaisingFsm
+from ..faults.profiles import _CHANGE_MEMBERS, _LOSE_DISKS
+from ..faults.recovering import LostMajority
+from ..faults.restore import Restores, restore
+from .actors import Actor
+from .cluster import ServiceCluster
+
+
+def _actors(cluster: SimCluster) -> list[Actor]:
+    assert isinstance(cluster, ServiceCluster)
+    return cluster.actors
+
+
+def _some_actors(cluster: SimCluster, rng: Random) -> list[Actor]:
+    share = rng.choice([0.3, 1.0])
+    return [actor for actor in _actors(cluster) if rng.random() < share]
+
+
+class BadClientLinks(Fault):
+    """Requests and responses are lost, duplicated, or delayed by seconds."""
+
+    name = "bad client links"
+
+    def strike(self, cluster: SimCluster, rng: Random) -> None:
+        loss, duplication, stragglers = (rng.choice([0.0, 0.05, 0.2]) for _ in range(3))
+        for actor in _some_actors(cluster, rng):
+            actor.link.loss, actor.link.duplication, actor.link.stragglers = loss, duplication, stragglers
+
+    def relent(self, cluster: SimCluster, rng: Random) -> None:
+        for actor in _actors(cluster):
+            actor.link.loss = actor.link.duplication = actor.link.stragglers = 0.0
+
+
+class SlowClientLinks(Fault):
+    """All requests or all responses of some clients take a considerable part of their session's TTL."""
+
+    name = "slow client links"
+
+    def strike(self, cluster: SimCluster, rng: Random) -> None:
+        for actor in _some_actors(cluster, rng):
+            actor.link.request_delay = actor.ttl * rng.choice([0.0, 0.1, 0.4]) * rng.random()
+            actor.link.response_delay = actor.ttl * rng.choice([0.0, 0.2, 0.6]) * rng.random()
+
+    def relent(self, cluster: SimCluster, rng: Random) -> None:
+        for actor in _actors(cluster):
+            actor.link.request_delay = actor.link.response_delay = 0.0
+
+
+class CutClients(Fault):
+    """Some clients cannot reach any server."""
+
+    name = "cut clients"
+
+    def strike(self, cluster: SimCluster, rng: Random) -> None:
+        for actor in _actors(cluster):
+            actor.link.is_cut = rng.random() < 0.3
+
+    def relent(self, cluster: SimCluster, rng: Random) -> None:
+        for actor in _actors(cluster):
+            actor.link.is_cut = False
+
+
+class PausedClient(Fault):
+    """A client's process is paused, or its machine is suspended, which also stops its monotonic clock."""
+
+    name = "paused client"
+    _suspended: tuple[Actor, float] | None = None
+
+    def strike(self, cluster: SimCluster, rng: Random) -> None:
+        if not _actors(cluster):
+            return
+        actor = rng.choice(_actors(cluster))
+        cluster.scheduler.hold(self, lambda task: task.group is actor.runtime.group)
+        if rng.random() < 0.5:
+            self._suspended = actor, actor.runtime.clock.read()
+
+    def relent(self, cluster: SimCluster, rng: Random) -> None:
+        if self._suspended is not None:
+            (actor, since), self._suspended = self._suspended, None
+            actor.runtime.clock.sleep(since)
+        cluster.scheduler.unhold(self)
+
+
+class RecentBackups(Fault):
+    """An operator takes a backup and soon restores it, while the sessions in it are still in use."""
+
+    name = "recent backups"
+    _is_over = False
+
+    def trouble(self, rng: Random) -> float:
+        return super().trouble(rng) + _MAX_BACKUP_AGE
+
+    def strike(self, cluster: SimCluster, rng: Random) -> None:
+        self._is_over = False
+        leader = cluster.current_leader()
+        if leader is None:
+            return
+        state = captured_bytes(leader.fsm.snapshot())
+        cluster.scheduler.sleep(rng.random() * _MAX_BACKUP_AGE)
+        leader = cluster.current_leader()
+        if leader is not None:
+            restore(
+                cluster,
+                leader,
+                state,
+                unless=lambda: self._is_over or not cluster.checker.can_lose_disk(),
+                as_backup=True,
+            )
+
+    def relent(self, cluster: SimCluster, rng: Random) -> None:
+        self._is_over = True
+
+
+_MAX_BACKUP_AGE = 1.0  # virtual seconds
+
+CLIENT_FAULTS: tuple[type[Fault], ...] = (BadClientLinks, SlowClientLinks, CutClients, PausedClient)
+SERVICE_FAULTS: tuple[type[Fault], ...] = (*CLIENT_FAULTS, RecentBackups)
+"""The fault classes that only the service workload supports."""
+
+CORE_FAULTS: tuple[type[Fault], ...] = (RaisingFsm, Episodes)
+"""The fault classes that the service workload does not support.
+
+``RaisingFsm`` would raise outside ``Sessions``, which encodes every error of a command. Episodes require an
+idle cluster, but the leader expires sessions on its own.
+"""
+
+# See draw_standalone_faults for the reasons.
+_PRECLUDE_RESTORES = (*_CHANGE_MEMBERS, *_LOSE_DISKS, Restores, LostMajority, OtherClustersDisk, ChangeAtThaw)
+
+
+def draw_service_faults(rng: Random, drawn: list[Fault]) -> list[Fault]:
+    """Return the faults in ``drawn`` that the service workload supports, and additional ones for clients."""
+    faults = [fault for fault in drawn if not isinstance(fault, CORE_FAULTS)]
+    if rng.random() < 0.25:  # A stable cluster lets sessions expire, which each new leader postpones.
+        faults = []
+    if not any(isinstance(fault, _PRECLUDE_RESTORES) for fault in faults) and rng.random() < 0.4:
+        faults.append(RecentBackups(rng.choice([0.5, 2.0]), 1.0))
+    for kind in CLIENT_FAULTS:
+        if rng.random() < 0.6:
+            faults.append(kind(rng.choice([1.0, 3.0]), rng.choice([1.0, 3.0])))
+    return faults

@@ -1,0 +1,100 @@
+"""The record of what the clients requested and were told. All times are true virtual times."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from math import inf
+from typing import Any
+
+PREFIX = "k/"
+"""The prefix of the keys that the clients write, read and watch."""
+LOCKS = {"lock": 1, "semaphore": 2}
+"""The number of slots of each lock."""
+QUEUE = "queue"
+
+Keys = dict[str, tuple[bytes, int]]
+"""The value and the revision of each key."""
+
+
+@dataclass
+class Write:
+    """A command that changes keys or adds a queue item. No two writes have the same ``command``."""
+
+    client: str
+    command: bytes
+    called: float
+    ttl: float = 0.0
+    returned: float = inf
+    result: Any = None
+    error: BaseException | None = None
+
+
+@dataclass
+class Read:
+    """A successful read of one key, or of all keys if ``key`` is None."""
+
+    client: str
+    key: str | None
+    max_age: float
+    called: float
+    returned: float
+    found: Keys
+
+
+@dataclass
+class View:
+    """The keys according to a watch, after it has delivered a batch.
+
+    Attributes:
+        started: The time at which the watch started without a cursor.
+    """
+
+    client: str
+    started: float
+    returned: float
+    found: Keys
+
+
+@dataclass
+class Holding:
+    """A period in which a client was entitled to rely on a lock or a queue item.
+
+    Attributes:
+        item: The queue item, or None for a lock.
+        ttl: The TTL of the client's session.
+        clock_rate: The speed of the client's clock.
+        promised: The latest time up to which ``Hold.remaining`` has guaranteed the grant.
+        given_up: The time at which the client released the grant or was notified of its loss.
+        acked: The time at which the client called ``Job.done``.
+        is_ack_confirmed: Whether that call succeeded.
+    """
+
+    client: str
+    name: str
+    item: bytes | None
+    token: int
+    ttl: float
+    clock_rate: float
+    start: float
+    promised: float = -inf
+    given_up: float = inf
+    acked: float = inf
+    is_ack_confirmed: bool = False
+
+    @property
+    def end(self) -> float:
+        """The end of the period."""
+        return min(self.promised, self.given_up)
+
+
+@dataclass
+class History:
+    """The records of all clients. The writes are in the order of submission."""
+
+    writes: list[Write] = field(default_factory=list)
+    reads: list[Read] = field(default_factory=list)
+    views: list[View] = field(default_factory=list)
+    holdings: list[Holding] = field(default_factory=list)
+
+    def __len__(self) -> int:
+        return len(self.writes) + len(self.reads) + len(self.views) + len(self.holdings)

@@ -1,0 +1,67 @@
+"""An asyncio event loop on a simulated thread, so that the real HTTP application runs in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+from ..sim.runtime import SimRuntime, SimSignal
+from ..sim.tasks import Killed, SimulationError
+
+
+class SimLoop(asyncio.BaseEventLoop):
+    """An event loop without I/O that reads a server's clock and waits in the scheduler."""
+
+    def __init__(self, runtime: SimRuntime) -> None:
+        super().__init__()
+        self._runtime = runtime
+        self._selector = self
+        self._wakeup = SimSignal(runtime)
+        # A dict, because the order of asyncio.all_tasks() depends on memory addresses.
+        self._unfinished: dict[asyncio.Task[Any], None] = {}
+        self.set_debug(False)
+
+    def run_until_killed(self) -> None:
+        """Run callbacks until the server crashes, and then discard the unfinished tasks."""
+        try:
+            self.run_forever()
+        finally:
+            # Otherwise the garbage collector would run their cleanup code at an arbitrary moment.
+            for task in list(self._unfinished):
+                with suppress(Killed, Exception):
+                    task.get_coro().close()  # type: ignore[union-attr]
+            self.close()
+
+    def time(self) -> float:
+        return self._runtime.clock.read()
+
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:  # type: ignore[override]
+        task = super().create_task(coro, **options)
+        self._unfinished[task] = None
+        task.add_done_callback(self._unfinished.pop)
+        return task
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        if not self._runtime.group.dead:
+            cause = context.get("exception")
+            error = SimulationError(f"{context['message']}: {cause!r}", label="error on the event loop")
+            error.__cause__ = cause
+            self._runtime.scheduler.fail(error)
+
+    # BaseEventLoop leaves the following methods to its subclasses and to their selectors.
+
+    def select(self, timeout: float | None) -> list[Any]:
+        """Wait until another thread schedules a callback, or for ``timeout`` seconds."""
+        if timeout == 0:
+            self._runtime.enter()
+        else:
+            self._wakeup = SimSignal(self._runtime)
+            self._wakeup.wait(timeout)
+        return []
+
+    def _write_to_self(self) -> None:
+        self._wakeup.set_without_switch()
+
+    def _process_events(self, events: list[Any]) -> None:
+        pass

@@ -1,0 +1,159 @@
+"""What really happened in a run, derived from the committed log and from the servers' clocks.
+
+The log fixes the order of all commands, so the checkers need not search for a linearization. Replaying it
+through the real state machine shows which entries were applied rather than deduplicated or rejected. A
+separate model then computes the keys and the results, so that a bug in the store cannot vouch for itself.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from io import BytesIO
+from typing import Any, NamedTuple
+
+from ...errors import ConflictError
+from ...log import Log, LogType
+from ...store import Sessions, Store, commands, extensions
+from ..harness.cluster import BaseCluster
+from .history import LOCKS, QUEUE, Keys
+
+_SAMPLE_INTERVAL = 0.05  # virtual seconds
+
+
+class ClockLog:
+    """A record of how fast the fastest server clock ran.
+
+    Guarantees that are stated in seconds assume a bound on the clock rates, which some faults exceed.
+    """
+
+    def __init__(self, cluster: BaseCluster) -> None:
+        self._cluster = cluster
+        self._readings: dict[str, float] = {}
+        self._samples: list[tuple[float, float]] = [(cluster.now, 0.0)]  # (time, largest advance)
+        self._sample()
+
+    def _sample(self) -> None:
+        now = self._cluster.now
+        readings = {id: server.clock.read() for id, server in self._cluster.servers.items()}
+        advance = max((readings[id] - before for id, before in self._readings.items()), default=0.0)
+        self._readings = readings
+        self._samples.append((now, advance))
+        self._cluster.scheduler.call_at(now + _SAMPLE_INTERVAL, self._sample)
+
+    def excess(self, start: float, end: float, rate: float) -> float:
+        """Return the true seconds that the servers' clocks gained in a period by running faster than ``rate``."""
+        samples = self._samples
+        first = max(bisect_left(samples, (start,)), 1)
+        last = bisect_right(samples, (end + 2 * _SAMPLE_INTERVAL,))
+        gains = (samples[n][1] / rate - (samples[n][0] - samples[n - 1][0]) for n in range(first, last))
+        return sum(gain for gain in gains if gain > 1e-9)
+
+
+class Applied(NamedTuple):
+    """An execution of a command, with the result according to the model."""
+
+    log_index: int
+    result: Any
+
+
+class _RecordingStore(Store):
+    def __init__(self) -> None:
+        super().__init__()
+        self.received: list[Log] = []
+
+    def apply_batch(self, logs: Sequence[Log]) -> list[Any]:
+        self.received += logs
+        return super().apply_batch(logs)
+
+
+class Timeline:
+    """The effects of the committed log.
+
+    Attributes:
+        times: The time at which each entry was committed, by index.
+        keys: The keys after each entry, by index.
+        applied: The executions of each command.
+        restores: The indexes of the user restores.
+        expired: The index at which the end of a session deleted a key, by the key's revision.
+        revoked: The index at which a grant ended other than by a restore, by (name, fencing token).
+        removed: An (index, item) pair for each item that left the queue other than by a restore.
+    """
+
+    def __init__(self, cluster: BaseCluster) -> None:
+        self.times = cluster.checker.observed.committed_at
+        self.keys: list[Keys] = []
+        self.applied: dict[bytes, list[Applied]] = {}
+        self.restores: list[int] = []
+        self.expired: dict[int, int] = {}
+        self.revoked: dict[tuple[str, int], int] = {}
+        self.removed: list[tuple[int, bytes]] = []
+        self._store = _RecordingStore()
+        self._sessions = Sessions(self._store)
+        self._cells: dict[str, tuple[bytes, int, int]] = {}  # The value, the revision and the owning session.
+        self._items: list[bytes] = []
+        restores = cluster.checker.restores
+        for log in cluster.checker.committed:
+            if restores.is_user_restore(log.index, log.term):
+                self._restore(log.index, restores.state_of(log.index, log.term))
+            elif log.index and log.type is LogType.COMMAND:
+                self._apply(log)
+            self.keys.append({key: (value, revision) for key, (value, revision, _) in self._cells.items()})
+
+    def index_at(self, time: float) -> int:
+        """Return the index of the last entry that was committed by ``time``."""
+        return max(bisect_right(self.times, time) - 1, 0)
+
+    def _restore(self, index: int, state: bytes) -> None:
+        self.restores.append(index)
+        self._sessions.restore(BytesIO(state))
+        self._cells = dict(self._store._table.cells)
+        self._items = queue_items(self._store)
+
+    def _apply(self, log: Log) -> None:
+        grants = self._grants()
+        self._sessions.apply(log)
+        if self._store.received:
+            self._store.received.clear()
+            self.applied.setdefault(log.data, []).append(Applied(log.index, self._execute(log)))
+        for key, (_, revision, session) in list(self._cells.items()):
+            if session and not self._sessions.is_open(session):
+                del self._cells[key]
+                self.expired[revision] = log.index
+        self.revoked.update(dict.fromkeys(grants - self._grants(), log.index))
+        items = queue_items(self._store)
+        self.removed += [(log.index, item) for item in self._items if item not in items]
+        self._items = items
+
+    def _grants(self) -> set[tuple[str, int]]:
+        return {(name, holder.token) for name in (*LOCKS, QUEUE) for holder in self._store.holders(name)}
+
+    def _execute(self, log: Log) -> Any:
+        """Apply a command to the model and return its result."""
+        cells = self._cells
+        match commands.decode(log.data)[1:]:
+            case ["write", puts, deletes, expect, is_bound]:
+                found = {key: cells[key][1] if key in cells else 0 for key in expect}
+                if found != expect:
+                    return ConflictError(found)
+                session = extensions.session_of(log) if is_bound else 0
+                cells.update({key: (value, log.index, session) for key, value in puts.items()})
+                for key in deletes:
+                    cells.pop(key, None)
+            case ["add", key, amount]:
+                value, _, session = cells.get(key, (b"0", 0, 0))
+                cells[key] = b"%d" % (int(value) + amount), log.index, session
+                return int(value) + amount
+            case ["stock", _, item]:
+                self._items.append(item)
+        return log.index
+
+
+def queue_items(store: Store) -> list[bytes]:
+    """Return the items in the queue, whether they are free, granted or backing off."""
+    return [
+        item.content
+        for queue in store._capture_semaphores()
+        if queue.name == QUEUE
+        for item in (*queue.free, *queue.delayed, *(grant.item for _, grant in queue.granted))
+    ]
