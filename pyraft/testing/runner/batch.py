@@ -10,7 +10,7 @@ import json
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from multiprocessing.connection import wait
 from pathlib import Path
 from time import monotonic
@@ -133,7 +133,7 @@ class SeedBatch:
         self._done_above: list[int] = []  # a heap of the finished seeds above _done_below
         self._done_below = plan.first  # all smaller seeds have finished
         self._reruns: list[int] = []  # seeds waiting for their second run
-        self._digests: dict[int, int] = {}
+        self._digests: dict[int, tuple[int, int]] = {}
         self._started_at = self._saved = monotonic()
         self._seeds_started = 0
         if plan.keep is not None:
@@ -223,7 +223,7 @@ class SeedBatch:
         self.totals.add(report)
         every = self._plan.compare_every
         if every and report.seed % every == 0 and report.digest:
-            self._digests[report.seed] = report.digest
+            self._digests[report.seed] = report.earlier_digest, report.digest
             self._reruns.append(report.seed)
         heapq.heappush(self._done_above, report.seed)
         while self._done_above and self._done_above[0] <= self._done_below:
@@ -237,15 +237,19 @@ class SeedBatch:
         self.totals.cpu_seconds += report.cpu_seconds
         self.totals.steps += report.steps
         self.totals.virtual_seconds += report.virtual_seconds
-        digest = self._digests.pop(report.seed)
-        if digest == report.digest:
+        earlier_digest, digest = self._digests.pop(report.seed)
+        if (earlier_digest, digest) == (report.earlier_digest, report.digest):
             return
+        scenarios = self._options.scenarios(report.seed)
+        if earlier_digest and report.earlier_digest and earlier_digest != report.earlier_digest:
+            scenario, first, second = scenarios[0], earlier_digest, report.earlier_digest
+        else:
+            scenario, first, second = scenarios[-1 if earlier_digest else 0], digest, report.digest
         failure = (
-            f"{_NONDETERMINISTIC}: the digest was {digest:016x} on the first run "
-            f"and {report.digest:016x} on the second"
+            f"{_NONDETERMINISTIC}: the digest was {first:016x} on the first run "
+            f"and {second:016x} on the second"
         )
-        scenario = self._options.scenario(report.seed).to_json()
-        failed = SeedReport(report.seed, failure=failure, details=failure, scenario=scenario)
+        failed = SeedReport(report.seed, failure=failure, details=failure, scenario=scenario.to_json(), workload=scenario.workload)
         self.totals.failures[report.seed] = failure
         self._save_failure(failed)
         self._on_report(failed)
@@ -325,7 +329,8 @@ class ProgressDisplay:
         """Print the report if the seed failed."""
         if not report.failure:
             return
-        arguments = f"--seed {report.seed}{self._options.to_args()}"
+        options = self._options if report.workload == "core" else replace(self._options, workload=report.workload)
+        arguments = f"--seed {report.seed}{options.to_args()}"
         lines = report.details.rstrip().split("\n")
         details = [line for line in lines if line.strip()][-_DETAIL_LINES:]
         self._print(

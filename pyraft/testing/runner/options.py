@@ -68,6 +68,17 @@ class ScenarioOptions:
             changes["preempt_lines"] = self.preempt_lines
         return replace(drawn, **changes)
 
+    def scenarios(self, seed: int) -> list[Scenario]:
+        """Return the scenarios that ``run`` executes for ``seed``.
+
+        By default there is one for each workload. Options whose meaning depends on the workload select the
+        core workload, unless ``workload`` is given.
+        """
+        is_specific = self.fsm or any(value is not None for value in (self.faults, self.clients, self.rate))
+        if self.workload or is_specific:
+            return [self.scenario(seed)]
+        return [replace(self, workload=workload).scenario(seed) for workload in WORKLOADS]
+
     def _clients(self, drawn: Scenario) -> tuple[ClientSpec, ...]:
         if self.clients is not None and self.clients < 0:
             raise ConfigError(f"clients must be at least 0, got {self.clients}")
@@ -95,7 +106,8 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--workload",
         choices=WORKLOADS,
-        help="core: commands go directly to Raft; service: real clients use keys, locks, queues and watches",
+        help="core: commands go directly to Raft; service: real clients use keys, locks, queues and watches "
+        "(default: core, and for run without --faults, --clients, --rate and --fsm, both)",
     )
     group.add_argument("--servers", type=int, help="number of servers, all of them voters")
     group.add_argument(

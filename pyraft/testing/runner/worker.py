@@ -12,7 +12,8 @@ import os
 import signal
 import sys
 import traceback
-from dataclasses import dataclass
+from collections import Counter
+from dataclasses import dataclass, replace
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
 from time import perf_counter, process_time
@@ -21,6 +22,8 @@ from typing import Any
 from ..scenario import Scenario, run_scenario
 from ..sim.violation import Violation
 from .options import ScenarioOptions
+
+_SUMMED = ("steps", "virtual_seconds", "cpu_seconds", "real_seconds", "operations")
 
 
 @dataclass(frozen=True)
@@ -32,6 +35,8 @@ class SeedReport:
         failure: A one-line description of the failure, or "" if the seed passed.
         details: The failure with its traceback and notes.
         scenario: The scenario as JSON, if the seed failed.
+        workload: The workload of the last scenario that was run, which is the one that failed, if any did.
+        earlier_digest: The digest of the scenario before that one, or 0.
     """
 
     seed: int
@@ -45,6 +50,8 @@ class SeedReport:
     failure: str = ""
     details: str = ""
     scenario: str = ""
+    workload: str = "core"
+    earlier_digest: int = 0
 
 
 def usable_cpus() -> int:
@@ -137,12 +144,28 @@ def _work(connection: Connection[Any, Any], number: int, options: ScenarioOption
         except (EOFError, OSError):
             return
         faulthandler.dump_traceback_later(hang_after, exit=True, file=sys.__stderr__ or sys.stderr)
-        report = run_seed(options.scenario(seed))
+        report = _run_workloads(options.scenarios(seed))
         faulthandler.cancel_dump_traceback_later()
         try:
             connection.send(report)
         except OSError:
             return
+
+
+def _run_workloads(scenarios: list[Scenario]) -> SeedReport:
+    """Run the scenarios of one seed until one fails, and return their combined report."""
+    total = run_seed(scenarios[0])
+    for scenario in scenarios[1:]:
+        if total.failure:
+            break
+        report = run_seed(scenario)
+        total = replace(
+            report,
+            earlier_digest=total.digest,
+            coverage=dict(Counter(total.coverage) + Counter(report.coverage)),
+            **{name: getattr(total, name) + getattr(report, name) for name in _SUMMED},
+        )
+    return total
 
 
 def run_seed(scenario: Scenario) -> SeedReport:
@@ -162,6 +185,7 @@ def run_seed(scenario: Scenario) -> SeedReport:
         failure="" if failure is None else describe(failure),
         details="" if failure is None else "".join(traceback.format_exception(failure)),
         scenario="" if failure is None else scenario.to_json(),
+        workload=scenario.workload,
     )
 
 
