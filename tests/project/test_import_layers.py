@@ -65,6 +65,7 @@ ORDERS = {
         "liveness",
         "cluster",
         "faults",
+        "service",
         "scenario",
         "runner judges __main__",
     ],

@@ -249,7 +249,13 @@ class SeedBatch:
             f"{_NONDETERMINISTIC}: the digest was {first:016x} on the first run "
             f"and {second:016x} on the second"
         )
-        failed = SeedReport(report.seed, failure=failure, details=failure, scenario=scenario.to_json(), workload=scenario.workload)
+        failed = SeedReport(
+            report.seed,
+            failure=failure,
+            details=failure,
+            scenario=scenario.to_json(),
+            workload=scenario.workload,
+        )
         self.totals.failures[report.seed] = failure
         self._save_failure(failed)
         self._on_report(failed)
@@ -329,7 +335,9 @@ class ProgressDisplay:
         """Print the report if the seed failed."""
         if not report.failure:
             return
-        options = self._options if report.workload == "core" else replace(self._options, workload=report.workload)
+        options = (
+            self._options if report.workload == "core" else replace(self._options, workload=report.workload)
+        )
         arguments = f"--seed {report.seed}{options.to_args()}"
         lines = report.details.rstrip().split("\n")
         details = [line for line in lines if line.strip()][-_DETAIL_LINES:]
