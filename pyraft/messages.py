@@ -54,6 +54,11 @@ class AppendEntriesRequest:
     """
     lease: int = 0
     """In a heartbeat, ASKS_FOR_LEASE, GIVES_LEASE_BACK or 0 for neither. Only pyraft sends this field."""
+    outcomes: bytes = b""
+    """In a heartbeat, a request for digests of the outcomes of applied commands, and the known mismatches.
+
+    Members compare them to detect state machines that have diverged. Only pyraft sends this field.
+    """
 
     @property
     def is_heartbeat(self) -> bool:
@@ -71,7 +76,8 @@ class AppendEntriesRequest:
 class AppendEntriesResponse:
     """A follower's response to an ``AppendEntriesRequest``.
 
-    Only pyraft sends ``hint_index``, ``hint_term``, ``foreign``, ``promised_ms`` and ``awaits_commit``.
+    Only pyraft sends ``hint_index``, ``hint_term``, ``foreign``, ``promised_ms``, ``awaits_commit`` and
+    ``outcomes``.
 
     Attributes:
         last_log: The follower's last log index, as a hint for where to retry.
@@ -89,6 +95,7 @@ class AppendEntriesResponse:
             follower will not help to elect another leader. It is set only if the leader requested a lease.
         awaits_commit: Whether callers on the follower are waiting for new entries to be applied, so that the
             leader should send each new commit index immediately. It is not set in response to a heartbeat.
+        outcomes: The digests that the request's ``outcomes`` asked for.
     """
 
     header: RpcHeader
@@ -101,6 +108,7 @@ class AppendEntriesResponse:
     foreign: bool = False
     promised_ms: int = 0
     awaits_commit: bool = False
+    outcomes: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)

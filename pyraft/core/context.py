@@ -19,10 +19,11 @@ from ..transport.base import IncomingRpc, Transport
 from .apply.fsm_runner import FsmRunner
 from .direct_reads import DirectReads
 from .notifier import Notifier
+from .replication.outcomes import OutcomeCheck
 from .rules.election import LogPosition
 from .rules.membership import Configurations
 from .services import NodeServices
-from .state.events import CompactionPending, ConfigReloaded, SnapshotTaken
+from .state.events import CompactionPending, ConfigReloaded, DisputesChanged, SnapshotTaken
 from .state.foreign_logs import ForeignLogFilter
 from .state.leadership import Leadership
 from .state.lease_grant import LeaseGrant
@@ -73,6 +74,7 @@ class NodeContext(NodeServices):
         self.spawn = spawn
         self.rng: random.Random = runtime.random(f"election:{config.local_id}")
         self.foreign_logs = ForeignLogFilter(state, self.header)
+        self.outcome_check = OutcomeCheck(self)  # Thread-safe.
         self.leadership_changed = Waiters(runtime)
         self.leaderships = LeadershipCounter(runtime)
         self.problems = Problems(
@@ -137,6 +139,8 @@ class NodeContext(NodeServices):
             elif isinstance(event, CompactionPending):
                 self._compacting = False
                 self.compact()
+            elif isinstance(event, DisputesChanged):
+                self.outcome_check.publish(event.disputes)
             else:
                 if isinstance(event, IncomingRpc):
                     self.release_rpc_bytes(event.size_bytes)

@@ -140,6 +140,7 @@ class Node:
             notifier=notifier,
             spawn=lambda name, run: self._threads.spawn(name, run),
         )
+        self.context.outcome_check.load()
         if config.restore_committed_logs:
             self._restore_committed()
         self.app_rpc = AppRpc(self.context)

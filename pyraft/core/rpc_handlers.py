@@ -287,8 +287,8 @@ def handle_heartbeat_fast(node: NodeContext, request: AppendEntriesRequest) -> A
     """Respond to a heartbeat on a transport thread, or return None if the main thread must handle it.
 
     This fast path applies only if the server is a follower and the term and leader are unchanged. It only
-    refreshes the last contact time, so a race with the main thread is harmless. Lease grants have their own
-    lock.
+    refreshes the last contact time, so a race with the main thread is harmless. Lease grants and the
+    comparison of outcomes have their own locks.
     """
     state = node.state
     header = request.header
@@ -338,6 +338,7 @@ def _heartbeat_reply(node: NodeContext, request: AppendEntriesRequest) -> Append
         True,
         hint_index=state.commit_index + 1,
         promised_ms=promised_ms,
+        outcomes=node.outcome_check.respond(request.outcomes) if request.outcomes else b"",
     )
 
 

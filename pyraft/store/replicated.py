@@ -26,6 +26,7 @@ from .codec import (
     unpack,
 )
 from .formats.digests import replicated_digest
+from .formats.outcomes import comparable_value
 from .limits import check_limits
 from .replicated_state import SUPPORTED_TYPES, Attributes, describe_drift, is_method, unpack_state
 
@@ -199,6 +200,10 @@ class Replicated(FSM):
     def is_fatal(self, error: Exception) -> bool:
         """Return whether ``error`` must stop this server, as an unknown command does."""
         return isinstance(error, UpdateNeededError) or super().is_fatal(error)
+
+    def _comparable_result(self, log: Log, result: Any) -> bytes:
+        """Return the form of a command's result that members compare. The FSM thread calls this."""
+        return comparable_value(result)
 
     def _attach(self) -> Attributes:
         """Mark the object as used by a server, and return the tracker of its attributes."""

@@ -24,6 +24,7 @@ from ..log import Log
 from .codec import applying, command_error, pack_answer, pack_refusal
 from .extensions import _NO_SESSION, MARK, Do, End, Extension, Open, SetLimit, read_extension
 from .formats.digests import capture_sessions
+from .formats.outcomes import comparable_answer
 from .formats.session_snapshot import read, wrap_snapshot
 from .semaphores import delay_grants
 from .session_table import CLIENT, MAX_RESULT_BYTES, SILENCE, ResultSlot, SessionState, SessionTable
@@ -223,6 +224,13 @@ class Sessions(ConfigurationStore, BackupRewriter):
             self.fsm.store_configuration(index, configuration)
 
     # Applying entries
+
+    def _comparable_result(self, log: Log, result: Any) -> bytes:
+        """Return the form of a command's result that members compare. The FSM thread calls this."""
+        if log.extensions.startswith(MARK):
+            return comparable_answer(result)
+        inner = getattr(self.fsm, "_comparable_result", None)
+        return b"" if inner is None else inner(log, result)
 
     @applying()
     def _apply_all(self, logs: Sequence[Log]) -> list[Any]:

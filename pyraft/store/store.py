@@ -19,6 +19,7 @@ from .commands import LARGEST_NUMBER, VERB_VERSIONS, decode
 from .extensions import session_of
 from .formats import store_snapshot
 from .formats.digests import store_digest
+from .formats.outcomes import comparable_value
 from .semaphores import (
     MAX_TICKETS,
     Grant,
@@ -330,6 +331,10 @@ class Store(BatchingFSM):
         return cursor >= self._index and not self._index < cursor <= self._replaced_index
 
     # Commands
+
+    def _comparable_result(self, log: Log, result: Any) -> bytes:
+        """Return the form of a command's result that members compare. The FSM thread calls this."""
+        return comparable_value(result)
 
     def _apply_command(self, log: Log) -> Any:
         self._index = log.index

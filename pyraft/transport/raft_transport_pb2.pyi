@@ -51,7 +51,7 @@ class Log(_message.Message):
     def __init__(self, index: _Optional[int] = ..., term: _Optional[int] = ..., type: _Optional[_Union[Log.LogType, str]] = ..., data: _Optional[bytes] = ..., extensions: _Optional[bytes] = ..., appended_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class AppendEntriesRequest(_message.Message):
-    __slots__ = ("rpc_header", "term", "leader", "prev_log_entry", "prev_log_term", "entries", "leader_commit_index", "lineage", "lease")
+    __slots__ = ("rpc_header", "term", "leader", "prev_log_entry", "prev_log_term", "entries", "leader_commit_index", "lineage", "lease", "outcomes")
     RPC_HEADER_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
@@ -61,6 +61,7 @@ class AppendEntriesRequest(_message.Message):
     LEADER_COMMIT_INDEX_FIELD_NUMBER: _ClassVar[int]
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
     LEASE_FIELD_NUMBER: _ClassVar[int]
+    OUTCOMES_FIELD_NUMBER: _ClassVar[int]
     rpc_header: RPCHeader
     term: int
     leader: bytes
@@ -70,7 +71,8 @@ class AppendEntriesRequest(_message.Message):
     leader_commit_index: int
     lineage: bytes
     lease: int
-    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., leader: _Optional[bytes] = ..., prev_log_entry: _Optional[int] = ..., prev_log_term: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[Log, _Mapping]]] = ..., leader_commit_index: _Optional[int] = ..., lineage: _Optional[bytes] = ..., lease: _Optional[int] = ...) -> None: ...
+    outcomes: bytes
+    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., leader: _Optional[bytes] = ..., prev_log_entry: _Optional[int] = ..., prev_log_term: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[Log, _Mapping]]] = ..., leader_commit_index: _Optional[int] = ..., lineage: _Optional[bytes] = ..., lease: _Optional[int] = ..., outcomes: _Optional[bytes] = ...) -> None: ...
 
 class RawEntries(_message.Message):
     __slots__ = ("entries",)
@@ -79,7 +81,7 @@ class RawEntries(_message.Message):
     def __init__(self, entries: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class AppendEntriesResponse(_message.Message):
-    __slots__ = ("rpc_header", "term", "last_log", "success", "no_retry_backoff", "hint_index", "hint_term", "foreign", "promised_ms", "awaits_commit")
+    __slots__ = ("rpc_header", "term", "last_log", "success", "no_retry_backoff", "hint_index", "hint_term", "foreign", "promised_ms", "awaits_commit", "outcomes")
     RPC_HEADER_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     LAST_LOG_FIELD_NUMBER: _ClassVar[int]
@@ -90,6 +92,7 @@ class AppendEntriesResponse(_message.Message):
     FOREIGN_FIELD_NUMBER: _ClassVar[int]
     PROMISED_MS_FIELD_NUMBER: _ClassVar[int]
     AWAITS_COMMIT_FIELD_NUMBER: _ClassVar[int]
+    OUTCOMES_FIELD_NUMBER: _ClassVar[int]
     rpc_header: RPCHeader
     term: int
     last_log: int
@@ -100,7 +103,8 @@ class AppendEntriesResponse(_message.Message):
     foreign: bool
     promised_ms: int
     awaits_commit: bool
-    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., last_log: _Optional[int] = ..., success: bool = ..., no_retry_backoff: bool = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., foreign: bool = ..., promised_ms: _Optional[int] = ..., awaits_commit: bool = ...) -> None: ...
+    outcomes: bytes
+    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., last_log: _Optional[int] = ..., success: bool = ..., no_retry_backoff: bool = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., foreign: bool = ..., promised_ms: _Optional[int] = ..., awaits_commit: bool = ..., outcomes: _Optional[bytes] = ...) -> None: ...
 
 class RequestVoteRequest(_message.Message):
     __slots__ = ("rpc_header", "term", "candidate", "last_log_index", "last_log_term", "leadership_transfer", "lineage")

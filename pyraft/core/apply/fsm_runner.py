@@ -36,6 +36,7 @@ from ...snapshots.base import SnapshotMeta
 from ..state.node_log import NodeLog
 from .errors import UnreadErrors, fsm_failure, open_state, restore_failure
 from .events import ApplyUpTo, Capture, CapturedState, Committed, IndexWaiters, ReadAt, Restore, StopFsm
+from .outcomes import EXCEPTIONS, RESULTS, OutcomeHistory, exception_outcome
 from .staged_restore import RestoreDecision, StagedRestore
 
 if TYPE_CHECKING:
@@ -52,6 +53,7 @@ class FsmRunner:
         metrics: The server's metrics, which are created here.
         has_changed: Whether the FSM has applied a command or restored a snapshot.
         unread_errors: The record of exceptions that commands raised.
+        outcomes: The outcomes of the applied commands, which members compare. A restore replaces it.
         calling: The name of the user code that is running, for error messages, or None.
         retry_reads: Called with the futures of reads whose index a restore has overtaken. Must not block.
         on_marker: Called with each barrier entry that has data, before the entry counts as applied. Must not
@@ -102,6 +104,9 @@ class FsmRunner:
         self._inbox: Inbox = runtime.inbox(f"{server_id}-fsm")
         self._fsm = fsm
         self._batching = fsm if isinstance(fsm, BatchingFSM) else None
+        # The state machines of pyraft.store can encode their results for comparison.
+        self._encode_result: Callable[[Log, Any], bytes] | None = getattr(fsm, "_comparable_result", None)
+        self.outcomes = OutcomeHistory(RESULTS if self._encode_result else EXCEPTIONS, self.applied_index)
         self._fsm_log = log
         self._on_progress = on_progress
         self._awaited: dict[int, IndexWaiters] = {}  # waiting caller threads, by index
@@ -401,10 +406,11 @@ class FsmRunner:
         else:
             self._apply_one_by_one(self._fsm, logs, futures)
         del logs, futures  # see _apply_one_by_one
+        self.outcomes.advance(self.applied_index)
         self.metrics.applied(self._runtime.measured() - started_at, before + 1, self.applied_index)
 
     def _apply_one_by_one(self, fsm: FSM, logs: Sequence[Log], futures: Futures) -> None:
-        apply = fsm.apply
+        apply, encode = fsm.apply, self._encode_result
         pairs = zip(logs, futures, strict=True)
         # An exception's traceback references this frame and its callers' frames, and would keep the entire
         # batch alive through their locals.
@@ -420,8 +426,11 @@ class FsmRunner:
                 except Exception as raised:
                     error = raised
                     self._stop_if_fatal(raised, log, future)
+                    self.outcomes.add(log.index, exception_outcome(raised))
                 except BaseException as fatal:
                     self._fail(fatal, log, future)
+                if encode is not None and error is None:  # before the caller can modify the result
+                    self.outcomes.add(log.index, encode(log, result))
                 self.calling = None
             elif log.type is LogType.CONFIGURATION:
                 self._configuration_committed(log, future)
@@ -475,11 +484,15 @@ class FsmRunner:
                 logs[0],
                 futures[0],
             )
+        encode, outcomes = self._encode_result, self.outcomes
         for log, future, result in zip(logs, futures, results, strict=True):
             if isinstance(result, Exception):
                 self._stop_if_fatal(result, log, future)
+                outcomes.add(log.index, exception_outcome(result))
             elif isinstance(result, BaseException):
                 self._fail(result, log, future)
+            elif encode is not None:
+                outcomes.add(log.index, encode(log, result))
             self._applied_term = log.term
             self.applied_index = log.index
             if isinstance(result, Exception):
@@ -562,6 +575,7 @@ class FsmRunner:
                 self._fsm.restore(source)
             self._set_position(meta)
             self._restored_at = meta.index
+            self.outcomes = OutcomeHistory(self.outcomes.scheme, meta.index, is_installed=True)
             self._store_configuration()
         except NodeFailedError:
             raise
@@ -583,6 +597,7 @@ class FsmRunner:
             case RestoreDecision.KEPT:
                 self._set_position(restore.meta)
                 self._restored_at = restore.meta.index
+                self.outcomes = OutcomeHistory(self.outcomes.scheme, restore.meta.index, is_installed=True)
                 self._store_configuration()
             case RestoreDecision.ROLLED_BACK:
                 self.calling = "restore"

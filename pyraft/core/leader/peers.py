@@ -22,6 +22,7 @@ from ...transport.base import transport_errors
 from ..context import NodeContext
 from ..direct_reads import DirectReads
 from ..replication.heartbeat import Heartbeat
+from ..replication.outcomes import PeerComparison
 from ..replication.replicator import Replicator
 from ..rules.election import LogPosition
 from ..state.leadership import Leadership, PeerReplication
@@ -222,6 +223,7 @@ class Peers:
             on_lease_grants=partial(self._record_lease_grants, server),
             on_confirmed=partial(self.direct_reads.maintain, replication),
             on_exit=partial(self.direct_reads.close, replication),
+            comparison=PeerComparison(node, node.outcome_check, replication),
         )
         record_advertised_address(node, server, server.address)
         node.problems.set_foreign_log(server.id, None)  # until the peer rejects this leader's log

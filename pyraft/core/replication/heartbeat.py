@@ -22,6 +22,7 @@ from ...messages import (
     GIVES_LEASE_BACK,
     AppendEntriesRequest,
     AppendEntriesResponse,
+    Response,
     RpcHeader,
 )
 from ...observers import FailedHeartbeatObservation, Observation, ResumedHeartbeatObservation
@@ -31,6 +32,7 @@ from ..rules.read_lease import lease_seconds
 from ..rules.timing import backoff_delay, heartbeat_interval
 from ..state.events import ForeignLogFound, HigherTermSeen, PeerResponded
 from ..state.leadership import PeerReplication
+from .outcomes import PeerComparison
 
 _log = logging.getLogger(__name__)
 
@@ -69,6 +71,7 @@ class Heartbeat:
         on_lease_grants: Callable[[bool], None] = lambda is_granting: None,
         on_confirmed: Callable[[AppendEntriesRequest], None] = lambda request: None,
         on_exit: Callable[[], None] = lambda: None,
+        comparison: PeerComparison | None = None,
     ) -> None:
         """Initialize the sender.
 
@@ -83,6 +86,7 @@ class Heartbeat:
                 that ends.
             on_confirmed: Called with a plain heartbeat each time the peer has responded in the leader's term.
             on_exit: Called when the thread exits.
+            comparison: The comparison of command outcomes that the heartbeats carry.
         """
         self._runtime = runtime
         self._request = AppendEntriesRequest(header, replication.leadership.term, lineage=lineage)
@@ -96,6 +100,7 @@ class Heartbeat:
         self._on_lease_grants = on_lease_grants
         self._on_confirmed = on_confirmed
         self._on_exit = on_exit
+        self._comparison = comparison
         self._denials = 0  # consecutive denied lease requests
         self._peer_address = replication.peer.address
         self._rng = runtime.random(f"heartbeat:{header.id}:{replication.peer.id}")
@@ -140,7 +145,7 @@ class Heartbeat:
         request, requested_at = self._with_lease()
         sent_at = self._runtime.now()
         try:
-            response = ask_peer(self._transport, replication.peer, request, self._config.heartbeat_timeout)
+            response = self._send(request, sent_at)
         except RaftError as error:
             self._on_result(error)
             self._failures += 1
@@ -173,6 +178,20 @@ class Heartbeat:
             if replication.record_response(sent_at) or is_released:
                 self._to_main(PeerResponded(replication))
             self._on_confirmed(self._request)
+
+    def _send(self, request: AppendEntriesRequest, now: float) -> Response:
+        """Send the heartbeat, with the next step of the comparison if one is due."""
+        comparison, peer, timeout = self._comparison, self._replication.peer, self._config.heartbeat_timeout
+        question = b"" if comparison is None else comparison.request(now)
+        if comparison is None or not question:
+            return ask_peer(self._transport, peer, request, timeout)
+        try:
+            response = ask_peer(self._transport, peer, replace(request, outcomes=question), timeout)
+        except RaftError:
+            comparison.finish(b"")
+            raise
+        comparison.finish(response.outcomes if isinstance(response, AppendEntriesResponse) else b"")
+        return response
 
     def _with_lease(self) -> tuple[AppendEntriesRequest, float]:
         """Return the heartbeat with its lease flag set, and the current time on the suspend-aware clock."""

@@ -15,6 +15,7 @@ from ...errors import ConfigError, NodeFailedError, RaftError
 from ...messages import RequestPreVoteResponse, RequestVoteResponse
 from ...snapshots.base import SnapshotMeta, SnapshotSink
 from ..rules.bootstrap import PeerInfo
+from ..rules.disputes import Dispute
 from ..rules.membership import MembershipChange
 
 if TYPE_CHECKING:
@@ -228,6 +229,13 @@ class ConfigReloaded:
     """The application called ``reload_config()``."""
 
     config: Config
+
+
+@dataclass(frozen=True, slots=True)
+class DisputesChanged:
+    """The known mismatches between the members' outcomes, which the main thread stores and reports."""
+
+    disputes: tuple[Dispute, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ from .node_log import CHECKSUM_SAVE_INTERVAL, NodeLog
 
 HARD_STATE_KEY = b"Ballot"  # The spelling is part of the disk format.
 _CHECKSUM_KEY = b"LogChecksum"
+_DISPUTES_KEY = b"Disputes"
 
 
 class NodeState:
@@ -204,6 +205,23 @@ class NodeState:
             raise
         except Exception as error:
             raise StorageError(f"failed to save the log checksum to the stable store: {error}") from error
+
+    def load_disputes(self) -> bytes:
+        """Return the value that ``save_disputes`` stored last, or nothing."""
+        return self._stable.get(_DISPUTES_KEY) or b""
+
+    def save_disputes(self, encoded: bytes) -> None:
+        """Store the known mismatches between the outcomes of commands.
+
+        Raises:
+            StorageError: If the stable store fails. The server must stop.
+        """
+        try:
+            self._stable.set(_DISPUTES_KEY, encoded)
+        except NodeFailedError:
+            raise
+        except Exception as error:
+            raise StorageError(f"failed to save a divergence report to the stable store: {error}") from error
 
 
 def encode_hard_state(hard_state: HardState) -> bytes:

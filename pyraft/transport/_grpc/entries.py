@@ -6,8 +6,8 @@ once as ``RawEntries``, which yields the entries as the raw bytes that the log s
 
 The byte literals in the encoders are protobuf tags, ``field_number << 3 | wire_type``, for the fields in
 raft_transport.proto. Field numbers from 1001 are pyraft extensions: ``lineage`` holds log checksums,
-``promised_ms`` is the duration of a lease grant, ``foreign`` reports a log with another history, and
-``awaits_commit`` requests prompt commit notification.
+``promised_ms`` is the duration of a lease grant, ``foreign`` reports a log with another history,
+``awaits_commit`` requests prompt commit notification, and ``outcomes`` compares the outcomes of commands.
 """
 
 from __future__ import annotations
@@ -58,6 +58,8 @@ def encode_append_entries(request: AppendEntriesRequest) -> bytes:
         parts.append(LINEAGE + uvarint(len(request.lineage)) + request.lineage)
     if request.lease:
         parts.append(_LEASE + uvarint(request.lease))
+    if request.outcomes:
+        parts.append(_REQUEST_OUTCOMES + uvarint(len(request.outcomes)) + request.outcomes)
     return b"".join(parts)
 
 
@@ -84,6 +86,7 @@ def decode_append_entries(data: bytes) -> AppendEntriesRequest:
         message.leader_commit_index,
         message.lineage,
         message.lease,
+        message.outcomes,
     )
 
 
@@ -104,6 +107,7 @@ LINEAGE = uvarint(1001 << 3 | 2)
 _LEASE = uvarint(1002 << 3)
 _HINT_INDEX, _HINT_TERM, _FOREIGN = uvarint(1001 << 3), uvarint(1002 << 3), uvarint(1003 << 3)
 _PROMISED_MS, _AWAITS_COMMIT = uvarint(1004 << 3), uvarint(1005 << 3)
+_REQUEST_OUTCOMES, _RESPONSE_OUTCOMES = uvarint(1003 << 3 | 2), uvarint(1006 << 3 | 2)
 
 
 def encode_append_entries_response(response: AppendEntriesResponse) -> bytes:
@@ -125,6 +129,8 @@ def encode_append_entries_response(response: AppendEntriesResponse) -> bytes:
         parts.append(_PROMISED_MS + uvarint(response.promised_ms))
     if response.awaits_commit:
         parts.append(_AWAITS_COMMIT + b"\x01")
+    if response.outcomes:
+        parts.append(_RESPONSE_OUTCOMES + uvarint(len(response.outcomes)) + response.outcomes)
     return b"".join(parts)
 
 
@@ -141,6 +147,7 @@ def decode_append_entries_response(data: bytes) -> AppendEntriesResponse:
         message.foreign,
         message.promised_ms,
         message.awaits_commit,
+        message.outcomes,
     )
 
 

@@ -1,7 +1,8 @@
 """Encoding and decoding of requests and individual log entries in hashicorp/raft's msgpack format.
 
-Among the keys that pyraft adds, ``Lineage`` holds log checksums and ``FirstMembers`` is the initial
-configuration. See ``codec`` for the ``Standing`` and ``Ask`` RPCs.
+Among the keys that pyraft adds, ``Lineage`` holds log checksums, ``Outcomes`` compares the outcomes of
+commands, and ``FirstMembers`` is the initial configuration. See ``codec`` for the ``Standing`` and ``Ask``
+RPCs.
 """
 
 from __future__ import annotations
@@ -61,15 +62,17 @@ def encode_append_entries(request: AppendEntriesRequest) -> bytes:
     )
     lineage = _APPEND_LINEAGE + pack(request.lineage) if request.lineage else b""
     lease = _APPEND_LEASE + pack(request.lease) if request.lease else b""
+    outcomes = _APPEND_OUTCOMES + pack(request.outcomes) if request.outcomes else b""
     return b"".join(
         (
-            _APPEND_MAPS[bool(lineage) + bool(lease)],
+            _APPEND_MAPS[bool(lineage) + bool(lease) + bool(outcomes)],
             before_entries,
             entries,
             before_commit,
             pack(request.leader_commit_index),
             lease,
             lineage,
+            outcomes,
             _APPEND_PREV_ENTRY,
             pack(request.prev_log_entry),
             _APPEND_PREV_TERM,
@@ -92,8 +95,9 @@ def _append_sender(id_: str, addr: str, protocol_version: int) -> tuple[bytes, b
 
 
 # The start of the map, indexed by the number of extension keys present.
-_APPEND_MAPS = tuple(bytes((size,)) + pack("Addr") for size in (0x89, 0x8A, 0x8B))
-_APPEND_LEASE, _APPEND_LINEAGE = pack("Lease"), pack("Lineage")  # Extension keys that only pyraft uses.
+_APPEND_MAPS = tuple(bytes((size,)) + pack("Addr") for size in (0x89, 0x8A, 0x8B, 0x8C))
+# Extension keys that only pyraft uses.
+_APPEND_LEASE, _APPEND_LINEAGE, _APPEND_OUTCOMES = map(pack, ("Lease", "Lineage", "Outcomes"))
 _APPEND_ENTRIES, _APPEND_ID, _APPEND_LEADER, _APPEND_COMMIT, _APPEND_PREV_ENTRY, _APPEND_PREV_TERM = map(
     pack, ("Entries", "ID", "Leader", "LeaderCommitIndex", "PrevLogEntry", "PrevLogTerm")
 )
@@ -110,6 +114,7 @@ def decode_append_entries(fields: Fields) -> AppendEntriesRequest:
         get_uint(fields, b"LeaderCommitIndex"),
         get_bytes(fields, b"Lineage"),
         get_uint(fields, b"Lease") if b"Lease" in fields else 0,  # Usually absent, so skip the call.
+        get_bytes(fields, b"Outcomes") if b"Outcomes" in fields else b"",
     )
 
 

@@ -1,9 +1,9 @@
 """Encoding and decoding of responses in hashicorp/raft's msgpack format.
 
 Among the keys that pyraft adds, ``PromisedMs`` is the duration of a lease grant, ``Foreign`` reports a log
-with another history, ``AwaitsCommit`` requests prompt commit notification, ``FirstMembers`` is the initial
-configuration, and ``Refusal`` is the reason why an application RPC was rejected. See ``codec`` for the
-``Standing`` and ``Ask`` RPCs.
+with another history, ``AwaitsCommit`` requests prompt commit notification, ``Outcomes`` holds digests of
+command outcomes, ``FirstMembers`` is the initial configuration, and ``Refusal`` is the reason why an
+application RPC was rejected. See ``codec`` for the ``Standing`` and ``Ask`` RPCs.
 """
 
 from __future__ import annotations
@@ -29,10 +29,11 @@ if TYPE_CHECKING:
 
 def encode_append_response(response: AppendEntriesResponse) -> bytes:
     header = response.header
-    # AwaitsCommit, HintIndex, HintTerm and PromisedMs are pyraft extensions.
+    # AwaitsCommit, HintIndex, HintTerm, Outcomes and PromisedMs are pyraft extensions.
     hint = {"HintIndex": response.hint_index, "HintTerm": response.hint_term} if response.hint_index else {}
     promised = {"PromisedMs": response.promised_ms} if response.promised_ms else {}
     awaits = {"AwaitsCommit": True} if response.awaits_commit else {}
+    outcomes = {"Outcomes": response.outcomes} if response.outcomes else {}
     return pack(
         {
             "Addr": header.addr or None,
@@ -42,6 +43,7 @@ def encode_append_response(response: AppendEntriesResponse) -> bytes:
             "ID": header.id or None,
             "LastLog": response.last_log,
             "NoRetryBackoff": response.no_retry_backoff,
+            **outcomes,
             **promised,
             "ProtocolVersion": header.protocol_version,
             "Success": response.success,
@@ -55,7 +57,9 @@ def foreign_field(response: AppendEntriesResponse | InstallSnapshotResponse) -> 
     return {"Foreign": True} if response.foreign else {}
 
 
-_APPEND_EXTENSIONS = frozenset((b"AwaitsCommit", b"Foreign", b"HintIndex", b"HintTerm", b"PromisedMs"))
+_APPEND_EXTENSIONS = frozenset(
+    (b"AwaitsCommit", b"Foreign", b"HintIndex", b"HintTerm", b"Outcomes", b"PromisedMs")
+)
 
 
 def decode_append_response(fields: Fields) -> AppendEntriesResponse:
@@ -75,6 +79,7 @@ def decode_append_response(fields: Fields) -> AppendEntriesResponse:
         get_bool(fields, b"Foreign"),
         get_uint(fields, b"PromisedMs") if b"PromisedMs" in fields else 0,
         b"AwaitsCommit" in fields and get_bool(fields, b"AwaitsCommit"),
+        get_bytes(fields, b"Outcomes") if b"Outcomes" in fields else b"",
     )
 
 

@@ -70,12 +70,14 @@ PYRAFT_REQUESTS = [
     ),
     AskRequest(HEADER, "n2", b"a question"),
     AppendEntriesRequest(HEADER, 3, lineage=b"a name", lease=1),
+    AppendEntriesRequest(HEADER, 3, lineage=b"a name", lease=1, outcomes=b"two indexes"),
 ]
 PYRAFT_RESPONSES = [
     StandingResponse(HEADER, 7, 9, CONFIGURATION),
     ReadIndexResponse(HEADER, 7, 9),
     AppendEntriesResponse(HEADER, 7, 9, False, True, 8, 6),
     AppendEntriesResponse(HEADER, 7, 9, True, promised_ms=1000, awaits_commit=True),
+    AppendEntriesResponse(HEADER, 7, 9, True, outcomes=b"a digest"),
     AskResponse(HEADER, b"an answer", "or why not"),
 ]
 

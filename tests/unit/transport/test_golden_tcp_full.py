@@ -69,7 +69,16 @@ RESPONSES = {
     "timeout_now_response": (TimeoutNowRequest, TimeoutNowResponse(HEADER)),
     "install_snapshot_response": (InstallSnapshotRequest, InstallSnapshotResponse(HEADER, 3, True)),
 }
-ONLY_OURS = {"awaits_commit", "foreign", "hint_index", "hint_term", "lease", "lineage", "promised_ms"}
+ONLY_OURS = {
+    "awaits_commit",
+    "foreign",
+    "hint_index",
+    "hint_term",
+    "lease",
+    "lineage",
+    "outcomes",
+    "promised_ms",
+}
 
 
 def written():

@@ -1,0 +1,117 @@
+"""Running sums over the outcomes of applied commands, from which the digest of an index range is computed.
+
+An outcome is the type of a command's exception or, if the state machine can encode it, its result. The
+digest of a range is the difference between the sums at its ends, so it depends neither on where the server
+started to apply entries nor on how they were batched. See docs/design/state-machines.md.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_right
+from typing import NamedTuple
+from zlib import crc32
+
+BLOCK = 1024
+"""Old sums are kept only at multiples of this index. It must be the same on all servers."""
+EXACT_OUTCOMES = 1 << 16
+"""The number of recent outcomes among which a comparison may look for a single entry.
+
+At least twice as many are kept, so that they remain available until all members have responded.
+"""
+MAX_BLOCKS = 1 << 16
+
+EXCEPTIONS, RESULTS = 1, 2
+"""The schemes, which say what the sums cover. Only servers with the same scheme are compared.
+
+A release that changes how any outcome is encoded must use new numbers.
+"""
+
+_MASK = 0xFFFF_FFFF
+
+
+class Extent(NamedTuple):
+    """The part of the log for which a server has sums."""
+
+    scheme: int
+    start: int
+    exact_from: int  # Before this index, ask only for multiples of BLOCK.
+    end: int
+
+
+class _Sums(NamedTuple):
+    indexes: array[int]
+    totals: array[int]  # The sum up to and including the corresponding index.
+    blocks: int  # The number of leading items that are block ends.
+    exact_from: int
+
+
+class OutcomeHistory:
+    """The sums since the FSM was created or last restored. The FSM thread writes, and any thread may read.
+
+    Attributes:
+        start: The index of the state that the FSM started from.
+        end: The last index whose outcome is included.
+        is_installed: Whether that state came from the leader or a user restore, rather than the local disk.
+    """
+
+    def __init__(self, scheme: int, start: int, is_installed: bool = False) -> None:
+        self.scheme = scheme
+        self.start = self.end = start
+        self.is_installed = is_installed
+        self._total = 0
+        # The arrays only grow. Thinning replaces the whole tuple, so readers need no lock.
+        self._sums = _Sums(array("Q", [start]), array("I", [0]), 0, start)
+        self._add_index, self._add_total = self._sums.indexes.append, self._sums.totals.append
+
+    def add(self, index: int, outcome: bytes) -> None:
+        """Record the outcome of the command at ``index``. Entries without an outcome need no call."""
+        self._total = total = (self._total + crc32(outcome, index)) & _MASK
+        self._add_total(total)
+        self._add_index(index)
+
+    def advance(self, end: int) -> None:
+        """Publish the outcomes up to ``end``."""
+        self.end = end
+        sums = self._sums
+        if len(sums.indexes) - sums.blocks > 3 * EXACT_OUTCOMES:
+            self._sums = sums = _thin(sums)
+            self._add_index, self._add_total = sums.indexes.append, sums.totals.append
+
+    def extent(self) -> Extent:
+        sums = self._sums
+        recent = max(len(sums.indexes) - EXACT_OUTCOMES, 0)
+        return Extent(self.scheme, sums.indexes[0], max(sums.exact_from, sums.indexes[recent]), self.end)
+
+    def digest(self, after: int, last: int) -> int | None:
+        """Return the digest of the entries in ``(after, last]``, or None if it is not available."""
+        if last > self.end:
+            return None
+        indexes, totals, _, exact_from = self._sums
+        if after < indexes[0] or any(index < exact_from and index % BLOCK for index in (after, last)):
+            return None
+        return (totals[bisect_right(indexes, last) - 1] - totals[bisect_right(indexes, after) - 1]) & _MASK
+
+
+def _thin(sums: _Sums) -> _Sums:
+    """Reduce the older sums to one for each block, and drop the oldest blocks."""
+    old = sums.indexes
+    exact_from = old[-2 * EXACT_OUTCOMES] // BLOCK * BLOCK
+    position = max(sums.blocks, 1)
+    indexes, totals = old[:position], sums.totals[:position]
+    while old[position] <= exact_from:
+        block_end = -(-old[position] // BLOCK) * BLOCK
+        position = bisect_right(old, block_end, position)
+        indexes.append(block_end)
+        totals.append(sums.totals[position - 1])
+    indexes, totals = indexes[-MAX_BLOCKS:], totals[-MAX_BLOCKS:]
+    return _Sums(indexes + old[position:], totals + sums.totals[position:], len(indexes), exact_from)
+
+
+def exception_outcome(error: BaseException) -> bytes:
+    """Return the outcome of a command that raised ``error``.
+
+    The message is left out, because it may contain an address or differ between releases. So is the module,
+    which is ``__main__`` on a server that was started as a script.
+    """
+    return type(error).__name__.encode()
