@@ -31,6 +31,7 @@ A ``Violation`` carries one of the IDs below. docs/design/simulator.md states ea
 | office   | No server disrupts a healthy leader with a needless election.   | Dissertation §4.2.3, §9.6   |
 | start    | A crashed server restarts and completes interrupted work.       |                             |
 | log      | No error is logged without a cause.                             |                             |
+| diverged | No server reports that the state machines have diverged.        |                             |
 | stopped  | A server stops itself only because of an injected fault.        |                             |
 
 The other modules in this package implement the checks, and state.py holds the observations that they share.
@@ -54,6 +55,7 @@ from ...log import Log
 from ...messages import AnyRequest, AnyResponse
 from ...raft import Raft
 from ...snapshots.base import SnapshotMeta
+from ...status import Divergence
 from ..sim.disk import StoredSnapshot, Transaction
 from ..sim.line_preemption import untraced
 from ..sim.server import SimServer
@@ -120,6 +122,8 @@ class InvariantChecker:
     Attributes:
         observed: The observations so far, shared by all checkers.
         healthy_since: The time from which the cluster is fault-free, so that commands must succeed.
+        expects_divergence: Set this in a scenario whose state machines differ on purpose. Servers may then
+            report a divergence, and I5 is not checked.
         coverage_observer: Counts the situations that the run reaches.
         futures: Checks the futures of commands.
         api_calls: Checks the futures of all other API calls.
@@ -131,6 +135,8 @@ class InvariantChecker:
         self._cluster = cluster
         self.observed = observed = ObservedCluster()
         self.healthy_since = inf
+        self.expects_divergence = False
+        self._divergences: list[str] = []
         self.coverage_observer = CoverageObserver(self, cluster)
         self.futures = FutureChecker(self, cluster, self.violate)
         self.api_calls = ApiCallChecker(self, cluster, self.violate)
@@ -241,6 +247,23 @@ class InvariantChecker:
                 self._published(server, raft, role, hard_state, commit)
 
         group.watch = check_published
+        divergences = raft._node.context.divergences
+        report = divergences.report
+
+        def check_report(divergence: Divergence) -> None:
+            self._divergence_reported(server.id, divergence)
+            report(divergence)
+
+        divergences.report = check_report  # type: ignore[method-assign]
+
+    def _divergence_reported(self, server: str, divergence: Divergence) -> None:
+        self._divergences.append(str(divergence))
+        if not self.expects_divergence:
+            self.violate(
+                "diverged",
+                f"{server} reported a divergence. Either the state machine is not deterministic, or its "
+                f"snapshots are incomplete, or this is a false alarm and a bug in pyraft: {divergence}",
+            )
 
     @_atomic
     def _published(
@@ -439,6 +462,7 @@ class InvariantChecker:
         """
         if not (
             self.foreign_logs.expects(text)
+            or any(report in text for report in self._divergences)
             or (unknown_leader is not None and self._is_about_unknown_leader(*unknown_leader))
             or (stuck_thread is not None and self._is_about_held_thread(stuck_thread))
         ):
@@ -459,4 +483,5 @@ class InvariantChecker:
 
     def violate(self, invariant: str, description: str) -> None:
         """Report a violated invariant and stop the simulation."""
-        self._cluster.scheduler.fail(Violation(invariant, description))
+        if invariant != "I5" or not self.expects_divergence:
+            self._cluster.scheduler.fail(Violation(invariant, description))

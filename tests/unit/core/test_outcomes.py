@@ -1,0 +1,94 @@
+"""The digests of command outcomes, and the verdicts on digests that differ."""
+
+from __future__ import annotations
+
+import random
+from zlib import crc32
+
+import pytest
+
+from pyraft.configuration import Configuration, Server, Suffrage
+from pyraft.core.apply import outcomes
+from pyraft.core.apply.outcomes import RESULTS, OutcomeHistory
+from pyraft.core.rules.disputes import Dispute, judge
+from pyraft.errors import CommandFailedError, ConflictError
+from pyraft.log import Log, LogType
+from pyraft.store import Sessions, Store
+from pyraft.store.codec import pack_answer, pack_refusal
+from pyraft.store.extensions import _NO_SESSION
+
+THREE = Configuration(tuple(Server(id, id) for id in "abc"))
+
+
+@pytest.mark.parametrize("density", [1.0, 0.3, 0.02])
+@pytest.mark.parametrize("start", [0, 13])
+def test_digests_stay_correct_in_bounded_memory(monkeypatch, density, start):
+    for name, value in {"BLOCK": 8, "EXACT_OUTCOMES": 10, "MAX_BLOCKS": 6}.items():
+        monkeypatch.setattr(outcomes, name, value)
+    rng, history, sums = random.Random(1), OutcomeHistory(RESULTS, start), {start: 0}
+    for index in range(start + 1, 3000):
+        sums[index] = sums[index - 1]
+        if rng.random() < density:
+            history.add(index, b"result")
+            sums[index] += crc32(b"result", index)
+        if index % 3:
+            continue
+        history.advance(index)
+        extent = history.extent()
+        after = rng.randint(max(start, extent.start - 20), index)
+        digest = history.digest(after, index)
+        if digest is not None or after >= extent.exact_from or (after >= extent.start and not after % 8):
+            assert digest == (sums[index] - sums[after]) % 2**32
+        assert history.digest(after, index + 1) is None
+        assert len(history._sums.indexes) <= 3 * 10 + 6
+    assert history.extent().start > start
+
+
+def compared(answer):
+    return Sessions(Store())._comparable_result(Log(1, 1, LogType.COMMAND, b"", _NO_SESSION), answer)
+
+
+@pytest.mark.parametrize("kind", ["E", "E" * 31, "E" * 32, "E" * 300])
+def test_error_messages_are_not_compared(kind):
+    one, other = (pack_refusal(CommandFailedError(kind, text)) for text in ("at 0x7f01", "another wording"))
+
+    assert compared(one) == compared(other)
+
+
+def test_order_of_dict_keys_is_not_compared():
+    assert compared(pack_answer([{"a": 1, 2: {"x": 0, "y": 1}}])) == compared(
+        pack_answer([{2: {"y": 1, "x": 0}, "a": 1}])
+    )
+
+
+def test_different_results_are_told_apart():
+    values = [None, 0, 1, "1", b"1", [1, 2], [2, 1], {"a": 1}, {"a": 2}, {(1, 2): 3}, object()]
+    errors = [KeyError(), ValueError(), ConflictError({"a": 1})]
+    answers = [*map(pack_answer, values), *map(pack_refusal, errors)]
+
+    assert len(set(map(compared, answers))) == len(answers)
+
+
+def verdicts(*disputes, configuration=THREE):
+    return [(d.members, d.agreed is not None) for d in judge(disputes, configuration)]
+
+
+def test_nonvoters_do_not_make_a_majority():
+    configuration = Configuration((*THREE.servers, Server("d", "d", Suffrage.NONVOTER)))
+    dispute = Dispute(5, 5, {"a": 1, "b": 2, "d": 2})
+
+    assert verdicts(dispute, configuration=configuration) == [(("a", "b", "d"), False)]
+
+
+def test_member_that_diverged_earlier_does_not_outvote_another():
+    first, second = Dispute(5, 5, {"a": 1, "b": 2, "c": 1}), Dispute(9, 9, {"a": 1, "b": 1, "c": 2})
+
+    assert verdicts(second, first) == [(("b",), True), (("a", "b", "c"), False)]
+
+
+def test_verdict_outlasts_the_digests_of_the_majority():
+    assert verdicts(Dispute(5, 5, {"b": 2}, agreed=1)) == [(("b",), True)]
+
+
+def test_dispute_ends_when_the_diverged_member_is_removed():
+    assert verdicts(Dispute(5, 5, {"a": 1, "b": 1, "gone": 2}, agreed=1)) == []
