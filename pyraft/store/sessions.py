@@ -228,7 +228,10 @@ class Sessions(ConfigurationStore, BackupRewriter):
     def _comparable_result(self, log: Log, result: Any) -> bytes:
         """Return the form of a command's result that members compare. The FSM thread calls this."""
         if log.extensions.startswith(MARK):
-            return comparable_answer(result)
+            try:
+                return comparable_answer(result)
+            except (TypeError, LookupError):  # A subclass has replaced the encoded result.
+                return b""
         inner = getattr(self.fsm, "_comparable_result", None)
         return b"" if inner is None else inner(log, result)
 

@@ -44,6 +44,8 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
+_RESULT_HOOK = "_comparable_result"
+
 
 class FsmRunner:
     """The runner that applies committed entries to the FSM.
@@ -105,7 +107,10 @@ class FsmRunner:
         self._fsm = fsm
         self._batching = fsm if isinstance(fsm, BatchingFSM) else None
         # The state machines of pyraft.store can encode their results for comparison.
-        self._encode_result: Callable[[Log, Any], bytes] | None = getattr(fsm, "_comparable_result", None)
+        # A wrapper that forwards attributes to one of them may change the results, so ask the class.
+        self._encode_result: Callable[[Log, Any], bytes] | None = (
+            getattr(fsm, _RESULT_HOOK) if hasattr(type(fsm), _RESULT_HOOK) else None
+        )
         self.outcomes = OutcomeHistory(RESULTS if self._encode_result else EXCEPTIONS, self.applied_index)
         self._fsm_log = log
         self._on_progress = on_progress

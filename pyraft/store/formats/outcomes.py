@@ -6,6 +6,7 @@ Members of different releases compare these bytes, so a change needs a new schem
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import msgpack
@@ -14,6 +15,8 @@ from ..codec import pack_answer
 
 _CONTAINERS = frozenset((*range(0x80, 0xA0), *range(0xDC, 0xE0)))
 """The first bytes of msgpack's maps and arrays."""
+_find_map = re.compile(rb"[\x80-\x8f\xde\xdf]").search
+"""Finds the first byte of any map, and sometimes a byte that only looks like one."""
 
 
 def comparable_value(value: Any) -> bytes:
@@ -25,7 +28,7 @@ def comparable_answer(answer: bytes) -> bytes:
     """Return the bytes to compare for a result that ``pack_answer`` or ``pack_refusal`` has encoded."""
     if answer[1]:  # An error. Its kind is a string with a one-byte header, unless it exceeds 31 bytes.
         return answer[: 3 + (answer[2] & 31 if answer[2] < 0xC0 else 33)]
-    if answer[2] not in _CONTAINERS:
+    if answer[2] not in _CONTAINERS or not _find_map(answer):
         return answer
     try:
         return pack_answer(msgpack.unpackb(answer[2:], strict_map_key=False, object_pairs_hook=_sorted_dict))

@@ -163,4 +163,59 @@ KEY_VALUE_STORE = Suite(
     ),
 )
 
-SUITES = (FSM_REUSE, KEY_VALUE_STORE)
+OUTCOMES = Suite(
+    "members report commands whose outcomes differ, and nothing else, until the member is rebuilt",
+    ("tests/unit/core/test_outcomes.py", "tests/sim/scenarios/test_diverging_outcomes.py"),
+    (
+        (
+            "batch-exception-not-compared",
+            "core/apply/fsm_runner.py",
+            "                outcomes.add(log.index, exception_outcome(result))\n",
+            "",
+        ),
+        (
+            "exception-message-compared",
+            "core/apply/outcomes.py",
+            "type(error).__name__.encode()",
+            "repr(error).encode()",
+        ),
+        (
+            "outcome-history-survives-restore",
+            "core/apply/fsm_runner.py",
+            "            self.outcomes = OutcomeHistory(self.outcomes.scheme, meta.index, is_installed=True)\n",
+            "",
+        ),
+        (
+            "thinned-sum-taken-for-exact",
+            "core/apply/outcomes.py",
+            "index < exact_from and index % BLOCK",
+            "False",
+        ),
+        (
+            "dispute-not-stored",
+            "core/replication/outcomes.py",
+            'node.state.save_disputes(_encode(disputes) or b"[]")',
+            "pass",
+        ),
+        (
+            "diverged-leader-reports-before-telling-others",
+            "core/replication/outcomes.py",
+            "if is_sent or not involves(disputes, [self._node.id]):",
+            "if True:",
+        ),
+        (
+            "installed-snapshot-keeps-old-digest",
+            "core/replication/outcomes.py",
+            "if history.is_installed and history.start >= dispute.first:",
+            "if False:",
+        ),
+        (
+            "diverged-member-counts-toward-majority",
+            "core/rules/disputes.py",
+            "id in voters and id not in diverged",
+            "id in voters",
+        ),
+    ),
+)
+
+SUITES = (FSM_REUSE, KEY_VALUE_STORE, OUTCOMES)

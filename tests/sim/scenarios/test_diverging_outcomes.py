@@ -169,6 +169,23 @@ def test_report_survives_the_loss_of_the_diverged_leader():
         story.expect(report)
 
 
+def test_snapshot_from_the_leader_clears_the_report():
+    with Story() as story:
+        cluster, odd = story.cluster, story.followers[0]
+        story.expect(story.fail_on(odd))
+        story.snapshot(odd)
+        cluster.crash(odd)
+        story.write(3)
+        for server in story.leader, story.followers[1]:
+            story.snapshot(server)
+            cluster.restart(server)  # This empties its cache of recent entries.
+        cluster.leader()
+        cluster.restart(odd)
+        cluster.run_until(lambda: odd.is_serving and odd.fsm.value == cluster.leader().fsm.value)
+
+        story.expect()
+
+
 def test_restart_that_replays_the_entry_correctly_clears_the_report():
     with Story() as story:
         story.expect(story.fail_on(story.followers[0]))

@@ -16,6 +16,7 @@ from pyraft.log import Log, LogType
 from pyraft.store import Sessions, Store
 from pyraft.store.codec import pack_answer, pack_refusal
 from pyraft.store.extensions import _NO_SESSION
+from tests.support.clusters import start_single_server
 
 THREE = Configuration(tuple(Server(id, id) for id in "abc"))
 
@@ -92,3 +93,15 @@ def test_verdict_outlasts_the_digests_of_the_majority():
 
 def test_dispute_ends_when_the_diverged_member_is_removed():
     assert verdicts(Dispute(5, 5, {"a": 1, "b": 1, "gone": 2}, agreed=1)) == []
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [b"\x01", b"\x02\x01\x00", b"\x01\x01\x02short", b"\x01\x01\x00[1]", b"\x01\x01\x00[[1,2,[],null,0]]"],
+)
+def test_request_in_an_unknown_or_broken_format_is_ignored(request_):
+    with start_single_server() as raft:
+        check = raft._node.context.outcome_check
+
+        assert check.respond(b"\x01\x01\x00")
+        assert check.respond(request_) == b""
