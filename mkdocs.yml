@@ -41,6 +41,7 @@ nav:
       - operations/monitor.md
       - operations/change-membership.md
       - operations/replace-a-disk.md
+      - operations/repair-a-diverged-member.md
       - operations/upgrade.md
       - operations/backup-and-restore.md
       - operations/recover-from-quorum-loss.md

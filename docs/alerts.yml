@@ -34,6 +34,12 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.server }} has more than 10,000 committed entries waiting to be applied. Check whether its state machine is stuck."
+      - alert: PyraftHasDiverged
+        # There is no waiting period, because a diverged member does not recover by itself.
+        expr: max by (job) (pyraft_diverged_members) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "Members of {{ $labels.job }} have diverged and may serve wrong data. Run pyraft status, and see docs/operations/repair-a-diverged-member.md."
       - alert: PyraftHasAProblem
         expr: max by (job, server) (pyraft_problems) > 0
         for: 15m

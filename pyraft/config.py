@@ -159,6 +159,13 @@ class Config:
     If false, it becomes an idle follower.
     """
 
+    stop_on_divergence: bool = False
+    """Whether a server stops with ``ReplicaDivergedError`` if its state machine differs from the majority's.
+
+    The server keeps running if no majority agrees, and for as long as the cluster needs it for a quorum. Once
+    stopped, it refuses to start until it has been rebuilt or this setting is disabled.
+    """
+
     shutdown_grace: float = 10.0
     """How long ``shutdown()`` waits by default for application code, such as the state machine, to return."""
 
@@ -207,7 +214,7 @@ class ReloadableConfig:
         return replace(config, **{name: getattr(self, name) for name in self.__slots__})
 
 
-_FLAGS = ("lease_reads", "pre_vote", "restore_committed_logs", "shutdown_on_remove")
+_FLAGS = ("lease_reads", "pre_vote", "restore_committed_logs", "shutdown_on_remove", "stop_on_divergence")
 _COUNTS_FROM_ZERO = ("catch_up_rounds", "snapshot_threshold", "trailing_logs", "trailing_bytes")
 _SECONDS = (
     "heartbeat_timeout",

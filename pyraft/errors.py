@@ -306,6 +306,14 @@ class FSMFailedError(NodeFailedError):
     """
 
 
+class ReplicaDivergedError(NodeFailedError):
+    """The server's state machine differs from those of the majority, and ``Config.stop_on_divergence`` is set.
+
+    Starting the server again raises this error too, until it has been rebuilt or the setting is disabled. See
+    docs/operations/repair-a-diverged-member.md.
+    """
+
+
 class ConfigError(RaftError, ValueError):
     """A setting or an argument is invalid. This exception is also a ``ValueError``."""
 

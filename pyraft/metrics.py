@@ -192,6 +192,12 @@ STATUS_METRICS = (
         "problems", GAUGE, TIMES, "The number of current problems. Raft.status().problems describes them."
     ),
     Metric(
+        "diverged_members",
+        GAUGE,
+        TIMES,
+        "The number of members that this server knows to have diverged. Raft.status().divergences names them.",
+    ),
+    Metric(
         "peer_behind_entries",
         GAUGE,
         ENTRIES,
@@ -423,6 +429,7 @@ def _status_values(raft: Measured) -> dict[str, dict[str, int]]:
         "last_index": {"": status.last_index},
         "applied_index": {"": status.applied_index},
         "problems": {"": len(status.problems)},
+        "diverged_members": {"": len({id for report in status.divergences for id in report.members})},
         "peer_behind_entries": peers,
     }
 

@@ -88,7 +88,8 @@ def make_parser() -> argparse.ArgumentParser:
     add(
         "status",
         "members:status",
-        "show the state of each member; exit with 1 if the cluster cannot accept writes",
+        "show the state of each member; exit with 1 if the cluster cannot accept writes, or 5 "
+        "if members have diverged",
     )
     _add_verify(commands)
     _add_keys(add)
@@ -226,6 +227,12 @@ def _add_serving(commands: Any) -> None:
         metavar="SECONDS",
         help="time between two comparisons of the members' states while this server leads; 0 disables them "
         "(default: 300)",
+    )
+    serve.add_argument(
+        "--stop-on-divergence",
+        action="store_true",
+        help="exit with 5 if this server's state differs from the majority's and the cluster keeps its "
+        "quorum without it",
     )
     serve.add_argument(
         "--set",

@@ -23,7 +23,7 @@ reason.
 def status(options: Namespace) -> int:
     """Print a row for each member, and any warnings on stderr.
 
-    Exit with 1 if the cluster cannot accept writes.
+    Exit with 1 if the cluster cannot accept writes, and otherwise with 5 if members have diverged.
     """
     try:
         cluster = ClusterClient(options).get_json("/v1/status")
@@ -40,6 +40,8 @@ def status(options: Namespace) -> int:
     for member in cluster["members"]:
         for warning in member.get("warnings", ()):
             print_safely(printable(f"pyraft: warning from {member['id']}: {warning}"), sys.stderr)
+    if cluster.get("diverged") and cluster["leader"] is not None:
+        return CORRUPT
     return SUCCESS if cluster["healthy"] else NEGATIVE
 
 

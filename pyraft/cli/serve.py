@@ -18,7 +18,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ..config import Config
-from ..errors import ConfigError, CorruptStoreError, RaftError, StorageError, StoreFullError
+from ..errors import (
+    ConfigError,
+    CorruptStoreError,
+    RaftError,
+    ReplicaDivergedError,
+    StorageError,
+    StoreFullError,
+)
 from ..logstore._lmdb.directory import IDENTITY
 from .exit_codes import CORRUPT, NEGATIVE, SUCCESS, USAGE, ExitError
 from .output import print_out, printable, strip_quotes
@@ -115,7 +122,7 @@ def serve(options: Namespace) -> int:
             while not signals and not stopping.wait(_POLL_INTERVAL) and server.raft.state.name != "SHUTDOWN":
                 pass
             failure = server.raft.failure
-    except CorruptStoreError as error:
+    except (CorruptStoreError, ReplicaDivergedError) as error:
         raise ExitError(CORRUPT, str(error)) from error
     except ConfigError as error:
         raise ExitError(USAGE, _with_cli_advice(str(error))) from error
@@ -133,7 +140,7 @@ def _exit_code(failure: BaseException) -> int:
         if isinstance(cause, StoreFullError) or (isinstance(cause, OSError) and cause.errno in _EXHAUSTED):
             return NEGATIVE
         cause = cause.__cause__
-    return CORRUPT if isinstance(failure, StorageError) else NEGATIVE
+    return CORRUPT if isinstance(failure, StorageError | ReplicaDivergedError) else NEGATIVE
 
 
 def _warn_if_root(directory: str) -> None:
@@ -207,7 +214,9 @@ def _open(options: Namespace) -> Server:
         hosts=options.host,
         verify_interval=options.verify_interval,
         advertise=advertised if advertised != address else None,
-        config=parse_config(options.set, lease_reads=options.lease_reads),
+        config=parse_config(
+            options.set, lease_reads=options.lease_reads, stop_on_divergence=options.stop_on_divergence
+        ),
     )
 
 

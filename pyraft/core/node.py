@@ -18,6 +18,7 @@ from ..errors import (
     ConfigError,
     NodeFailedError,
     RaftError,
+    ReplicaDivergedError,
     ShutdownTimeoutError,
     TransportError,
 )
@@ -32,6 +33,7 @@ from ..messages import (
     ReadIndexRequest,
     RequestPreVoteRequest,
     RequestVoteRequest,
+    StandingRequest,
 )
 from ..runtime.threads import Inbox, NotifyChannel, Runtime, Task
 from ..runtime.waiters import Waiters
@@ -41,6 +43,7 @@ from .app_rpc import AppRpc
 from .apply.fsm_runner import FsmRunner
 from .context import NodeContext
 from .disk_monitor import DirectoryMonitor, SnapshotMonitor, file_checks
+from .divergence_monitor import DivergenceMonitor, check_previous_stop, record_stop
 from .install_snapshot import receive_snapshot
 from .leader.leader import Leader
 from .notifier import Notifier
@@ -102,6 +105,7 @@ class Node:
         Raises:
             ConfigError: If another server is using the transport or one of the stores.
             StorageError: If a store cannot be read or its contents are inconsistent.
+            ReplicaDivergedError: If the server stopped as diverged and has not been rebuilt.
         """
         self.snapshot_store = snapshot_store
         # The initial configuration given at startup, even if the stored configuration overrides it.
@@ -119,6 +123,9 @@ class Node:
         state = NodeState(config.local_id, log_store, stable_store, restored)
         check_reaches(snapshot_store, restored, state.log.last, log_store)
         state.check_hard_state()
+        if config.stop_on_divergence:
+            check_previous_stop(stable_store)
+        self._stable_store = stable_store
         state.log.limits = runtime.limits
         notifier = Notifier(runtime, config.local_id)
         self.context = NodeContext(
@@ -158,6 +165,8 @@ class Node:
             checks.append(
                 SnapshotMonitor(self.context, snapshot_store, self.snapshotter.request_for_peer).check
             )
+        if config.stop_on_divergence:
+            checks.append(DivergenceMonitor(self.context).check)
         self._directory_monitor = DirectoryMonitor(runtime, config.local_id, checks) if checks else None
         self._mark_in_use(config.local_id)
         self._threads: Supervisor = Supervisor(
@@ -244,6 +253,9 @@ class Node:
         if isinstance(request, AskRequest) and request.to.startswith(VERIFY_CHANNEL):
             self.verifier.rpc.receive(rpc, request)
             return
+        if context.divergences.is_stopping and isinstance(request, StandingRequest):
+            rpc.respond(TransportError(f"{context.id} has diverged and may be about to stop"))
+            return
         if isinstance(request, AskRequest):
             self.app_rpc.receive(rpc, request)
             return
@@ -321,6 +333,11 @@ class Node:
     def _failed(self, failure: NodeFailedError) -> None:
         self.context.failure = failure
         self.context.problems.set_problem("failure", f"this server stopped after a fatal error: {failure}")
+        if isinstance(failure, ReplicaDivergedError):
+            try:
+                record_stop(self._stable_store, failure)
+            except Exception:
+                self.context.log.exception("failed to record the divergence, so a restart is not prevented")
 
     def _serve_roles(self) -> None:
         """Run one role after another until one requests a stop. Each transition creates a new role object."""

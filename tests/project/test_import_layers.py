@@ -44,7 +44,7 @@ ORDERS = {
         "notifier",
         "apply",
         "services",
-        "snapshot replication direct_reads app_rpc disk_monitor",
+        "snapshot replication direct_reads app_rpc disk_monitor divergence_monitor",
         "context",
         "read_lease read_index verification",
         "rpc_handlers",

@@ -19,6 +19,7 @@ class Divergences:
         self._state = state
         self._on_new = on_new
         self._known: tuple[Divergence, ...] = ()
+        self.is_stopping = False  # While set, the server rejects probes; see divergence_monitor.py.
 
     def report(self, divergence: Divergence) -> None:
         """Record ``divergence``, replacing earlier reports of the same kind about the same members.

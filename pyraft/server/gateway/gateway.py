@@ -504,6 +504,7 @@ class Gateway:
             else INITIAL_VERSION,
             "max_cluster_version": INITIAL_VERSION if self.versions is None else MAX_VERSION,
             "problems": [to_cli_advice(text) for text in (*status.problems, *about.get("problems", ()))],
+            "diverged": sorted({id for report in status.divergences for id in report.members}),
             "unreachable": {id: to_cli_advice(text) for id, text in unreachable.items()},
         }
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field, replace
 from statistics import median_low
 from typing import Any, NamedTuple
 
@@ -42,6 +42,7 @@ class Health:
         leader: The id of the leader, or None if the cluster is down.
         term: The highest term that a member reports.
         ill: The ids of the members that respond but have a problem that they do not report themselves.
+        diverged: The ids of the members whose state machines are reported to have diverged.
     """
 
     state: str
@@ -50,6 +51,7 @@ class Health:
     leader: str | None
     term: int
     ill: list[str]
+    diverged: list[str] = field(default_factory=list)
 
     def as_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -80,6 +82,27 @@ def assess(
         rate: The recent number of commands per second.
         own_unreachable: The ``unreachable`` field of the collecting server's description.
     """
+    health = _availability(local_id, members, own_problems, rate, own_unreachable)
+    reported = {id for member in members if member["answers"] for id in member.get("diverged", ())}
+    diverged = [member["id"] for member in members if member["id"] in reported]
+    if diverged and health.leader is not None:
+        names = _join_ids([display_name(id) for id in diverged])
+        headline = (
+            f"{names} {'has' if len(diverged) == 1 else 'have'} diverged; "
+            f"{display_name(health.leader)} is the leader"
+        )
+        health = replace(health, headline=headline)
+    return replace(health, diverged=diverged)
+
+
+def _availability(
+    local_id: str,
+    members: Sequence[MemberReport],
+    own_problems: Sequence[str],
+    rate: float,
+    own_unreachable: Mapping[str, str] | None,
+) -> Health:
+    """Return the health of the cluster, with divergences treated like any other reported problem."""
     responding = [member for member in members if member["answers"]]
     voters = [member for member in members if member["suffrage"] == "voter"]
     reachable, quorum = sum(bool(member["answers"]) for member in voters), len(voters) // 2 + 1

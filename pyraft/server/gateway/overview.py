@@ -215,7 +215,7 @@ class Overview:
             if "last_index" not in member and member["id"] in peers:
                 # The leader's match index is a lower bound on the member's last index.
                 member["last_index"] = peers[member["id"]]["match"]
-            for name in ("leaders", "peers", "problems", "unreachable"):
+            for name in ("leaders", "peers", "problems", "diverged", "unreachable"):
                 member.pop(name, None)
         return {
             "asked": self._id,

@@ -374,10 +374,11 @@ async def _status(gateway: Gateway, request: Request, name: str) -> Response:
         {
             "leader": health.leader,
             "term": health.term or local["term"],
-            "healthy": health.state != DOWN,
+            "healthy": health.state != DOWN and not health.diverged,
             "asked": local["id"],
             "headline": health.headline,
             "wrong": health.wrong,
+            "diverged": health.diverged,
             **summarize_versions(members),
             "members": members,
         },

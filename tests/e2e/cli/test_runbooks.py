@@ -8,6 +8,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -60,6 +61,7 @@ class ProcessRunner:
         self.ports = dict(zip(addresses, (f"127.0.0.1:{port}" for port in free_ports(14)), strict=True))
         self.folder = folder
         self.servers = {}
+        self.programs = {}  # Replacements for the module "pyraft", with their arguments, by data directory.
 
     def localize(self, text):
         """Replace the documented ports in ``text`` with the ports of this test."""
@@ -74,7 +76,7 @@ class ProcessRunner:
                 self.stop_server(id)
             logs.append(self.folder / f"{id}.log")
             with logs[-1].open("wb") as output:
-                command = [sys.executable, "-m", "pyraft", *words[1:]]
+                command = [sys.executable, "-m", *self.programs.get(words[2], ["pyraft"]), *words[1:]]
                 environment = {**os.environ, "PYTHONPATH": str(PROJECT)}
                 self.servers[id] = subprocess.Popen(command, stdout=output, stderr=output, env=environment)
         eventually(
@@ -99,8 +101,10 @@ class ProcessRunner:
         assert printed.strip() != "...", f"show the output of {command}"
         code = main(arguments)
         output = capsys.readouterr()
-        assert code == 0, f"{command}\n{output}"
-        assert matches(self.localize(printed), output.err + output.out), f"{command}\n{output}"
+        assert code == (5 if "diverged from" in printed else 0), f"{command}\n{output}"
+        assert matches(
+            self.localize(printed), output.out + output.err if code else output.err + output.out
+        ), f"{command}\n{output}"
 
 
 class InProcessRunner(ProcessRunner):
@@ -123,20 +127,73 @@ class InProcessRunner(ProcessRunner):
 @pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES)
 def test_runbook_commands_print_the_documented_output(page, tmp_path, monkeypatch, capsys):
+    runner = (ProcessRunner if page in CRASHES else InProcessRunner)(tmp_path, PAGES[page])
+    with practice_cluster(runner, monkeypatch):
+        follow(blocks(page), runner, capsys)
+
+
+@contextmanager
+def practice_cluster(runner, monkeypatch, options=""):
     if shutil.which("curl") is None:
         pytest.skip("needs curl")
-    runner = (ProcessRunner if page in CRASHES else InProcessRunner)(tmp_path, PAGES[page])
-    monkeypatch.chdir(tmp_path)
+    monkeypatch.chdir(runner.folder)
     monkeypatch.setenv("PYRAFT_SERVERS", ",".join(list(runner.ports.values())[:6]))
-    (practice_cluster,) = [block for block in blocks("deploy.md") if "pyraft serve data/n1" in block.code]
+    (block,) = [block for block in blocks("deploy.md") if "pyraft serve data/n1" in block.code]
     try:
-        for block in [practice_cluster, *blocks(page)]:
-            if block.language == "sh":
-                runner.start(block.code.splitlines())
-            elif block.language == "console":
-                for part in re.split(r"^\$ ", block.code, flags=re.MULTILINE)[1:]:
-                    command, _, printed = part.partition("\n")
-                    runner.run(command, printed, capsys)
+        runner.start([f"{line} {options}" for line in block.code.splitlines()])
+        yield
     finally:
         for id in list(runner.servers):
             runner.stop_server(id)
+
+
+def follow(steps, runner, capsys):
+    for block in steps:
+        if block.language == "sh":
+            runner.start(block.code.splitlines())
+        elif block.language == "console":
+            for part in re.split(r"^\$ ", block.code, flags=re.MULTILINE)[1:]:
+                command, _, printed = part.partition("\n")
+                runner.run(command, printed, capsys)
+
+
+FAULTY = "tests.support.faulty_member"
+
+
+@pytest.mark.slow
+def test_diverged_leader_is_found_and_rebuilt(tmp_path, monkeypatch, capsys):
+    runner = ProcessRunner(tmp_path, {"pyraft log data/n3 --first 2": ["n3"]})
+    runner.programs["data/n3"] = [FAULTY, "rod"]
+    *rebuild, _ = blocks("repair-a-diverged-member.md")
+    with practice_cluster(runner, monkeypatch):
+        runner.run("pyraft members lead n3", "n3: done\n", capsys)
+        follow(rebuild, runner, capsys)
+        eventually(lambda: main(["status"]) == 0, "the report has ended")
+
+
+@pytest.mark.slow
+def test_cluster_without_a_majority_keeps_running_and_is_restored(tmp_path, monkeypatch, capsys):
+    runner = ProcessRunner(tmp_path, {})
+    runner.programs = {"data/n2": [FAULTY, "rid"], "data/n3": [FAULTY, "rod"]}
+    *_, restore = blocks("repair-a-diverged-member.md")
+    with practice_cluster(runner, monkeypatch, "--stop-on-divergence"):
+        runner.run("pyraft members lead n3", "n3: done\n", capsys)
+        assert [main(command.split()) for command in ("put colour red", "verify", "status")] == [0, 5, 5]
+        assert "n1, n2 and n3 diverged from each other" in capsys.readouterr().out
+        follow([restore], runner, capsys)
+        eventually(lambda: main(["status"]) == 0, "the report has ended")
+
+        # Now only n3 differs, so it stops, and stays down if a supervisor restarts it.
+        runner.programs["data/n2"] = ["pyraft"]
+        runner.start([shlex.join(["pyraft", *runner.servers["n2"].args[4:]])])
+        assert [main(command.split()) for command in ("put colour red", "verify")] == [0, 5]
+        assert runner.servers["n3"].wait(WAIT_TIMEOUT) == 5
+        restarted = subprocess.run(
+            runner.servers["n3"].args,
+            env={**os.environ, "PYTHONPATH": str(PROJECT)},
+            capture_output=True,
+            timeout=WAIT_TIMEOUT,
+        )
+        assert restarted.returncode == 5
+        assert b"has not been rebuilt" in restarted.stderr
+        assert main(["put", "colour", "blue"]) == 0

@@ -96,3 +96,13 @@ def test_one_of_two_clusters_loses_its_leader(check_pages):
     shop = cluster("shop", "1x9 0x9", "0x19", up="1x19")
 
     check_pages(HEALTHY + shop, {"9m": [], "12m": [("PyraftHasNoLeader", "shop")]})
+
+
+def test_divergence_pages_once_until_the_member_is_rebuilt(check_pages):
+    shop = cluster("shop", "1x19", "0x19", up="1x19")
+    reports = [
+        {"series": f'pyraft_diverged_members{{job="shop",server="{id}"}}', "values": values}
+        for id, values in {"n1": "0x4 1x4 0x9", "n2": "0x19", "n3": "0x4 1x2 stale"}.items()
+    ]
+
+    check_pages(HEALTHY + shop + reports, {"4m": [], "5m": [("PyraftHasDiverged", "shop")], "11m": []})

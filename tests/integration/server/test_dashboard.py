@@ -12,6 +12,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from pyraft import Divergence
 from pyraft.cli import main
 from pyraft.errors import UnsupportedProtocolError
 from pyraft.futures import RaftFuture
@@ -351,6 +352,27 @@ def test_browser_event_source_receives_watch_events(servers, browser):
     assert send_http(servers[1], "PUT", "/v1/keys/told", b"red").status == 204
 
     eventually(lambda: browser.look("told.join().includes('red')"), "the change arrives")
+
+
+def test_divergence_shows_in_the_status_the_metrics_and_the_browser(servers, browser, capsys):
+    leader = leader_of(servers)
+    asked, diverged = (one for one in servers if one is not leader)
+    id, reports = diverged.raft.status().id, leader.raft._node.context.divergences
+    browser.open(f"http://{asked.clients}/")
+
+    reports.report(Divergence("state", (id,), True, 2, 7))
+    try:
+        browser.wait_for("follower, diverged")
+        assert f"{id} has diverged" in browser.text()
+        assert main(["status", "--servers", asked.clients]) == 5
+        assert f"{id} diverged from the majority between log indexes 2 and 7" in capsys.readouterr().out
+        status = send_http(asked, "GET", "/v1/status").json
+        assert (status["healthy"], status["diverged"]) == (False, [id])
+        assert re.search(rb"pyraft_diverged_members{.*} 1", send_http(leader, "GET", "/metrics").body)
+    finally:
+        reports.clear("state", id)
+
+    browser.wait_for("all 3 members are healthy")
 
 
 @contextmanager

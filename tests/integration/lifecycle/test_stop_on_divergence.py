@@ -1,0 +1,148 @@
+"""The report of a divergence, and the conditions under which ``stop_on_divergence`` stops a server."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+
+from pyraft import Divergence, Raft, ReplicaDivergedError
+from pyraft.core import disk_monitor
+from pyraft.core.divergence_monitor import DivergenceMonitor
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, config, eventually
+
+KEEPS_SERVING = "keeps serving despite stop_on_divergence"
+
+
+@pytest.fixture(autouse=True)
+def frequent_checks(monkeypatch):
+    monkeypatch.setattr(disk_monitor, "CHECK_INTERVAL", 0.02)
+
+
+def report(member, *ids, has_majority=True, first=1, last=2):
+    member.raft._node.context.divergences.report(Divergence("state", ids, has_majority, first, last))
+
+
+def keeps_serving(member):
+    return any(KEEPS_SERVING in text for text in member.raft.status().problems)
+
+
+def test_repeated_verdict_is_logged_once_and_ends_when_the_member_agrees_or_leaves(caplog):
+    with Cluster().start() as cluster:
+        cluster.write()
+        leader = cluster.leader()
+        one, other = (member.id for member in cluster.followers(leader))
+
+        for first, last in [(3, 9), (3, 20), (5, 5), (10, 30)]:
+            report(leader, one, first=first, last=last)
+
+        assert leader.raft.status().divergences == (Divergence("state", (one,), True, 5, 5),)
+        assert f"{one} diverged from the majority at log index 5" in leader.raft.status().problems[0]
+        assert caplog.text.count("diverged from the majority between log indexes 3 and 9") == 1
+        assert caplog.text.count("diverged from") == 1
+
+        report(leader, other)
+        leader.raft._node.context.divergences.clear("results", one)
+        assert len(leader.raft.status().divergences) == 2
+        leader.raft._node.context.divergences.clear("state", one)
+        cluster.change(lambda raft: raft.remove_server(other))
+        assert leader.raft.status().divergences == ()
+
+
+def test_diverged_leader_stops_and_restarts_only_without_the_setting(tmp_path):
+    settings = config(stop_on_divergence=True)
+    with Cluster(root=tmp_path, settings=settings).start() as cluster:
+        cluster.write()
+        diverged = cluster.leader()
+
+        report(diverged, diverged.id)
+
+        assert diverged.raft.wait_stopped(WAIT_TIMEOUT)
+        assert isinstance(diverged.raft.failure, ReplicaDivergedError)
+        cluster.write()
+        with (
+            closing(cluster.transport(diverged.id)) as transport,
+            pytest.raises(ReplicaDivergedError, match=f"has not been rebuilt.*{diverged.id} diverged"),
+        ):
+            Raft.open(
+                tmp_path / diverged.id, id=diverged.id, fsm=Recorder(), config=settings, transport=transport
+            )
+
+        cluster.settings = replace(settings, stop_on_divergence=False)
+        cluster.start(diverged.id).check_nothing_lost()
+        cluster.stop(diverged.id)
+        cluster.wipe(diverged.id)
+        cluster.settings = settings
+        cluster.start(diverged.id).check_nothing_lost()
+
+
+def test_diverged_member_stays_while_the_quorum_needs_it():
+    with Cluster(settings=config(stop_on_divergence=True)).start() as cluster:
+        cluster.write()
+        diverged, down = cluster.followers(cluster.leader())
+        cluster.stop(down.id)
+
+        report(diverged, diverged.id)
+
+        eventually(lambda: keeps_serving(diverged), "the member has decided to stay")
+        cluster.write()
+        cluster.start(down.id)
+        assert diverged.raft.wait_stopped(WAIT_TIMEOUT)
+        cluster.write()
+
+
+@pytest.mark.parametrize("has_majority", [False, True])
+def test_member_stops_only_if_a_majority_disagrees_with_it(has_majority):
+    with Cluster(["n1", "n2", "n3", "n4", "n5"]).start() as cluster:
+        cluster.check_nothing_lost()
+        member = cluster.members["n1"]
+        report(member, "n1", "n2", has_majority=has_majority)
+
+        DivergenceMonitor(member.raft._node.context).check()
+
+        assert member.raft._node.context.divergences.is_stopping == has_majority
+        assert not keeps_serving(member)
+
+
+@pytest.mark.parametrize("transport", [{}, {"over_grpc": True}, {"over_tcp": True}], ids=str)
+def test_two_members_that_decide_at_once_do_not_count_on_each_other(transport):
+    both_probing = threading.Barrier(2)
+
+    class Overlapping(DivergenceMonitor):
+        def _is_up_to_date(self, voter, index):
+            both_probing.wait(WAIT_TIMEOUT)
+            try:
+                return super()._is_up_to_date(voter, index)
+            finally:
+                both_probing.wait(WAIT_TIMEOUT)
+
+    with Cluster(**transport).start() as cluster:
+        cluster.check_nothing_lost()
+        pair = [cluster.members["n1"], cluster.members["n2"]]
+        for member in pair:
+            report(member, member.id)  # Neither knows of the other's divergence.
+        checks = [threading.Thread(target=Overlapping(member.raft._node.context).check) for member in pair]
+
+        for check in checks:
+            check.start()
+        for check in checks:
+            check.join()
+
+        assert [keeps_serving(member) for member in pair] == [True, True]
+        cluster.check_nothing_lost()
+
+
+def test_voter_that_lacks_committed_entries_does_not_count():
+    with Cluster().start() as cluster:
+        cluster.check_nothing_lost()
+        leader = cluster.leader()
+        lagging = cluster.followers(leader)[0]
+        cluster.network.drop(when=lambda message: bool(getattr(message, "entries", ())), dst=lagging.address)
+        cluster.write()
+        report(leader, leader.id)
+
+        DivergenceMonitor(leader.raft._node.context).check()
+
+        assert keeps_serving(leader)
