@@ -34,6 +34,7 @@ from .checkers.linearizability import Operation
 from .cluster import SimCluster
 from .faults.base import Fault
 from .faults.episodes import Episodes
+from .faults.process import Crash
 from .faults.profiles import (
     EXPERIMENTS,
     KINDS,
@@ -48,6 +49,7 @@ from .harness.trace import Recorder
 from .service.actors import ROLES
 from .service.cluster import ServiceCluster
 from .service.faults import CORE_FAULTS, SERVICE_FAULTS, draw_service_faults
+from .service.limits import TightLimits
 from .sim.arguments import check_fsm_factory, check_probability
 from .sim.policies import POLICIES, NoPreemptionPolicy, Policy, draw_policy
 from .sim.tasks import SimulationError
@@ -59,6 +61,7 @@ _T = TypeVar("_T", bound="FaultSpec | ClientSpec | Scenario")
 _VERSION = 1
 _MAX_SERVERS = 25
 _EPISODE_PROBABILITY = 0.25  # the probability that a seed runs episodes instead of other faults
+_TIGHT_LIMITS_PROBABILITY = 0.25  # of the seeds of the service workload
 _MAX_COMMAND_BYTES = 1000  # bytes; longer than any KvFsm command
 
 WORKLOADS = ("core", "service")
@@ -417,12 +420,23 @@ def _with_service(scenario: Scenario, faults: list[Fault]) -> Scenario:
         ClientSpec(rng.choice(rates[kind.role]), keys, rng.choice([1, 4]), haste=0.3) for kind in ROLES
     ]
     faults = draw_service_faults(Random(f"scenario/{scenario.seed}/service faults"), faults)
-    return replace(
+    scenario = replace(
         scenario,
         workload="service",
         clients=tuple(clients),
         faults=tuple(FaultSpec(fault.name, fault.every, fault.lasting) for fault in faults),
     )
+    return _with_tight_limits(scenario)
+
+
+def _with_tight_limits(scenario: Scenario) -> Scenario:
+    """Return ``scenario``, sometimes changed so that servers restore snapshots while the state is at its limits."""
+    rng = Random(f"scenario/{scenario.seed}/tight limits")
+    if rng.random() >= _TIGHT_LIMITS_PROBABILITY:
+        return scenario
+    snapshots = {"snapshot_interval": 0.2, "snapshot_threshold": 3, "trailing_logs": rng.choice([0, 3])}
+    faults = FaultSpec(TightLimits.name, 1.0, 0.5), FaultSpec(Crash.name, 1.5, 0.3)
+    return replace(scenario, config={**scenario.config, **snapshots}, faults=(*scenario.faults, *faults))
 
 
 def _with_episodes(scenario: Scenario, probability: float) -> Scenario:

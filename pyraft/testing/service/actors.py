@@ -24,6 +24,7 @@ from ...errors import (
     OutcomeUnknownError,
     ReadTimeoutError,
     SessionEndedError,
+    StateFullError,
 )
 from ...futures import RaftFuture
 from ...store import Entry, commands
@@ -42,6 +43,7 @@ EXPECTED_ERRORS = (
     ClusterUnavailableError,
     LockTimeoutError,
     LockLostError,
+    StateFullError,
 )
 """The errors that faults can cause. Any other error fails the run."""
 

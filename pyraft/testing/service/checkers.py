@@ -9,7 +9,7 @@ from collections.abc import Callable
 from itertools import pairwise
 from typing import NamedTuple
 
-from ...errors import ConflictError, NotAppliedError
+from ...errors import ConflictError, NotAppliedError, StateFullError
 from ..sim.violation import Violation
 from .actors import EXPECTED_ERRORS
 from .history import LOCKS, History, Holding, Keys, Write
@@ -41,13 +41,15 @@ def check_writes(run: Evidence) -> None:
             raise Violation("exactly once", f"{_describe(write)} was applied at each of {indexes}")
         if error is not None and not isinstance(error, (ConflictError, *EXPECTED_ERRORS)):
             raise Violation("outcome", f"{_describe(write)} failed with {error!r}")
-        is_acknowledged = error is None or isinstance(error, ConflictError)
+        # Only the limit on sessions rejects a command before it reaches the store.
+        is_full = isinstance(error, StateFullError) and error.what != "sessions"
+        is_acknowledged = error is None or is_full or isinstance(error, ConflictError)
         if is_acknowledged and (not applied or run.timeline.times[applied[0].log_index] > write.returned):
             raise Violation("outcome", f"{_describe(write)} was acknowledged without having been applied")
         if not applied:
             continue
         index, result = applied[0]
-        if isinstance(error, NotAppliedError):
+        if isinstance(error, NotAppliedError | StateFullError) and not is_full:
             raise Violation("outcome", f"{_describe(write)} is entry {index}, but failed with {error!r}")
         if is_acknowledged and repr(error or write.result) != repr(result):
             reported = error or write.result

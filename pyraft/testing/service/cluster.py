@@ -20,6 +20,8 @@ from .actors import EXPECTED_ERRORS, ROLES, Actor, Watcher, as_keys
 from .checkers import CHECKS, Evidence
 from .frontend import Frontend, new_state_machine
 from .history import LOCKS, PREFIX, QUEUE, History
+from .limits import lift_limits
+from .restored_state import check_restored_states
 from .timeline import ClockLog, Timeline, queue_items
 
 
@@ -97,6 +99,7 @@ class ServiceCluster(SimCluster):
             self._check_recovery(liveness)
             self.check_history()
             checks.check_equal_states(liveness)
+            check_restored_states(self)
         finally:
             if gc_was_enabled:
                 gc.enable()
@@ -170,6 +173,7 @@ class ServiceCluster(SimCluster):
             if self.now >= deadline:
                 raise Violation("recovery", f"{failure} within {timeout:g} s after the faults ended")
             self.revive_all()  # A server may still stop when it reads a record that was corrupted earlier.
+            lift_limits(self)
             self.run(0.05)
 
     def _stop_threads(self) -> None:

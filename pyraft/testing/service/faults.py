@@ -15,6 +15,7 @@ from ..faults.recovering import LostMajority
 from ..faults.restore import Restores, restore
 from .actors import Actor
 from .cluster import ServiceCluster
+from .limits import TightLimits
 
 
 def _actors(cluster: SimCluster) -> list[Actor]:
@@ -125,7 +126,7 @@ class RecentBackups(Fault):
 _MAX_BACKUP_AGE = 1.0  # virtual seconds
 
 CLIENT_FAULTS: tuple[type[Fault], ...] = (BadClientLinks, SlowClientLinks, CutClients, PausedClient)
-SERVICE_FAULTS: tuple[type[Fault], ...] = (*CLIENT_FAULTS, RecentBackups)
+SERVICE_FAULTS: tuple[type[Fault], ...] = (*CLIENT_FAULTS, RecentBackups, TightLimits)
 """The fault classes that only the service workload supports."""
 
 CORE_FAULTS: tuple[type[Fault], ...] = (RaisingFsm, Episodes)

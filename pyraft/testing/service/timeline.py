@@ -12,9 +12,10 @@ from collections.abc import Sequence
 from io import BytesIO
 from typing import Any, NamedTuple
 
-from ...errors import ConflictError
+from ...errors import ConflictError, StateFullError
 from ...log import Log, LogType
 from ...store import Sessions, Store, commands, extensions
+from ...store.changes import OVERHEAD
 from ..harness.cluster import BaseCluster
 from .history import LOCKS, QUEUE, Keys
 
@@ -129,7 +130,19 @@ class Timeline:
         return {(name, holder.token) for name in (*LOCKS, QUEUE) for holder in self._store.holders(name)}
 
     def _execute(self, log: Log) -> Any:
-        """Apply a command to the model and return its result."""
+        """Apply a command to the model and return its result. Undo it if it grows the state beyond the limit."""
+        cells, items, size = dict(self._cells), list(self._items), self._size()
+        result = self._execute_without_limit(log)
+        if self._size() > max(size, self._store._max_bytes):
+            self._cells, self._items = cells, items
+            return StateFullError()
+        return result
+
+    def _size(self) -> int:
+        sizes = [len(key) + len(value) for key, (value, _, _) in self._cells.items()]
+        return sum(size + OVERHEAD for size in (*sizes, *map(len, self._items)))
+
+    def _execute_without_limit(self, log: Log) -> Any:
         cells = self._cells
         match commands.decode(log.data)[1:]:
             case ["write", puts, deletes, expect, is_bound]:

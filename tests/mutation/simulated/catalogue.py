@@ -30,6 +30,7 @@ from . import (
     wakeups,
 )
 from .mutant import Mutant
+from .service import restored
 
 MUTANTS: tuple[Mutant, ...] = (
     *elections.MUTANTS,
@@ -45,6 +46,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *reads.MUTANTS,
     *leases.MUTANTS,
     *service_restores.MUTANTS,
+    *restored.MUTANTS,
     *lease_timing.MUTANTS,
     *empty_disks.MUTANTS,
     *overtaken_snapshots.MUTANTS,

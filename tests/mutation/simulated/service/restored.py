@@ -14,6 +14,7 @@ MUTANTS = [
         "for key, cell in cells.items())",
         "for key, cell in cells.items() if not cell[2])",
         "ephemeral keys count toward the size limit",
+        workload="service",
     ),
     Mutant(
         "restored-size-counts-encoded-keys",
@@ -21,6 +22,7 @@ MUTANTS = [
         "sum(_size(key, cell[0]) for",
         "sum(len(key.encode()) + len(cell[0]) + OVERHEAD for",
         "a key counts with its length in characters, which differs from its length in bytes beyond ASCII",
+        workload="service",
     ),
     Mutant(
         "restored-size-omits-delayed-items",
@@ -28,6 +30,7 @@ MUTANTS = [
         "[*semaphore.free, *semaphore.delayed.values(), *held]",
         "[*semaphore.free, *held]",
         "queue items that are backing off count toward the size limit",
+        workload="service",
     ),
     Mutant(
         "restored-size-counts-lock-permits",
@@ -35,6 +38,7 @@ MUTANTS = [
         "        if not slots:\n            held =",
         "        if semaphore.granted or not slots:\n            held =",
         "the permits of a lock do not count toward the size limit",
+        workload="service",
     ),
     Mutant(
         "restored-tickets-omit-waiters",
@@ -42,6 +46,7 @@ MUTANTS = [
         "add((name, ticket))\n            self.tickets += 1",
         "add((name, ticket))\n            self.tickets += ticket in semaphore.granted",
         "waiting requests count toward the limit on tickets",
+        workload="service",
     ),
     Mutant(
         "restored-backoff-not-indexed",
@@ -49,6 +54,7 @@ MUTANTS = [
         "            self._delayed[name, position] = position\n",
         "",
         "an item that was backing off in the snapshot must be resumed",
+        workload="service",
     ),
     Mutant(
         "restored-grants-not-indexed",
@@ -56,6 +62,7 @@ MUTANTS = [
         "Item(*item), token)\n            self._record_grant(name, ticket, semaphore.granted[ticket])\n",
         "Item(*item), token)\n",
         "a client that fails over to a restored member must find its grants there",
+        workload="service",
     ),
     Mutant(
         "restored-permits-counted-from-holders",
@@ -63,6 +70,7 @@ MUTANTS = [
         "        semaphore.unused = unused\n",
         "        semaphore.unused = min(unused, len(granted))\n",
         "a released permit must not be created a second time, which shows only when every slot is taken",
+        workload="service",
     ),
     Mutant(
         "restored-store-limit-dropped",
@@ -70,6 +78,7 @@ MUTANTS = [
         "            self._index, self._max_bytes = header\n",
         "            self._index = header.applied\n",
         "the size limit is replicated state",
+        workload="service",
     ),
     Mutant(
         "restored-history-claims-earlier-changes",
@@ -77,6 +86,7 @@ MUTANTS = [
         "ChangeHistory(self._recent_bytes, start=self._index)",
         "ChangeHistory(self._recent_bytes, start=self._replaced_index)",
         "the history does not have the changes that the snapshot skipped",
+        workload="service",
     ),
     Mutant(
         "restored-key-order-loses-chunk-ends",
@@ -84,6 +94,7 @@ MUTANTS = [
         "[ordered[start : start + half] for",
         "[ordered[start : start + half - 1] for",
         "every key must be listed, also in a store with more keys than fit into one chunk",
+        workload="service",
     ),
     Mutant(
         "restored-session-limit-dropped",
@@ -91,6 +102,7 @@ MUTANTS = [
         "SessionTable(max_sessions, version)",
         "SessionTable(version=version)",
         "the session limit is replicated state",
+        workload="service",
     ),
     Mutant(
         "restored-clients-not-counted",
@@ -98,6 +110,7 @@ MUTANTS = [
         "table.add(id, SessionState(ttl, next, results))",
         "table.open[id] = SessionState(ttl, next, results)",
         "restored sessions count toward the session limit",
+        workload="service",
     ),
     Mutant(
         "restored-result-size-counts-recent-results",
@@ -105,6 +118,7 @@ MUTANTS = [
         "for result in results[:-_RECENT_RESULTS])",
         "for result in results)",
         "the newest results do not count toward a session's size limit",
+        workload="service",
     ),
     Mutant(
         "restored-result-size-reset",
@@ -112,6 +126,7 @@ MUTANTS = [
         "self._old_bytes = sum(len(result) for result in results[:-_RECENT_RESULTS])",
         "self._old_bytes = 0",
         "older unacknowledged results count toward a session's size limit",
+        workload="service",
     ),
     Mutant(
         "restored-store-keeps-its-version",
@@ -119,6 +134,7 @@ MUTANTS = [
         "        if self._store is not None:\n            self._store._cluster_version = table.version\n",
         "",
         "a member that skips the entry that raised the cluster version learns it from the snapshot",
+        workload="service",
     ),
     Mutant(
         "restored-position-keeps-its-term",
