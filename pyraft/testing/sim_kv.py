@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import random
 from collections.abc import Hashable
@@ -52,6 +53,10 @@ class KvFsm(FSM):
 
     def restore(self, source: BinaryIO) -> None:
         self.data = json.loads(source.read())
+
+    def digest(self) -> bytes:
+        """Return a hash of the keys and values."""
+        return hashlib.sha256(json.dumps(self.data, sort_keys=True).encode()).digest()
 
 
 class KvModel:

@@ -10,14 +10,16 @@ from __future__ import annotations
 import random
 from abc import abstractmethod
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ...configuration import Configuration, Suffrage
-from ...errors import TransportError
+from ...errors import NotLeaderError, RaftShutdownError, TransportError, VerificationFailedError
 from ..checkers.futures import ApiCallKind
 from ..checkers.linearizability import Operation
 from ..harness.calls import ApiCall, ApiCallResult, call_api
+from ..sim.runtime import SimSignal
 from ..sim_kv import KvFsm
 from .base import Fault
 from .replication import ThawAtCommit
@@ -365,6 +367,32 @@ class Reads(RequestFault):
 
 def _verify(raft: Raft) -> Any:
     return raft.verify_leader()
+
+
+class VerifyStates(RequestFault):
+    """Operators call ``verify_state`` on any server. Every call must end, and none may find a divergence."""
+
+    name = "verify states"
+    intervals = (0.1, 0.5, 2.0)
+
+    def send_request(self, cluster: SimCluster, name: str, rng: random.Random) -> None:
+        server, timeout = _any_target(cluster, rng), rng.choice([0.2, 1.0, _RESPONSE_TIMEOUT])
+        raft = server.raft
+        if raft is None or not server.is_up:
+            return
+        done = SimSignal(cluster.world)
+        server.callers[done] = None  # A crash sets the signal.
+
+        def work() -> None:
+            with suppress(NotLeaderError, RaftShutdownError, VerificationFailedError):
+                result = raft.verify_state(timeout).result()
+                if result.divergence is not None:
+                    cluster.checker.violate("I5", f"a state verification found that {result.divergence}")
+            done.set()
+
+        cluster.scheduler.spawn(f"user-{server.id}-verify-state", work, server.group)
+        done.wait()  # The final checks wait for this thread, so they detect a call that never ends.
+        server.callers.pop(done, None)
 
 
 class AskAtThaw(ThawAtCommit):

@@ -70,6 +70,7 @@ STANDALONE: tuple[type[Fault], ...] = (
     membership.ChangeAtThaw,
     CrashBetweenSteps,
     LateOrders,
+    membership.VerifyStates,
     Episodes,
 )
 """Fault classes outside all profiles. The other ``draw_*`` functions add them, or they run alone."""
@@ -307,6 +308,7 @@ _RESTORE_PROBABILITY = 0.1  # probability that operators perform user restores
 _FOREIGN_LOG_PROBABILITY = 0.1  # probability that servers with foreign logs are added
 _LEASE_PROBABILITY = 0.15  # probability that leaders serve lease reads
 _CORNER_CASE_PROBABILITY = 0.3  # probability of adding one of CORNER_CASES
+_VERIFY_PROBABILITY = 0.3
 _EXTRA_DRAW_PROBABILITY = 0.2  # probability of each fault in draw_extra_faults (halved for the last one)
 _SLOW_CALLERS_PROBABILITY = 0.25  # probability that leaders wait for slow callers
 
@@ -415,6 +417,8 @@ def draw_extra_faults(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
         drawn.append(CrashBetweenSteps(every, lasting))
     if rng.random() < _EXTRA_DRAW_PROBABILITY / 2 and not has_standalone:
         drawn.append(LateOrders(every, lasting))
+    if rng.random() < _VERIFY_PROBABILITY:
+        drawn.append(membership.VerifyStates(every, lasting))
     return drawn
 
 

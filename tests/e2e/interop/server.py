@@ -70,6 +70,9 @@ class Chain(FSM):
             while length := source.read(4):
                 self._add(source.read(struct.unpack(">I", length)[0]))
 
+    def digest(self) -> bytes:
+        return self._digest
+
     def describe(self) -> tuple[int, str]:
         with self._lock:
             return len(self._commands), self._digest.hex()
@@ -128,6 +131,10 @@ class Operations:
 
     def verify(self) -> None:
         self._raft.verify_leader().result()
+
+    def verify_state(self) -> dict[str, Any]:
+        result = self._raft.verify_state().result()
+        return {"outcome": result.outcome, "unchecked": result.unchecked}
 
     def read_index(self) -> int:
         """Return the index at which a read is linearizable. The Go server lacks this operation."""

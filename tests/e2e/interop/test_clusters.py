@@ -55,6 +55,21 @@ def test_mixed_cluster_survives_failures_and_membership_changes(go_server, tmp_p
         snapshot_is_sent(cluster, leader=python, follower=go)
 
 
+@pytest.mark.parametrize("transport", ["tcp", "grpc"])
+def test_a_go_server_skips_the_marker_of_a_state_verification(go_server, tmp_path, transport):
+    with Cluster(tmp_path, ("py", "py", "go"), transport, go_server) as cluster:
+        start_cluster(cluster)
+        leader, go = cluster.lead(cluster.of("py")), cluster.of("go")
+        cluster.write(3)
+
+        result = leader.request("verify_state")
+
+        assert (result["outcome"], list(result["unchecked"])) == ("equal", [go.id])
+        assert "does not support state verification" in result["unchecked"][go.id]
+        cluster.write(3)
+        cluster.converge()
+
+
 def start_cluster(cluster):
     """Start the cluster and bootstrap it from one server, or from all as ``Raft.open(bootstrap=...)`` does."""
     go = [member for member in cluster.members.values() if member.language == "go"]

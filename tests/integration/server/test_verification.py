@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 import logging
+from hashlib import sha256
 
 import pytest
 
 from pyraft import ConfigError, Replicated, command
 from pyraft.cli.main import main
-from pyraft.server import Server
+from pyraft.server import AccessList, Server
 from pyraft.server.verification import _is_due
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
@@ -69,6 +70,14 @@ def test_a_single_server_has_nothing_to_compare(tmp_path, capsys):
         assert "unchecked: there is no other member to compare it with" in capsys.readouterr().out
         assert send_http(server, "POST", "/v1/verify?timeout=0").json["outcome"] == "inconclusive"
         assert send_http(server, "GET", "/v1/verify").status == 405
+
+
+def test_the_route_needs_the_admin_right(tmp_path):
+    tokens = tmp_path / "tokens"
+    tokens.write_text("".join(f"{r} {r} {sha256(r.encode()).hexdigest()}\n" for r in ("write", "admin")))
+    with running(tmp_path, 1, rights=AccessList.load(tokens)) as (server,):
+        for token, status in {"unknown": 401, "write": 403, "admin": 200}.items():
+            assert send_http(server, "POST", "/v1/verify", authorization=f"Bearer {token}").status == status
 
 
 @pytest.mark.parametrize("interval", [-1, "60", None, True, float("nan"), float("inf")])

@@ -10,7 +10,8 @@ from pyraft import Config, Configuration, Divergence, Server, Suffrage
 from pyraft.core.verification import find_differing
 from pyraft.errors import ConfigError, NotLeaderError, RaftShutdownError, VerificationFailedError
 from pyraft.runtime.limits import Limits
-from pyraft.testing import SimCluster
+from pyraft.testing import SimCluster, Violation
+from pyraft.testing.faults.membership import VerifyStates
 from pyraft.testing.sim_kv import KvFsm, encode_command
 
 QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
@@ -271,6 +272,14 @@ def test_a_shutdown_ends_a_running_verification(stopped):
         cluster.run(0.5)
         cluster.stop(servers[stopped])
         assert isinstance(future.exception(0), RaftShutdownError)
+
+
+def test_the_fault_that_verifies_states_fails_a_run_in_which_they_differ():
+    with SimCluster(3, 1, fsm=Hashed, config=QUICK, faults=[VerifyStates(0.1, 5.0)]) as cluster:
+        write(cluster)
+        diverge(cluster, cluster.leader())
+        with pytest.raises(Violation, match="a state verification found that"):
+            cluster.run(10)
 
 
 @pytest.mark.parametrize("timeout", [None, 0, -1, "5", float("nan")])
