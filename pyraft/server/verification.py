@@ -20,7 +20,7 @@ _TIMEOUTS = 30.0, 600.0
 class PeriodicVerification:
     """The ``pyraft-<id>-verifier`` thread, which calls ``Raft.verify_state`` at a fixed interval."""
 
-    def __init__(self, runtime: Runtime, interval: float) -> None:
+    def __init__(self, runtime: Runtime, interval: object) -> None:
         """Check the interval, in seconds, without starting the thread. 0 disables it.
 
         Raises:

@@ -385,9 +385,7 @@ class VerifyStates(RequestFault):
 
         def work() -> None:
             with suppress(NotLeaderError, RaftShutdownError, VerificationFailedError):
-                result = raft.verify_state(timeout).result()
-                if result.divergence is not None:
-                    cluster.checker.violate("I5", f"a state verification found that {result.divergence}")
+                raft.verify_state(timeout).result()  # The checker fails the run if it reports a divergence.
             done.set()
 
         cluster.scheduler.spawn(f"user-{server.id}-verify-state", work, server.group)

@@ -46,9 +46,9 @@ def start(size=3, config=QUICK):
 
 
 def diverge(cluster, server):
-    """Change the state of ``server`` alone, and let the cluster log that as an error."""
+    """Change the state of ``server`` alone, and allow the cluster to report that."""
     server.fsm.hidden = b"x"
-    cluster.checker.foreign_logs.expects = lambda text: "diverged from" in text
+    cluster.checker.expects_divergence = True
 
 
 def write(cluster):
@@ -277,8 +277,8 @@ def test_a_shutdown_ends_a_running_verification(stopped):
 def test_the_fault_that_verifies_states_fails_a_run_in_which_they_differ():
     with SimCluster(3, 1, fsm=Hashed, config=QUICK, faults=[VerifyStates(0.1, 5.0)]) as cluster:
         write(cluster)
-        diverge(cluster, cluster.leader())
-        with pytest.raises(Violation, match="a state verification found that"):
+        cluster.leader().fsm.hidden = b"x"
+        with pytest.raises(Violation, match="the states differ"):
             cluster.run(10)
 
 
