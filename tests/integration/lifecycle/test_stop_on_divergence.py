@@ -146,3 +146,54 @@ def test_voter_that_lacks_committed_entries_does_not_count():
         DivergenceMonitor(leader.raft._node.context).check()
 
         assert keeps_serving(leader)
+
+
+def test_member_whose_apply_failed_stops_and_the_report_ends_when_it_is_rebuilt(tmp_path):
+    with Cluster(root=tmp_path, settings=config(stop_on_divergence=True)).start() as cluster:
+        cluster.check_nothing_lost()
+        leader = cluster.leader()
+        diverged = cluster.followers(leader)[0]
+        diverged.fsm.applied = None  # From now on, apply() raises AttributeError.
+
+        cluster.write()
+
+        assert diverged.raft.wait_stopped(WAIT_TIMEOUT)
+        assert isinstance(diverged.raft.failure, ReplicaDivergedError)
+        assert [report.members for report in leader.raft.status().divergences] == [(diverged.id,)]
+        cluster.wipe(diverged.id)
+        cluster.start(diverged.id).check_nothing_lost()
+        eventually(
+            lambda: not any(member.raft.status().problems for member in cluster.members.values()),
+            "the report has ended",
+        )
+        assert diverged.runs
+
+
+def test_no_member_stops_if_all_results_differ_and_a_restore_ends_the_report(tmp_path):
+    class Picky(Recorder):
+        errors = iter([KeyError, IndexError, TypeError])
+
+        def __init__(self):
+            super().__init__()
+            self.error = next(self.errors)
+
+        def apply(self, log):
+            if log.data == b"odd":
+                raise self.error
+            return super().apply(log)
+
+    def reports():
+        return [report for member in cluster.members.values() for report in member.raft.status().divergences]
+
+    with Cluster(root=tmp_path, settings=config(stop_on_divergence=True), fsm=Picky).start() as cluster:
+        cluster.check_nothing_lost()
+        leader = cluster.leader().raft
+
+        assert leader.apply(b"odd").exception(WAIT_TIMEOUT) is not None
+
+        eventually(lambda: len(reports()) == 3, "every member has the report")
+        assert not any(report.has_majority for report in reports())
+        leader.backup(tmp_path / "chosen").result(WAIT_TIMEOUT)
+        leader.restore(tmp_path / "chosen", timeout=WAIT_TIMEOUT).result(WAIT_TIMEOUT)
+        eventually(lambda: not reports(), "the report has ended")
+        cluster.check_nothing_lost()
