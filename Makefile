@@ -35,7 +35,7 @@ help:
 	@echo '  make proto-check  check that the generated code matches protos/'
 	@echo '  make wheel-check  check that the wheel works outside the source tree'
 	@echo '  make simulate-some   run a few simulator seeds (30 seconds)'
-	@echo 'make simulate     run 300 simulator seeds, or as many as fit in 8 minutes'
+	@echo 'make simulate     run 300 seeds of both workloads, or as many as fit in 8 minutes'
 	@echo 'make night        run seeds until interrupted; resumes from simulation-results/'
 	@echo 'make mutants      check that the simulator detects injected bugs (two hours)'
 	@echo 'make planted      check that the tests detect bugs injected in the store, recovery, wakeups and rules (30 minutes)'
@@ -134,10 +134,10 @@ wheel-fast-check: $(STAMP)
 
 # Uses different seeds from the simulate target.
 simulate-some: $(STAMP)
-	$(VENV_PY) -m pyraft.testing run --seeds 1000:1100 --seconds 10 --budget 30 --at-least 8 $(ARGS)
+	$(VENV_PY) -m pyraft.testing run --seeds 1000:1100 --seconds 10 --budget 30 --at-least 5 $(ARGS)
 
 simulate: $(STAMP)
-	$(VENV_PY) -m pyraft.testing run --seeds 0:300 --seconds 30 --budget 480 --at-least 150 \
+	$(VENV_PY) -m pyraft.testing run --seeds 0:300 --seconds 30 --budget 480 --at-least 80 \
 	    --check-determinism 10 --keep simulation-results/failed $(ARGS)
 
 night: $(STAMP)

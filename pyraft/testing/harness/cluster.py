@@ -55,6 +55,8 @@ class BaseCluster:
     ``SimCluster`` adds those, validates the arguments and documents the attributes.
     """
 
+    _has_builtin_fsm = False  # Set by subclasses whose state machine keeps nothing in a threading.local.
+
     def __init__(
         self,
         servers: int,
@@ -67,7 +69,8 @@ class BaseCluster:
         limits: Limits | None,
     ) -> None:
         self.seed = seed
-        self.scheduler = Scheduler(seed, policy, preempt_lines, may_share_thread=fsm is KvFsm)
+        may_share_thread = self._has_builtin_fsm or fsm is KvFsm
+        self.scheduler = Scheduler(seed, policy, preempt_lines, may_share_thread=may_share_thread)
         self.checker = InvariantChecker(self)
         self.judge = self.checker  # alias
         self._error_log = ErrorLog(self.scheduler, self.checker.logged_error)

@@ -168,8 +168,12 @@ class Actor(ABC):
         if kind < 0.35:
             puts = {f"{PREFIX}deleted": value}
             return self._submit(commands.write(puts, [key]), partial(client.write, puts, [key]))
-        expect = self._revisions.get(key, 0) if rng.random() < 0.25 else None
         ttl, is_ephemeral = rng.choice([0.3, 1.0]) if kind < 0.55 else None, kind > 0.85
+        if (
+            ttl or is_ephemeral
+        ) and rng.random() < 0.5:  # A shared key is often overwritten before it expires.
+            key = f"{PREFIX}own/{unique}"
+        expect = self._revisions.get(key, 0) if rng.random() < 0.25 else None
         command = commands.write(
             {key: value}, expect={} if expect is None else {key: expect}, bound=is_ephemeral or bool(ttl)
         )
@@ -247,7 +251,7 @@ class LockUser(Actor):
     role = "locks"
 
     def operate(self, rng: Random) -> None:
-        name = "lock" if rng.random() < 0.8 else "semaphore"
+        name = rng.choice(["lock", "lock", *LOCKS])
         lock = self.client.lock(name, slots=LOCKS[name])
         hold = self._claim(lock.acquire(rng.choice([0.0, 0.5, 3.0, 3.0])))
         pending = [self._start_write(rng)] if rng.random() < 0.3 else []

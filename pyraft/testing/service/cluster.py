@@ -33,6 +33,8 @@ class ServiceCluster(SimCluster):
         records: What those applications requested and were told.
     """
 
+    _has_builtin_fsm = True
+
     def __init__(
         self,
         servers: int = 3,

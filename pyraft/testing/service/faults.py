@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from random import Random
 
+from ..checkers.futures import ApiCallKind
 from ..cluster import Fault, SimCluster
-from ..conformance.common import captured_bytes
 from ..faults.episodes import Episodes
 from ..faults.foreign_logs import OtherClustersDisk
 from ..faults.membership import ChangeAtThaw
@@ -13,8 +13,10 @@ from ..faults.process import RaisingFsm
 from ..faults.profiles import _CHANGE_MEMBERS, _LOSE_DISKS
 from ..faults.recovering import LostMajority
 from ..faults.restore import Restores, restore
+from ..harness.calls import call_api
 from .actors import Actor
 from .cluster import ServiceCluster
+from .history import LOCKS, QUEUE
 from .limits import TightLimits
 
 
@@ -94,21 +96,32 @@ class PausedClient(Fault):
 
 
 class RecentBackups(Fault):
-    """An operator takes a backup and soon restores it, while the sessions in it are still in use."""
+    """An operator takes a backup and restores it just after a lock or a queue item has been granted."""
 
     name = "recent backups"
     _is_over = False
 
     def trouble(self, rng: Random) -> float:
-        return super().trouble(rng) + _MAX_BACKUP_AGE
+        return super().trouble(rng) + _MAX_BACKUP_AGE  # An injection that overruns cancels the next one.
 
     def strike(self, cluster: SimCluster, rng: Random) -> None:
         self._is_over = False
         leader = cluster.current_leader()
         if leader is None:
             return
-        state = captured_bytes(leader.fsm.snapshot())
-        cluster.scheduler.sleep(rng.random() * _MAX_BACKUP_AGE)
+        reply = call_api(cluster, leader, ApiCallKind.SNAPSHOT, lambda raft: raft.snapshot(), _MAX_BACKUP_AGE)
+        if reply.error is not None or not leader.disk.snapshots:
+            return
+        backup = max(leader.disk.snapshots, key=lambda stored: stored.sort_key)
+        store, state, index = leader.fsm.fsm, backup.data, backup.meta.index
+        free_locks = [name for name in LOCKS if not store.holders(name)]
+        names = [QUEUE] if store.waiting(QUEUE) and rng.random() < 0.6 else free_locks
+
+        def has_new_grant() -> bool:
+            return any(holder.token > index for name in names for holder in store.holders(name))
+
+        cluster.scheduler.wait_until(has_new_grant, cluster.now + _MAX_BACKUP_AGE)
+        cluster.scheduler.sleep(rng.random() * rng.choice([0.02, 0.3]))
         leader = cluster.current_leader()
         if leader is not None:
             restore(
@@ -145,7 +158,8 @@ def draw_service_faults(rng: Random, drawn: list[Fault]) -> list[Fault]:
     faults = [fault for fault in drawn if not isinstance(fault, CORE_FAULTS)]
     if rng.random() < 0.25:  # A stable cluster lets sessions expire, which each new leader postpones.
         faults = []
-    if not any(isinstance(fault, _PRECLUDE_RESTORES) for fault in faults) and rng.random() < 0.4:
+    if rng.random() < 0.3:
+        faults = [fault for fault in faults if not isinstance(fault, _PRECLUDE_RESTORES)]
         faults.append(RecentBackups(rng.choice([0.5, 2.0]), 1.0))
     for kind in CLIENT_FAULTS:
         if rng.random() < 0.6:

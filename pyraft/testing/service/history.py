@@ -8,7 +8,7 @@ from typing import Any
 
 PREFIX = "k/"
 """The prefix of the keys that the clients write, read and watch."""
-LOCKS = {"lock": 1, "semaphore": 2}
+LOCKS = {"lock": 1, "semaphore": 2, "quiet lock": 1}
 """The number of slots of each lock."""
 QUEUE = "queue"
 

@@ -7,7 +7,30 @@ from contextlib import suppress
 from typing import Any
 
 from ..sim.runtime import SimRuntime, SimSignal
-from ..sim.tasks import Killed, SimulationError
+from ..sim.tasks import Killed, SimulationError, TaskWorker
+
+
+class _LoopWorker:
+    """A worker that hides its event loop while it is suspended.
+
+    asyncio stores the running loop and task per thread, but all simulated threads may share one real thread.
+    """
+
+    def __init__(self, worker: TaskWorker) -> None:
+        self.ident, self.run_token, self.wakeup = worker.ident, worker.run_token, worker.wakeup
+        self.retire, self.frame = worker.retire, worker.frame
+        self._worker = worker
+
+    def switch_to(self, run_token: Any) -> None:
+        loop = asyncio.get_running_loop()
+        task = asyncio.current_task(loop)
+        if task is not None:
+            asyncio._leave_task(loop, task)
+        asyncio._set_running_loop(None)
+        self._worker.switch_to(run_token)
+        asyncio._set_running_loop(loop)
+        if task is not None:
+            asyncio._enter_task(loop, task)
 
 
 class SimLoop(asyncio.BaseEventLoop):
@@ -24,9 +47,13 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def run_until_killed(self) -> None:
         """Run callbacks until the server crashes, and then discard the unfinished tasks."""
+        thread = self._runtime.scheduler.current
+        worker = thread.worker
+        thread.worker = _LoopWorker(worker)
         try:
             self.run_forever()
         finally:
+            thread.worker = worker
             # Otherwise the garbage collector would run their cleanup code at an arbitrary moment.
             for task in list(self._unfinished):
                 with suppress(Killed, Exception):

@@ -77,7 +77,7 @@ class Timeline:
         applied: The executions of each command.
         restores: The indexes of the user restores.
         expired: The index at which the end of a session deleted a key, by the key's revision.
-        revoked: The index at which a grant ended other than by a restore, by (name, fencing token).
+        revoked: The index at which a grant ended, by (name, fencing token).
         removed: An (index, item) pair for each item that left the queue other than by a restore.
     """
 
@@ -107,7 +107,12 @@ class Timeline:
 
     def _restore(self, index: int, state: bytes) -> None:
         self.restores.append(index)
+        grants = self._grants()
         self._sessions.restore(BytesIO(state))
+        # A lock must remain held, but not necessarily under the same token.
+        self._revoke(
+            index, {grant for grant in grants if grant[0] in LOCKS and not self._store.holders(grant[0])}
+        )
         self._cells = dict(self._store._table.cells)
         self._items = queue_items(self._store)
 
@@ -121,10 +126,14 @@ class Timeline:
             if session and not self._sessions.is_open(session):
                 del self._cells[key]
                 self.expired[revision] = log.index
-        self.revoked.update(dict.fromkeys(grants - self._grants(), log.index))
+        self._revoke(log.index, grants - self._grants())
         items = queue_items(self._store)
         self.removed += [(log.index, item) for item in self._items if item not in items]
         self._items = items
+
+    def _revoke(self, index: int, grants: set[tuple[str, int]]) -> None:
+        for grant in grants:
+            self.revoked.setdefault(grant, index)  # A restore can bring back a grant that has ended.
 
     def _grants(self) -> set[tuple[str, int]]:
         return {(name, holder.token) for name in (*LOCKS, QUEUE) for holder in self._store.holders(name)}

@@ -159,7 +159,7 @@ LAGGING_WATCHES = Suite(
 
 SUSPENDED_CLIENTS = Suite(
     "a client whose machine was suspended beyond its TTL considers its locks lost on resume",
-    ("tests/integration/client/test_simulated.py",),
+    ("tests/sim/scenarios/test_service.py",),
     (
         (
             "lock-deadline-ignores-suspend",

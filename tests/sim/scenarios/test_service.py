@@ -1,0 +1,216 @@
+"""Tests of the service workload, and of real clients in a simulated cluster."""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from pyraft import Config, ConfigError, LockLostError, NotAppliedError, OutcomeUnknownError
+from pyraft.store import Sessions
+from pyraft.testing import Violation
+from pyraft.testing import faults as f
+from pyraft.testing.__main__ import main
+from pyraft.testing.runner.options import ScenarioOptions
+from pyraft.testing.runner.shrink import shrink
+from pyraft.testing.scenario import ClientSpec, FaultSpec, Scenario, draw_scenario, run_scenario
+from pyraft.testing.service import checkers
+from pyraft.testing.service.actors import ROLES
+from pyraft.testing.service.cluster import ServiceCluster
+from pyraft.testing.service.faults import BadClientLinks, CutClients
+from pyraft.testing.service.history import QUEUE
+from pyraft.testing.service.timeline import Timeline
+
+QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
+NOTHING = range(1 << 30)  # As left_out, it leaves the client to the test.
+
+
+def start(cluster, actor, work):
+    return cluster.scheduler.spawn(actor.name, work, actor.runtime.group)
+
+
+def call(cluster, actor, work):
+    """Run ``work`` in the process of ``actor`` and return its result."""
+    results = []
+    start(cluster, actor, lambda: results.append(work()))
+    cluster.run_until(lambda: results)
+    return results[0]
+
+
+@pytest.fixture(scope="module")
+def finished():
+    """The evidence of a run that passed despite faults."""
+    faults = [f.Crash(1.5, 0.3), BadClientLinks(0.5, 1.0), CutClients(1.0, 1.0)]
+    with ServiceCluster(3, 2, QUICK, faults) as cluster:
+        for _ in ROLES:
+            cluster.client(rate=6.0, burst=3, haste=0.5)
+        cluster.run(4)
+        cluster.check()
+        return checkers.Evidence(cluster.records, Timeline(cluster), cluster._clocks)
+
+
+def test_run_under_faults_exercises_every_kind_of_operation(finished):
+    history, timeline = finished.history, finished.timeline
+
+    assert {type(write.error) for write in history.writes} >= {type(None), OutcomeUnknownError}
+    assert {bool(read.max_age) for read in history.reads} == {True, False}
+    assert {holding.name for holding in history.holdings} >= {"lock", QUEUE}
+    assert history.views
+    assert timeline.expired
+    assert timeline.removed
+
+
+def acknowledged(run):
+    return [write for write in run.history.writes if write.error is None]
+
+
+def locks(run):
+    return [held for held in run.history.holdings if held.name == "lock" and held.end > held.start]
+
+
+def apply_twice(run):
+    applied = run.timeline.applied[acknowledged(run)[0].command]
+    applied.append(applied[0])
+
+
+def deny_an_applied_write(run):
+    acknowledged(run)[0].error = NotAppliedError()
+
+
+def acknowledge_a_lost_write(run):
+    del run.timeline.applied[acknowledged(run)[0].command]
+
+
+def return_another_result(run):
+    acknowledged(run)[0].result += 1
+
+
+def read_the_initial_state(max_age, run):
+    run.history.reads.append(replace(run.history.reads[-1], key=None, max_age=max_age, found={}))
+
+
+def move_a_watch_backward(run):
+    run.history.views.append(replace(run.history.views[-1], found={}))
+
+
+def expire_a_key_early(run):
+    for write in run.history.writes:
+        write.ttl *= 100
+
+
+def hold_a_lock_twice(run):
+    run.history.holdings.append(replace(locks(run)[-1], client="another"))
+
+
+def reuse_a_token(run):
+    locks(run)[-1].token = 0
+
+
+def remove_an_unacknowledged_item(run):
+    run.timeline.removed.append((1, b"item"))
+
+
+@pytest.mark.parametrize(
+    ("tamper", "invariant"),
+    [
+        (apply_twice, "exactly once"),
+        (deny_an_applied_write, "outcome"),
+        (acknowledge_a_lost_write, "outcome"),
+        (return_another_result, "outcome"),
+        (partial(read_the_initial_state, 0.0), "linearizability"),
+        (partial(read_the_initial_state, 0.2), "max_age"),
+        (move_a_watch_backward, "watch"),
+        (expire_a_key_early, "ttl"),
+        (hold_a_lock_twice, "exclusion"),
+        (reuse_a_token, "fencing"),
+        (remove_an_unacknowledged_item, "queue"),
+    ],
+)
+def test_checkers_report_a_falsified_run(finished, tamper, invariant):
+    timeline = copy.copy(finished.timeline)
+    timeline.applied, timeline.removed = copy.deepcopy((timeline.applied, timeline.removed))
+    run = finished._replace(history=copy.deepcopy(finished.history), timeline=timeline)
+    tamper(run)
+
+    with pytest.raises(Violation) as raised:
+        for check in checkers.CHECKS:
+            check(run)
+
+    assert raised.value.invariant == invariant
+
+
+@pytest.mark.parametrize("preempt_lines", [0.0, 0.03])
+def test_saved_scenario_repeats_the_run(preempt_lines):
+    scenario = replace(draw_scenario(1, 3, 1.0, workload="service"), preempt_lines=preempt_lines)
+
+    first, second = run_scenario(scenario), run_scenario(Scenario.from_json(scenario.to_json()))
+
+    assert (first.failure, first.digest) == (None, second.digest)
+    assert first.operations
+
+
+def test_restore_that_frees_a_held_lock_is_found_and_shrunk(monkeypatch):
+    monkeypatch.setattr(Sessions, "restore_backup", lambda self, source, index: bool(self.restore(source)))
+    clients = (ClientSpec(only=()), ClientSpec(3.0), ClientSpec(3.0))
+    faults = (FaultSpec("recent backups", 0.2, 0.1), FaultSpec("slow disk", 100.0, 0.1))
+    scenario = Scenario(1, 1, 6.0, clients, {}, faults, workload="service")
+
+    shrunk = shrink(scenario, seconds=2.0)
+
+    assert shrunk.result.invariant == "exclusion"
+    assert shrunk.scenario != scenario
+
+
+def test_replay_prints_a_run_of_the_service(capsys):
+    assert main(["replay", "--workload", "service", "--seed", "1", "--seconds", "1", "--messages"]) == 0
+    assert "passed at " in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("options", "workloads"),
+    [
+        ({}, ["core", "service"]),
+        ({"workload": "service", "faults": ("all",)}, ["service"]),
+        ({"workload": "core"}, ["core"]),
+        ({"faults": ("episodes",)}, ["core"]),
+    ],
+)
+def test_options_select_the_workloads_of_a_run(options, workloads):
+    assert [scenario.workload for scenario in ScenarioOptions(**options).scenarios(1)] == workloads
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"workload": "other"}, "unknown workload"),
+        ({"workload": "service", "fsm": "pyraft:Store"}, "cannot be combined with fsm"),
+        ({"workload": "service", "faults": ("episodes",)}, "does not support the fault 'episodes'"),
+        ({"faults": ("cut-clients",)}, "core workload does not support"),
+    ],
+)
+def test_options_that_do_not_fit_the_workload_are_rejected(options, message):
+    with pytest.raises(ConfigError, match=message):
+        ScenarioOptions(**options).scenario(1)
+
+
+@pytest.mark.parametrize("what", ["process", "machine"])
+def test_paused_holder_finds_its_lock_lost_when_it_resumes(what):
+    """When the entire machine is suspended, its monotonic clock stops too."""
+    with ServiceCluster(3, 5, QUICK) as cluster:
+        cluster.leader()
+        for _ in range(2):
+            cluster.client(left_out=NOTHING)
+        sleeper, other = cluster.actors
+        first = call(cluster, sleeper, lambda: sleeper.client.lock("x").acquire().result())
+        cluster.scheduler.hold("asleep", lambda task: task.group is sleeper.runtime.group)
+        slept_at = sleeper.runtime.clock.read()
+        second = call(cluster, other, lambda: other.client.lock("x").acquire().result())
+        if what == "machine":
+            sleeper.runtime.clock.sleep(slept_at)
+
+        with pytest.raises(LockLostError):
+            first.check()  # The client's threads have not run since the pause.
+        second.check()
+        assert first.token < second.token
