@@ -24,7 +24,7 @@ from ..log import Log
 from .codec import applying, command_error, pack_answer, pack_refusal
 from .extensions import _NO_SESSION, MARK, Do, End, Extension, Open, SetLimit, read_extension
 from .formats.digests import capture_sessions
-from .formats.outcomes import comparable_answer
+from .formats.outcomes import are_scalar_answers, comparable_answer
 from .formats.session_snapshot import read, wrap_snapshot
 from .semaphores import delay_grants
 from .session_table import CLIENT, MAX_RESULT_BYTES, SILENCE, ResultSlot, SessionState, SessionTable
@@ -398,6 +398,12 @@ class _BatchingSessions(Sessions, BatchingFSM):
 
     def apply_batch(self, logs: Sequence[Log]) -> Sequence[Any]:
         return self._apply_all(logs)
+
+    def _comparable_batch(self, logs: Sequence[Log], results: Sequence[Any]) -> Sequence[bytes] | None:
+        """Return ``_comparable_result`` of each result, or None if the batch has no faster way to it."""
+        # An entry without session metadata could return bytes that only look encoded, but not from a Store.
+        is_encoded = type(self.fsm) is Store or all(log.extensions.startswith(MARK) for log in logs)
+        return results if is_encoded and are_scalar_answers(results) else None
 
 
 def _check_inner(fsm: Any) -> None:

@@ -19,7 +19,7 @@ from .commands import LARGEST_NUMBER, VERB_VERSIONS, decode
 from .extensions import session_of
 from .formats import store_snapshot
 from .formats.digests import store_digest
-from .formats.outcomes import comparable_value
+from .formats.outcomes import comparable_value, comparable_values
 from .semaphores import (
     MAX_TICKETS,
     Grant,
@@ -335,6 +335,10 @@ class Store(BatchingFSM):
     def _comparable_result(self, log: Log, result: Any) -> bytes:
         """Return the form of a command's result that members compare. The FSM thread calls this."""
         return comparable_value(result)
+
+    def _comparable_batch(self, logs: Sequence[Log], results: Sequence[Any]) -> Sequence[bytes] | None:
+        """Return ``_comparable_result`` of each result, or None if the batch has no faster way to it."""
+        return comparable_values(results)
 
     def _apply_command(self, log: Log) -> Any:
         self._index = log.index

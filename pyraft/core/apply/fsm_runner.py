@@ -36,15 +36,13 @@ from ...snapshots.base import SnapshotMeta
 from ..state.node_log import NodeLog
 from .errors import UnreadErrors, fsm_failure, open_state, restore_failure
 from .events import ApplyUpTo, Capture, CapturedState, Committed, IndexWaiters, ReadAt, Restore, StopFsm
-from .outcomes import EXCEPTIONS, RESULTS, OutcomeHistory, exception_outcome
+from .outcomes import EXCEPTIONS, RESULTS, OutcomeHistory, exception_outcome, find_hook
 from .staged_restore import RestoreDecision, StagedRestore
 
 if TYPE_CHECKING:
     from .events import Futures
 
 _log = logging.getLogger(__name__)
-
-_RESULT_HOOK = "_comparable_result"
 
 
 class FsmRunner:
@@ -107,10 +105,8 @@ class FsmRunner:
         self._fsm = fsm
         self._batching = fsm if isinstance(fsm, BatchingFSM) else None
         # The state machines of pyraft.store can encode their results for comparison.
-        # A wrapper that forwards attributes to one of them may change the results, so ask the class.
-        self._encode_result: Callable[[Log, Any], bytes] | None = (
-            getattr(fsm, _RESULT_HOOK) if hasattr(type(fsm), _RESULT_HOOK) else None
-        )
+        self._encode_result = find_hook(fsm, "_comparable_result")
+        self._encode_batch = find_hook(fsm, "_comparable_batch")
         self.outcomes = OutcomeHistory(RESULTS if self._encode_result else EXCEPTIONS, self.applied_index)
         self._fsm_log = log
         self._on_progress = on_progress
@@ -490,6 +486,10 @@ class FsmRunner:
                 futures[0],
             )
         encode, outcomes = self._encode_result, self.outcomes
+        encoded = None if self._encode_batch is None else self._encode_batch(logs, results)
+        if encoded is not None:
+            outcomes.add_batch(logs[0].index, encoded)
+            encode = None
         for log, future, result in zip(logs, futures, results, strict=True):
             if isinstance(result, Exception):
                 self._stop_if_fatal(result, log, future)

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
-from typing import NamedTuple
+from collections.abc import Callable, Sequence
+from itertools import accumulate
+from typing import Any, NamedTuple
 from zlib import crc32
 
 BLOCK = 1024
@@ -41,7 +43,7 @@ class Extent(NamedTuple):
 
 class _Sums(NamedTuple):
     indexes: array[int]
-    totals: array[int]  # The sum up to and including the corresponding index.
+    totals: array[int]  # The sum up to and including the corresponding index. Only 32 bits count.
     blocks: int  # The number of leading items that are block ends.
     exact_from: int
 
@@ -61,7 +63,7 @@ class OutcomeHistory:
         self.is_installed = is_installed
         self._total = 0
         # The arrays only grow. Thinning replaces the whole tuple, so readers need no lock.
-        self._sums = _Sums(array("Q", [start]), array("I", [0]), 0, start)
+        self._sums = _Sums(array("Q", [start]), array("Q", [0]), 0, start)
         self._add_index, self._add_total = self._sums.indexes.append, self._sums.totals.append
 
     def add(self, index: int, outcome: bytes) -> None:
@@ -69,6 +71,16 @@ class OutcomeHistory:
         self._total = total = (self._total + crc32(outcome, index)) & _MASK
         self._add_total(total)
         self._add_index(index)
+
+    def add_batch(self, first: int, outcomes: Sequence[bytes]) -> None:
+        """Call ``add`` for consecutive commands, at less than half the cost."""
+        indexes = list(range(first, first + len(outcomes)))
+        checksums = list(map(crc32, outcomes, indexes))
+        checksums[0] += self._total
+        totals = list(accumulate(checksums))
+        self._total = totals[-1] & _MASK
+        self._sums.totals.fromlist(totals)
+        self._sums.indexes.fromlist(indexes)
 
     def advance(self, end: int) -> None:
         """Publish the outcomes up to ``end``."""
@@ -106,6 +118,14 @@ def _thin(sums: _Sums) -> _Sums:
         totals.append(sums.totals[position - 1])
     indexes, totals = indexes[-MAX_BLOCKS:], totals[-MAX_BLOCKS:]
     return _Sums(indexes + old[position:], totals + sums.totals[position:], len(indexes), exact_from)
+
+
+def find_hook(fsm: object, name: str) -> Callable[[Any, Any], Any] | None:
+    """Return the method ``name`` if the class of ``fsm`` has it.
+
+    A wrapper that only forwards attributes does not count, because it may change the results.
+    """
+    return getattr(fsm, name) if hasattr(type(fsm), name) else None
 
 
 def exception_outcome(error: BaseException) -> bytes:

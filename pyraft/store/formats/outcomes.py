@@ -7,6 +7,10 @@ Members of different releases compare these bytes, so a change needs a new schem
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
+from operator import itemgetter
+from struct import Struct
+from struct import error as StructError
 from typing import Any
 
 import msgpack
@@ -17,11 +21,35 @@ _CONTAINERS = frozenset((*range(0x80, 0xA0), *range(0xDC, 0xE0)))
 """The first bytes of msgpack's maps and arrays."""
 _find_map = re.compile(rb"[\x80-\x8f\xde\xdf]").search
 """Finds the first byte of any map, and sometimes a byte that only looks like one."""
+_SCALAR_PREFIXES = frozenset(pack_answer(0)[:2] + bytes([b]) for b in range(256) if b not in _CONTAINERS)
+_prefix = itemgetter(slice(3))
+_pack_int = Struct(">q").pack
 
 
 def comparable_value(value: Any) -> bytes:
     """Return the bytes to compare for a command that returned ``value``."""
+    if type(value) is int:
+        try:
+            return _pack_int(value)
+        except StructError:
+            pass
     return comparable_answer(pack_answer(value))
+
+
+def comparable_values(values: Sequence[Any]) -> list[bytes] | None:
+    """Return ``comparable_value`` of each value if all are integers, as in most batches. Otherwise None."""
+    try:
+        return list(map(_pack_int, values)) if set(map(type, values)) == {int} else None
+    except StructError:
+        return None
+
+
+def are_scalar_answers(answers: Sequence[Any]) -> bool:
+    """Return whether all ``answers`` are encoded scalars, which ``comparable_answer`` leaves unchanged."""
+    try:
+        return _SCALAR_PREFIXES.issuperset(map(_prefix, answers))
+    except (TypeError, LookupError):
+        return False
 
 
 def comparable_answer(answer: bytes) -> bytes:

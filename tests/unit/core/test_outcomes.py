@@ -9,11 +9,15 @@ import pytest
 
 from pyraft.configuration import Configuration, Server, Suffrage
 from pyraft.core.apply import outcomes
+from pyraft.core.apply.fsm_runner import FsmRunner
 from pyraft.core.apply.outcomes import RESULTS, OutcomeHistory
 from pyraft.core.rules.disputes import Dispute, judge
+from pyraft.core.state.node_log import NodeLog
 from pyraft.errors import CommandFailedError, ConflictError
 from pyraft.log import Log, LogType
-from pyraft.store import Sessions, Store
+from pyraft.logstore import InmemStore
+from pyraft.runtime.threads import ThreadRuntime
+from pyraft.store import Sessions, Store, commands
 from pyraft.store.codec import pack_answer, pack_refusal
 from pyraft.store.extensions import _NO_SESSION
 from tests.support.clusters import start_single_server
@@ -68,6 +72,26 @@ def test_different_results_are_told_apart():
     answers = [*map(pack_answer, values), *map(pack_refusal, errors)]
 
     assert len(set(map(compared, answers))) == len(answers)
+
+
+@pytest.mark.parametrize("wrap", [lambda store: store, Sessions])
+@pytest.mark.parametrize("extensions", [b"", _NO_SESSION])
+def test_digests_do_not_depend_on_batch_boundaries(wrap, extensions):
+    mix = [commands.write({"k": b"1"}), commands.add("k", -7), commands.write(expect={"k": 1}), b"junk"]
+    rng = random.Random(1)
+    logs = [
+        Log(index, 1, LogType.COMMAND, rng.choices(mix, [9, 9, 1, 1])[0], extensions)
+        for index in range(1, 301)
+    ]
+
+    def digests(size):
+        runner = FsmRunner(ThreadRuntime(), "n1", wrap(Store()), NodeLog(InmemStore()), lambda: None, print)
+        for start in range(0, len(logs), size):
+            runner._apply(logs[start : start + size], None)
+        return [runner.outcomes.digest(log.index - 1, log.index) for log in logs]
+
+    assert digests(1) == digests(5) == digests(300)
+    assert len(set(digests(1))) == len(logs)
 
 
 def verdicts(*disputes, configuration=THREE):
