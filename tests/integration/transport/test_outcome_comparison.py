@@ -1,8 +1,9 @@
-"""Tests that every transport carries the comparison of command outcomes."""
+"""Tests for the comparison of command outcomes on real threads and transports."""
 
 import pytest
 
-from tests.support.clusters import Cluster, Recorder, config, eventually
+from pyraft.errors import ReplicaDivergedError
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, config, eventually
 
 
 class Flaky(Recorder):
@@ -27,3 +28,24 @@ def test_exception_on_one_follower_is_reported_by_every_member(transport):
             return [(d.members, d.has_majority) for status in statuses for d in status.divergences]
 
         eventually(lambda: verdicts() == [((odd.id,), True)] * 3, "every member names the follower")
+
+
+@pytest.mark.parametrize("role", ["follower", "leader"])
+def test_diverged_member_stops_and_serves_again_with_an_empty_disk(tmp_path, role):
+    with Cluster(root=tmp_path, settings=config(0.5, stop_on_divergence=True), fsm=Flaky) as cluster:
+        leader = cluster.start().leader()
+        odd = leader if role == "leader" else cluster.followers(leader)[0]
+        others = cluster.followers(odd)
+        odd.fsm.is_locked = True
+        leader.raft.apply(b"+1").exception(WAIT_TIMEOUT)
+
+        eventually(lambda: isinstance(odd.raft.failure, ReplicaDivergedError), "the member stops")
+        cluster.write(among=[member.id for member in others])
+        assert [d.members for member in others for d in member.raft.status().divergences] == [(odd.id,)] * 2
+
+        cluster.stop(odd.id)
+        cluster.wipe(odd.id)
+        cluster.start(odd.id)
+        eventually(lambda: odd.fsm.applied == others[0].fsm.applied, "the member has caught up")
+        eventually(lambda: not any(m.raft.status().divergences for m in (odd, *others)), "the report ends")
+        assert odd.raft.failure is None
