@@ -338,7 +338,8 @@ class Store(BatchingFSM):
 
     def _comparable_batch(self, logs: Sequence[Log], results: Sequence[Any]) -> Sequence[bytes] | None:
         """Return ``_comparable_result`` of each result, or None if the batch has no faster way to it."""
-        return comparable_values(results)
+        # A subclass could return objects that are only convertible to integers.
+        return comparable_values(results) if type(self) is Store else None
 
     def _apply_command(self, log: Log) -> Any:
         self._index = log.index

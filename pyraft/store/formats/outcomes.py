@@ -28,7 +28,7 @@ _pack_int = Struct(">q").pack
 
 def comparable_value(value: Any) -> bytes:
     """Return the bytes to compare for a command that returned ``value``."""
-    if type(value) is int:
+    if isinstance(value, int):
         try:
             return _pack_int(value)
         except StructError:
@@ -39,7 +39,7 @@ def comparable_value(value: Any) -> bytes:
 def comparable_values(values: Sequence[Any]) -> list[bytes] | None:
     """Return ``comparable_value`` of each value if all are integers, as in most batches. Otherwise None."""
     try:
-        return list(map(_pack_int, values)) if set(map(type, values)) == {int} else None
+        return list(map(_pack_int, values))
     except StructError:
         return None
 
