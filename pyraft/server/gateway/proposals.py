@@ -13,6 +13,7 @@ from ...errors import (
     CommandTooLargeError,
     ConfigError,
     LeadershipTransferInProgressError,
+    NodeFailedError,
     NotAppliedError,
     NotLeaderError,
     NotVoterError,
@@ -253,7 +254,7 @@ def classify_error(error: BaseException) -> int:
             return TOO_LARGE
         case NotAppliedError():
             return NOT_APPLIED
-        case OutcomeUnknownError():
+        case OutcomeUnknownError() | NodeFailedError():  # The other servers may still apply the entry.
             return UNKNOWN
         case RaftShutdownError():
             return UNKNOWN if error.outcome_unknown else NOT_LEADER

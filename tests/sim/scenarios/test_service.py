@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import copy
+import errno
 from dataclasses import replace
 from functools import partial
 
 import pytest
 
 from pyraft import Config, ConfigError, LockLostError, NotAppliedError, OutcomeUnknownError
-from pyraft.store import Sessions
+from pyraft.store import Sessions, commands
 from pyraft.testing import Violation
 from pyraft.testing import faults as f
 from pyraft.testing.__main__ import main
@@ -214,3 +215,26 @@ def test_paused_holder_finds_its_lock_lost_when_it_resumes(what):
             first.check()  # The client's threads have not run since the pause.
         second.check()
         assert first.token < second.token
+
+
+def test_command_that_stops_the_leader_has_an_unknown_outcome():
+    with ServiceCluster(3, 1, QUICK) as cluster:
+        leader = cluster.leader()
+        cluster.run(0.5)
+        leader.fsm_error = OSError(errno.ENOSPC, "no space left on device")
+
+        future = cluster.resolve(leader.id).app.gateway.apply(commands.add("n"))
+
+        assert isinstance(future.exception(5), OutcomeUnknownError)
+        cluster.run_until(lambda: cluster.current_leader() and cluster.current_leader().fsm.fsm.get("n"))
+
+
+def test_done_that_removes_another_item_after_a_restore_is_found(monkeypatch):
+    monkeypatch.setattr(Sessions, "restore_backup", lambda self, source, index: bool(self.restore(source)))
+    idle = ClientSpec(only=())
+    clients = (idle, idle, idle, idle, ClientSpec(2.0), ClientSpec(10.0))
+    faults = (FaultSpec("recent backups", 0.2, 0.1),)
+
+    result = run_scenario(Scenario(3, 1, 4.0, clients, {}, faults, workload="service"))
+
+    assert "which no worker acknowledged" in str(result.failure)
