@@ -65,6 +65,7 @@ class Actor(ABC):
         runtime: The runtime of the application's process, with its own drifting clock.
         task: The application's thread.
         last_started: The number of the most recently started operation, or 0.
+        busy_until: The time until which the application keeps its current grant. Faults may postpone it.
     """
 
     role: ClassVar[str]
@@ -94,6 +95,7 @@ class Actor(ABC):
         """
         self.name = f"{self.role}{number}"
         self.last_started = 0
+        self.busy_until = 0.0
         self.link = Link()
         self._cluster = cluster
         self._history = history
@@ -207,15 +209,15 @@ class Actor(ABC):
             holding.given_up = min(holding.given_up, cluster.now)
 
         hold.when_lost(give_up)
-        until = cluster.now + seconds
+        self.busy_until = cluster.now + seconds
         while True:
             asked_at, remaining = cluster.now, hold.remaining
             if remaining:
                 holding.promised = max(holding.promised, asked_at + remaining / rate)
-            if hold.is_lost or cluster.now >= until or not self._is_running:
+            if hold.is_lost or cluster.now >= self.busy_until or not self._is_running:
                 give_up()
                 return holding
-            self.runtime.sleep(min(_CHECK_INTERVAL, until - cluster.now))
+            self.runtime.sleep(min(_CHECK_INTERVAL, self.busy_until - cluster.now))
 
 
 _Pending = tuple[Write, RaftFuture[int]]

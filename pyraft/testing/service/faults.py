@@ -96,7 +96,10 @@ class PausedClient(Fault):
 
 
 class RecentBackups(Fault):
-    """An operator takes a backup and restores it just after a lock or a queue item has been granted."""
+    """An operator takes a backup and restores it just after a lock or a queue item has been granted.
+
+    The holders usually keep working until well after the restore.
+    """
 
     name = "recent backups"
     _is_over = False
@@ -109,19 +112,25 @@ class RecentBackups(Fault):
         leader = cluster.current_leader()
         if leader is None:
             return
+        store, is_for_queue = leader.fsm.fsm, rng.random() < 0.5
+        if is_for_queue:
+            cluster.scheduler.wait_until(lambda: store.waiting(QUEUE), cluster.now + _MAX_BACKUP_AGE)
         reply = call_api(cluster, leader, ApiCallKind.SNAPSHOT, lambda raft: raft.snapshot(), _MAX_BACKUP_AGE)
         if reply.error is not None or not leader.disk.snapshots:
             return
         backup = max(leader.disk.snapshots, key=lambda stored: stored.sort_key)
-        store, state, index = leader.fsm.fsm, backup.data, backup.meta.index
+        state, index = backup.data, backup.meta.index
         free_locks = [name for name in LOCKS if not store.holders(name)]
-        names = [QUEUE] if store.waiting(QUEUE) and rng.random() < 0.6 else free_locks
+        names = [QUEUE] if is_for_queue and store.waiting(QUEUE) else free_locks
 
         def has_new_grant() -> bool:
             return any(holder.token > index for name in names for holder in store.holders(name))
 
         cluster.scheduler.wait_until(has_new_grant, cluster.now + _MAX_BACKUP_AGE)
-        cluster.scheduler.sleep(rng.random() * rng.choice([0.02, 0.3]))
+        cluster.scheduler.sleep(0.005 + rng.random() * rng.choice([0.005, 0.2]))  # The grant is under way.
+        extension = rng.choice([0.0, 2.0, 2.0])
+        for actor in _actors(cluster):
+            actor.busy_until += extension
         leader = cluster.current_leader()
         if leader is not None:
             restore(
