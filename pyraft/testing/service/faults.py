@@ -159,7 +159,14 @@ idle cluster, but the leader expires sessions on its own.
 """
 
 # See draw_standalone_faults for the reasons.
-_PRECLUDE_RESTORES = (*_CHANGE_MEMBERS, *_LOSE_DISKS, Restores, LostMajority, OtherClustersDisk, ChangeAtThaw)
+_PRECLUDE_RESTORES: tuple[type[Fault], ...] = (
+    *_CHANGE_MEMBERS,
+    *_LOSE_DISKS,
+    Restores,
+    LostMajority,
+    OtherClustersDisk,
+    ChangeAtThaw,
+)
 
 
 def draw_service_faults(rng: Random, drawn: list[Fault]) -> list[Fault]:

@@ -57,13 +57,13 @@ class SimLoop(asyncio.BaseEventLoop):
             # Otherwise the garbage collector would run their cleanup code at an arbitrary moment.
             for task in list(self._unfinished):
                 with suppress(Killed, Exception):
-                    task.get_coro().close()  # type: ignore[union-attr]
+                    task.get_coro().close()
             self.close()
 
     def time(self) -> float:
         return self._runtime.clock.read()
 
-    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:  # type: ignore[override]
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         task = super().create_task(coro, **options)
         self._unfinished[task] = None
         task.add_done_callback(self._unfinished.pop)
