@@ -61,7 +61,7 @@ def find_difference(actual: Any, expected: Any, path: str = "fsm") -> str | None
         if len(actual) != len(expected):
             return f"{path} has {len(actual)} items instead of {len(expected)}"
         parts = [(f"[{number}]", *pair) for number, pair in enumerate(zip(actual, expected, strict=True))]
-    elif type(actual) is type(expected) and type(expected).__eq__ is object.__eq__ and expected is not None:
+    elif type(actual) is type(expected) and _has_no_equality(expected):
         theirs = _observable(actual)
         parts = [(f".{name}", theirs.get(name), value) for name, value in _observable(expected).items()]
     else:
@@ -76,6 +76,11 @@ def find_difference(actual: Any, expected: Any, path: str = "fsm") -> str | None
         if not is_settled and (difference := find_difference(one, other, path + step)):
             return difference
     return None
+
+
+def _has_no_equality(value: object) -> bool:
+    """Return whether ``value`` is an object that is equal only to itself."""
+    return value is not None and not any("__eq__" in vars(kind) for kind in type(value).__mro__[:-1])
 
 
 def _observable(value: object) -> dict[str, Any]:
