@@ -106,7 +106,9 @@ class Attributes:
             for name, packed in self._class_defaults.items()
             if name in current and pack_state({name: current[name]}) == packed
         }
-        return pack_state({name: current[name] for name in sorted(current.keys() - constants)})
+        # Shared references are left out. If commands store a constant of the application, a restore separates
+        # the earlier references to it from the later ones.
+        return pack_state({name: current[name] for name in sorted(current.keys() - constants)}, sharing=False)
 
     def replace(self, owner: object, state: dict[str, Any]) -> None:
         """Replace the attributes of ``owner`` with ``state``. Omitted attributes get their initial values."""
@@ -218,15 +220,18 @@ def _class_attributes(kind: type) -> Iterator[tuple[str, Any, bytes]]:
                 continue
 
 
-def pack_state(values: dict[str, Any]) -> bytes:
+def pack_state(values: dict[str, Any], sharing: bool = True) -> bytes:
     """Serialize attributes deterministically, regardless of the order in which sets were built.
+
+    Args:
+        sharing: Whether to record which lists, dicts and sets are the same object.
 
     Raises:
         ConfigError: An attribute holds an unsupported value. The message names the attribute.
     """
     try:
         packed = _pack(values)
-        repeated = _shared_ids(values)
+        repeated = _shared_ids(values) if sharing else None
         return (
             _pack({**values, _SHARED_KEY: [_checksum(packed), _shared_paths(values, repeated)]})
             if repeated

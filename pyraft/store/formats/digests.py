@@ -19,6 +19,7 @@ import msgpack
 from ..semaphores import SemaphoreSnapshot
 from ..session_table import SessionTable
 from ..table import Cell
+from .outcomes import comparable_answer
 
 _ERROR_PREFIX = b"\x94\x01"  # [1, kind, text, value]
 
@@ -51,7 +52,7 @@ def capture_sessions(table: SessionTable, inner: Callable[[], bytes]) -> Callabl
         yield header
         for id, miscounted, ttl, next, results in sorted(sessions, key=itemgetter(0)):
             yield [id, float(ttl), next, miscounted, len(results)]
-            yield from map(_without_message, results)
+            yield from map(_comparable, results)
         yield inner()
 
     return lambda: _hash(records())
@@ -64,10 +65,14 @@ def replicated_digest(packed: bytes) -> bytes:
     return digest.digest()
 
 
-def _without_message(result: bytes) -> Any:
-    """Remove the message from a stored error. It may differ between Python versions, or contain an address."""
+def _comparable(result: bytes) -> Any:
+    """Remove from a stored result what may differ between correct members.
+
+    That is the order of a dict's keys, which can depend on the hash seed, and the message of an error, which
+    can depend on the Python version or contain an address.
+    """
     if not result.startswith(_ERROR_PREFIX):
-        return result
+        return comparable_answer(result)
     fields = msgpack.Unpacker()
     fields.feed(result[len(_ERROR_PREFIX) :])
     kind = fields.unpack()

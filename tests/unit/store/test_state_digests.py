@@ -93,7 +93,7 @@ def pinned_digests():
 PINNED = [
     "70fe27071f429007a4176e0f617ccfc401ff471b542be8e1a63585d759747d2e",
     "db2ab0167a9f6e37a20459c0186272cea2827d6e06785128a91b7e8e055566c0",
-    "c1b2d109298df23ce412b1aba99c9468448a06fc6c0bd4ac05f1d024b59b2288",
+    "dd32dfe0ce5e56ab90c795650cce54266f0a953d128095aec61e35bb6eca4a90",
 ]
 
 
@@ -197,16 +197,45 @@ def test_wording_of_a_stored_error_does_not_change_the_digest():
     assert digest(replicas[0]) == digest(replicas[1])
 
 
+def test_order_of_the_keys_in_a_stored_result_does_not_change_the_digest():
+    def after(result):
+        fsm = Sessions(Hashed())
+        fsm.fsm.apply = lambda log: result
+        fsm.apply(Log(1, 1, extensions=open_session(5.0)))
+        fsm.apply(Log(2, 1, extensions=do(1, 1)))
+        return digest(fsm)
+
+    assert after([{"a": 1, "b": 2}]) == after([{"b": 2, "a": 1}]) != after([{"a": 2, "b": 1}])
+
+
 # Replicated
 
 
 def test_replicated_values_that_behave_differently_have_different_digests():
-    shared = []
-    values = [None, 0, 0.0, False, "", b"", [], (), {}, set(), frozenset(), [[], []], [shared, shared]]
+    values = [None, 0, 0.0, False, "", b"", [], (), {}, set(), frozenset(), [[], []]]
     values += [{"a": 1, "b": 2}, {"b": 2, "a": 1}]
     assert len({digest(Box(value)) for value in values}) == len(values)
     for value in values:
         assert digest(restored(Box(value), Box())) == digest(Box(value))
+
+
+def test_constant_that_commands_store_before_and_after_a_restore_leaves_no_trace():
+    default_roles = ["reader"]
+
+    class Users(Replicated):
+        def __init__(self):
+            self.roles = {}
+
+        @command
+        def add(self, name: str):
+            self.roles[name] = default_roles
+
+    original = Users()
+    call(original, Users.add, "ann")
+    copy = restored(original, Users())
+    for users in original, copy:
+        call(users, Users.add, "bob")
+    assert digest(copy) == digest(original)
 
 
 def test_order_in_which_attributes_were_created_does_not_matter():
