@@ -88,7 +88,6 @@ class Verifier:
 
     Attributes:
         rpc: The channel for verification requests, which is separate from the application's.
-        marker_index: The index of the latest marker that this server has applied, or 0.
     """
 
     def __init__(self, node: NodeContext, fsm: FSM) -> None:
@@ -97,7 +96,6 @@ class Verifier:
         self._runtime = runtime = node.runtime
         self.rpc = AppRpc(node, VERIFY_CHANNEL, ("verify-call", "verify-answer"))
         self.rpc.handler = self._handle
-        self.marker_index = 0
         # The limits are enforced before a job is submitted, because a queued job would miss its deadline.
         self._runners, self._hashers = (
             DaemonExecutor(runtime, f"pyraft-{node.id}-{name}", 1 << 30, spawn=runtime.spawn_for_program)
@@ -367,7 +365,6 @@ class Verifier:
         """Capture the state if the leader has announced this marker. Runs on the FSM thread and never raises."""
         if not log.data.startswith(_MARKER):
             return
-        self.marker_index = log.index
         expected = self._expected.get(log.data[len(_MARKER) :].decode(errors="replace"))
         if expected is None or expected.expires_at < self._runtime.now():
             return

@@ -96,7 +96,7 @@ class Server:
             insecure: Whether to allow unauthenticated access on an address other than loopback.
             hosts: Additional host names to accept in the ``Host`` header. IP addresses are always accepted.
             verify_interval: Seconds between two runs of ``Raft.verify_state`` while this server is the leader,
-                or 0 for none. A run is skipped if nothing was applied since the previous one.
+                or 0 for none. Each run appends one small entry to the log.
 
         Raises:
             ConfigError: If an argument is invalid or the ``server`` extra is not installed.

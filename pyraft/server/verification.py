@@ -52,14 +52,14 @@ class PeriodicVerification:
 
 
 def _is_due(raft: Raft) -> bool:
-    """Return whether a verification could find something new. An idle cluster's log must not grow."""
-    status, node = raft.status(), raft._node
-    if status.state is not RaftState.LEADER or len(status.configuration.servers) < 2:
-        return False
-    # Only a verification clears a divergence, and a member may be rebuilt without any new entry.
-    if any(divergence.kind == "state" for divergence in status.divergences):
-        return True
-    return node.context.fsm.has_changed and status.applied_index > node.verifier.marker_index
+    """Return whether this server leads a cluster that has a state to compare.
+
+    An idle cluster is verified too. A query, a restart or a rebuild can change a state without any new entry.
+    """
+    status = raft.status()
+    is_leading = status.state is RaftState.LEADER and len(status.configuration.servers) > 1
+    # Only a verification clears a divergence.
+    return is_leading and (raft._node.context.fsm.has_changed or bool(status.divergences))
 
 
 def _log_outcome(future: RaftFuture[Verification]) -> None:

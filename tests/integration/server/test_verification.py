@@ -11,7 +11,6 @@ import pytest
 from pyraft import ConfigError, Replicated, command
 from pyraft.cli.main import main
 from pyraft.server import AccessList, Server
-from pyraft.server.verification import _is_due
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
 
@@ -25,30 +24,23 @@ class Notes(Replicated):
         self.notes.append(note)
 
 
-def test_the_leader_verifies_after_writes_and_reports_a_state_that_differs(tmp_path, capsys, caplog):
+def test_the_leader_verifies_periodically_and_reports_a_state_that_differs(tmp_path, capsys, caplog):
     caplog.set_level(logging.INFO, "pyraft.server.verification")
     states = {id: Notes() for id in ("n1", "n2", "n3")}
     with running(tmp_path, each=lambda id: {"fsm": states[id]}, verify_interval=0.05) as servers:
         arguments = ["verify", "--servers", servers[2].clients]
 
-        def write():
-            with servers[0].client(timeout=WAIT_TIMEOUT) as client:
-                client.call(Notes.add, "tea").result()
-
-        def is_verified():
-            return all(s.raft._node.verifier.marker_index == s.raft.last_index > 0 for s in servers)
-
         def reported():
             return {tuple(d.members for d in server.raft.status().divergences) for server in servers}
 
-        write()
-        eventually(is_verified, "the periodic run verifies the last entry")
+        with servers[0].client(timeout=WAIT_TIMEOUT) as client:
+            client.call(Notes.add, "tea").result()
+        caplog.clear()
         eventually(lambda: "outcome=equal" in caplog.text, "the run is logged")
         assert main(arguments) == 0
         assert "3 of 3 members have equal states at log index" in capsys.readouterr().out
 
-        states["n2"].notes.append("stray")
-        write()
+        states["n2"].notes.append("stray")  # As a query could, without any entry in the log.
         eventually(lambda: reported() == {(("n2",),)}, "every member reports n2")
         assert main([*arguments, "--json"]) == 5
         output = capsys.readouterr()
@@ -59,9 +51,6 @@ def test_the_leader_verifies_after_writes_and_reports_a_state_that_differs(tmp_p
 
         states["n2"].notes.remove("stray")
         eventually(lambda: reported() == {()}, "the report is cleared without another write")
-
-        eventually(is_verified, "the last marker is applied")
-        assert not any(_is_due(server.raft) for server in servers)
 
 
 def test_a_single_server_has_nothing_to_compare(tmp_path, capsys):
