@@ -126,10 +126,7 @@ class OutcomeCheck:
             for d in disputes
             if d.members and (d.is_due or d.agreed is not None)
         ]
-        named = {id for report in reports for id in report.members}
-        for server in node.state.configuration.servers:
-            if server.id not in named:
-                node.divergences.clear("results", server.id)
+        node.divergences.retain("results", {id for report in reports for id in report.members})
         # A report replaces earlier ones about the same members. Verdicts with a majority take precedence.
         reported: set[str] = set()
         for report in sorted(reports, key=lambda report: not report.has_majority):

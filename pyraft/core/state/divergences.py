@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 
 from ...runtime.threads import Runtime
@@ -20,6 +20,7 @@ class Divergences:
         self._on_new = on_new
         self._known: tuple[Divergence, ...] = ()
         self.is_stopping = False  # While set, the server rejects probes; see divergence_monitor.py.
+        state.on_configuration = self._on_configuration
 
     def report(self, divergence: Divergence) -> None:
         """Record ``divergence``, replacing earlier reports of the same kind about the same members.
@@ -45,17 +46,30 @@ class Divergences:
             with self._lock:
                 self._forget(lambda known_kind, id: (known_kind, id) == (kind, member))
 
-    def current(self) -> tuple[Divergence, ...]:
-        """Return the divergences, after discarding the members that have left the cluster."""
+    def retain(self, kind: str, members: Collection[str]) -> None:
+        """Discard the reports of ``kind`` about all servers other than ``members``."""
         if self._known:
             with self._lock:
-                members = self._state.configuration
-                self._forget(lambda _, id: members.find(id) is None)
-        return self._known
+                self._forget(lambda known_kind, id: known_kind == kind and id not in members)
+
+    def current(self) -> tuple[Divergence, ...]:
+        """Return the divergences of the current members.
+
+        The others are only hidden, because a server that is catching up does not know every member yet.
+        """
+        members = self._state.configuration
+        return _without(self._known, lambda _, id: members.find(id) is None)
+
+    def _on_configuration(self) -> None:
+        # A removed server may return with a new state. Reports about results end with their disputes instead.
+        self.retain("state", [server.id for server in self._state.configuration.servers])
 
     def _forget(self, matches: Callable[[str, str], bool]) -> None:
-        remaining = (
-            replace(d, members=tuple(id for id in d.members if not matches(d.kind, id))) for d in self._known
-        )
-        # Without a majority, a divergence is a disagreement between its members, so it takes two.
-        self._known = tuple(d for d in remaining if len(d.members) >= (1 if d.has_majority else 2))
+        self._known = _without(self._known, matches)
+
+
+def _without(known: Iterable[Divergence], matches: Callable[[str, str], bool]) -> tuple[Divergence, ...]:
+    """Remove the members for which ``matches(kind, id)`` is true, and the divergences that this ends."""
+    remaining = (replace(d, members=tuple(id for id in d.members if not matches(d.kind, id))) for d in known)
+    # Without a majority, a divergence is a disagreement between its members, so it takes two.
+    return tuple(d for d in remaining if len(d.members) >= (1 if d.has_majority else 2))

@@ -7,6 +7,7 @@ that a crash could erase.
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 
 from ...configuration import Configuration, decode_configuration
 from ...errors import REJOIN, CorruptStoreError, LogNotFoundError, NodeFailedError, StorageError
@@ -34,6 +35,7 @@ class NodeState:
             ``restore_committed_logs``, the commit index saved with the log.
         next_checksum_save: The commit index at which ``advance_commit`` next saves the log checksum, which
             blocks on the disk.
+        on_configuration: Called after an entry or a snapshot has activated a configuration.
     """
 
     def __init__(
@@ -64,6 +66,7 @@ class NodeState:
         self.next_checksum_save = position.index + CHECKSUM_SAVE_INTERVAL
         self.log.check_reaches_commit(server_id)
         self.configurations = _read_configurations(log_store, self.log, snapshot)
+        self.on_configuration: Callable[[], None] = lambda: None
 
     def check_hard_state(self) -> None:
         """Verify that the persisted term is not older than the last log entry.
@@ -161,6 +164,7 @@ class NodeState:
                 self.configurations = self.configurations.with_appended(
                     decode_configuration(log.data), log.index
                 )
+                self.on_configuration()
 
     def install_snapshot(self, meta: SnapshotMeta) -> None:
         """Replace a prefix of the log with a durable snapshot received from the leader.
@@ -182,6 +186,7 @@ class NodeState:
             log.reset(position, meta.lineage)
             self.configurations = Configurations.from_snapshot(meta.configuration, meta.configuration_index)
         self.commit_index = meta.index
+        self.on_configuration()
 
     def advance_commit(self, index: int) -> None:
         """Raise the commit index to ``index``. The commit index never decreases."""

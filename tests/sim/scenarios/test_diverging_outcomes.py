@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from pyraft import FSM, BatchingFSM, Config
+from pyraft import FSM, BatchingFSM, Config, Configuration
 from pyraft.core.apply import outcomes
 from pyraft.core.replication import outcomes as comparison
 from pyraft.status import Divergence
@@ -32,6 +32,11 @@ class Counter(FSM):
 
     def restore(self, source):
         self.value = int(source.read())
+
+
+class HashedCounter(Counter):
+    def digest(self):
+        return self.snapshot()
 
 
 class BatchingCounter(Counter, BatchingFSM):
@@ -248,3 +253,37 @@ def test_simulator_fails_a_run_in_which_a_server_reports_a_divergence():
         cluster.run(1)
         history.add(history.end, b"a false alarm")
         cluster.run(3)
+
+
+@pytest.mark.parametrize("kind", ["results", "state"])
+def test_member_that_is_removed_and_added_again_starts_without_a_report(kind):
+    with Story(fsm=HashedCounter) as story:
+        cluster, odd, raft = story.cluster, story.followers[0], story.leader.raft
+        if kind == "results":
+            story.expect(story.fail_on(odd))
+        else:
+            odd.fsm.value += 1
+            assert raft.verify_state(2).result(3).divergence.members == (odd.id,)
+
+        # Do not call status() until the member is back, because that would notice its absence.
+        raft.remove_server(odd.id).result(5)
+        cluster.run(1)
+        cluster.wipe(odd)
+        cluster.restart(odd)
+        raft.add_voter(odd.id, odd.address).result(10)
+        cluster.run_until(lambda: odd.is_serving and odd.fsm.value == story.leader.fsm.value)
+
+        story.expect()
+
+
+def test_report_is_kept_while_a_server_does_not_know_the_member_yet():
+    with Story() as story:
+        report = story.fail_on(story.followers[0])
+        story.expect(report)
+        raft = story.followers[1].raft
+        known = raft._state.configurations
+
+        raft._state.configurations = known.with_appended(Configuration(), raft.last_index + 1)
+        assert raft.status().divergences == ()
+        raft._state.configurations = known
+        story.expect(report)
