@@ -104,7 +104,8 @@ class Actor(ABC):
         self._is_running = True
         self._writes = 0
         self._revisions: dict[str, int] = {}
-        # Objects whose finalizers use the runtime. A finalizer cannot propagate the end of the simulation.
+        # Objects that have finalizers or that the client refers to weakly. The run must not depend on when
+        # they are collected, and a finalizer cannot propagate the end of the simulation.
         self._retained: list[object] = []
         scheduler = cluster.scheduler
         rng = scheduler.random(f"settings:{self.name}")
@@ -126,6 +127,10 @@ class Actor(ABC):
     def stop(self) -> None:
         """Stop starting new operations."""
         self._is_running = False
+
+    def close(self) -> None:
+        """Close the client. Call this method in the application's process."""
+        self.client.close()
 
     def _run(self) -> None:
         while True:
@@ -240,7 +245,7 @@ class KeyUser(Actor):
         key = self._draw_key(rng) if rng.random() < 0.3 else None
         max_age, called = rng.choice([0.0, 0.0, 0.2, 1.0]), self._cluster.now
         if key is None:
-            found = as_keys(self.client.list(PREFIX, max_age=max_age).result())
+            found = as_keys(self._claim(self.client.list(PREFIX, max_age=max_age)))
         else:
             found = as_keys([self.client.get(key, max_age=max_age).result()])
         self._history.reads.append(Read(self.name, key, max_age, called, self._cluster.now, found))
@@ -316,6 +321,11 @@ class Watcher(Actor):
             self.view = view | as_keys(changes.puts.values())
             self._history.views.append(View(self.name, self._started, self._cluster.now, self.view))
             self.runtime.sleep(pause)
+
+    def close(self) -> None:
+        if self._watch is not None:
+            self._watch.close()  # The client would close its streams in an order that depends on addresses.
+        super().close()
 
     def has_converged(self, keys: Keys) -> bool:
         """Return whether the copy equals ``keys``, or no watch was ever started."""

@@ -134,7 +134,7 @@ class ServiceCluster(SimCluster):
             lambda store: not any(store.holders(name) for name in (*LOCKS, QUEUE)),
         )
         self._on_clients("the queue does not deliver its items", timeout, self._drain_queue)
-        self._on_clients("a client did not close", timeout, lambda actor: actor.client.close())
+        self._on_clients("a client did not close", timeout, lambda actor: actor.close())
         self._expect_of_store(
             "an ephemeral key or a key with a TTL did not expire",
             timeout,

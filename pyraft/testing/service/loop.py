@@ -6,8 +6,13 @@ import asyncio
 from contextlib import suppress
 from typing import Any
 
+from ...runtime.waiters import new_loop_waiter
+from ...server.http.deadlines import _new_deadlines
+from ..sim.line_preemption import never_preempt
 from ..sim.runtime import SimRuntime, SimSignal
 from ..sim.tasks import Killed, SimulationError, TaskWorker
+
+never_preempt(new_loop_waiter, _new_deadlines)  # Both cache objects for the event loops of all runs.
 
 
 class _LoopWorker:

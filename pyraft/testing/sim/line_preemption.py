@@ -64,6 +64,12 @@ did earlier, which must not affect the schedule either.
 """
 
 
+def never_preempt(*functions: Callable[..., Any]) -> None:
+    """Add functions whose lines depend on what the process did earlier to those that are never preempted."""
+    codes = [function.__code__ for function in functions if hasattr(function, "__code__")]
+    _NON_PREEMPTIBLE.update({id(code): code for code in codes})
+
+
 def is_production(filename: str) -> bool:
     """Return whether a file belongs to the library code under simulation."""
     return filename.startswith(_PACKAGE_DIR) and not filename.startswith(_NOT_SIMULATED)
