@@ -200,8 +200,8 @@ class Raft:
                 snapshot.
             retain: The number of snapshots to keep under ``path``. Defaults to 2.
             joining: Whether the server is waiting to be added to a cluster in which it may have been a voter
-                before it lost its disk. While its log is empty, such a server rejects every candidate except
-                the other voter of a two-voter cluster.
+                before it lost its disk. Until it has caught up, such a server rejects every candidate that
+                may lack a committed entry, except the other voter of a two-voter cluster.
 
         Raises:
             ConfigError: If an argument is invalid or the directory belongs to another server ID.
@@ -241,7 +241,7 @@ class Raft:
                 components.transport.close()
             raise
         raft._node.initial_configuration = components.initial_configuration
-        raft._node.is_joining = joining
+        raft._node.context.is_joining = joining
         return raft
 
     # Lifecycle

@@ -97,6 +97,7 @@ class NodeContext(NodeServices):
         self.lease_grant = LeaseGrant(runtime, state) if uses_leases else None  # See read_lease.py.
         # The ID of the last rejected non-member leader, so that it is logged only once.
         self.rejected_leader = ""
+        self.is_joining = False  # Set before the server starts; see roles/vote_guard.py.
         # The ID and address of a leader whose log showed that it belongs to another cluster.
         self.foreign_leader: tuple[str, str] | None = None
         self._diverged: tuple[int, LogPosition] | None = None  # See mark_diverged().

@@ -52,9 +52,8 @@ from .roles.base import Role, RoleName, Transition
 from .roles.candidate import Candidate
 from .roles.discovery import Discovery
 from .roles.follower import Follower
-from .roles.vote_guard import screen_candidate
+from .roles.vote_guard import must_screen, screen_candidate
 from .rpc_handlers import finish_catch_up, handle_heartbeat_fast, validate_request, with_sender
-from .rules.election import must_screen_candidates
 from .snapshot.backups import Backups
 from .snapshot.snapshotter import Snapshotter
 from .snapshot.startup import check_reaches, restore_newest
@@ -110,7 +109,6 @@ class Node:
         self.snapshot_store = snapshot_store
         # The initial configuration given at startup, even if the stored configuration overrides it.
         self.initial_configuration: Configuration | None = None
-        self.is_joining = False  # Set before start(); see must_screen_candidates().
         self._runtime = runtime
         self._on_stopped = on_stopped
         self._discovery = discovery
@@ -230,9 +228,7 @@ class Node:
 
     def receive(self, rpc: IncomingRpc) -> None:
         """Accept a request from another server. Runs on a transport thread and never blocks."""
-        if isinstance(rpc.request, _VOTE_REQUESTS) and must_screen_candidates(
-            self.is_joining, self.context.state.log.last
-        ):
+        if isinstance(rpc.request, _VOTE_REQUESTS) and must_screen(self.context, rpc.request):
             self._runtime.spawn("pyraft-arriving", partial(screen_candidate, self.context, rpc, self._admit))
         else:
             self._admit(rpc)

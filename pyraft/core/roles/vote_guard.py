@@ -1,4 +1,4 @@
-"""Screening of vote requests to a joining server whose log is empty. ``rules/election.py`` has the rule."""
+"""Screening of vote requests to a joining server that has not caught up. ``rules/election.py`` has the rules."""
 
 from __future__ import annotations
 
@@ -6,13 +6,21 @@ from collections.abc import Callable
 
 from ...configuration import Configuration, Server
 from ...errors import RaftError, TransportError
-from ...messages import StandingRequest, StandingResponse
+from ...messages import RequestPreVoteRequest, RequestVoteRequest, StandingRequest, StandingResponse
 from ...transport.base import IncomingRpc, ask_peer
 from ..context import NodeContext
-from ..rules.election import is_only_other_voter
+from ..rules.election import is_only_other_voter, must_screen_candidates, predates_catch_up
 
 _TIMEOUT = 1.0  # seconds
 _REJECTION = "it is joining with an empty disk and does not vote until a leader has sent it entries"
+
+
+def must_screen(node: NodeContext, request: RequestVoteRequest | RequestPreVoteRequest) -> bool:
+    """Return whether ``request`` must pass ``screen_candidate`` first. May be called from any thread."""
+    # Read the log first. The catch-up target is saved before the first entry.
+    if must_screen_candidates(node.is_joining, node.state.log.last):
+        return True
+    return node.is_joining and predates_catch_up(node.state.hard_state.catch_up, request.last_log_term)
 
 
 def screen_candidate(node: NodeContext, rpc: IncomingRpc, admit: Callable[[IncomingRpc], None]) -> None:

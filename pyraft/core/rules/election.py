@@ -146,9 +146,21 @@ def must_screen_candidates(is_joining: bool, last: LogPosition) -> bool:
 
     A server that joins with an empty log may be a voter that lost its disk. Every log is at least as up to
     date as an empty one (§5.4.1), so the server would also vote for a candidate that lacks a write which was
-    committed with this server's acknowledgment. Once it has entries, ``CatchUpTarget`` restricts its vote.
+    committed with this server's acknowledgment. Once it has entries, ``CatchUpTarget`` and
+    ``predates_catch_up`` restrict its vote.
     """
     return is_joining and last.index == 0
+
+
+def predates_catch_up(catch_up: CatchUpTarget | None, last_term: int) -> bool:
+    """Return whether a log that ends in ``last_term`` may lack what a joining server lost with its disk.
+
+    ``min_candidate_log`` comes from the commit index of a leader. A new leader's commit index may be behind
+    what its predecessor committed with this server's acknowledgment. Only a log with an entry of the new
+    leader's term is certain to have those entries (§5.4.3). Until then, a joining server screens the
+    candidate, and does not count as caught up itself.
+    """
+    return catch_up is not None and last_term < catch_up.term
 
 
 def is_only_other_voter(configuration: Configuration, candidate: str, own_id: str) -> bool:

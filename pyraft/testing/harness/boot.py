@@ -66,7 +66,7 @@ def boot(cluster: BootContext, server: SimServer, group: TaskGroup) -> None:
         needs_discovery = server.asks_first and is_empty(store, store, snapshots)
         discovery_peers = (server.asks or cluster.configuration) if needs_discovery else None
         raft._set_up(config, fsm, store, store, snapshots, transport, runtime, discovery_peers)
-        raft._node.is_joining = server.is_joining
+        raft._node.context.is_joining = server.is_joining
     except RaftError as error:
         server.boot_error = error
         return
@@ -111,6 +111,8 @@ def watch_fsm(cluster: BootContext, server: SimServer, fsm: FSM, runtime: SimRun
         if isinstance(source, SnapshotReader):
             cluster.checker.restoring(server, source.meta)
         cluster.checker.seen(server.id).restores += 1
+        if server.restore_delay:
+            runtime.sleep(server.restore_delay)
         original_restore(source)
         if isinstance(source, SnapshotReader):
             cluster.checker.restored(server, source.meta)

@@ -7,13 +7,15 @@ counters at zero and no pending calls.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from ...core.rules.bootstrap import is_caught_up
-from ...core.rules.election import LogPosition
+from ...core.rules.election import LogPosition, predates_catch_up
 from ...core.state.node_state import RaftState
-from ...errors import EnqueueTimeoutError, RaftError
+from ...errors import CommandTooLargeError, EnqueueTimeoutError, RaftError
+from ...log import Log
 from ..checkers.futures import ApiCallKind
 from ..conformance.common import captured_bytes
 from ..harness.cluster import BaseCluster
@@ -182,6 +184,16 @@ class QuiescenceCheck:
                 self._on_violation("rest", f"the cluster is idle, but {problem}")
             cluster.run(_POLL_INTERVAL)
         self._check_unapplied()
+        self._check_command_limit()
+
+    def _check_command_limit(self) -> None:
+        """Check that a command is rejected if only its extensions take it over ``max_command_bytes``."""
+        cluster = self._cluster
+        leader = cluster.leader()
+        with suppress(CommandTooLargeError, ServerDownError):
+            leader.raft.apply_log(Log(data=b"?", extensions=bytes(cluster.config.max_command_bytes)), 0.0)
+            self._on_violation("limit", f"{leader.id} accepted a command that exceeds max_command_bytes")
+            cluster.run(0)
 
     def _check_unapplied(self) -> None:
         """Check that the leader's counters of unapplied entries are back at zero.
@@ -257,6 +269,8 @@ class QuiescenceCheck:
         state = server.raft._state
         catch_up, log = state.hard_state.catch_up, state.log
         committed = LogPosition(log.term_at(state.commit_index) or 0, state.commit_index)
+        if server.is_joining and predates_catch_up(catch_up, log.last.term):
+            return
         if catch_up is not None and is_caught_up(catch_up, committed, log.last):
             yield f"{server.id} has reached its catch-up target and still cannot vote"
 

@@ -28,6 +28,7 @@ class SimServer:
         boot_error: The error that prevented the latest start, or None.
         is_frozen: Whether the server is paused by ``SimCluster.freeze``.
         fsm_delay: The virtual seconds by which each call to the state machine's ``apply`` is delayed.
+        restore_delay: The same for each call to ``restore``.
         fsm_error: An exception that the state machine raises instead of applying commands, or None.
     """
 
@@ -52,6 +53,7 @@ class SimServer:
         self.asks: Configuration | None = None
         self.is_joining = False  # see Raft.open(joining=True)
         self.fsm_delay = 0.0
+        self.restore_delay = 0.0
         self.fsm_error: BaseException | None = None
         # Signals of the clients that are waiting for a response from this incarnation.
         self.callers: dict[SimSignal, None] = {}

@@ -24,10 +24,9 @@ MUTANTS = [
     ),
     Mutant(
         "empty-disk-vote-guard-skips-transfers",
-        "core/node.py",
-        "            self.is_joining, self.context.state.log.last\n",
-        '            self.is_joining and not getattr(rpc.request, "leadership_transfer", False),\n'
-        "            self.context.state.log.last,\n",
+        "core/roles/vote_guard.py",
+        "    # Read the log first.",
+        '    if getattr(request, "leadership_transfer", False):\n        return False\n    # Read the log first.',
         "a joining server with an empty log screens every candidate",
     ),
     Mutant(

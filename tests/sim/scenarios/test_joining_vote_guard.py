@@ -116,3 +116,38 @@ def test_joining_server_votes_normally_once_it_has_caught_up():
         cluster.crash(leader)
 
         assert get(cluster) == "later"
+
+
+@both_kinds_of_vote
+def test_joining_server_does_not_trust_the_commit_index_of_a_restarted_leader(pre_vote):
+    config = Config(
+        heartbeat_timeout=0.2,
+        election_timeout=0.2,
+        leader_lease_timeout=0.1,
+        pre_vote=pre_vote,
+        max_append_entries=1,
+    )
+    with SimCluster(3, 1, config=config) as cluster:
+        leader, stale = lose_one_of_two_copies(cluster)
+        wiped = next(server for server in cluster.servers.values() if server not in (leader, stale))
+        acknowledged = leader.disk.last_index
+        # The leader is elected again. Its commit index is behind, because the stale server receives nothing.
+        cluster.scheduler.hold("no entries", lambda task: task.name.endswith(f"-repl-{stale.id}"))
+        cluster.restart(leader)
+
+        def crash_before_the_write_arrives():
+            cluster.scheduler.wait_until(lambda: wiped.disk.last_index == acknowledged - 1)
+            cluster.partition([leader])
+            cluster.crash(leader)
+            cluster.crash(wiped)
+
+        cluster.scheduler.spawn("fault", crash_before_the_write_arrives).join()
+        cluster.scheduler.unhold("no entries")
+        cluster.restart(wiped)
+        cluster.run(3)
+
+        assert wiped.disk.last_index == acknowledged - 1
+        assert cluster.current_leader() is None
+        cluster.heal()
+        cluster.restart(leader)
+        assert get(cluster) == "acknowledged"
