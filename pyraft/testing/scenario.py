@@ -34,6 +34,7 @@ from .checkers.linearizability import Operation
 from .cluster import SimCluster
 from .faults.base import Fault
 from .faults.episodes import Episodes
+from .faults.lease import DriftingLease
 from .faults.process import Crash
 from .faults.profiles import (
     EXPERIMENTS,
@@ -390,6 +391,8 @@ def draw_scenario(
     lease_faults = draw_lease_faults(Random(f"scenario/{seed}/leases"), faults)
     if lease_faults:
         config["lease_reads"] = True
+        if isinstance(lease_faults[0], DriftingLease):  # a shorter timeout would cap the lease first
+            config["leader_lease_timeout"] = timeout
         faults += lease_faults
     else:
         faults += draw_corner_case(Random(f"scenario/{seed}/blind spot"), faults)

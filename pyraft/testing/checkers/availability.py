@@ -174,7 +174,7 @@ def _would_win(candidate: str, servers: Mapping[str, ObservedServer]) -> bool:
     votes = sum(
         _would_vote(servers[voter.id], _last_position(seen), is_voter)
         for voter in voters
-        if voter.id in servers
+        if voter.id in servers and (len(voters) == 2 or not servers[voter.id].screens(seen.logs[-1].term))
     )
     return 2 * votes > len(voters)
 
@@ -186,6 +186,8 @@ def _would_vote(voter: ObservedServer, candidate_last: LogPosition, is_candidate
     voter. A voter with an older log cannot know the candidate's configuration, so it grants the vote.
     """
     catch_up = voter.hard_state.catch_up
+    if voter.is_discovering:
+        return False
     if catch_up is not None and not catch_up.may_vote_for(candidate_last):
         return False
     return _last_position(voter) < candidate_last or (

@@ -222,13 +222,26 @@ class VoteChecker:
             self._on_violation(
                 "I7", f"{server} voted for {hard_state.voted_for} before catching up after losing its disk"
             )
+        if seen.is_discovering:
+            self._check_discovered(server, hard_state, _last_lost_commit(seen, committed))
         if before.catch_up is not None and hard_state.catch_up is None:
             self._check_caught_up(server, seen, committed)
 
+    def _check_discovered(self, server: str, hard_state: HardState, lost: int) -> None:
+        """Check that the result of discovery covers the lost disk, which had committed entries up to ``lost``."""
+        if hard_state.voted_for != server:
+            self._on_violation(
+                "I7", f"{server} may have voted in term {hard_state.term}, but is free to vote in it again"
+            )
+        if lost > 1 and (hard_state.catch_up is None or hard_state.catch_up.index < lost):
+            self._on_violation(
+                "I7",
+                f"{server} had committed entry {lost} before it lost its disk, but its catch-up target is "
+                f"{hard_state.catch_up}",
+            )
+
     def _check_caught_up(self, server: str, seen: ObservedServer, committed: list[Log]) -> None:
-        last = min(len(seen.former_disk.logs), len(committed)) - 1
-        while last > 0 and seen.former_disk.logs[last].term != committed[last].term:
-            last -= 1
+        last = _last_lost_commit(seen, committed)
         if last > 0 and (last >= len(seen.logs) or seen.logs[last].term != committed[last].term):
             self._on_violation(
                 "I7", f"{server} resumed voting without entry {last}, which it had before it lost its disk"
@@ -239,11 +252,21 @@ class VoteChecker:
 
         Until then, its log may end with an outdated configuration that lists it as a voter.
         """
+        if seen.hard_state.catch_up is not None:
+            self._on_violation("I7", f"{server} campaigned before reaching {seen.hard_state.catch_up}")
         if len(seen.logs) <= seen.renewed_at_index:
             self._on_violation(
                 "I7",
                 f"{server} campaigned with {len(seen.logs) - 1} entries, "
                 f"but {seen.renewed_at_index} were committed when it received an empty disk",
+            )
+
+    def check_screened(self, server: str, candidate: str, voters: int) -> None:
+        """Check a vote or pre-vote that a joining server had to screen. The candidate has ``voters``."""
+        if voters > 2:
+            self._on_violation(
+                "I8",
+                f"{server} is joining and has not caught up, but supported {candidate}, one of {voters} voters",
             )
 
     def granted(
@@ -284,6 +307,14 @@ class VoteChecker:
                 f"(term, index) {voter_last} and the candidate's at "
                 f"{(request.last_log_term, request.last_log_index)}",
             )
+
+
+def _last_lost_commit(seen: ObservedServer, committed: list[Log]) -> int:
+    """Return the index of the last committed entry on the server's former disk, or 0 if there is none."""
+    last = min(len(seen.former_disk.logs), len(committed)) - 1
+    while last > 0 and seen.former_disk.logs[last].term != committed[last].term:
+        last -= 1
+    return last
 
 
 class CandidacyChecker:

@@ -96,6 +96,11 @@ class FsmChecker:
             self._on_violation("I5", f"{server.id} applied entry {index}, which is not committed")
         elif expected.encoded != log.encoded:
             self._on_violation("I5", f"{server.id} applied {log!r}, but the committed entry is {expected!r}")
+        elif expected.extensions != log.extensions or expected.data != log.data:
+            self._on_violation(
+                "I5",
+                f"{server.id} applied entry {index} with data or extensions that differ from the leader's",
+            )
         elif log._appended_at is not None and not _timestamp_matches_encoding(log):
             self._on_violation(
                 "I5",

@@ -84,11 +84,12 @@ class _Checkers(Observations, Protocol):
 class _TrackedFuture:
     """A command's future, and its outcome at the time of completion."""
 
-    __slots__ = ("command", "error", "future", "is_done", "leader_term", "value")
+    __slots__ = ("command", "error", "extensions", "future", "is_done", "leader_term", "value")
 
-    def __init__(self, command: bytes, future: ApplyFuture, leader_term: int) -> None:
+    def __init__(self, command: bytes, future: ApplyFuture, leader_term: int, extensions: bytes) -> None:
         """Track ``future``. ``leader_term`` is the term that its server leads, or 0 on a non-leader."""
         self.command = command
+        self.extensions = extensions
         self.leader_term = leader_term
         self.future = future
         self.is_done = False
@@ -108,12 +109,32 @@ class FutureChecker:
         self._tracked: dict[TaskGroup, list[_TrackedFuture]] = {}
 
     def track(
-        self, server: SimServer, group: TaskGroup, command: bytes, future: ApplyFuture, led_in: int | None
+        self,
+        server: SimServer,
+        group: TaskGroup,
+        command: bytes,
+        future: ApplyFuture,
+        led_in: int | None,
+        extensions: bytes,
     ) -> None:
         """Start tracking the future of ``command``. See ``InvariantChecker.command_submitted``."""
-        tracked = _TrackedFuture(command, future, leader_term(server) if led_in is None else led_in)
+        tracked = _TrackedFuture(
+            command, future, leader_term(server) if led_in is None else led_in, extensions
+        )
         self._tracked.setdefault(group, []).append(tracked)
         future.add_done_callback(partial(self._done, server, group, tracked))
+        # With line preemption, another thread may be halfway through an update of the queue.
+        if extensions and server.raft is not None and self._cluster.scheduler.lines is None:
+            self._check_queue_size(server)
+
+    def _check_queue_size(self, server: SimServer) -> None:
+        """Check that the size which ``max_proposal_bytes`` limits covers all queued data and extensions."""
+        queue = server.raft._node.context.proposals
+        size = sum([len(data) + len(extensions) for _, data, extensions, _ in queue._items])
+        if queue.waiting_bytes < size:
+            self._on_violation(
+                "limit", f"{server.id} has queued {size} bytes of commands, but counts {queue.waiting_bytes}"
+            )
 
     def pending(self, group: TaskGroup) -> int:
         """Return the number of incomplete futures of an incarnation."""
@@ -157,7 +178,7 @@ class FutureChecker:
         checker = self._checker
         command, index = tracked.command, tracked.future.index
         entry = checker.committed[index] if 0 < index < len(checker.committed) else None
-        if entry is None or entry.data != command:
+        if entry is None or entry.data != command or entry.extensions != tracked.extensions:
             self._on_violation(
                 "I11",
                 f"{command!r} succeeded with index {index}, but the committed entry at that index is "

@@ -30,6 +30,7 @@ A ``Violation`` carries one of the IDs below. docs/design/simulator.md states ea
 | rest     | An idle cluster has compacted logs and no pending work.         |                             |
 | office   | No server disrupts a healthy leader with a needless election.   | Dissertation §4.2.3, §9.6   |
 | start    | A crashed server restarts and completes interrupted work.       |                             |
+| limit    | Size limits count the data and the extensions of each command.  |                             |
 | log      | No error is logged without a cause.                             |                             |
 | diverged | No server reports that the state machines have diverged.        |                             |
 | stopped  | A server stops itself only because of an injected fault.        |                             |
@@ -225,7 +226,9 @@ class InvariantChecker:
     @_atomic
     def starting(self, server: SimServer) -> None:
         """Record that a new incarnation of the server is starting."""
-        self.observed.seen(server.id).reset_volatile_state()
+        seen = self.observed.seen(server.id)
+        seen.reset_volatile_state()
+        seen.runs_discovery, seen.is_joining = server.asks_first, server.is_joining
         self.timing.reset_election_timer(server.id)
 
     @_atomic
@@ -238,10 +241,19 @@ class InvariantChecker:
         state: NodeState = raft._state
         role: RaftState | None = None
         hard_state: HardState | None = None
-        commit = 0
+        commit, log = 0, state.log
+        snapshot = log.snapshot
 
         def check_published() -> None:
-            nonlocal role, hard_state, commit
+            nonlocal role, hard_state, commit, snapshot
+            if log.snapshot is not snapshot:
+                if log.snapshot.index < snapshot.index:
+                    self.violate(
+                        "I7",
+                        f"{server.id} went back from the snapshot at entry {snapshot.index} to the one at "
+                        f"entry {log.snapshot.index}",
+                    )
+                snapshot = log.snapshot
             if state.commit_index != commit or state.role is not role or state.hard_state is not hard_state:
                 commit, role, hard_state = state.commit_index, state.role, state.hard_state
                 self._published(server, raft, role, hard_state, commit)
@@ -301,7 +313,8 @@ class InvariantChecker:
         """
         seen = self.observed.seen(server.id)
         catch_up = seen.hard_state.catch_up
-        is_wiped = not seen.hard_state.term and len(seen.former_disk.logs) > 1
+        is_empty = not seen.hard_state.term or (seen.is_joining and len(seen.logs) == 1)
+        is_wiped = len(seen.former_disk.logs) > 1 and (is_empty or catch_up is not None)
         has_lost_state = is_wiped or (catch_up is not None and not catch_up.is_joining)
         return (
             seen.is_corrupt
@@ -408,14 +421,16 @@ class InvariantChecker:
         command: bytes,
         future: ApplyFuture,
         led_in: int | None = None,
+        extensions: bytes = b"",
     ) -> None:
         """Start tracking the future that ``apply`` returned for ``command``.
 
         Args:
             led_in: The result of ``leader_term`` before the call. Pass it if the server may be elected during
                 the call.
+            extensions: The extensions that were submitted with the command.
         """
-        self.futures.track(server, group, command, future, led_in)
+        self.futures.track(server, group, command, future, led_in, extensions)
 
     @_atomic
     def woken(self, server: SimServer, outcome: CommandOutcome, waited_since: float) -> None:

@@ -9,6 +9,7 @@ checks the following:
 - I8: State is durable before a server reports it.
 - I9: The entries in a request are consecutive.
 - I10: A server uses the latest configuration in its log.
+- "limit": A request with several entries stays within ``max_append_bytes``.
 - "office": No server disrupts a healthy leader, here by obeying a TimeoutNow request from an earlier term.
 """
 
@@ -145,6 +146,13 @@ class MessageChecker:
                 self._on_violation("I9", f"{server.id} sent entry {log.index} in place of entry {index}")
             self._checker.disks.check_log_matching(server, log, prev_term)
             prev_term = log.term
+        if len(entries) > 1:
+            size = sum([len(log.data) + len(log.extensions) for log in entries])
+            if size > (limit := self._cluster.config.max_append_bytes):
+                self._on_violation(
+                    "limit",
+                    f"{server.id} sent {len(entries)} entries of {size} bytes, but the limit is {limit}",
+                )
         if request.leader_commit_index > min(seen.commit, last):
             self._on_violation(
                 "I6",
@@ -213,6 +221,9 @@ class MessageChecker:
         if isinstance(response, RequestVoteResponse | RequestPreVoteResponse) and response.granted:
             is_election_over = request.term in self._observed.terms or request.term < seen.hard_state.term
             self._checker.votes.granted(server.id, seen, request, is_election_over)
+            if seen.screens(request.last_log_term) and not is_election_over:
+                voters = self._observed.seen(request.header.id).disk.members.voters
+                self._checker.votes.check_screened(server.id, request.header.id, len(voters))
             if isinstance(request, RequestPreVoteRequest):
                 self._checker.candidacies.pre_vote_granted(server.id, request.header.id, request.term)
 

@@ -130,6 +130,8 @@ class ObservedServer:
         disk: The durable log and snapshot. By Log Matching, the last entry identifies the entire log.
         former_disk: The log and snapshot from before the disk was replaced.
         renewed_at_index: The commit index when the server received an empty disk in order to rejoin.
+        runs_discovery: Whether the server queries its peers when it starts with an empty disk.
+        is_joining: Whether the server was started like ``Raft.open(joining=True)``.
         hard_state: The durable hard state.
         acked: The (term, index) up to which the server has acknowledged entries.
         last_led_term: The latest term in which the server was the leader.
@@ -156,6 +158,7 @@ class ObservedServer:
         self.disk = DiskLog()
         self.former_disk = DiskLog()
         self.renewed_at_index = 0
+        self.runs_discovery = self.is_joining = False
         self.hard_state = HardState()
         self.acked = (0, 0)
         self.last_led_term = 0
@@ -183,6 +186,18 @@ class ObservedServer:
     def holds(self, index: int, term: int) -> bool:
         """Return whether the entry, and therefore all earlier ones, is on the current or the former disk."""
         return self.disk.holds(index, term) or self.former_disk.holds(index, term)
+
+    @property
+    def is_discovering(self) -> bool:
+        """Whether the server is waiting for its peers' responses, and therefore ignores all candidates."""
+        return self.runs_discovery and not self.hard_state.term
+
+    def screens(self, last_term: int) -> bool:
+        """Return whether a candidate whose log ends in ``last_term`` must be the only other voter."""
+        catch_up = self.hard_state.catch_up
+        return self.is_joining and (
+            len(self.logs) == 1 or (catch_up is not None and last_term < catch_up.term)
+        )
 
     @property
     def logs(self) -> list[Log]:

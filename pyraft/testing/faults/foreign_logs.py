@@ -101,15 +101,16 @@ class DifferingEntry(_ForeignLog):
         commands = [log for log in committed[:end] if log.type is LogType.COMMAND and log.data]
         if not commands:
             return None
-        original = rng.choice(commands)
-        data = bytearray(original.data)
+        extended = [log for log in commands if log.extensions]
+        original = rng.choice(extended if extended and rng.random() < 0.5 else commands)
+        data = bytearray(original.data + original.extensions)
         data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
         flipped = Log(
             original.index,
             original.term,
             original.type,
-            bytes(data),
-            original.extensions,
+            bytes(data[: len(original.data)]),
+            bytes(data[len(original.data) :]),
             original.appended_at,
         )
         return [flipped if log is original else log for log in committed]

@@ -2,7 +2,7 @@
 reads.
 
 Each fault tries a different way to bypass the voters' lease grants: a restart, a suspended machine, a forced
-campaign, or a delayed TimeoutNow request.
+campaign, a delayed TimeoutNow request, or drifting clocks.
 
 Saved scenarios and traces refer to a fault by its name, so the names are fixed. In them, "stand" means to
 campaign, "ask" means to send reads, and a "promise" is a lease grant.
@@ -11,15 +11,19 @@ campaign, "ask" means to send reads, and a "promise" is a lease grant.
 from __future__ import annotations
 
 import random
+from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING
 
 from ...core.state.node_state import RaftState
+from ...errors import RaftError
 from ..checkers.futures import ApiCallKind
 from ..harness.calls import call_api
 from .election import AskNewLeader, _discard, _has_committed_as_leader, _spawn_reads, _transfer_leadership
 from .membership import _campaign
 from .network import links_between
+from .process import MAX_DRIFT
 from .targeted import FaultScript, TargetedFault, _others, _term, _wait_for_leader, leads
 
 if TYPE_CHECKING:
@@ -201,6 +205,91 @@ class LateTransfer(LeaseFault):
                 self.read_after_new_leader(script, old_leader, others, cluster.config.heartbeat_timeout)
         script.reconnect()
         script.sleep(rng.choice([0.1, 1.0]))
+
+
+class DriftingLease(LeaseFault):
+    """The leader is partitioned while clocks drift as far as leases allow and responses are slow.
+
+    Its main thread is blocked, so only the expiry of the lease ends its lease reads. The lease is tested at
+    the instant when the voters whose grants are still valid no longer form a quorum. Waiting for a new leader
+    would hide every error that is shorter than an election.
+    """
+
+    name = "drifting lease"
+
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster, leader = script.cluster, _wait_for_leader(script)
+        others, timeout = _others(cluster, leader), cluster.config.heartbeat_timeout
+        drift = MAX_DRIFT * rng.choice([1.0, 1.0, 1.0, -1.0, rng.random()])
+        delay = rng.choice([0.0, 0.2, 0.4, 0.6]) * cluster.config.leader_lease_timeout
+        leader.clock.drift(1.0 - drift)
+        for other in others:
+            other.clock.drift(1.0 + drift)
+            self._slowed.append((other.address, leader.address))
+            cluster.network.slow(other.address, leader.address, delay)
+        script.sleep(delay + rng.uniform(0.2, 0.5) * timeout)
+        script.hold(lambda task: task.group is leader.group and task.name.endswith("-main"))
+        # Requests stop, but the responses that are still in transit reach the leader.
+        script.cut(links_between(cluster, [leader], others))
+        if rng.random() < 0.2:
+            for other in others:
+                script.crash(other)
+            script.revive(*others)
+        self._test_expired_lease(script, leader)
+        script.release()
+        script.reconnect()
+        self.repair(cluster)
+        script.sleep(rng.choice([0.1, 1.0]))
+
+    def begin(self, cluster: SimCluster, rng: random.Random) -> None:
+        super().begin(cluster, rng)
+        self._slowed: list[tuple[str, str]] = []
+
+    def repair(self, cluster: SimCluster) -> None:
+        for server in cluster.servers.values():
+            server.clock.drift(1.0)
+        while self._slowed:
+            cluster.network.slow(*self._slowed.pop(), 0.0)
+
+    def _test_expired_lease(self, script: FaultScript, leader: SimServer) -> None:
+        cluster = script.cluster
+        deadline = cluster.now + 2 * cluster.config.heartbeat_timeout
+        while leads(leader) and (expiry := _quorum_bound_until(cluster, leader)) < deadline:
+            if expiry <= cluster.now:
+                work = partial(self._require_no_lease, cluster, leader)
+                cluster.scheduler.spawn(f"user-{leader.id}-lease", work, leader.group)
+                script.sleep(0.0)
+                return
+            script.wait(lambda: None, expiry - cluster.now, min_wait=0.0)
+
+    @staticmethod
+    def _require_no_lease(cluster: SimCluster, leader: SimServer) -> None:
+        """Report a violation if the leader confirms its leadership alone. Runs in the leader's process."""
+        raft = leader.raft
+        if raft is None or not leads(leader):
+            return
+        configurations, started = raft._state.configurations, cluster.now
+        with suppress(RaftError):
+            future = raft.verify_leader()
+            is_confirmed = future.done() and future.exception(0) is None
+            # This thread may have been delayed until the leader was reconnected and obtained new grants.
+            is_unbound = _quorum_bound_until(cluster, leader) <= started
+            if is_confirmed and is_unbound and raft._state.configurations is configurations:
+                cluster.checker.violate(
+                    "I13", f"{leader.id} relies on its lease, but the grants of its quorum have expired"
+                )
+
+
+def _quorum_bound_until(cluster: SimCluster, leader: SimServer) -> float:
+    """Return the true time until which the leader and the voters with valid lease grants form a quorum."""
+    expiries = []
+    for voter in cluster.checker.seen(leader.id).disk.members.voters:
+        server = cluster.servers[voter.id]
+        grant = None if server.raft is None else server.raft._node.context.lease_grant
+        # A server that is down, or that lost its grant with its disk, cannot vote.
+        is_bound = server is leader or cluster.checker.is_lost(server)
+        expiries.append(inf if is_bound or grant is None else server.clock.to_true_time(grant.until))
+    return sorted(expiries)[(len(expiries) - 1) // 2] if expiries else inf
 
 
 def _disconnect_from_leader(script: FaultScript, leader: SimServer, *servers: SimServer) -> None:

@@ -155,6 +155,9 @@ class StarveThreads(Fault):
 
 # Clocks and state machines
 
+MAX_DRIFT = 0.1
+"""The largest deviation of a clock's rate that lease reads allow for."""
+
 
 class BadClocks(Fault):
     """Clocks run too fast or too slow, and wall clocks jump."""
@@ -167,7 +170,7 @@ class BadClocks(Fault):
 
     def strike(self, cluster: SimCluster, rng: random.Random) -> None:
         clock = rng.choice(list(cluster.servers.values())).clock
-        clock.drift(1.0 + rng.uniform(-0.05, 0.05))
+        clock.drift(1.0 + MAX_DRIFT * rng.choice([-1.0, 1.0, rng.uniform(-1.0, 1.0)]))
         clock.wall_offset += rng.uniform(-3600, 3600)
         # Lease reads assume that the monotonic clock does not jump.
         if rng.random() < 0.3 and not cluster.config.lease_reads:

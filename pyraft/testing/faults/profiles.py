@@ -16,7 +16,7 @@ from .base import Fault
 from .corner_cases import CORNER_CASES, CrashBetweenSteps, LateOrders
 from .episodes import Episodes
 from .foreign_logs import DifferingEntry, OtherClustersDisk
-from .lease import LEASE_FAULTS
+from .lease import LEASE_FAULTS, DriftingLease
 from .recovering import LostMajority
 
 KINDS: tuple[type[Fault], ...] = (
@@ -66,6 +66,7 @@ STANDALONE: tuple[type[Fault], ...] = (
     OtherClustersDisk,
     DifferingEntry,
     *LEASE_FAULTS,
+    DriftingLease,
     *CORNER_CASES,
     membership.ChangeAtThaw,
     CrashBetweenSteps,
@@ -307,6 +308,7 @@ _QUORUM_LOSS_PROBABILITY = 0.05  # probability that the cluster periodically suf
 _RESTORE_PROBABILITY = 0.1  # probability that operators perform user restores
 _FOREIGN_LOG_PROBABILITY = 0.1  # probability that servers with foreign logs are added
 _LEASE_PROBABILITY = 0.15  # probability that leaders serve lease reads
+_DRIFTING_LEASE_PROBABILITY = 0.15  # probability that they do so under DriftingLease instead
 _CORNER_CASE_PROBABILITY = 0.3  # probability of adding one of CORNER_CASES
 _VERIFY_PROBABILITY = 0.3
 _EXTRA_DRAW_PROBABILITY = 0.2  # probability of each fault in draw_extra_faults (halved for the last one)
@@ -388,8 +390,9 @@ def draw_standalone_faults(rng: random.Random, chosen: list[Fault]) -> list[Faul
 
 def draw_lease_faults(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
     """Draw lease faults to add to ``chosen``. An empty list means that the run does not use lease reads."""
-    if rng.random() >= _LEASE_PROBABILITY:
-        return []
+    roll = rng.random()
+    if roll >= _LEASE_PROBABILITY:
+        return [DriftingLease(0.5, 8.0)] if roll < _LEASE_PROBABILITY + _DRIFTING_LEASE_PROBABILITY else []
     drawn = [kind for kind in LEASE_FAULTS if rng.random() < 0.5] or [rng.choice(LEASE_FAULTS)]
     every, lasting = rng.choice([0.5, 1.0, 3.0]), rng.choice([3.0, 8.0])
     readers: list[Fault] = [] if _has(chosen, membership.Reads) else [membership.Reads(1.0, 3.0)]

@@ -292,7 +292,7 @@ class BaseCluster:
         self.crash(server, power_loss=True)
         self.scheduler.record("renew", server.id)
         server.disk.wipe()
-        server.asks_first = False
+        server.asks_first = server.is_joining = False
         self.checker.renewed(server.id)
         self._start(server)
 

@@ -27,6 +27,9 @@ from ..sim.server import SimServer
 from ..sim_kv import CommandRefused, draw_operation, encode_command
 from .cluster import BaseCluster
 
+_EXTENSIONS_EVERY = 7  # operations; the others keep the fast paths for plain commands busy
+_EXTENSION_BYTES = (1, 16, 127, 128, 500)  # The length prefix takes two bytes from 128.
+
 
 class CallTimeouts(NamedTuple):
     """A caller's timeouts, in virtual seconds.
@@ -100,9 +103,8 @@ def _submit_and_wait(
         except Exception as error:
             outcome.fail(error)
             continue
-        checker.command_submitted(
-            server, group, command.data if isinstance(command, Log) else command, future, term
-        )
+        data, extensions = (command.data, command.extensions) if isinstance(command, Log) else (command, b"")
+        checker.command_submitted(server, group, data, future, term, extensions)
         future.add_done_callback(partial(_record_completion_time, cluster, outcome))
         waiting.append((outcome, future))
     for outcome, future in waiting:
@@ -212,12 +214,24 @@ class KvClient:
         key = f"k{int(rng.random() * self._keys)}" if self._burst == 1 else f"b{position}"
         return key, draw_operation(rng, f"{self._name}.{number}", self._last_values.get(key))
 
+    def _with_extensions(self, command: bytes, number: int) -> bytes | Log:
+        """Return ``command``, or for some operations an entry that carries it with random extensions."""
+        if number % _EXTENSIONS_EVERY:
+            return command
+        rng = self._stream("extensions", number)
+        room = max(self._cluster.config.max_command_bytes - len(command), 0)
+        return Log(data=command, extensions=rng.randbytes(min(rng.choice(_EXTENSION_BYTES), room)))
+
     def _run_operations(self, target: str, selected: list[tuple[int, int]], timeouts: CallTimeouts) -> None:
         """Submit and record operations, given as (number, position in the burst) pairs."""
         cluster = self._cluster
         operations = [self._draw(number, position) for number, position in selected]
         commands = [encode_command(key, operation) for key, operation in operations]
-        outcomes = self._submit(target, commands, timeouts)
+        entries = [
+            self._with_extensions(command, number)
+            for command, (number, _) in zip(commands, selected, strict=True)
+        ]
+        outcomes = self._submit(target, entries, timeouts)
         for (key, operation), command, outcome in zip(operations, commands, outcomes, strict=True):
             error = outcome.error
             if error is None:

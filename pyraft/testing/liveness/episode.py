@@ -6,7 +6,7 @@ left undone, so the bounds are tight. All checks run on the fault's thread.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from ...core.state.node_state import RaftState
 from ..checkers.availability import can_elect
@@ -116,13 +116,33 @@ class EpisodeChecks:
         self._await("rest", unmet, _QUIESCENCE_TIMEOUT + self._response_timeout)
         return self._leader_among(healthy())
 
-    def check_all_caught_up(self) -> None:
-        """Check that every member that received an empty disk catches up and can vote again."""
+    def check_running(self, server: SimServer) -> None:
+        """Check that a server has not stopped itself. No episode makes a disk or a state machine fail."""
+        if not server.is_serving:
+            self._fail("stopped", f"{server.id} stopped itself unexpectedly: {server.raft.failure!r}")
+
+    def check_discovery_waits(self, server: SimServer, absent: SimServer) -> None:
+        """Check that a wiped server is still waiting for ``absent``, which may count its lost acknowledgments."""
+        if not self._cluster.checker.seen(server.id).is_discovering:
+            self._fail("I7", f"{server.id} completed discovery without a response from {absent.id}")
+
+    def check_snapshot_taken(self, server: SimServer) -> None:
+        """Check that a server on which a snapshot is due takes one that covers everything it has applied."""
+        applied, log = server.raft.applied_index, server.raft._state.log
+
+        def unmet() -> Iterable[str]:
+            if log.snapshot.index < applied:
+                yield f"{server.id} has not taken the snapshot that is due at entry {applied}"
+
+        self._await("rest", unmet, _QUIESCENCE_TIMEOUT)
+
+    def check_all_caught_up(self, servers: Collection[SimServer]) -> None:
+        """Check that every member among ``servers`` that received an empty disk catches up and can vote."""
         checker = self._cluster.checker
 
         def unmet() -> Iterable[str]:
             for server in checker.voter_sets.member_servers():
-                if checker.is_lost(server):
+                if server in servers and checker.is_lost(server):
                     yield f"{server.id} has not caught up after losing its disk"
 
         self._await("rest", unmet, _QUIESCENCE_TIMEOUT + self._response_timeout)

@@ -326,7 +326,9 @@ class LatencyScenarios:
             with suppress(RaftError):
                 led_in = leader_term(server)
                 futures.append(raft.apply(command, 0.0))
-                self._cluster.checker.command_submitted(server, server.group, command, futures[-1], led_in)
+                self._cluster.checker.command_submitted(
+                    server, server.group, command, futures[-1], led_in, b""
+                )
         return futures
 
     def _check_returned(self, server: SimServer, leader: Raft) -> None:

@@ -11,9 +11,11 @@ from pyraft.core import read_lease
 from pyraft.core.leader.transfer import LeadershipTransfer
 from pyraft.core.read_lease import has_lease
 from pyraft.core.roles import candidate
+from pyraft.core.rules import read_lease as lease_rules
 from pyraft.core.state.lease_grant import LeaseGrant
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.faults.lease import (
+    DriftingLease,
     HeldReaders,
     LateTransfer,
     RestartedVoters,
@@ -51,6 +53,10 @@ def accept_any_transfer_candidate(monkeypatch):
     monkeypatch.setattr(LeaseGrant, "begin_vote", lambda promise, id: True)
 
 
+def allow_for_one_drifting_clock(monkeypatch):
+    monkeypatch.setattr(lease_rules, "CLOCK_DRIFT_FACTOR", 0.9)
+
+
 def validate_read_index_too_late(monkeypatch):
     def index_by_lease(node):
         leadership = node.leadership
@@ -71,6 +77,7 @@ def validate_read_index_too_late(monkeypatch):
         (SleepingLeader, use_clock_that_stops_in_suspend),
         (LateTransfer, accept_any_transfer_candidate),
         (HeldReaders, validate_read_index_too_late),
+        (DriftingLease, allow_for_one_drifting_clock),
     ],
     ids=lambda one: getattr(one, "name", ""),
 )

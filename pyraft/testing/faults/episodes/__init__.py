@@ -5,7 +5,8 @@ left unfinished, and where no deadline for progress can be given. An episode cau
 cluster settle, and checks the outcome.
 
 ``stage`` has the disruptions, ``actions`` has the requests sent to the cluster, and ``scripts`` combines them
-into episodes. The checks are in ``pyraft.testing.liveness.episode``.
+into episodes. ``empty_disk`` and ``overtaking`` hold one longer script each. The checks are in
+``pyraft.testing.liveness.episode``.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class Episodes(Fault):
         self._stage.checks.check_quiescence(self._stage.healthy)
         self._stage.checks.check_calls_complete()
         self._stage.wipe_diverged()
-        self._stage.checks.check_all_caught_up()
+        self._stage.checks.check_all_caught_up(cluster.servers.values())
         cluster.clients_wait = cluster.checker.timing.is_strict = False
         self._running_in = None
 

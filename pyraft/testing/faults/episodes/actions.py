@@ -88,8 +88,13 @@ def _remove_voter(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
 def transfer_leadership(stage: Stage, leader: SimServer, rng: Random) -> SimServer:
     """Transfer leadership to a random member, which may be a non-voter."""
     target = rng.choice(stage.followers(leader) or [leader])
-    stage.call(leader, ApiCallKind.TRANSFER, lambda raft: raft.leadership_transfer(target.id), target.id)
+    transfer_to(stage, leader, target)
     return target
+
+
+def transfer_to(stage: Stage, leader: SimServer, target: SimServer) -> None:
+    """Transfer leadership to ``target``."""
+    stage.call(leader, ApiCallKind.TRANSFER, lambda raft: raft.leadership_transfer(target.id), target.id)
 
 
 def submit(stage: Stage, leader: SimServer, rng: Random) -> SimServer:

@@ -28,11 +28,13 @@ from .actions import (
     request_snapshot,
     submit,
     transfer_leadership,
+    transfer_to,
 )
-from .stage import REQUEST_SECONDS, Outage, Stage
+from .empty_disk import empty_disk
+from .overtaking import overtaking
+from .stage import REQUEST_SECONDS, TOTAL_OUTAGES, Outage, Stage
 
 if TYPE_CHECKING:
-    from ....futures import RaftFuture
     from ....raft import Raft
     from ...cluster import SimServer
 
@@ -42,7 +44,6 @@ Script = Callable[[Stage, "SimServer", Random], None]
 
 _LEADER_WAIT = 6  # election timeouts to wait for a leader; the checker decides whether one is required
 _OUTAGES = (*Outage, Outage.WITHOUT_POWER, Outage.DEAF)
-_TOTAL_OUTAGES = (Outage.KILLED, Outage.WITHOUT_POWER, Outage.FROZEN, Outage.CUT_OFF)
 
 
 def interruption(stage: Stage, leader: SimServer, rng: Random) -> None:
@@ -138,14 +139,10 @@ def backlog(stage: Stage, leader: SimServer, rng: Random) -> None:
             stage.command(current_leader, rng.choice([2, 8]))
             stage.sleep(0.005)
             target = rng.choice(stage.voters()) if current_leader is slow else slow
-            stage.call(current_leader, ApiCallKind.TRANSFER, partial(_transfer, target.id), target.id)
+            transfer_to(stage, current_leader, target)
         if rng.random() < 0.4:
             request_snapshot(stage, slow)
         stage.sleep(rng.uniform(0.01, 0.03))
-
-
-def _transfer(target: str, raft: Raft) -> RaftFuture[None]:
-    return raft.leadership_transfer(target)
 
 
 def slow_followers(stage: Stage, leader: SimServer, rng: Random) -> None:
@@ -246,7 +243,7 @@ def _reduce_to_quorum(stage: Stage, rng: Random) -> None:
     healthy, checker = stage.healthy(), stage.cluster.checker
     for server in rng.sample(healthy, len(healthy)):
         if can_elect({other.id: checker.seen(other.id) for other in stage.healthy() if other is not server}):
-            stage.take_down(server, rng.choice(_TOTAL_OUTAGES))
+            stage.take_down(server, rng.choice(TOTAL_OUTAGES))
 
 
 def _take_down_next_leader(stage: Stage, rng: Random) -> None:
@@ -293,7 +290,7 @@ def grown_apart(stage: Stage, leader: SimServer, rng: Random) -> None:
     stage.isolate_from(leader, [voter for voter in others if voter is not absent], allow_responses=True)
     stage.command(leader, 3)
     stage.sleep(0.01)
-    stage.take_down(absent, rng.choice(_TOTAL_OUTAGES))
+    stage.take_down(absent, rng.choice(TOTAL_OUTAGES))
     stage.release()
     stage.hold_entries()
     for _ in range(rng.randint(1, 3)):
@@ -359,6 +356,8 @@ SCRIPTS: dict[Script, int] = {
     slow_followers: 1,
     stalled_disk: 1,
     restoration: 2,
+    empty_disk: 6,
+    overtaking: 4,
 }
 """The relative frequency of each script."""
 

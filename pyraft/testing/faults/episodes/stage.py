@@ -49,6 +49,10 @@ class Outage(Enum):
     MUTE = "can receive but not send"
 
 
+TOTAL_OUTAGES = (Outage.KILLED, Outage.WITHOUT_POWER, Outage.FROZEN, Outage.CUT_OFF)
+"""The outages in which a server can neither send nor receive."""
+
+
 class Stage:
     """A cluster and the set of its servers that are currently unavailable. Use only from the fault's thread.
 
@@ -117,7 +121,7 @@ class Stage:
                     command = encode_command(f"{server.id}.{number}", ("get",))
                     term = leader_term(server)
                     self.cluster.checker.command_submitted(
-                        server, group, command, raft.apply(command, 0.0), term
+                        server, group, command, raft.apply(command, 0.0), term, b""
                     )
                 else:
                     raft.barrier(0.0)
@@ -269,16 +273,31 @@ class Stage:
         incoming = [] if allow_responses else links_between(cluster, cluster.servers.values(), [leader])
         cluster.network.cut(self, links_between(cluster, [leader], list(unreached)) + incoming)
 
-    def hold_entries(self, except_to: SimServer | None = None) -> None:
-        """Suspend the replicators, so that leaders send heartbeats but no entries, except to ``except_to``."""
+    def hold_entries(self, except_to: SimServer | None = None, only_to: SimServer | None = None) -> None:
+        """Suspend the replicators, so that leaders send heartbeats but no entries.
+
+        Args:
+            except_to: A server that keeps receiving entries.
+            only_to: The only server that stops receiving entries.
+        """
         exempt = "" if except_to is None else f"-repl-{except_to.id}"
+        suffix = "" if only_to is None else f"-repl-{only_to.id}"
         self.cluster.scheduler.hold(
-            self, lambda task: "-repl-" in task.name and not (exempt and task.name.endswith(exempt))
+            self,
+            lambda task: (
+                "-repl-" in task.name
+                and task.name.endswith(suffix)
+                and not (exempt and task.name.endswith(exempt))
+            ),
         )
+
+    def release_links(self) -> None:
+        """Undo ``isolate_from``."""
+        self.cluster.network.remove_cut(self)
 
     def release(self) -> None:
         """Undo ``isolate_from`` and ``hold_entries``."""
-        self.cluster.network.remove_cut(self)
+        self.release_links()
         self.cluster.scheduler.unhold(self)
 
     # Delayed messages

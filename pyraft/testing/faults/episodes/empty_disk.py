@@ -1,0 +1,138 @@
+"""The episode in which leadership changes while a voter is recovering from the loss of its disk."""
+
+from __future__ import annotations
+
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING
+
+from ...checkers.futures import ApiCallKind
+from ...harness.calls import spawn_sender
+from .actions import transfer_to
+from .stage import REQUEST_SECONDS, TOTAL_OUTAGES, Stage
+
+if TYPE_CHECKING:
+    from ...cluster import SimServer
+
+_CAMPAIGN_WAIT = 2.5  # election timeouts in which every server without a leader starts to campaign
+
+
+def empty_disk(stage: Stage, leader: SimServer, rng: Random) -> None:
+    """Replace a voter's disk, stall its catch-up, then transfer leadership, lose the leader, or do both.
+
+    The server either runs discovery or joins without a member list. A lost leader stays down until the other
+    servers have done everything that they can do without it.
+    """
+    cluster = stage.cluster
+    cluster.clients_wait = True
+    if stage.checks.check_quiescence(stage.healthy) is not leader:
+        return
+    others = [voter for voter in stage.voters() if voter is not leader]
+    # With two voters, the leader steps down and needs a vote that only a joining server can give.
+    is_joining = len(others) == 1 or rng.random() < 0.5
+    if not others or not cluster.checker.can_lose_disk() or (is_joining and _has_stale_voter(stage)):
+        return
+    victim = others.pop(rng.randrange(len(others)))
+    if others and rng.random() < 0.3 and not _leave_behind(stage, leader, rng.choice(others)):
+        return  # a joining server cannot know which uncommitted entries it has acknowledged
+    is_lost_first = not is_joining and rng.random() < 0.25
+    gets_snapshot = not is_joining and not is_lost_first and rng.random() < 0.5
+    if gets_snapshot:
+        _send_outdated_snapshot(stage, leader, victim)
+    cluster.wipe(victim, joining=is_joining)
+    if is_lost_first:
+        stage.take_down(leader, rng.choice(TOTAL_OUTAGES))
+        cluster.revive(victim)
+    else:
+        if gets_snapshot:
+            stage.hold_entries(only_to=victim)
+            cluster.revive(victim)
+            stage.wait(lambda: len(cluster.checker.seen(victim.id).logs) > 1, cluster.config.election_timeout)
+        else:
+            _stall_catch_up(stage, leader, victim, rng)
+        if rng.random() < 0.7:
+            _transfer_around(stage, victim, others, rng)
+        if rng.random() < 0.8:
+            stage.take_down(cluster.current_leader() or leader, rng.choice(TOTAL_OUTAGES))
+    stage.call(victim, ApiCallKind.CAMPAIGN, lambda raft: raft.campaign())
+    stage.release_links()
+    term = cluster.checker.last_term
+    stage.wait(
+        lambda: cluster.checker.last_term > term or cluster.current_leader() in stage.healthy(),
+        _CAMPAIGN_WAIT * cluster.config.election_timeout,
+    )
+    if is_lost_first:
+        stage.checks.check_discovery_waits(victim, leader)
+    stage.release()
+    settled = partial(_past_discovery, stage)
+    if stage.checks.check_quiescence(settled) is not None:
+        stage.checks.check_all_caught_up(settled())
+
+
+def _has_stale_voter(stage: Stage) -> bool:
+    """Return whether a former member still considers itself a voter. The vote guard cannot rule it out."""
+    checker = stage.cluster.checker
+    return any(
+        checker.seen(id).disk.members.is_voter(id) and not checker.members.is_voter(id)
+        for id in stage.cluster.servers
+    )
+
+
+def _leave_behind(stage: Stage, leader: SimServer, follower: SimServer) -> bool:
+    """Commit entries without ``follower``, so that it must not be elected. Return whether that succeeded."""
+    stage.isolate_from(leader, [follower], allow_responses=True)
+    raft, index = leader.raft, leader.raft.last_index + 3
+    stage.command(leader, 3)
+    return stage.wait(lambda: raft.commit_index >= index, REQUEST_SECONDS)
+
+
+def _send_outdated_snapshot(stage: Stage, leader: SimServer, victim: SimServer) -> None:
+    """Send ``victim`` a snapshot that arrives after its restart, and lacks entries that it has acknowledged.
+
+    The server then knows that it is a voter, but has not caught up.
+    """
+    progress = spawn_sender(stage.cluster, leader, victim, after=REQUEST_SECONDS)
+    stage.wait(lambda: progress.is_ready, 2 * REQUEST_SECONDS)
+    stage.command(leader, 2)
+    stage.sleep(REQUEST_SECONDS / 3)
+
+
+def _stall_catch_up(stage: Stage, leader: SimServer, victim: SimServer, rng: Random) -> None:
+    """Start ``victim``, and stop sending entries to it after it has made a few durable steps, or none."""
+    cluster = stage.cluster
+    if not victim.is_joining and rng.random() < 0.5:
+        # Discovery then reports entries that are lost together with the leader.
+        stage.isolate_from(
+            leader, [server for server in stage.followers(leader) if server is not victim], True
+        )
+        stage.command(leader, 8)
+        stage.sleep(0.005)
+    cluster.revive(victim)
+    seen = cluster.checker.seen(victim.id)
+    stages = [
+        lambda: seen.hard_state.term > 0,
+        lambda: seen.hard_state.catch_up is not None,
+        lambda: len(seen.logs) > 1,
+    ]
+    stage.wait(rng.choice(stages), cluster.config.election_timeout)
+    stage.hold_entries(only_to=victim)
+
+
+def _transfer_around(stage: Stage, victim: SimServer, others: list[SimServer], rng: Random) -> None:
+    """Transfer leadership to ``victim``, whose old acknowledgments still count, and to another voter."""
+    cluster, targets = stage.cluster, [victim, *rng.sample(others, min(len(others), 1))]
+    stage.release_links()
+    for target in rng.sample(targets, len(targets)):
+        stage.wait(
+            lambda: not cluster.checker.api_calls.is_pending(ApiCallKind.TRANSFER),
+            2 * cluster.config.election_timeout,
+        )
+        leader = cluster.current_leader()
+        if leader is not None:
+            transfer_to(stage, leader, target)
+            stage.sleep(rng.choice([0.003, 0.01, 0.01, 0.02]))
+
+
+def _past_discovery(stage: Stage) -> list[SimServer]:
+    """Return the healthy servers, except one that may be waiting for the lost leader's response."""
+    return [server for server in stage.healthy() if not stage.cluster.checker.seen(server.id).is_discovering]
