@@ -1,0 +1,99 @@
+"""Mutants that mishandle a request which arrives between a decision and its execution.
+
+The names start with "decision-". Only the service workload executes this code.
+"""
+
+from __future__ import annotations
+
+from ..mutant import Edit, Mutant
+
+MUTANTS = [
+    Mutant(
+        "decision-expiry-ignores-late-activity",
+        "server/gateway/session_expiry.py",
+        "            if tracked.expires_at > self._clock.now():\n"
+        "                heappush(self._queue, (tracked.expires_at, id))\n"
+        "                return None\n",
+        "",
+        "a request that arrives while the leader confirms its leadership cancels the expiry",
+    ),
+    Mutant(
+        "decision-keepalive-ignores-expiry-in-flight",
+        "server/gateway/session_expiry.py",
+        " or session in self._expiring:",
+        ":",
+        "a session whose expiry is in the log but not yet applied must not be reported as alive",
+    ),
+    Mutant(
+        "decision-command-counts-as-activity-once-applied",
+        "server/gateway/sessions.py",
+        "        self._expiry.record_activity(session)\n        futures: list",
+        "        futures: list",
+        "an expiry must not follow a command of the same session in the log",
+        also=(
+            Edit(
+                "server/gateway/sessions.py",
+                "            self._release(session, request)\n            done(",
+                "            self._release(session, request)\n"
+                "            self._expiry.record_activity(session)\n"
+                "            done(",
+            ),
+        ),
+    ),
+    Mutant(
+        "decision-expiry-forgotten-at-next-tick",
+        "server/gateway/session_expiry.py",
+        "            now = self._clock.tick()\n",
+        "            now = self._clock.tick()\n            self._expiring.clear()\n",
+        "an expiry can be in flight for longer than one tick",
+    ),
+    Mutant(
+        "decision-expiry-valid-in-any-term",
+        "store/sessions.py",
+        "if (term and term != log.term) or not self._table.remove(session, reason):",
+        "if not self._table.remove(session, reason):",
+        "another leader may have received a keepalive since the expiry was decided",
+    ),
+    Mutant(
+        "decision-rewritten-key-expires",
+        "store/table.py",
+        "            if old[2] != session:\n",
+        "            if session and old[2] != session:\n",
+        "a key that is rewritten without a TTL before its expiry is applied must stay",
+    ),
+    Mutant(
+        "decision-requeue-ignores-new-waiter",
+        "store/semaphores.py",
+        "._replace(position=index))\n        self._grant_or_delete(name, index)\n",
+        "._replace(position=index))\n",
+        "a consumer may start to wait before the item returns from its backoff",
+    ),
+    Mutant(
+        "decision-queue-deleted-before-requeue",
+        "store/semaphores.py",
+        "not (self.free or self.delayed))",
+        "not self.free)",
+        "the last consumer may leave before the item returns from its backoff",
+    ),
+    Mutant(
+        "decision-version-ignores-new-member",
+        "server/gateway/versions.py",
+        "            if self._raft.status().configuration.servers != members:\n",
+        "            if not self._raft.status().configuration.servers:\n",
+        "a member that is added while the others are probed has not reported its version",
+    ),
+    Mutant(
+        "decision-late-grant-kept",
+        "client/recipes/grants.py",
+        "        if isinstance(value, list):\n",
+        "        if isinstance(value, list) and not value[1]:\n",
+        "a lock may be granted after the caller has timed out",
+    ),
+    Mutant(
+        "decision-timed-out-command-sent",
+        "client/session.py",
+        "lambda: not batch or self._outbox.start_attempt(batch)",
+        "lambda: not batch or self._outbox.start_attempt(batch) or True",
+        "a command may time out as not applied while the client connects",
+    ),
+]
