@@ -292,17 +292,20 @@ class Outbox:
     def reject(self, batch: Sequence[Command], error: RaftError, is_denial: bool = False) -> None:
         """Fail the commands in ``batch`` after a final rejection.
 
+        A release stays queued if the batch has other commands, which may have caused the rejection.
+
         Args:
             is_denial: Whether the servers denied access. They may grant it again while the session is still
                 alive, so releases stay queued. Otherwise other clients would wait for those grants for as
                 long as the session lasts.
         """
+        has_others = any(command.deadline < inf and command.data is not _NOOP for command in batch)
         for command in batch:
             reported = _outcome_unknown(command, str(error)) if command.may_be_applied else error
             if is_denial and command.deadline == inf:
                 command.flush_until = -inf
                 run_safely(partial(command.done, None, reported))
-            else:
+            elif command.deadline < inf or not has_others:
                 self.report(command, None, reported)
 
     def abandon_session(self, error: RaftError) -> None:
