@@ -418,7 +418,15 @@ def _with_service(scenario: Scenario, faults: list[Fault]) -> Scenario:
     """Return ``scenario`` with the clients and the additional faults of the service workload."""
     rng = Random(f"scenario/{scenario.seed}/service")
     keys = rng.choice([2, 5])
-    rates = {"keys": [3.0, 8.0], "locks": [3.0], "producer": [1.0, 3.0], "worker": [5.0], "watcher": [0.5]}
+    rates = {
+        "keys": [3.0, 8.0],
+        "locks": [3.0],
+        "producer": [1.0, 3.0],
+        "worker": [5.0],
+        "watcher": [0.5],
+        "reader": [6.0],
+        "plain": [6.0],
+    }
     clients = [
         ClientSpec(rng.choice(rates[kind.role]), keys, rng.choice([1, 4]), haste=0.3) for kind in ROLES
     ]

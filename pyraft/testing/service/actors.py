@@ -7,24 +7,28 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Iterable
-from contextlib import suppress
 from functools import partial
 from math import inf
 from random import Random
 from typing import Any, ClassVar
 
 from ...client.client import Client
+from ...client.http.retry import response_error
+from ...client.http.transport import Endpoint, HttpRequest
 from ...client.recipes.grants import Hold
 from ...client.recipes.watch import Watch
 from ...errors import (
     ClusterUnavailableError,
+    ConfigError,
     LockLostError,
     LockTimeoutError,
     NotAppliedError,
+    NotDeliveredError,
     OutcomeUnknownError,
     ReadTimeoutError,
     SessionEndedError,
     StateFullError,
+    TransportError,
 )
 from ...futures import RaftFuture
 from ...store import Entry, commands
@@ -32,7 +36,7 @@ from ..harness.cluster import BaseCluster
 from ..sim.runtime import SimClock, SimRuntime
 from ..sim.tasks import TaskGroup
 from .frontend import CLIENT_PORT, Frontend
-from .history import LOCKS, PREFIX, QUEUE, History, Holding, Keys, Read, View, Write
+from .history import DENIAL, LOCKS, PREFIX, QUEUE, History, Holding, Keys, Read, SessionPromise, View, Write
 from .link import Link, SimHttpTransport
 
 EXPECTED_ERRORS = (
@@ -47,7 +51,15 @@ EXPECTED_ERRORS = (
 )
 """The errors that faults can cause. Any other error fails the run."""
 
+FAILURE_RATE = 0.2
+"""The probability that a worker requeues an item, unless a fault changes it."""
+
 _CHECK_INTERVAL = 0.1  # virtual seconds between two readings of Hold.remaining
+
+
+def is_denial(error: BaseException | None) -> bool:
+    """Return whether ``error`` reports a denial of access that a fault injected."""
+    return isinstance(error, ConfigError) and DENIAL in str(error)
 
 
 class _ClientRuntime(SimRuntime):
@@ -61,6 +73,8 @@ class Actor(ABC):
     Attributes:
         client: The application's client.
         ttl: The TTL of the client's sessions.
+        timeout: The timeout of the client's calls.
+        session: The client's session.
         link: The conditions between the client and the servers.
         runtime: The runtime of the application's process, with its own drifting clock.
         task: The application's thread.
@@ -114,15 +128,27 @@ class Actor(ABC):
         self.ttl = rng.choice([1.0, 2.0, 4.0])
         servers = [f"{id}:{CLIENT_PORT}" for id in cluster.servers]
         rng.shuffle(servers)
+        self.timeout = rng.choice([0.1, 0.4, 1.0]) if rng.random() < haste else 5.0
+        self._resolve = resolve
         self.client = Client.over(
             partial(SimHttpTransport, self.runtime, self.link, resolve),
             self.runtime,
             servers=servers,
             ttl=self.ttl,
-            timeout=rng.choice([0.1, 0.4, 1.0]) if rng.random() < haste else 5.0,
+            timeout=self.timeout,
             follow=rng.random() < 0.5,
         )
+        self.session = self.client._context.session
+        self.client._context.on_alive.append(self._record_promise)
         self.task = scheduler.spawn(self.name, self._run, self.runtime.group)
+
+    def _record_promise(self) -> None:
+        session, clock = self.session, self.runtime.clock
+        until = self._cluster.now + (session.alive_until - clock.read() - clock.slept) / clock.rate
+        served = self.link.session_served
+        self._history.promises.append(
+            SessionPromise(self.name, session.id, session.session_ttl, clock.rate, served, until)
+        )
 
     def stop(self) -> None:
         """Stop starting new operations."""
@@ -141,8 +167,13 @@ class Actor(ABC):
                 return
             self.last_started = number
             if number not in self._left_out:
-                with suppress(*EXPECTED_ERRORS):
+                try:
                     self.operate(rng)
+                except EXPECTED_ERRORS:
+                    pass
+                except ConfigError as error:
+                    if not is_denial(error):
+                        raise
 
     @abstractmethod
     def operate(self, rng: Random) -> None:
@@ -252,6 +283,55 @@ class KeyUser(Actor):
         self._revisions.update({key: revision for key, (_, revision) in found.items()})
 
 
+class Reader(Actor):
+    """An application that only reads, so that nothing but ``max_age`` limits the age of its results.
+
+    It makes several reads at a time, which the client may combine into one request.
+    """
+
+    role = "reader"
+
+    def operate(self, rng: Random) -> None:
+        called = self._cluster.now
+        limits = [rng.choice([0.0, 0.05, 0.3, 0.3, 1.5]) for _ in range(rng.choice([1, 3]))]
+        futures = [self.client.list(PREFIX, max_age=max_age) for max_age in limits]
+        for max_age, future in zip(limits, futures, strict=True):
+            if not isinstance(future.exception(), EXPECTED_ERRORS):
+                found = as_keys(future.result())
+                self._history.reads.append(Read(self.name, None, max_age, called, self._cluster.now, found))
+
+
+class PlainWriter(Actor):
+    """An application that writes with plain HTTP requests, so that no session hides a repeated command.
+
+    Faults leave its link alone, because a duplicated request would rightly be applied twice.
+    """
+
+    role = "plain"
+
+    def operate(self, rng: Random) -> None:
+        key, amount, timeout = f"{PREFIX}n", self._unique(), rng.choice([0.1, 0.5, 2.0])
+        endpoint = Endpoint(rng.choice(list(self._cluster.servers)), CLIENT_PORT)
+        request = HttpRequest("POST", f"/v1/keys/{key}?add={amount}&timeout={timeout}")
+        # Each request counts as a client of its own, because a later one may overtake it.
+        write = Write(f"{self.name}-{self.last_started}", commands.add(key, amount), self._cluster.now)
+        self._history.writes.append(write)
+        transport = SimHttpTransport(self.runtime, Link(), self._resolve)
+        try:
+            response = transport.request(endpoint, request, timeout + 0.5)
+        except TransportError as error:
+            kind = NotAppliedError if isinstance(error, NotDeliveredError) else OutcomeUnknownError
+            write.error = kind(str(error))
+        else:
+            if response.status == 200:
+                write.result = int(response.body)
+            elif response.status == 507:  # Without a session, only the size of the store can be at its limit.
+                write.error = StateFullError()
+            else:
+                write.error = response_error(endpoint, response)
+        write.returned = self._cluster.now
+
+
 class LockUser(Actor):
     """An application that acquires locks and holds them for a while."""
 
@@ -283,9 +363,12 @@ class Worker(Actor):
     """An application that takes items from the queue, and acknowledges or requeues them."""
 
     role = "worker"
+    failure_rate = FAILURE_RATE
 
     def operate(self, rng: Random) -> None:
-        self.process_item(rng.choice([0.0, 3.0, 3.0]), rng.choice([0.01, 0.3, 1.5]), rng.random() < 0.2)
+        is_failing = rng.random() < self.failure_rate
+        seconds = rng.choice([0.01, 0.01, 0.3] if is_failing else [0.01, 0.3, 1.5])
+        self.process_item(rng.choice([0.0, 3.0, 3.0]), seconds, is_failing)
 
 
 class Watcher(Actor):
@@ -332,5 +415,16 @@ class Watcher(Actor):
         return self._watch is None or self.view == keys
 
 
-ROLES: tuple[type[Actor], ...] = (KeyUser, LockUser, LockUser, KeyUser, Producer, Worker, Watcher, Worker)
+ROLES: tuple[type[Actor], ...] = (
+    KeyUser,
+    LockUser,
+    LockUser,
+    KeyUser,
+    Producer,
+    Worker,
+    Watcher,
+    Worker,
+    Reader,
+    PlainWriter,
+)
 """The application of each client, by position. The sequence repeats for further clients."""

@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 from ...errors import ConflictError, NotAppliedError, StateFullError
 from ..sim.violation import Violation
-from .actors import EXPECTED_ERRORS
+from .actors import EXPECTED_ERRORS, is_denial
 from .history import LOCKS, History, Holding, Keys, Write
 from .timeline import ClockLog, Timeline
 
-_MAX_RATE = 1.05  # A TTL assumes that the leader's clock runs at most this much faster than the client's.
+MAX_RATE = 1.05  # A TTL assumes that the leader's clock runs at most this much faster than the client's.
 _MIN_RATE = 0.9  # The speed of the slowest clock that can measure ``max_age``.
 
 
@@ -39,7 +39,11 @@ def check_writes(run: Evidence) -> None:
         if len(applied) > 1:
             indexes = [execution.log_index for execution in applied]
             raise Violation("exactly once", f"{_describe(write)} was applied at each of {indexes}")
-        if error is not None and not isinstance(error, (ConflictError, *EXPECTED_ERRORS)):
+        if (
+            error is not None
+            and not isinstance(error, (ConflictError, *EXPECTED_ERRORS))
+            and not is_denial(error)
+        ):
             raise Violation("outcome", f"{_describe(write)} failed with {error!r}")
         # Only the limit on sessions rejects a command before it reaches the store.
         is_full = isinstance(error, StateFullError) and error.what != "sessions"
@@ -49,7 +53,7 @@ def check_writes(run: Evidence) -> None:
         if not applied:
             continue
         index, result = applied[0]
-        if isinstance(error, NotAppliedError | StateFullError) and not is_full:
+        if (isinstance(error, NotAppliedError | StateFullError) and not is_full) or is_denial(error):
             raise Violation("outcome", f"{_describe(write)} is entry {index}, but failed with {error!r}")
         if is_acknowledged and repr(error or write.result) != repr(result):
             reported = error or write.result
@@ -104,16 +108,33 @@ def check_ttls(run: Evidence) -> None:
         for index, _ in timeline.applied.get(write.command, []):
             if write.ttl and index in timeline.expired:
                 start, end = timeline.times[index], timeline.times[timeline.expired[index]]
-                if end - start + run.clocks.excess(start, end, _MAX_RATE) < write.ttl / _MAX_RATE:
+                if end - start + run.clocks.excess(start, end, MAX_RATE) < write.ttl / MAX_RATE:
                     raise Violation(
                         "ttl", f"{_describe(write)} with ttl={write.ttl:g} expired after {end - start:.3f} s"
                     )
 
 
+def check_sessions(run: Evidence) -> None:
+    """Check that no session expires, or could expire, while its client may rely on it."""
+    for promise in run.history.promises:
+        rate = MAX_RATE * promise.clock_rate
+        if promise.until > promise.served + promise.ttl / rate:
+            raise Violation("ttl", f"a leader with a fast clock could expire the session despite {promise}")
+        index = run.timeline.timed_out.get((promise.session, promise.ttl))
+        if index is None:
+            continue
+        since, expired_at = promise.until - 2 * promise.ttl, run.timeline.times[index]
+        if (
+            expired_at < promise.until
+            and expired_at + run.clocks.excess(since, promise.until, rate) < promise.until
+        ):
+            raise Violation("ttl", f"entry {index} expired a session at {expired_at:.6f} despite {promise}")
+
+
 def _guaranteed_end(run: Evidence, holding: Holding) -> float:
     """Return the end of a holding, less the time by which the servers' clocks broke their bound."""
     since = holding.end - 2 * holding.ttl
-    excess = run.clocks.excess(since, holding.end, _MAX_RATE * holding.clock_rate)
+    excess = run.clocks.excess(since, holding.end, MAX_RATE * holding.clock_rate)
     return min(holding.promised - excess, holding.given_up)
 
 
@@ -153,12 +174,20 @@ def check_queue(run: Evidence) -> None:
             raise Violation("queue", f"done() succeeded for {job}, but did not remove the item")
 
 
+def check_waiters(run: Evidence) -> None:
+    """Check that no client waits for a lock or a queue item that is available."""
+    for index, name in run.timeline.stalled:
+        raise Violation("queue", f"after entry {index}, a client waits for {name!r} although it is available")
+
+
 CHECKS: tuple[Callable[[Evidence], None], ...] = (
     check_writes,
     check_reads,
     check_watches,
     check_ttls,
+    check_sessions,
     check_grants,
     check_queue,
+    check_waiters,
 )
 """The checks that run at the end of every run."""

@@ -18,6 +18,7 @@ from .actors import Actor
 from .cluster import ServiceCluster
 from .history import LOCKS, QUEUE
 from .limits import TightLimits
+from .targeted import TARGETED_FAULTS, with_targeted_faults
 
 
 def _actors(cluster: SimCluster) -> list[Actor]:
@@ -148,7 +149,7 @@ class RecentBackups(Fault):
 _MAX_BACKUP_AGE = 1.0  # virtual seconds
 
 CLIENT_FAULTS: tuple[type[Fault], ...] = (BadClientLinks, SlowClientLinks, CutClients, PausedClient)
-SERVICE_FAULTS: tuple[type[Fault], ...] = (*CLIENT_FAULTS, RecentBackups, TightLimits)
+SERVICE_FAULTS: tuple[type[Fault], ...] = (*CLIENT_FAULTS, *TARGETED_FAULTS, RecentBackups, TightLimits)
 """The fault classes that only the service workload supports."""
 
 CORE_FAULTS: tuple[type[Fault], ...] = (RaisingFsm, Episodes)
@@ -180,4 +181,4 @@ def draw_service_faults(rng: Random, drawn: list[Fault]) -> list[Fault]:
     for kind in CLIENT_FAULTS:
         if rng.random() < 0.6:
             faults.append(kind(rng.choice([1.0, 3.0]), rng.choice([1.0, 3.0])))
-    return faults
+    return with_targeted_faults(rng, faults)

@@ -11,6 +11,8 @@ PREFIX = "k/"
 LOCKS = {"lock": 1, "semaphore": 2, "quiet lock": 1}
 """The number of slots of each lock."""
 QUEUE = "queue"
+DENIAL = "a fault revoked the client's access"
+"""The text of an injected denial of access, which a client reports as a ``ConfigError``."""
 
 Keys = dict[str, tuple[bytes, int]]
 """The value and the revision of each key."""
@@ -88,6 +90,24 @@ class Holding:
 
 
 @dataclass
+class SessionPromise:
+    """A time up to which a client was entitled to rely on its session.
+
+    Attributes:
+        ttl: The exact TTL, which distinguishes sessions with the same ID.
+        clock_rate: The speed of the clock that measures the promise.
+        served: The time at which a server sent the response on which the promise is based.
+    """
+
+    client: str
+    session: int
+    ttl: float
+    clock_rate: float
+    served: float
+    until: float
+
+
+@dataclass
 class History:
     """The records of all clients. The writes are in the order of submission."""
 
@@ -95,6 +115,7 @@ class History:
     reads: list[Read] = field(default_factory=list)
     views: list[View] = field(default_factory=list)
     holdings: list[Holding] = field(default_factory=list)
+    promises: list[SessionPromise] = field(default_factory=list)
 
     def __len__(self) -> int:
         return len(self.writes) + len(self.reads) + len(self.views) + len(self.holdings)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
 from math import inf
 from typing import Any
@@ -32,6 +32,36 @@ _LATENCY = 0.0005  # mean virtual seconds in each direction on a healthy link
 _CONNECT_TIMEOUT = 3.0
 
 
+@dataclass(frozen=True)
+class Attempt:
+    """A request on its way through a link's proxies.
+
+    Attributes:
+        seconds: How long the client waits for the response.
+        proxies: The proxies that the request has yet to pass.
+    """
+
+    transport: SimHttpTransport
+    endpoint: Endpoint
+    request: HttpRequest
+    seconds: float
+    proxies: tuple[Callable[[Attempt], HttpResponse], ...]
+
+    def send(self, endpoint: Endpoint | None = None) -> HttpResponse:
+        """Pass the request on, to ``endpoint`` if it is given, and return the response."""
+        endpoint = endpoint or self.endpoint
+        if not self.proxies:
+            return self.transport._exchange(endpoint, self.request, self.seconds)
+        return self.proxies[0](replace(self, endpoint=endpoint, proxies=self.proxies[1:]))
+
+    def send_later(self, seconds: float) -> None:
+        """Deliver the request after ``seconds``, and discard the response."""
+        scheduler = self.transport._runtime.scheduler
+        scheduler.call_at(
+            scheduler.time + seconds, partial(self.transport._repeat, self.endpoint, self.request)
+        )
+
+
 @dataclass
 class Link:
     """The conditions between one client and all servers. Faults change them.
@@ -43,6 +73,8 @@ class Link:
         request_delay: The seconds that are added to each request.
         response_delay: The seconds that are added to each part of a response.
         is_cut: Whether everything is lost.
+        session_served: The time at which a server last responded to a request that keeps a session alive.
+        proxies: The functions that handle each request other than a stream, by the fault that added them.
     """
 
     loss: float = 0.0
@@ -51,6 +83,8 @@ class Link:
     request_delay: float = 0.0
     response_delay: float = 0.0
     is_cut: bool = False
+    session_served: float = -inf
+    proxies: dict[object, Callable[[Attempt], HttpResponse]] = field(default_factory=dict)
 
 
 class _Connection:
@@ -169,6 +203,8 @@ class _Connection:
     async def _send(self, message: dict[str, Any]) -> None:
         if message["type"] == "http.response.start":
             self.status = message["status"]
+            if self._request.method == "POST" and self._request.target.startswith("/v1/sessions"):
+                self._link.session_served = self._scheduler.time
             self.headers = {name.decode(): value.decode() for name, value in message["headers"]}
         else:
             self._write(message["body"], not message["more_body"])
@@ -197,6 +233,9 @@ class SimHttpTransport(HttpTransport):
         self._is_closed = False
 
     def request(self, endpoint: Endpoint, request: HttpRequest, seconds: float) -> HttpResponse:
+        return Attempt(self, endpoint, request, seconds, tuple(self._link.proxies.values())).send()
+
+    def _exchange(self, endpoint: Endpoint, request: HttpRequest, seconds: float) -> HttpResponse:
         deadline = self._runtime.clock.read() + seconds
         connection = self._connect(endpoint, request, seconds)
         is_rejected = False

@@ -78,6 +78,8 @@ class Timeline:
         restores: The indexes of the user restores.
         expired: The index at which the end of a session deleted a key, by the key's revision.
         revoked: The index at which a grant ended, by (name, fencing token).
+        timed_out: The index at which the leader expired a session, by the session's ID and TTL.
+        stalled: An (index, name) pair whenever a lock or queue has both a waiter and something to grant.
         removed: An (index, item) pair for each item that left the queue other than by a restore.
     """
 
@@ -88,6 +90,8 @@ class Timeline:
         self.restores: list[int] = []
         self.expired: dict[int, int] = {}
         self.revoked: dict[tuple[str, int], int] = {}
+        self.timed_out: dict[tuple[int, float], int] = {}
+        self.stalled: list[tuple[int, str]] = []
         self.removed: list[tuple[int, bytes]] = []
         self._store = _RecordingStore()
         self._sessions = Sessions(self._store)
@@ -118,7 +122,14 @@ class Timeline:
 
     def _apply(self, log: Log) -> None:
         grants = self._grants()
+        was_open = self._sessions.open
         self._sessions.apply(log)
+        match extensions.read_extension(log):
+            case extensions.End(id, term) if term and id in was_open and not self._sessions.is_open(id):
+                self.timed_out.setdefault((id, was_open[id]), log.index)
+        for semaphore in self._store._capture_semaphores():
+            if semaphore.waiters and (semaphore.free or len(semaphore.granted) < semaphore.slots):
+                self.stalled.append((log.index, semaphore.name))
         if self._store.received:
             self._store.received.clear()
             self.applied.setdefault(log.data, []).append(Applied(log.index, self._execute(log)))

@@ -73,6 +73,8 @@ class SimNetwork:
         streams_opened: The number of pipelines opened, by sender address.
         snapshot_chunk_bytes: The size of a snapshot chunk.
         journal: An optional observer of message deliveries.
+        call_filter: An optional function that makes each unary RPC on the caller's thread, and may fail it. It
+            receives the request and a function that sends it.
     """
 
     def __init__(self, scheduler: Scheduler, watchers: Iterable[NetworkWatcher] = ()) -> None:
@@ -91,6 +93,7 @@ class SimNetwork:
         self.snapshot_chunk_bytes = SNAPSHOT_CHUNK_BYTES
         self.watchers = list(watchers)
         self.journal: NetworkJournal | None = None
+        self.call_filter: Callable[[Request, Callable[[], Response]], Response] | None = None
         self._random: random.Random = scheduler.random("network")
         self._transports: dict[str, SimTransport] = {}
         self._group_by_address: dict[str, int] = {}
@@ -311,6 +314,12 @@ class SimTransport(Transport):
         self._handler = handler
 
     def call(self, peer: Server, request: Request, timeout: float) -> Response:
+        call_filter = self.network.call_filter
+        if call_filter is None:
+            return self._call(peer, request, timeout)
+        return call_filter(request, partial(self._call, peer, request, timeout))
+
+    def _call(self, peer: Server, request: Request, timeout: float) -> Response:
         self.runtime.enter()
         if self._closed:
             raise TransportError(f"the transport at {self._address} is closed")

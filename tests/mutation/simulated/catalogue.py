@@ -30,7 +30,7 @@ from . import (
     wakeups,
 )
 from .mutant import Mutant
-from .service import restored
+from .service import attempts, decisions, durations, restored
 
 MUTANTS: tuple[Mutant, ...] = (
     *elections.MUTANTS,
@@ -45,6 +45,9 @@ MUTANTS: tuple[Mutant, ...] = (
     *membership.MUTANTS,
     *reads.MUTANTS,
     *leases.MUTANTS,
+    *decisions.MUTANTS,
+    *attempts.MUTANTS,
+    *durations.MUTANTS,
     *service_restores.MUTANTS,
     *restored.MUTANTS,
     *lease_timing.MUTANTS,

@@ -14,6 +14,7 @@ MUTANTS = [
         "command.may_be_applied |= command",
         "command.may_be_applied = command",
         "an attempt that was not delivered says nothing about an earlier one",
+        workload="service",
     ),
     Mutant(
         "attempts-timeout-forgets-earlier-attempt",
@@ -21,6 +22,7 @@ MUTANTS = [
         "(command, command.may_be_applied or command.is_in_flight)",
         "(command, command.is_in_flight)",
         "a command that times out between attempts may have been applied by an earlier one",
+        workload="service",
     ),
     Mutant(
         "attempts-rejection-forgets-earlier-attempt",
@@ -28,6 +30,7 @@ MUTANTS = [
         "_outcome_unknown(command, str(error)) if command.may_be_applied else error",
         "error",
         "a final rejection of a retry does not undo the first attempt",
+        workload="service",
     ),
     Mutant(
         "attempts-resent-in-next-session",
@@ -40,6 +43,7 @@ MUTANTS = [
         "                    self._unsent.appendleft(command)\n"
         "                    self._bytes += len(command.data)\n",
         "an attempt that finds the session expired may follow one that was applied",
+        workload="service",
     ),
     Mutant(
         "attempts-gateway-timeout-not-applied",
@@ -47,6 +51,7 @@ MUTANTS = [
         "is_not_applied=not isinstance(error, OutcomeUnknownError))",
         "is_not_applied=is_retryable(response))",
         "a retryable error can leave the outcome unknown",
+        workload="service",
     ),
     Mutant(
         "attempts-proxy-error-not-applied",
@@ -61,6 +66,7 @@ MUTANTS = [
                 "case _ if session and response.lacks_receipt and not is_retryable(response):",
             ),
         ),
+        workload="service",
     ),
     Mutant(
         "attempts-forwarder-retries-lost-response",
@@ -68,6 +74,7 @@ MUTANTS = [
         "        if isinstance(error, NotDeliveredError):\n",
         "        if isinstance(error, TransportError):\n",
         "the leader may have applied a batch whose response was lost",
+        workload="service",
     ),
     Mutant(
         "attempts-forwarder-keeps-first-verdict",
@@ -78,6 +85,7 @@ MUTANTS = [
         "                error = _shutdown_error() if self._not_before > 0 else _timeout_error()\n"
         "                pending.future.try_set_exception(error)\n",
         "an attempt that follows a rejection may be applied",
+        workload="service",
     ),
     Mutant(
         "attempts-forwarder-retries-unknown-outcome",
@@ -85,6 +93,7 @@ MUTANTS = [
         "if outcome.kind == NOT_LEADER and not self._is_stopping:",
         "if outcome.kind in (NOT_LEADER, UNKNOWN) and not self._is_stopping:",
         "a later rejection would hide that the first attempt may have been applied",
+        workload="service",
     ),
     Mutant(
         "attempts-deposed-leader-forwards-again",
@@ -92,5 +101,6 @@ MUTANTS = [
         "if outcome.kind == NOT_LEADER and self._runtime.now() < pending.deadline:",
         "if outcome.kind != OK and not self._is_leader() and self._runtime.now() < pending.deadline:",
         "the next leader may commit the entries of a leader that has stepped down",
+        workload="service",
     ),
 ]

@@ -16,6 +16,7 @@ MUTANTS = [
         "                return None\n",
         "",
         "a request that arrives while the leader confirms its leadership cancels the expiry",
+        workload="service",
     ),
     Mutant(
         "decision-keepalive-ignores-expiry-in-flight",
@@ -23,6 +24,7 @@ MUTANTS = [
         " or session in self._expiring:",
         ":",
         "a session whose expiry is in the log but not yet applied must not be reported as alive",
+        workload="service",
     ),
     Mutant(
         "decision-command-counts-as-activity-once-applied",
@@ -39,6 +41,7 @@ MUTANTS = [
                 "            done(",
             ),
         ),
+        workload="service",
     ),
     Mutant(
         "decision-expiry-forgotten-at-next-tick",
@@ -46,6 +49,7 @@ MUTANTS = [
         "            now = self._clock.tick()\n",
         "            now = self._clock.tick()\n            self._expiring.clear()\n",
         "an expiry can be in flight for longer than one tick",
+        workload="service",
     ),
     Mutant(
         "decision-expiry-valid-in-any-term",
@@ -53,6 +57,7 @@ MUTANTS = [
         "if (term and term != log.term) or not self._table.remove(session, reason):",
         "if not self._table.remove(session, reason):",
         "another leader may have received a keepalive since the expiry was decided",
+        workload="service",
     ),
     Mutant(
         "decision-rewritten-key-expires",
@@ -60,6 +65,7 @@ MUTANTS = [
         "            if old[2] != session:\n",
         "            if session and old[2] != session:\n",
         "a key that is rewritten without a TTL before its expiry is applied must stay",
+        workload="service",
     ),
     Mutant(
         "decision-requeue-ignores-new-waiter",
@@ -67,6 +73,7 @@ MUTANTS = [
         "._replace(position=index))\n        self._grant_or_delete(name, index)\n",
         "._replace(position=index))\n",
         "a consumer may start to wait before the item returns from its backoff",
+        workload="service",
     ),
     Mutant(
         "decision-queue-deleted-before-requeue",
@@ -74,6 +81,7 @@ MUTANTS = [
         "not (self.free or self.delayed))",
         "not self.free)",
         "the last consumer may leave before the item returns from its backoff",
+        workload="service",
     ),
     Mutant(
         "decision-version-ignores-new-member",
@@ -81,6 +89,7 @@ MUTANTS = [
         "            if self._raft.status().configuration.servers != members:\n",
         "            if not self._raft.status().configuration.servers:\n",
         "a member that is added while the others are probed has not reported its version",
+        workload="service",
     ),
     Mutant(
         "decision-late-grant-kept",
@@ -88,6 +97,7 @@ MUTANTS = [
         "        if isinstance(value, list):\n",
         "        if isinstance(value, list) and not value[1]:\n",
         "a lock may be granted after the caller has timed out",
+        workload="service",
     ),
     Mutant(
         "decision-timed-out-command-sent",
@@ -95,5 +105,6 @@ MUTANTS = [
         "lambda: not batch or self._outbox.start_attempt(batch)",
         "lambda: not batch or self._outbox.start_attempt(batch) or True",
         "a command may time out as not applied while the client connects",
+        workload="service",
     ),
 ]

@@ -14,6 +14,7 @@ MUTANTS = [
         "max(self.alive_until, since + self._ttl",
         "max(self.alive_until, since + elapsed + self._ttl",
         "the leader counts the TTL from the arrival of the request, however slow the response is",
+        workload="service",
     ),
     Mutant(
         "duration-session-ignores-drift",
@@ -21,6 +22,7 @@ MUTANTS = [
         "since + self._ttl * _CLOCK_DRIFT_FACTOR)",
         "since + self._ttl)",
         "the client's clock may run slower than the leader's",
+        workload="service",
     ),
     Mutant(
         "duration-new-session-counted-from-response",
@@ -28,6 +30,7 @@ MUTANTS = [
         "        self.id = session\n        self._record_alive(sent_at)",
         "        self.id = session\n        self._record_alive(self._runtime.through_sleep())",
         "the TTL of a new session starts before the client learns its ID",
+        workload="service",
     ),
     Mutant(
         "duration-expiry-one-tick-early",
@@ -35,6 +38,7 @@ MUTANTS = [
         "        return self.last_active + self.ttl\n",
         "        return self.last_active + self.ttl - TICK_SECONDS\n",
         "a session or key never expires early",
+        workload="service",
     ),
     Mutant(
         "duration-activity-dated-to-latest-tick",
@@ -49,6 +53,7 @@ MUTANTS = [
                 "        self._elapsed += min(self._runtime.now() - self._last_tick, TICK_SECONDS)\n",
             ),
         ),
+        workload="service",
     ),
     Mutant(
         "duration-ttl-restarted-by-other-sessions",
@@ -56,6 +61,7 @@ MUTANTS = [
         "if id not in self._tracked or self._tracked[id].ttl != ttl:",
         "if True:",
         "a key must expire even if other sessions keep opening and ending",
+        workload="service",
     ),
     Mutant(
         "duration-max-age-counted-from-response",
@@ -63,6 +69,7 @@ MUTANTS = [
         "max(self._last_read_index_at, (epoch, now))",
         "max(self._last_read_index_at, (epoch, self._runtime.through_sleep()))",
         "a read index proves freshness as of its request, however slow the response is",
+        workload="service",
     ),
     Mutant(
         "duration-max-age-renewed-by-failure",
@@ -71,6 +78,7 @@ MUTANTS = [
         "            if error is None or isinstance(error, ReadTimeoutError):\n"
         "                self._last_read_index_at =",
         "a read index that timed out proves nothing",
+        workload="service",
     ),
     Mutant(
         "duration-max-age-of-first-read-in-batch",
@@ -78,5 +86,6 @@ MUTANTS = [
         "if read.max_age != self._waiting[0].max_age or len(batch)",
         "if len(batch)",
         "reads that queue behind a slow response keep their own max_age",
+        workload="service",
     ),
 ]
