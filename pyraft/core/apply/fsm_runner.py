@@ -107,7 +107,9 @@ class FsmRunner:
         # The state machines of pyraft.store can encode their results for comparison.
         self._encode_result = find_hook(fsm, "_comparable_result")
         self._encode_batch = find_hook(fsm, "_comparable_batch")
-        self.outcomes = OutcomeHistory(RESULTS if self._encode_result else EXCEPTIONS, self.applied_index)
+        self.outcomes = OutcomeHistory(
+            RESULTS if self._encode_result else EXCEPTIONS, self.applied_index, replays_up_to=log.last.index
+        )
         self._fsm_log = log
         self._on_progress = on_progress
         self._awaited: dict[int, IndexWaiters] = {}  # waiting caller threads, by index

@@ -57,8 +57,10 @@ class OutcomeHistory:
         is_installed: Whether that state came from the leader or a user restore, rather than the local disk.
     """
 
-    def __init__(self, scheme: int, start: int, is_installed: bool = False) -> None:
+    def __init__(self, scheme: int, start: int, is_installed: bool = False, replays_up_to: int = 0) -> None:
+        """Create an empty history. ``replays_up_to`` is the last index in the log when the server started."""
         self.scheme = scheme
+        self._replays_up_to = replays_up_to
         self.start = self.end = start
         self.is_installed = is_installed
         self._total = 0
@@ -93,7 +95,13 @@ class OutcomeHistory:
     def extent(self) -> Extent:
         sums = self._sums
         recent = max(len(sums.indexes) - EXACT_OUTCOMES, 0)
-        return Extent(self.scheme, sums.indexes[0], max(sums.exact_from, sums.indexes[recent]), self.end)
+        start = sums.indexes[0]
+        if self.scheme == EXCEPTIONS:
+            # A state machine in a database skips the replayed entries that it already contains, so it does
+            # not raise their exceptions again. Its first exception shows that it has stopped skipping.
+            first_raised = sums.indexes[1] if len(sums.indexes) > 1 else self._replays_up_to + 1
+            start = max(start, min(self._replays_up_to, first_raised - 1))
+        return Extent(self.scheme, start, max(sums.exact_from, sums.indexes[recent]), self.end)
 
     def digest(self, after: int, last: int) -> int | None:
         """Return the digest of the entries in ``(after, last]``, or None if it is not available."""

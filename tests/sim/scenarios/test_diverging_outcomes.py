@@ -199,6 +199,32 @@ def test_restart_that_replays_the_entry_correctly_clears_the_report():
         story.expect()
 
 
+@pytest.mark.parametrize("role", ["follower", "leader"])
+def test_state_machine_that_skips_replayed_entries_is_not_reported(role):
+    skips_up_to = 0
+
+    class StoredCounter(Counter):
+        """Like a state machine in a database, which already contains the entries from before a restart."""
+
+        def __init__(self):
+            super().__init__()
+            self.errors[b"bad"], self.skips_up_to = ValueError(), skips_up_to
+
+        def apply(self, log):
+            if log.index > self.skips_up_to:
+                super().apply(log)
+
+    with Story(fsm=StoredCounter) as story:
+        skips_up_to = story.write(word=b"bad")
+        story.expect()
+        restarted = story.leader if role == "leader" else story.followers[0]
+        story.cluster.restart(restarted)
+        story.write(word=b"bad")
+        story.expect()
+
+        story.expect(story.fail_on(restarted))
+
+
 def test_members_that_started_from_different_snapshots_are_compared():
     with Story() as story:
         for server in story.cluster.servers.values():
