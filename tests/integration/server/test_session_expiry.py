@@ -207,8 +207,9 @@ def test_keepalive_that_races_with_expiry_reports_the_true_outcome():
         opening = [sim.gateway().open_session(TTL) for _ in range(150)]
         sessions = [sim.wait(future).id for future in opening]
         sim.cluster.run(TTL - 0.05)  # all sessions will be due at the same expiry check
-        keepalives = []
-        for session in sessions:
+        keepalives = [sim.ask(session) for session in sessions[:50]]
+        sim.cluster.run_until(lambda: sim.gateway()._sessions._expiry._expiring)
+        for session in sessions[50:]:
             sim.cluster.run(0.002)
             keepalives.append(sim.ask(session))
         sim.cluster.run(TTL / 2)
