@@ -218,8 +218,8 @@ class PeerComparison:
         history = self._node.fsm.outcomes
         for (after, last), digest in zip(pairwise(bounds), digests, strict=True):
             own = history.digest(after, last)
-            if own is None or digest is None:
-                return  # A restore or the passage of time has changed an extent. Start over.
+            if own is None or digest is None or after < peer.start:
+                return  # A restart, a restore or the passage of time has changed an extent. Start over.
             if own != digest:
                 is_exact = after >= max(history.extent().exact_from, peer.exact_from)
                 if last - after > (1 if is_exact else BLOCK):
