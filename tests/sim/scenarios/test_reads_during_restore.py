@@ -14,6 +14,7 @@ from pyraft.testing import SimCluster, Violation
 from pyraft.testing.faults.membership import Reads
 from pyraft.testing.faults.restore import restore as checked_restore
 from pyraft.testing.faults.targeted import _others
+from pyraft.testing.sim.runtime import SimSignal
 from pyraft.testing.sim_kv import encode_command
 from tests.support.compiled_core import patches_core
 
@@ -155,19 +156,19 @@ def read_once(cluster, server):
 @pytest.mark.parametrize("restores", [False, True])
 def test_read_is_omitted_from_the_history_if_a_restore_follows_its_read_index(cluster, restores):
     leader, before = cluster.leader(), len(cluster.history)
-    read = leader.raft.read_index
+    track, may_continue = cluster.checker.api_calls.track, SimSignal(cluster.world)
 
-    def read_and_pause_caller(seconds):
-        future = read(seconds)
-        future.add_done_callback(lambda _: hold(cluster, leader, f"user-{leader.id}-read"))
-        return future
+    def track_and_pause_caller(call, future):
+        cluster.checker.api_calls.track = track
+        track(call, future)
+        may_continue.wait()
 
-    leader.raft.read_index = read_and_pause_caller
+    cluster.checker.api_calls.track = track_and_pause_caller
     cluster.scheduler.spawn("reader", lambda: read_once(cluster, leader))
     cluster.run(0.1)
     if restores:
         checked_restore(cluster, leader, BACKUP)
-    cluster.scheduler.unhold(f"user-{leader.id}-read")
+    may_continue.set()
     cluster.run(0.1)
 
     assert len(cluster.history) == before + (not restores)

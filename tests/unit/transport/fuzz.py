@@ -371,7 +371,7 @@ def targets() -> dict[str, Target]:
         grpc[name.lower()] = grpc_codec.METHODS[type(request)].encode_request(request)
         tcp[name.lower()] = tcp_codec.encode_request(request)
     for request, answer in zip(
-        (PYRAFT_REQUESTS[0], PYRAFT_REQUESTS[1], PYRAFT_REQUESTS[3], PYRAFT_REQUESTS[6], PYRAFT_REQUESTS[5]),
+        [PYRAFT_REQUESTS[position] for position in (0, 1, 3, 6, 7, 5)],
         PYRAFT_RESPONSES,
         strict=True,
     ):
