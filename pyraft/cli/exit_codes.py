@@ -6,7 +6,7 @@ SUCCESS, NEGATIVE, USAGE, NOT_APPLIED, UNKNOWN, CORRUPT = range(6)
 """The exit codes 0 to 5.
 
 In order: success; negative result, such as a missing key; usage error; not applied, so a retry is safe;
-outcome unknown; corruption found.
+outcome unknown; corruption or divergence found.
 """
 
 

@@ -99,7 +99,7 @@ def serve(options: Namespace) -> int:
     _warn_if_root(options.directory)
     ensure_temp_dir(options.directory)
     _raise_file_limit()
-    gc.set_threshold(_GC_THRESHOLD)  # Not in Server, which may share its process with an application.
+    gc.set_threshold(_GC_THRESHOLD)  # Server must not do this: it may run inside an application.
     stopping = threading.Event()
     signals: list[int] = []
 

@@ -155,7 +155,7 @@ class ReadIndexThread:
         """Resolve ``future`` on this thread if ``index`` is applied and no user code has to run."""
         if isinstance(future, StateRead) or future.has_callbacks or not self._node.fsm.can_read_at(index):
             return False
-        if future.try_finish_quietly(index, None) and future.has_callbacks:  # One was added just now.
+        if future.try_finish_quietly(index, None) and future.has_callbacks:  # Added since the check.
             late: RaftFuture[None] = RaftFuture(self._node.runtime)
             late.add_done_callback(lambda _: future.run_callbacks())
             self._node.notifier.resolve(late)
@@ -191,7 +191,7 @@ class ReadIndexThread:
             if not isinstance(result, RaftError) and isinstance(
                 index := self._index_from_response(result), int
             ):
-                for read in call.reads:  # Save these the handoffs to the read and FSM threads, if possible.
+                for read in call.reads:  # Skip the handoffs to the read and FSM threads, if possible.
                     self._try_complete(read.future, index)
             self._inbox.put(_RoundResult(call.round, result))
 

@@ -55,6 +55,7 @@ def _is_due(raft: Raft) -> bool:
     """Return whether this server leads a cluster that has a state to compare.
 
     An idle cluster is verified too. A query, a restart or a rebuild can change a state without any new entry.
+    Only a cluster whose leader has never applied a command or restored a snapshot is skipped.
     """
     status = raft.status()
     is_leading = status.state is RaftState.LEADER and len(status.configuration.servers) > 1

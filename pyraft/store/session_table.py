@@ -111,7 +111,7 @@ class SessionState:
         return self._old[-age] if age <= len(self._old) else None
 
     def miscounted_bytes(self) -> int:
-        """Return the error in the size that counts toward the limit, which is 0 in a consistent state.
+        """Return the tracked size of the older results minus their actual size: 0 in a consistent state.
 
         The digest uses this instead of the size itself, which depends on the wording of error messages.
         """

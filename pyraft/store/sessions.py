@@ -400,7 +400,7 @@ class _BatchingSessions(Sessions, BatchingFSM):
         return self._apply_all(logs)
 
     def _comparable_batch(self, logs: Sequence[Log], results: Sequence[Any]) -> Sequence[bytes] | None:
-        """Return ``_comparable_result`` of each result, or None if the batch has no faster way to it."""
+        """Return ``_comparable_result`` of each result, or None if the batch has no fast path."""
         # An entry without session metadata could return bytes that only look encoded, but not from a Store.
         is_encoded = type(self.fsm) is Store or all(log.extensions.startswith(MARK) for log in logs)
         return results if is_encoded and are_scalar_answers(results) else None

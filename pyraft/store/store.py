@@ -337,7 +337,7 @@ class Store(BatchingFSM):
         return comparable_value(result)
 
     def _comparable_batch(self, logs: Sequence[Log], results: Sequence[Any]) -> Sequence[bytes] | None:
-        """Return ``_comparable_result`` of each result, or None if the batch has no faster way to it."""
+        """Return ``_comparable_result`` of each result, or None if the batch has no fast path."""
         # A subclass could return objects that are only convertible to integers.
         return comparable_values(results) if type(self) is Store else None
 

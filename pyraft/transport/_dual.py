@@ -270,7 +270,7 @@ class _NegotiatingPool(ConnectionPool):
         except OSError as error:
             if connection.is_aborted:  # This side closed the connection, which says nothing about the peer.
                 raise
-            # TLS errors count too. gRPC has its own TLS library, and has the last word on a certificate.
+            # TLS errors count too. gRPC has its own TLS library, which may accept the certificate.
             self._declined_at = self._runtime.now()
             self.renegotiate_at = self._declined_at + _RENEGOTIATE_SECONDS
             self._use_grpc(True)

@@ -155,7 +155,7 @@ class EndpointPool:
     def leader_for_reads(self, address: str) -> Endpoint | None:
         """Return the endpoint for a leader hint, or None if linearizable reads should stay where they are.
 
-        A working server is given up only for an address that is configured or verified, because a firewall
+        The client leaves a working server only for a configured or verified address, because a firewall
         may silently drop connections to an advertised one. The hint is not recorded, so that it does not
         draw stale reads and watches to the leader.
         """

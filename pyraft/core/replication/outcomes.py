@@ -4,7 +4,7 @@ The leader asks each peer for the digest of the entries that both have applied. 
 the leader narrows the range down over the next heartbeats and opens a ``Dispute``. Heartbeats carry the
 disputes to every member, and each member responds with its digest of the disputed ranges.
 
-Each member speaks for its own state and stores the disputes, so a report survives restarts and leader
+Each member reports its own digests and stores the disputes, so a report survives restarts and leader
 changes, and ends when the member has been rebuilt. See docs/design/state-machines.md.
 """
 

@@ -1,4 +1,4 @@
-"""Rules for a range of the log whose outcomes differ between members: who is right, and when it is over."""
+"""Rules that decide which members have diverged in a disputed range of the log, and when a dispute ends."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Dispute(NamedTuple):
         digests: The digest of each member whose state reflects these entries. Never modified.
         agreed: The digest that a quorum of the voters computed, if any. It is kept when those members later
             install a snapshot and no longer have a digest.
-        is_due: Whether the members have had time to respond, so that it is reported even without a majority.
+        is_due: Whether the time to respond has passed, so the dispute is reported even without a majority.
     """
 
     first: int
@@ -45,8 +45,8 @@ def judge(disputes: Iterable[Dispute], configuration: Configuration) -> Iterator
     diverged: set[str] = set()
     for dispute in sorted(disputes, key=lambda dispute: dispute.first):
         digests = {id: digest for id, digest in dispute.digests.items() if configuration.find(id) is not None}
-        # A member that diverged earlier does not count. The members that are blamed can then never be so many
-        # that stopping them loses the quorum.
+        # A member that diverged earlier does not count. Stopping all reported members therefore never
+        # loses the quorum.
         counts = Counter(digest for id, digest in digests.items() if id in voters and id not in diverged)
         agreed = next((d for d, count in counts.items() if count >= majority(len(voters))), dispute.agreed)
         is_due = dispute.is_due or len(digests) == len(configuration.servers)

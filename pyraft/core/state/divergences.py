@@ -71,5 +71,5 @@ class Divergences:
 def _without(known: Iterable[Divergence], matches: Callable[[str, str], bool]) -> tuple[Divergence, ...]:
     """Remove the members for which ``matches(kind, id)`` is true, and the divergences that this ends."""
     remaining = (replace(d, members=tuple(id for id in d.members if not matches(d.kind, id))) for d in known)
-    # Without a majority, a divergence is a disagreement between its members, so it takes two.
+    # Without a majority, a divergence is a disagreement between its members, so it needs at least two.
     return tuple(d for d in remaining if len(d.members) >= (1 if d.has_majority else 2))

@@ -1,4 +1,4 @@
-"""Checks what the clients were told against what really happened.
+"""Check the results that the clients received against the committed log.
 
 docs/design/simulator.md states each invariant in full.
 """

@@ -30,7 +30,7 @@ class ServiceCluster(SimCluster):
 
     Attributes:
         actors: The applications started by ``client``, oldest first.
-        records: What those applications requested and were told.
+        records: The requests and results of those applications.
     """
 
     _has_builtin_fsm = True
@@ -110,7 +110,7 @@ class ServiceCluster(SimCluster):
         return all(actor.task.ended for actor in self.actors)
 
     def check_history(self) -> None:
-        """Check everything that the clients were told against the committed log. They must have stopped.
+        """Check the clients' results against the committed log. The clients must have stopped.
 
         Raises:
             Violation: If the service broke a guarantee.

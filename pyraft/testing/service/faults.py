@@ -128,7 +128,7 @@ class RecentBackups(Fault):
             return any(holder.token > index for name in names for holder in store.holders(name))
 
         cluster.scheduler.wait_until(has_new_grant, cluster.now + _MAX_BACKUP_AGE)
-        cluster.scheduler.sleep(0.005 + rng.random() * rng.choice([0.005, 0.2]))  # The grant is under way.
+        cluster.scheduler.sleep(0.005 + rng.random() * rng.choice([0.005, 0.2]))  # The grant is in flight.
         extension = rng.choice([0.0, 2.0, 2.0])
         for actor in _actors(cluster):
             actor.busy_until += extension

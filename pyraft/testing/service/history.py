@@ -1,4 +1,4 @@
-"""The record of what the clients requested and were told. All times are true virtual times."""
+"""The record of the clients' requests and results. All times are true virtual times."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Faults that aim at one request: at the moment when it arrives, or at the way its attempts fail.
+"""Targeted faults that control when one request arrives, or how its attempts fail.
 
 Most of them act as a proxy on the clients' links. A proxy runs on the client's thread that sends the request.
 """

@@ -1,4 +1,4 @@
-"""What really happened in a run, derived from the committed log and from the servers' clocks.
+"""The actual history of a run, derived from the committed log and from the servers' clocks.
 
 The log fixes the order of all commands, so the checkers need not search for a linearization. Replaying it
 through the real state machine shows which entries were applied rather than deduplicated or rejected. A
