@@ -22,7 +22,7 @@ _Add = Callable[..., argparse.ArgumentParser]
 
 _EXIT_CODES_HELP = (
     "exit codes: 0 success; 1 negative result (key not found, revision mismatch, cluster unhealthy); 2 "
-    "usage error; 3 not applied, safe to retry; 4 outcome unknown; 5 corruption found"
+    "usage error; 3 not applied, safe to retry; 4 outcome unknown; 5 corruption or divergence found"
 )
 
 
