@@ -267,7 +267,11 @@ class TimingChecker:
         """Check that a leadership transfer completes within two election timeouts, whatever its outcome."""
         timeout = 2 * self._cluster.config.election_timeout / _SLOWEST_CLOCK + _TRANSFER_SLACK
         for call in self._checker.api_calls.transfers(server.group):
-            if (waited := self._since(server.id, call.at)) > timeout:
+            # The notifier resolves the future, and a fault may have delayed it in an earlier callback.
+            scheduler = self._cluster.scheduler
+            notifiers = [task for task in scheduler.tasks(server.group) if task.name.endswith("-notify")]
+            held = sum(task.held_for(scheduler.time) for task in notifiers)
+            if (waited := self._since(server.id, call.at)) > timeout + held:
                 self._on_violation(
                     "transfer", f"a leadership transfer on {server.id} is still pending after {waited:.3f} s"
                 )
