@@ -20,7 +20,7 @@ from struct import error as StructError
 
 from ...status import Divergence
 from ..apply.outcomes import BLOCK, Extent
-from ..rules.disputes import Dispute, involves, judge
+from ..rules.disputes import Dispute, assign_majorities, involves
 from ..services import NodeServices
 from ..state.events import DisputesChanged
 from ..state.leadership import PeerReplication
@@ -57,7 +57,7 @@ class OutcomeCheck:
         # The entries after the snapshot are applied again, possibly with other outcomes.
         start = node.fsm.outcomes.start
         kept = [d if d.first <= start else d.with_digest(node.id, None) for d in stored]
-        self.disputes = tuple(judge(kept, node.state.configuration)) if kept else ()
+        self.disputes = tuple(assign_majorities(kept, node.state.configuration)) if kept else ()
         if stored:
             self._published = stored
             node.inbox.put(DisputesChanged(self.disputes))
@@ -85,10 +85,10 @@ class OutcomeCheck:
         return _RESPONSE.pack(_FORMAT, *history.extent()) + pack(f">{len(values)}q", *values)
 
     def update(self, change: Callable[[Disputes], Iterable[Dispute]]) -> Disputes:
-        """Apply ``change`` to the disputes, judge them again and return them. For the leader."""
+        """Apply ``change`` to the disputes, find their majorities again and return them. For the leader."""
         with self._lock:
             disputes = self._with_own_digests(change(self.disputes))
-            self.disputes = tuple(judge(disputes, self._node.state.configuration))
+            self.disputes = tuple(assign_majorities(disputes, self._node.state.configuration))
             return self.disputes
 
     def _with_own_digests(self, disputes: Iterable[Dispute], is_comparable: bool = True) -> Disputes:

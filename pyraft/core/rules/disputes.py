@@ -39,7 +39,7 @@ class Dispute(NamedTuple):
         return self._replace(digests=digests if digest is None else {**digests, member: digest})
 
 
-def judge(disputes: Iterable[Dispute], configuration: Configuration) -> Iterator[Dispute]:
+def assign_majorities(disputes: Iterable[Dispute], configuration: Configuration) -> Iterator[Dispute]:
     """Yield the disputes that are not over, in log order, without former members and with their majorities."""
     voters = {voter.id for voter in configuration.voters}
     diverged: set[str] = set()
@@ -50,10 +50,10 @@ def judge(disputes: Iterable[Dispute], configuration: Configuration) -> Iterator
         counts = Counter(digest for id, digest in digests.items() if id in voters and id not in diverged)
         agreed = next((d for d, count in counts.items() if count >= majority(len(voters))), dispute.agreed)
         is_due = dispute.is_due or len(digests) == len(configuration.servers)
-        judged = Dispute(dispute.first, dispute.last, digests, agreed, is_due)
-        if judged.members:
-            diverged.update(judged.members if agreed is not None else ())
-            yield judged
+        updated = Dispute(dispute.first, dispute.last, digests, agreed, is_due)
+        if updated.members:
+            diverged.update(updated.members if agreed is not None else ())
+            yield updated
 
 
 def involves(disputes: Iterable[Dispute], members: Collection[str]) -> bool:

@@ -11,7 +11,7 @@ from pyraft.configuration import Configuration, Server, Suffrage
 from pyraft.core.apply import outcomes
 from pyraft.core.apply.fsm_runner import FsmRunner
 from pyraft.core.apply.outcomes import RESULTS, OutcomeHistory
-from pyraft.core.rules.disputes import Dispute, judge
+from pyraft.core.rules.disputes import Dispute, assign_majorities
 from pyraft.core.state.node_log import NodeLog
 from pyraft.errors import CommandFailedError, ConflictError
 from pyraft.log import Log, LogType
@@ -95,7 +95,7 @@ def test_digests_do_not_depend_on_batch_boundaries(wrap, extensions):
 
 
 def verdicts(*disputes, configuration=THREE):
-    return [(d.members, d.agreed is not None) for d in judge(disputes, configuration)]
+    return [(d.members, d.agreed is not None) for d in assign_majorities(disputes, configuration)]
 
 
 def test_nonvoters_do_not_make_a_majority():
