@@ -64,6 +64,11 @@ class Proxy:
     directory: Path
 
     def is_listening(self):
+        """Return whether all sockets accept connections. HAProxy opens its statistics socket separately."""
+        if self.name == "haproxy":
+            with socket.socket(socket.AF_UNIX) as probe:
+                if probe.connect_ex(str(self.directory / "stats")) != 0:
+                    return False
         host, _, port = self.clients.partition(":")
         with socket.socket() as probe:
             return probe.connect_ex((host, int(port))) == 0
