@@ -73,7 +73,7 @@ if TYPE_CHECKING:
         VerificationFailedError,
         WouldDeadlockError,
     )
-    from .fsm import FSM, BatchingFSM, ConfigurationStore, FSMSnapshot
+    from .fsm import FSM, BatchingFSM, ConfigurationStore, FSMSnapshot, OnDiskFSM
     from .futures import ApplyFuture, ConfigurationFuture, IndexFuture, RaftFuture, SnapshotFuture
     from .log import Log, LogType
     from .logstore.base import LogStore, StableStore
@@ -154,6 +154,7 @@ __all__ = [
     "NotVoterError",
     "NotDeliveredError",
     "NothingNewToSnapshotError",
+    "OnDiskFSM",
     "OutcomeUnknownError",
     "Queue",
     "Raft",
@@ -214,7 +215,7 @@ _NAMES_BY_MODULE = {
     ],
     "config": ["Config", "ReloadableConfig"],
     "configuration": ["Configuration", "Server", "Suffrage"],
-    "fsm": ["FSM", "BatchingFSM", "ConfigurationStore", "FSMSnapshot"],
+    "fsm": ["FSM", "BatchingFSM", "ConfigurationStore", "FSMSnapshot", "OnDiskFSM"],
     "futures": ["ApplyFuture", "ConfigurationFuture", "IndexFuture", "RaftFuture", "SnapshotFuture"],
     "log": ["Log", "LogType"],
     "logstore.base": ["LogStore", "StableStore"],

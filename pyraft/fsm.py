@@ -6,9 +6,9 @@ import errno
 import inspect
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO, Protocol
 
 from .errors import ConfigError
 from .runtime.introspection import signature
@@ -42,7 +42,8 @@ class FSM(ABC):
 
     pyraft calls its methods from one thread, in log order. Every server calls ``apply`` for every committed
     command. After a restart, a server restores the latest snapshot and applies the later commands again, so
-    each start needs a new instance.
+    each start needs a new instance. A state machine that keeps its state in files must be an ``OnDiskFSM``,
+    or it would apply those commands twice.
 
     To take part in state verification, define the optional method ``digest(self)``. It runs on the FSM thread
     and must not change the state. It returns a hash of the state as bytes, or a function without arguments
@@ -142,6 +143,78 @@ class ConfigurationStore(FSM):
         """Record the configuration that was committed at ``index``. This method runs on the FSM thread."""
 
 
+class OnDiskFSM(FSM):
+    """A state machine that keeps its state on disk, so that the state may be larger than memory.
+
+    Nothing that ``apply`` or ``restore`` changes may become permanent before ``commit``. pyraft passes its
+    own metadata, such as the applied index, to each commit, so a restart continues where the state left off.
+    The log is compacted without a copy of the state, and ``snapshot`` is called only for a peer or a backup.
+
+    ``snapshot`` is called only when everything is committed. It captures the state without the metadata, and
+    later commits must not change what it has captured. ``restore`` stages a new state with empty metadata:
+    the next ``commit`` installs it atomically, whereas ``close`` or a crash leaves the old state intact.
+
+    A subclass may also be a ``BatchingFSM`` or a ``ConfigurationStore``. Any exception from ``open``,
+    ``commit`` or ``sync`` stops the server. ``pyraft.store.SqliteFSM`` implements this interface for SQLite.
+    """
+
+    @abstractmethod
+    def open(self, directory: str) -> Mapping[bytes, bytes]:
+        """Open or create the state in ``directory``, and return all the metadata of its last commit.
+
+        This method is called before any other, and may be called again after ``close``. The directory exists
+        and belongs to the state machine. A new state has no metadata.
+        """
+
+    @abstractmethod
+    def commit(self, metadata: Mapping[bytes, bytes | None]) -> None:
+        """Commit the changes since the last commit and ``metadata`` in one atomic step.
+
+        This method runs on the FSM thread after each batch of entries, before their results are delivered. It
+        does not have to fsync, but a crash or power failure must leave the state at some commit that is no
+        older than the last ``sync``.
+
+        Args:
+            metadata: The keys to change. A value of None deletes the key, and other keys keep their values.
+        """
+
+    @abstractmethod
+    def sync(self) -> None:
+        """Make all earlier commits survive a power failure.
+
+        This method may run on the snapshot thread, concurrently with ``apply``, ``commit`` and ``snapshot``.
+        It never runs concurrently with ``restore``, ``close`` or itself, or while a restore is staged.
+        """
+
+    @abstractmethod
+    def close(self) -> None:
+        """Discard everything that is not committed, including a staged restore, and close the files."""
+
+
+class DiskState(Protocol):
+    """The methods that ``OnDiskFSM`` adds to ``FSM``. This interface is internal."""
+
+    def open(self, directory: str) -> Mapping[bytes, bytes]: ...
+
+    def commit(self, metadata: Mapping[bytes, bytes | None]) -> None: ...
+
+    def sync(self) -> None: ...
+
+    def close(self) -> None: ...
+
+
+def disk_state(fsm: FSM) -> DiskState | None:
+    """Return the object that opens and commits the state of ``fsm``, or None if the state is in memory.
+
+    This function is internal. A wrapper such as ``Sessions`` provides the object through a ``_disk_state``
+    method, because whether it is on disk depends on the state machine that it wraps.
+    """
+    if isinstance(fsm, OnDiskFSM):
+        return fsm
+    hook: Callable[[FSM], DiskState | None] | None = getattr(type(fsm), "_disk_state", None)
+    return None if hook is None else hook(fsm)
+
+
 class BackupRewriter(FSM):
     """A state machine that adjusts a backup before the cluster adopts it.
 
@@ -159,6 +232,17 @@ class BackupRewriter(FSM):
             source: The snapshot data of the backup.
             index: The log index that the restored state will have.
         """
+
+    def rewritten_backup(self, open_backup: Callable[[], BinaryIO]) -> FSMSnapshot | bytes:
+        """Return the snapshot to store in place of a backup that ``restore_backup`` has just adjusted.
+
+        An on-disk state is not committed at this point, so it cannot be captured. A wrapper of such a state
+        overrides this method and copies the wrapped state from the backup.
+
+        Args:
+            open_backup: Opens the snapshot data of the backup again, on any thread. The caller closes it.
+        """
+        return self.snapshot()
 
 
 def has_digest(fsm: FSM) -> bool:
@@ -227,6 +311,8 @@ def check_plain_methods(fsm: FSM) -> None:
         names.append("apply_batch")
     if isinstance(fsm, ConfigurationStore):
         names.append("store_configuration")
+    if isinstance(fsm, OnDiskFSM):
+        names += ["open", "commit", "sync", "close"]
     for name in names:
         if _is_deferred(getattr(fsm, name)):
             raise ConfigError(
