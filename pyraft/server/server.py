@@ -6,6 +6,7 @@ import logging
 import os
 import socket
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakSet
@@ -17,12 +18,14 @@ from ..client import Client
 from ..client.context import ClientRuntime
 from ..client.http.asgi import AsgiTransport
 from ..config import Config
-from ..configuration import Configuration
+from ..configuration import Configuration, Suffrage
+from ..core.rules.election import majority
 from ..errors import ConfigError, NotStartedError, TransportError, WouldDeadlockError
 from ..fsm import FSM
 from ..raft import Raft
 from ..runtime import ForkGuard, Signal, Task, ThreadRuntime
 from ..runtime.process import check_sockets_not_patched, check_threads_not_patched
+from ..status import RaftState
 from ..store import Sessions, Store
 from .gateway.gateway import Gateway
 from .gateway.health import is_loopback
@@ -48,6 +51,8 @@ _CLIENT_CLOSE_SECONDS = 1.0
 _KEEP_ALIVE_SECONDS = 30
 _CANCEL_SECONDS = 2
 """Seconds that in-flight requests get to finish at shutdown."""
+_TRANSFER_SECONDS = 1.0
+"""Seconds that a stopping leader waits for its successor to be elected."""
 
 
 class Server:
@@ -186,6 +191,9 @@ class Server:
     def stop(self) -> None:
         """Let in-flight requests finish, and shut down. Calling this method again has no effect.
 
+        A leader first spends up to a second on transferring leadership, so that the other members do not
+        have to wait for an election timeout.
+
         Raises:
             ForkedProcessError: If called in a forked child. The server keeps running in the parent.
             WouldDeadlockError: If the calling thread must not block, as in a coroutine. The shutdown still
@@ -199,6 +207,7 @@ class Server:
             clients = [*self._clients]
         for client in clients:
             client.leave(_CLIENT_CLOSE_SECONDS)
+        self._transfer_leadership()
         if self._app is not None:
             self._app.close()
         if self._http is not None:
@@ -216,6 +225,24 @@ class Server:
         stopped.result()
         if self._joining is not None:
             self._joining.join(_STOP_SECONDS)
+
+    def _transfer_leadership(self) -> None:
+        """Try to transfer leadership if this server leads and the other voters can form a quorum without it."""
+        status = self.raft.status()
+        if status.state is not RaftState.LEADER or self._runtime.must_not_wait() is not None:
+            return
+        max_silence = self.raft.reloadable_config().heartbeat_timeout
+        reachable = sum(
+            peer.suffrage is Suffrage.VOTER and peer.last_contact < max_silence
+            for peer in status.peers.values()
+        )
+        if reachable < majority(len(status.configuration.voters)):
+            return
+        transfer = self.raft.leadership_transfer()
+        # The core logs a failure. Retrieve it here, or it would also be reported as unhandled.
+        transfer.add_done_callback(lambda done: done.exception())
+        with suppress(TimeoutError):
+            transfer.exception(_TRANSFER_SECONDS)
 
     def client(self, *, ttl: float = 10.0, timeout: float = 10.0) -> Client:
         """Return a ``Client`` that calls this server in-process, without a socket.
