@@ -50,6 +50,8 @@ class Client:
     its locks, and reports any failure on stderr.
     """
 
+    _timeout: float | None = None  # Set in a view from ``with_timeout``.
+
     def __init__(
         self,
         servers: str | Iterable[str],
@@ -103,6 +105,24 @@ class Client:
         self._finalizer = finalize(self, context.close_soon)
         self._finalizer.atexit = False
 
+    def with_timeout(self, seconds: float) -> Client:
+        """Return a view of this client whose calls fail after ``seconds`` instead of the client's timeout.
+
+        ``future.result(seconds)`` only ends the wait, and the client goes on retrying. When a call of the view
+        times out, the client stops sending it, and the error tells whether it may have been applied.
+
+        The view is cheap to create. It shares the client's session, connections and order of writes, and
+        closing it has no effect. Its locks, queues and mappings use ``seconds`` for their requests; the time
+        to wait in a lock's queue is a separate argument, and a release is retried until it succeeds.
+
+        Raises:
+            ConfigError: ``seconds`` is not a positive number.
+        """
+        return _TimeoutView(self, self._context.allow_timeout(seconds))
+
+    def _deadline(self) -> float:
+        return self._context.deadline(self._timeout)
+
     # ── Reads ──
 
     def get(self, key: str, *, max_age: float = 0.0) -> RaftFuture[Entry | None]:
@@ -120,7 +140,7 @@ class Client:
         commands.check_key("key", key)
         future = self._context.new_future("get")
         finish = future.map_callback(lambda fields: None if fields is None else Entry(key, *fields))
-        self._context.read(["get", key], checked_max_age(max_age), finish)
+        self._context.read(["get", key], checked_max_age(max_age), finish, self._deadline())
         return future
 
     def list(
@@ -146,7 +166,7 @@ class Client:
         if limit is not None and (type(limit) is not int or limit < 1):
             raise ConfigError(f"limit must be a positive integer or None, got {limit!r:.80}")
         max_entries = sys.maxsize if limit is None else limit
-        age, deadline = checked_max_age(max_age), self._context.deadline()
+        age, deadline = checked_max_age(max_age), self._deadline()
         future = self._context.new_future("list")
         entries: list[Entry] = []
 
@@ -188,7 +208,7 @@ class Client:
             context.endpoints,
             prefix,
             cursor,
-            context.timeout,
+            self._timeout or context.timeout,
             new_future,
         )
         context.register_stream(stream)
@@ -284,7 +304,7 @@ class Client:
         commands.check_key("key", key)
         if not callable(change):
             raise ConfigError(f"change must be callable, got {change!r:.80}")
-        context, deadline = self._context, self._context.deadline()
+        context, deadline = self._context, self._deadline()
         future = context.new_future("update")
 
         def read() -> None:
@@ -345,7 +365,7 @@ class Client:
         """
         commands.check_key("prefix", prefix)
         self._context.check_usable()
-        return ReplicatedDict(self, self._context, prefix, Json() if codec is None else codec)
+        return ReplicatedDict(self, self._context, prefix, Json() if codec is None else codec, self._timeout)
 
     # ── Locks and queues ──
 
@@ -361,12 +381,12 @@ class Client:
             timeout: Seconds to wait for the lock, or None to wait indefinitely.
         """
         self._context.check_usable()
-        return Lock(self, self._grants, name, slots, note, timeout)
+        return Lock(self, self._grants, name, slots, note, timeout, self._timeout)
 
     def queue(self, name: str) -> Queue:
         """Return the distributed work queue called ``name``. The first ``put`` creates it."""
         self._context.check_usable()
-        return Queue(self, self._grants, name)
+        return Queue(self, self._grants, name, self._timeout)
 
     # ── Custom state machines ──
 
@@ -393,7 +413,7 @@ class Client:
         if call.kind == "command":
             return self._send(call.name, data, any_state_machine=True)
         future = self._context.new_future(call.name)
-        self._context.read(["query", data], 0.0, future.finish)
+        self._context.read(["query", data], 0.0, future.finish, self._deadline())
         return future
 
     def _send(
@@ -406,7 +426,9 @@ class Client:
     ) -> RaftFuture[Any]:
         future = self._context.new_future(description)
         finish = future.finish if transform is None else future.map_callback(transform)
-        self._context.send(data, finish, ttl=ttl, any_state_machine=any_state_machine)
+        self._context.send(
+            data, finish, deadline=self._deadline(), ttl=ttl, any_state_machine=any_state_machine
+        )
         return future
 
     # ── Shutdown ──
@@ -458,6 +480,20 @@ class Client:
         import asyncio
 
         await asyncio.to_thread(self.close)
+
+
+class _TimeoutView(Client):
+    """The result of ``Client.with_timeout``. Its reference keeps the client from being garbage collected."""
+
+    def __init__(self, client: Client, timeout: float) -> None:
+        self._owner: Client = client._owner if isinstance(client, _TimeoutView) else client
+        self._timeout = timeout
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_owner"), name)
+
+    def close(self) -> None:
+        """Do nothing: the session belongs to the client that the view was created from."""
 
 
 def _expectation(key: str, revision: int | None) -> dict[str, int]:

@@ -86,6 +86,7 @@ class ClientContext:
             raise ConfigError(f"follow must be True or False, got {follow!r:.80}")
         self.runtime = runtime
         self.timeout = _checked_seconds("timeout", timeout, 0.001, LONGEST_TTL)
+        self._longest_timeout = self.timeout  # Closing the client waits for calls with any timeout.
         self.ttl = checked_ttl(ttl)
         self.endpoints = EndpointPool(servers, follow, runtime)
         self._discovery_worker = SerialWorker(runtime, "pyraft-client-members")
@@ -136,6 +137,12 @@ class ClientContext:
     def deadline(self, timeout: float | None = None) -> float:
         """Return the deadline of a call that starts now."""
         return self.runtime.now() + (self.timeout if timeout is None else timeout)
+
+    def allow_timeout(self, timeout: float) -> float:
+        """Validate a timeout that replaces the default for some calls, and return it in seconds."""
+        seconds = _checked_seconds("timeout", timeout, 0.001, LONGEST_TTL)
+        self._longest_timeout = max(self._longest_timeout, seconds)
+        return seconds
 
     def send(
         self,
@@ -216,7 +223,7 @@ class ClientContext:
             return
         with self._lock:  # Copy the set, so that the lock is not held while waiting.
             operations = [*self._operations]
-        until = self.deadline(self.timeout + 1.0)
+        until = self.deadline(self._longest_timeout + 1.0)
         for future in operations:
             future.wait(max(until - self.runtime.now(), 0.0))
 
@@ -225,7 +232,7 @@ class ClientContext:
 
         The function returns within the client's timeout, and describes the failures, if any.
         """
-        until = self.deadline() + _FLUSH_GRACE
+        until = self.deadline(self._longest_timeout) + _FLUSH_GRACE
         with self._lock:
             operations = [future for future in self._operations if not future.done()]
         commands = self.session.pending_writes()
@@ -238,7 +245,7 @@ class ClientContext:
                     self.runtime.signal().wait(_FLUSH_POLL_INTERVAL)
             with self._lock:  # A later flush must not wait for these again.
                 self._operations.difference_update(operations)
-            timed_out = OutcomeUnknownError(f"no response within {self.timeout:g} s")
+            timed_out = OutcomeUnknownError(f"no response within {self._longest_timeout:g} s")
             errors = [future.exception() if future.done() else timed_out for future in operations]
             errors += [command.error if command.is_reported else timed_out for command in commands]
             failures = [error for error in errors if error is not None]
@@ -288,7 +295,7 @@ class ClientContext:
         """Wait for the requests in flight, then stop the remaining threads."""
         if self._fork_guard.is_child:
             return
-        timeout = self.timeout + 5.0 if timeout is None else timeout
+        timeout = self._longest_timeout + 5.0 if timeout is None else timeout
         self.session.join(timeout)
         for reader in self._readers.values():
             reader.join(timeout)

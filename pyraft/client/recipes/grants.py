@@ -157,11 +157,19 @@ class GrantTracker:
         return AcquireFuture(self.context.runtime, self.context.callbacks, description)
 
     def acquire(
-        self, future: AcquireFuture[Any], request: GrantRequest, command: bytes, timeout: float | None
+        self,
+        future: AcquireFuture[Any],
+        request: GrantRequest,
+        command: bytes,
+        timeout: float | None,
+        call_timeout: float | None,
     ) -> None:
-        """Send the acquire command ``command``, and wait in the queue for up to ``timeout`` seconds."""
+        """Send the acquire command ``command``, and wait in the queue for up to ``timeout`` seconds.
+
+        ``call_timeout``, if set, replaces the client's timeout for the response to the command.
+        """
         until = inf if timeout is None else self.context.deadline(timeout)
-        response_timeout = self.context.timeout
+        response_timeout = call_timeout or self.context.timeout
         if timeout is not None:  # Even a timeout of 0 ("only if it is free") needs a round trip.
             response_timeout = min(response_timeout, max(timeout, _MIN_ACQUIRE_TIMEOUT))
         self.context.send(

@@ -53,11 +53,18 @@ class Lock:
     """
 
     def __init__(
-        self, client: object, loans: GrantTracker, name: str, slots: int, note: bytes, timeout: float | None
+        self,
+        client: object,
+        loans: GrantTracker,
+        name: str,
+        slots: int,
+        note: bytes,
+        timeout: float | None,
+        call_timeout: float | None = None,
     ) -> None:
         """Create a lock handle. Use ``Client.lock`` instead of calling this directly.
 
-        ``loans`` is the tracker of the client's grants.
+        ``loans`` is the tracker of the client's grants. ``call_timeout`` replaces the client's timeout.
         """
         if type(slots) is not int or slots < 1:
             raise ConfigError(f"slots must be a positive integer, got {slots!r:.80}")
@@ -68,6 +75,7 @@ class Lock:
         self._slots = slots
         self._blocks: list[_Block] = []
         self._timeout = checked_wait(timeout)
+        self._call_timeout = call_timeout
 
     def acquire(self, timeout: float | None = None) -> RaftFuture[Hold]:
         """Request the lock, and return a future that resolves once it is granted.
@@ -96,7 +104,8 @@ class Lock:
         """
         future = self._tracker.context.new_future("holders")
         finish = future.map_callback(lambda rows: [Holder(*holder) for holder in rows])
-        self._tracker.context.read(["holders", self._name], checked_max_age(max_age), finish)
+        deadline = self._tracker.context.deadline(self._call_timeout)
+        self._tracker.context.read(["holders", self._name], checked_max_age(max_age), finish, deadline)
         return future
 
     def _request(self, timeout: float | None) -> AcquireFuture[Hold]:
@@ -109,7 +118,7 @@ class Lock:
             return ClusterUnavailableError(f"{failure} because the cluster is unavailable: {error}")
 
         request = GrantRequest(self._tracker, self._name, self._make_hold, future, timeout_error)
-        self._tracker.acquire(future, request, self._command, timeout)
+        self._tracker.acquire(future, request, self._command, timeout, self._call_timeout)
         return future
 
     # ── Context managers ──

@@ -84,7 +84,14 @@ class ReplicatedDict(MutableMapping[str, Any]):
     ``timeout``.
     """
 
-    def __init__(self, client: KeyValueClient, core: ClientContext, prefix: str, codec: Codec) -> None:
+    def __init__(
+        self,
+        client: KeyValueClient,
+        core: ClientContext,
+        prefix: str,
+        codec: Codec,
+        call_timeout: float | None = None,
+    ) -> None:
         """Create a mapping. Use ``Client.mapping`` instead of calling this directly."""
         if not all(callable(getattr(codec, name, None)) for name in ("encode", "decode")):
             raise ConfigError(
@@ -93,7 +100,7 @@ class ReplicatedDict(MutableMapping[str, Any]):
         self._client = client
         self._runtime = core.runtime
         self._check_process = core.check_process
-        self._timeout = core.timeout
+        self._timeout = call_timeout or core.timeout
         self._prefix = prefix
         self._codec = codec
         self._cache = MappingCache(core, prefix)

@@ -89,20 +89,24 @@ class Queue:
     Each item is granted to one consumer at a time, and stays in the queue until a consumer acknowledges it.
     """
 
-    def __init__(self, client: object, loans: GrantTracker, name: str) -> None:
+    def __init__(
+        self, client: object, loans: GrantTracker, name: str, call_timeout: float | None = None
+    ) -> None:
         """Create a queue handle. Use ``Client.queue`` instead of calling this directly.
 
-        ``loans`` is the tracker of the client's grants.
+        ``loans`` is the tracker of the client's grants. ``call_timeout`` replaces the client's timeout.
         """
         self._make_job = partial(Job, client=client)
         self._command = commands.acquire(name)
         self._tracker = loans
         self._name = name
+        self._call_timeout = call_timeout
 
     def put(self, item: bytes) -> RaftFuture[int]:
         """Append ``item`` to the queue, and return a future of a number that increases with each item."""
         future = self._tracker.context.new_future("put")
-        self._tracker.context.send(commands.enqueue(self._name, item), future.finish)
+        deadline = self._tracker.context.deadline(self._call_timeout)
+        self._tracker.context.send(commands.enqueue(self._name, item), future.finish, deadline=deadline)
         return future
 
     @overload
@@ -122,5 +126,5 @@ class Queue:
         timeout = checked_wait(timeout)
         future = self._tracker.new_future(f"take from queue {self._name!r:.200}")
         request = GrantRequest(self._tracker, self._name, self._make_job, future, None)
-        self._tracker.acquire(future, request, self._command, timeout)
+        self._tracker.acquire(future, request, self._command, timeout, self._call_timeout)
         return future
