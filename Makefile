@@ -19,7 +19,7 @@ VENV_PY_ABS := $(if $(filter /%,$(VENV)),$(VENV_PY),$(CURDIR)/$(VENV_PY))
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-fast test-tcp test-lowest check lint types layers proto-check wheel-check wheel wheel-fast wheel-fast-check simulate-some simulate night mutants planted workloads interop format proto docs bench bench-peers bench-all bench-compare env clean
+.PHONY: help demo test test-fast test-tcp test-lowest check lint types layers proto-check wheel-check wheel wheel-fast wheel-fast-check simulate-some simulate night mutants planted workloads interop integrations format proto docs bench bench-peers bench-all bench-compare env clean
 .SUFFIXES:
 
 help:
@@ -41,6 +41,7 @@ help:
 	@echo 'make planted      check that the tests detect bugs injected in the store, recovery, wakeups and rules (30 minutes)'
 	@echo 'make workloads    test locks, sets, queues and watches while killing and pausing processes (ARGS="--seconds 600 locks")'
 	@echo 'make interop      run all tests of mixed Python and Go clusters; needs Go (eight minutes)'
+	@echo 'make integrations test the adapters with the outside projects, in a separate environment (ARGS="tooz apscheduler")'
 	@echo 'make wheel        build the pure-Python wheel in dist/'
 	@echo 'make wheel-fast   build a wheel with a compiled core for this platform; needs a C compiler (several minutes)'
 	@echo 'make wheel-fast-check   check the compiled core against the source, with the fast tests and a few seeds'
@@ -158,6 +159,18 @@ workloads: $(STAMP)
 # Includes the long tests that make test skips. Fails instead of skipping if Go is not installed.
 interop: $(STAMP)
 	INTEROP_EXTENDED=1 $(VENV_PY) -m pytest tests/e2e/interop $(ARGS)
+
+# Each adapter has a folder in tests/adapters with the pinned versions of the outside packages that it needs.
+INTEGRATIONS_VENV ?= .venv-integrations
+ALL_ADAPTERS = $(patsubst tests/adapters/%/requirements.txt,%,$(wildcard tests/adapters/*/requirements.txt))
+ADAPTERS = $(or $(ARGS),$(ALL_ADAPTERS))
+
+integrations:
+	$(if $(filter-out $(ALL_ADAPTERS),$(ADAPTERS)),$(error ARGS must name adapters out of: $(ALL_ADAPTERS)))
+	@sh tools/make_env.sh "$(INTEGRATIONS_VENV)" "$(PYTHON)" integrations
+	$(INTEGRATIONS_VENV)/bin/python -m pip --disable-pip-version-check install -q \
+	    $(ADAPTERS:%=-r tests/adapters/%/requirements.txt)
+	$(INTEGRATIONS_VENV)/bin/python -m pytest -n $(WORKERS) --dist worksteal -q -rs $(ADAPTERS:%=tests/adapters/%)
 
 format: $(STAMP)
 	$(VENV_PY) -m ruff format

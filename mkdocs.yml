@@ -31,6 +31,7 @@ nav:
       - how-to/handle-leadership.md
       - how-to/use-the-client.md
       - how-to/embed-the-server.md
+      - how-to/integrations.md
       - how-to/test-with-the-simulator.md
       - how-to/write-a-store-or-transport.md
       - how-to/migrate-from-go.md

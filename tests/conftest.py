@@ -5,6 +5,9 @@ import signal
 
 from hypothesis import settings
 
+# These tests need other projects' packages. `make integrations` installs those and names the folders.
+collect_ignore = ["adapters"]
+
 # A shell's background job ignores SIGINT, and its children inherit that. Restore the default handler for the
 # Ctrl-C tests and their subprocesses.
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -1,10 +1,13 @@
 """Create the virtual environment that the Makefile uses.
 
-    tools/make_env.py <directory> [demo | lowest]
+    tools/make_env.py <directory> [demo | lowest | integrations]
 
 With ``demo``, only the runtime dependencies of pyraft and its server are installed. With ``lowest``, they are
-installed at the lowest versions that setup.cfg allows, together with the test tools. Otherwise pyraft and all
-development dependencies are installed. Concurrent runs on the same directory are serialized with a file lock.
+installed at the lowest versions that setup.cfg allows, together with the test tools. With ``integrations``,
+pyraft itself is installed with its server and the test tools, so that other projects find its entry points.
+Otherwise pyraft and all development dependencies are installed.
+
+Concurrent runs on the same directory are serialized with a file lock.
 An interrupted run leaves no stamp file, so the next run repeats the work. This script uses only the standard
 library.
 """
@@ -21,9 +24,9 @@ from pathlib import Path
 
 PROJECT = Path(__file__).resolve().parent.parent
 INPUTS = [PROJECT / "setup.cfg", PROJECT / "pyproject.toml", *Path(__file__).parent.glob("make_env.*")]
-STAMPS = {"demo": ".runs", "everything": ".installed", "lowest": ".lowest"}
+STAMPS = {"demo": ".runs", "everything": ".installed", "lowest": ".lowest", "integrations": ".integrations"}
 TEST_TOOLS = ("greenlet", "hypothesis", "pytest")
-"""Name prefixes of the development dependencies that ``make test-lowest`` needs."""
+"""Name prefixes of the development dependencies that ``make test-lowest`` and ``make integrations`` need."""
 
 
 def main(venv: Path, stage: str = "everything") -> None:
@@ -40,15 +43,16 @@ def main(venv: Path, stage: str = "everything") -> None:
             log(f"creating {venv} with Python {version} ({sys.executable})")
             empty(venv)
             subprocess.run([sys.executable, "-m", "venv", str(venv)], check=True)
+        tools = [name for name in declared("options.extras_require", "dev") if name.startswith(TEST_TOOLS)]
         if stage == "demo":
             log("installing the runtime dependencies")
             install(python, dependencies())
         elif stage == "lowest":
             log("installing the lowest supported versions of the runtime dependencies")
-            tools = [
-                name for name in declared("options.extras_require", "dev") if name.startswith(TEST_TOOLS)
-            ]
             install(python, [*map(pin_to_minimum, dependencies()), *tools])
+        elif stage == "integrations":
+            log("installing pyraft and the test tools")
+            install(python, ["-e", f"{PROJECT}[server]", *tools])
         else:
             log("installing pyraft and the development dependencies (about a minute, first run only)")
             install(python, ["-e", f"{PROJECT}[dev]"])

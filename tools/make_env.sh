@@ -1,5 +1,5 @@
 #!/bin/sh
-# Usage: tools/make_env.sh <folder> [<interpreter> [demo | lowest]]
+# Usage: tools/make_env.sh <folder> [<interpreter> [demo | lowest | integrations]]
 # Create the virtual environment with the first Python that runs, is recent enough and has
 # venv. Each candidate is probed, because version managers leave shims on PATH for versions
 # that are not active.

@@ -37,6 +37,7 @@ ORDERS = {
         "cli __main__",
         "__init__ names opening",
         "testing",
+        "integrations",
     ],
     "core": [
         "rules",
@@ -98,6 +99,7 @@ NOT_SIMULATED = [
     "store.store",
     "store.replicated",
     "cli.*",
+    "integrations.*",
     "testing",
     "testing.*",
 ]
@@ -126,7 +128,10 @@ CONFINED = {
         "logstore.offline",
     ],
     "google": ["transport._grpc.codec", "transport._grpc.entries", *GENERATED],
-    "pickle": [],
+    "apscheduler": ["integrations.apscheduler"],
+    "patroni": ["integrations.patroni", "integrations.patroni.*"],
+    "tooz": ["integrations.tooz"],
+    "pickle": ["integrations.apscheduler"],  # APScheduler's jobs have no other serialized form.
     "marshal": [],
     "pytest": [],
     # importlib would hide imports from this test. Packages use it to load their re-exports lazily.
@@ -339,6 +344,7 @@ FORBIDDEN = {
     "a store uses the core": ("logstore/inmem.py", "from ..core.state.events import x", "must not depend"),
     "the library uses the server": ("raft.py", "from .server import App", "server is above raft"),
     "the library uses testing": ("core/node.py", "from ..testing import cluster", "testing is above core"),
+    "the CLI uses an adapter": ("cli/main.py", "from .. import integrations", "integrations is above cli"),
     "a real clock": ("core/node.py", "import time", "runtime"),
     "a real thread": ("core/replication/replicator.py", "from threading import Thread", "runtime"),
     "a real queue": ("logstore/cache.py", "def f():\n    import queue", "runtime"),
