@@ -110,6 +110,10 @@ class SessionState:
         age -= len(self._new)
         return self._old[-age] if age <= len(self._old) else None
 
+    def stored_numbers(self) -> range:
+        """Return the sequence numbers of the commands whose results are stored."""
+        return range(self.next - len(self._old) - len(self._new), self.next)
+
     def miscounted_bytes(self) -> int:
         """Return the tracked size of the older results minus their actual size: 0 in a consistent state.
 

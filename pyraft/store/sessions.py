@@ -14,10 +14,12 @@ from ..fsm import (
     BatchingFSM,
     ConfigurationStore,
     Digest,
+    DiskState,
     FSMSnapshot,
     capture_digest,
     check_plain_methods,
     digest_schema,
+    disk_state,
     has_digest,
 )
 from ..log import Log
@@ -25,7 +27,8 @@ from .codec import applying, command_error, pack_answer, pack_refusal
 from .extensions import _NO_SESSION, MARK, Do, End, Extension, Open, SetLimit, read_extension
 from .formats.digests import capture_sessions
 from .formats.outcomes import are_scalar_answers, comparable_answer
-from .formats.session_snapshot import read, wrap_snapshot
+from .formats.session_metadata import PREFIX, StoredSessionTable
+from .formats.session_snapshot import InnerSnapshot, read, wrap_snapshot
 from .semaphores import delay_grants
 from .session_table import CLIENT, MAX_RESULT_BYTES, SILENCE, ResultSlot, SessionState, SessionTable
 from .store import Store
@@ -50,6 +53,9 @@ class Sessions(ConfigurationStore, BackupRewriter):
     - ``session_ended(session, log)`` discards whatever belongs to the session that the entry ``log`` ends.
     - ``set_limit(name, value)`` applies a limit, and returns whether the name is known.
 
+    If the inner state machine is an ``OnDiskFSM``, each of its commits includes the sessions and results that
+    have changed, so a retry receives the first result even after a crash. The sessions also stay in memory.
+
     Attributes:
         fsm: The inner state machine.
     """
@@ -72,7 +78,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
         self.fsm = fsm
         self._is_batching = isinstance(fsm, BatchingFSM)
         self._store = fsm if isinstance(fsm, Store) else None
-        self._table = SessionTable()
+        self._table = SessionTable() if disk_state(fsm) is None else StoredSessionTable()
         self._epoch = 0
 
     @property
@@ -156,8 +162,11 @@ class Sessions(ConfigurationStore, BackupRewriter):
     def restore(self, source: BinaryIO) -> None:
         """Replace the sessions and the inner state. A snapshot taken without sessions leaves none open."""
         self._epoch += 1
-        table, rest = read(source, is_store=self._store is not None)
+        table, rest = read(source, is_store=self._store is not None, table_type=type(self._table))
         self.fsm.restore(rest)
+        self._replace_table(table)
+
+    def _replace_table(self, table: SessionTable) -> None:
         table.inherit_counters(self._table)
         self._table = table
         if self._store is not None:
@@ -196,6 +205,17 @@ class Sessions(ConfigurationStore, BackupRewriter):
         semaphores = delay_grants(restored, table, replaced, replaced_ttls, index)
         store._replace_semaphores(semaphores)
         return has_other_version or bool(clients) or semaphores != restored
+
+    def rewritten_backup(self, open_backup: Callable[[], BinaryIO]) -> FSMSnapshot | bytes:
+        """Return the snapshot to store in place of the backup. This method is internal."""
+        if disk_state(self.fsm) is None:
+            return self.snapshot()
+        is_store = self._store is not None
+        return wrap_snapshot(self._table, InnerSnapshot(open_backup, is_store), is_store)
+
+    def _disk_state(self) -> DiskState | None:
+        inner = disk_state(self.fsm)
+        return None if inner is None else _SessionsOnDisk(self, inner)
 
     def digest(self) -> Digest:
         """Return a function that hashes the current sessions and inner state.
@@ -404,6 +424,40 @@ class _BatchingSessions(Sessions, BatchingFSM):
         # An entry without session metadata could return bytes that only look encoded, but not from a Store.
         is_encoded = type(self.fsm) is Store or all(log.extensions.startswith(MARK) for log in logs)
         return results if is_encoded and are_scalar_answers(results) else None
+
+
+class _SessionsOnDisk:
+    """The ``DiskState`` of ``Sessions``, which adds the session table to the metadata of the inner state.
+
+    This is a separate class because ``Sessions.open`` is the name of the open sessions.
+    """
+
+    def __init__(self, sessions: Sessions, inner: DiskState) -> None:
+        self._sessions = sessions
+        self._inner = inner
+
+    def open(self, directory: str) -> Mapping[bytes, bytes]:
+        self._sessions._epoch += 1  # Reopening discards a staged restore, which replaces the state again.
+        metadata = self._inner.open(directory)
+        if not isinstance(metadata, Mapping):
+            return metadata  # The server reports the invalid type.
+        try:
+            self._sessions._replace_table(StoredSessionTable.load(metadata))
+        except BaseException:
+            self._inner.close()  # The server does not close a state that it failed to open.
+            raise
+        return {key: value for key, value in metadata.items() if not key.startswith(PREFIX)}
+
+    def commit(self, metadata: Mapping[bytes, bytes | None]) -> None:
+        table = self._sessions._table
+        assert isinstance(table, StoredSessionTable)
+        self._inner.commit({**table.pop_changes(), **metadata})
+
+    def sync(self) -> None:
+        self._inner.sync()
+
+    def close(self) -> None:
+        self._inner.close()
 
 
 def _check_inner(fsm: Any) -> None:

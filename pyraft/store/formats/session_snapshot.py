@@ -12,7 +12,7 @@ in its error, so its snapshots additionally start with the line ``upgrade-pyraft
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from io import BufferedReader, RawIOBase
 from typing import Any, BinaryIO, cast
 
@@ -26,6 +26,7 @@ from ..versions import INITIAL_VERSION, MAX_VERSION, NewerFormatError
 MAGIC = b"pyraft-sessions-1\n"
 _UPGRADE_NOTICE = b"upgrade-pyraft\n"
 _LENGTH_BYTES = 8
+_CHUNK_BYTES = 1 << 20
 
 
 def wrap_snapshot(table: SessionTable, captured: FSMSnapshot | bytes, is_store: bool) -> FSMSnapshot | bytes:
@@ -90,6 +91,21 @@ class SessionsSnapshot(FSMSnapshot):
             self._inner.release()
 
 
+class InnerSnapshot(FSMSnapshot):
+    """The inner state machine's part of an existing snapshot, which is copied in chunks."""
+
+    def __init__(self, open_snapshot: Callable[[], BinaryIO], is_store: bool) -> None:
+        self._open_snapshot = open_snapshot
+        self._is_store = is_store
+
+    def persist(self, sink: SnapshotSink) -> None:
+        """Write everything that follows the session table."""
+        with self._open_snapshot() as source:
+            _, rest = read(source, self._is_store)
+            while chunk := rest.read(_CHUNK_BYTES):
+                sink.write(chunk)
+
+
 class _DisambiguatingSink(SnapshotSink):
     """A sink that prepends an empty session table if the data could be mistaken for one."""
 
@@ -128,11 +144,14 @@ class _DisambiguatingSink(SnapshotSink):
         self._sink.cancel()
 
 
-def read(source: BinaryIO, is_store: bool = True) -> tuple[SessionTable, BinaryIO]:
+def read(
+    source: BinaryIO, is_store: bool = True, table_type: type[SessionTable] = SessionTable
+) -> tuple[SessionTable, BinaryIO]:
     """Read the session table, and return it with a stream of the inner snapshot.
 
     Args:
         is_store: Whether the inner state machine is a ``Store``. Other snapshots may start with any bytes.
+        table_type: The class of the table to return.
 
     Raises:
         CorruptStoreError: The session table is truncated or corrupt.
@@ -142,13 +161,13 @@ def read(source: BinaryIO, is_store: bool = True) -> tuple[SessionTable, BinaryI
     if is_store and first.startswith(_UPGRADE_NOTICE):
         first = first.removeprefix(_UPGRADE_NOTICE) + _read_up_to(source, len(_UPGRADE_NOTICE))
     if first != MAGIC:
-        return SessionTable(), cast(BinaryIO, BufferedReader(_PrefixedReader(first, source)))
+        return table_type(), cast(BinaryIO, BufferedReader(_PrefixedReader(first, source)))
     try:
         max_sessions, count, *rest = _read_value(source)
         version = rest[0] if rest else INITIAL_VERSION
         if version > MAX_VERSION:
             raise NewerFormatError("the snapshot", version)
-        table = SessionTable(max_sessions, version)
+        table = table_type(max_sessions, version)
         for _ in range(count):
             id, ttl, next, results = _read_value(source)
             table.add(id, SessionState(ttl, next, results))
@@ -170,7 +189,7 @@ def _read_value(source: BinaryIO) -> Any:
 def _read_up_to(source: BinaryIO, length: int) -> bytes:
     """Read ``length`` bytes, retrying short reads. Fewer are returned only at the end of the stream."""
     parts = []
-    while length > 0 and (part := source.read(min(length, 1 << 20))):
+    while length > 0 and (part := source.read(min(length, _CHUNK_BYTES))):
         parts.append(part)
         length -= len(part)
     return b"".join(parts)

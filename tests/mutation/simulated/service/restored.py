@@ -99,8 +99,8 @@ MUTANTS = [
     Mutant(
         "restored-session-limit-dropped",
         "store/formats/session_snapshot.py",
-        "SessionTable(max_sessions, version)",
-        "SessionTable(version=version)",
+        "table_type(max_sessions, version)",
+        "table_type(version=version)",
         "the session limit is replicated state",
         workload="service",
     ),
