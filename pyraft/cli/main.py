@@ -196,6 +196,12 @@ def _add_serving(commands: Any) -> None:
         "--join", metavar="HOST:PORT", help="join a running cluster through the member at this address"
     )
     serve.add_argument(
+        "--fsm",
+        metavar="MODULE:CLASS",
+        help="run your own state machine instead of the key-value store; the module is imported from the "
+        "working directory or the Python path, and CLASS is called without arguments",
+    )
+    serve.add_argument(
         "--tokens",
         type=_path,
         metavar="FILE",

@@ -9,11 +9,13 @@ import logging
 import os
 import re
 import signal
+import sys
 import threading
 from argparse import Namespace
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import fields
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -26,6 +28,7 @@ from ..errors import (
     StorageError,
     StoreFullError,
 )
+from ..fsm import FSM
 from ..logstore._lmdb.directory import IDENTITY
 from .exit_codes import CORRUPT, NEGATIVE, SUCCESS, USAGE, ExitError
 from .output import print_out, printable, strip_quotes
@@ -208,6 +211,7 @@ def _open(options: Namespace) -> Server:
         clients=options.clients,
         bootstrap=None if options.join else members or {options.id: advertised},
         join=options.join,
+        fsm=None if options.fsm is None else _create_fsm(options.fsm),
         tls=_tls(options),
         rights=Rights.load(options.tokens) if options.tokens else None,
         insecure=options.insecure,
@@ -218,6 +222,31 @@ def _open(options: Namespace) -> Server:
             options.set, lease_reads=options.lease_reads, stop_on_divergence=options.stop_on_divergence
         ),
     )
+
+
+def _create_fsm(name: str) -> FSM:
+    """Import and instantiate the state machine that ``--fsm`` names.
+
+    Raises:
+        ExitError: The name is malformed, the application's code fails, or the result is not a state machine.
+    """
+    module, _, attribute = name.partition(":")
+    if not module or not attribute:
+        raise ExitError(USAGE, f"--fsm must be MODULE:CLASS, such as orders:Orders, got {name!r:.200}")
+    # Append, so that a file in the working directory cannot hide a module that the server imports later.
+    sys.path.append(os.getcwd())
+    try:
+        fsm = getattr(import_module(module), attribute)()
+    except Exception as error:
+        _log.debug("failed to create the state machine", exc_info=True)
+        raise ExitError(
+            USAGE,
+            printable(f"--fsm {name}: failed to create the state machine: {error!r}")
+            + ". --log-level debug shows the traceback",
+        ) from error
+    if not isinstance(fsm, FSM):
+        raise ExitError(USAGE, f"--fsm {printable(name)} must create an FSM, got {type(fsm).__name__}")
+    return fsm
 
 
 def _check_misplaced_data(directory: str, id: str) -> None:

@@ -406,7 +406,7 @@ class Client:
         """Call a method of the cluster's ``Replicated`` object, and return a future of its result.
 
         For example: ``client.call(Accounts.deposit, "ann", 5)``. A command is applied exactly once, and a
-        query is a linearizable read.
+        query is a linearizable read. An ``OnDiskFSM`` can have queries too.
         """
         data = encode_call(method, *args, **kwargs)
         call = getattr(method, MARK)

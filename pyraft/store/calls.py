@@ -14,6 +14,7 @@ from inspect import Parameter
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, cast
 
 from ..errors import ConfigError
+from ..fsm import OnDiskFSM
 from ..runtime.introspection import signature
 from .codec import pack, unpack
 from .limits import check_limits
@@ -127,14 +128,18 @@ def command(method: F) -> F:
 
 
 def query(method: F) -> F:
-    """Mark a method of a ``Replicated`` subclass as a query.
+    """Mark a method of a ``Replicated`` or ``OnDiskFSM`` subclass as a query.
 
-    A query runs on one server only and must not change the state.
+    A query runs on one server only and must not change the state. A query of an ``OnDiskFSM`` runs
+    concurrently with commands and other queries, so it must read only committed data, as
+    ``SqliteFSM.reader`` does.
     """
     spec = MethodSpec("query", method)
 
     @wraps(method)
     def run(self: Any, *args: Any, **kwargs: Any) -> Any:
+        if isinstance(self, OnDiskFSM):
+            return method(self, *args, **kwargs)
         with self._replicated.lock:
             return method(self, *args, **kwargs)
 

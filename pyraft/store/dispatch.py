@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..fsm import FSM
+from ..fsm import FSM, OnDiskFSM
 from . import commands
 from .codec import command_error, pack_refusal
 from .limits import check_limits
@@ -50,9 +50,12 @@ def answer_query(fsm: FSM, question: bytes) -> bytes:
     Args:
         fsm: The state machine to query.
         question: The encoded call, which consists of the method's name and arguments.
+
+    Raises:
+        ReadTimeoutError: The state is on disk, and this server failed to read it.
     """
     inner = _unwrap(fsm)
-    if isinstance(inner, Replicated):
+    if isinstance(inner, Replicated | OnDiskFSM):
         return run_query(inner, question)
     return pack_refusal(command_error("UnknownQuery"))
 

@@ -10,8 +10,8 @@ from threading import RLock
 from typing import Any, BinaryIO, Self
 
 from ..configuration import Configuration
-from ..errors import CommandTooLargeError, ConfigError, CorruptStoreError
-from ..fsm import FSM, ConfigurationStore, Digest
+from ..errors import CommandTooLargeError, ConfigError, CorruptStoreError, ReadTimeoutError
+from ..fsm import FSM, ConfigurationStore, Digest, OnDiskFSM
 from ..log import Log
 from ..runtime.introspection import annotated_names, assigned_attributes
 from .calls import MARK, MethodSpec, UnknownCallError, decode_call, is_query
@@ -244,8 +244,12 @@ def _release_digest_name(cls: type[Replicated]) -> None:
         setattr(cls, "digest", _Absent())  # noqa: B010
 
 
-def run_query(owner: Replicated, data: bytes) -> bytes:
-    """Run an encoded ``@query`` call on ``owner`` and return the encoded result. Thread-safe."""
+def run_query(owner: Replicated | OnDiskFSM, data: bytes) -> bytes:
+    """Run an encoded ``@query`` call on ``owner`` and return the encoded result. Thread-safe.
+
+    Raises:
+        ReadTimeoutError: The on-disk state of this server cannot be read, so the client should try another.
+    """
     try:
         check_limits(data, "the query")
     except (ConfigError, CommandTooLargeError) as error:
@@ -258,11 +262,15 @@ def run_query(owner: Replicated, data: bytes) -> bytes:
     if spec is None:
         return pack_refusal(command_error("UnknownQuery"))
     try:
+        if isinstance(owner, OnDiskFSM):
+            return pack_answer(spec.run(owner, arguments))
         with owner._replicated.lock:  # Encode under the lock: the result may refer to the state.
             return pack_answer(spec.run(owner, arguments))
     except UnknownCallError:
         return pack_refusal(command_error("UnknownQuery"))
     except Exception as error:
+        if isinstance(owner, OnDiskFSM) and owner.is_fatal(error):
+            raise ReadTimeoutError(f"this member failed to read its state: {error!r}") from error
         return pack_refusal(error)
 
 
@@ -280,7 +288,7 @@ def check_call(owner: Replicated, data: bytes) -> None:
         )
 
 
-def _find_method(owner: Replicated, name: str, kind: str) -> MethodSpec | None:
+def _find_method(owner: FSM, name: str, kind: str) -> MethodSpec | None:
     spec = getattr(getattr(type(owner), name, None), MARK, None)
     return spec if isinstance(spec, MethodSpec) and spec.kind == kind else None
 

@@ -138,6 +138,7 @@ CONFINED = {
     "importlib": [
         "__init__",
         "cli.main",
+        "cli.serve",  # Imports the state machine that --fsm names.
         "client",
         "runtime.compiled",
         "logstore",

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any
 
-from ...errors import CommandTooLargeError, ConfigError
+from ...errors import CommandTooLargeError, ConfigError, ReadTimeoutError
 from ...fsm import FSM
 from ...futures import RaftFuture
 from ...runtime.threads import Runtime
@@ -83,6 +83,8 @@ def _run_read(fsm: FSM, read: Any) -> bytes:
         if isinstance(fsm, Sessions) and _targets_foreign_session(fsm, read):
             return pack_answer([])
         return pack_answer(_read_from_store(inner, read))
+    except ReadTimeoutError:  # Fail the entire request, so that the client retries on another member.
+        raise
     except Exception as error:
         return pack_refusal(error)
 

@@ -1,13 +1,27 @@
 """``Sessions`` around an ``OnDiskFSM``: what each commit carries, and what a restart rebuilds."""
 
+import errno
 import io
 from random import Random
 
 import pytest
 
-from pyraft import BatchingFSM, CorruptStoreError, FSMSnapshot, Log, LogType, OnDiskFSM, Sessions
+from pyraft import (
+    BatchingFSM,
+    CommandFailedError,
+    CorruptStoreError,
+    FSMSnapshot,
+    Log,
+    LogType,
+    OnDiskFSM,
+    ReadTimeoutError,
+    Sessions,
+    query,
+)
 from pyraft.fsm import capture_digest, disk_state
+from pyraft.server.gateway.reads import run_reads
 from pyraft.store import Store, extensions, read_answer
+from pyraft.store.calls import encode_call
 from pyraft.store.codec import pack
 from pyraft.store.versions import MAX_VERSION, NewerFormatError, raise_version
 from pyraft.testing.service.derived_state import find_difference
@@ -215,3 +229,28 @@ def test_unusable_metadata_is_rejected_and_the_state_is_closed(key, value, error
 
 def test_sessions_around_a_plain_state_machine_are_not_on_disk():
     assert disk_state(Sessions(Store())) is None
+
+
+class QueriedCounter(Counter):
+    @query
+    def committed(self, error_number=0):
+        if error_number:
+            raise OSError(error_number, "failed")
+        return self.disk.count
+
+
+def ask(member, *arguments):
+    return run_reads(member.fsm, [["query", encode_call(QueriedCounter.committed, *arguments)]])[0]
+
+
+def test_a_query_returns_its_result_or_its_error():
+    member = Member(kind=QueriedCounter)
+    member.apply(entry(1, b""))
+    assert read_answer(ask(member)) == member.fsm.fsm.committed() == 1
+    with pytest.raises(CommandFailedError, match="FileNotFoundError"):
+        read_answer(ask(member, errno.ENOENT))
+
+
+def test_a_query_on_a_failing_disk_fails_the_request_so_that_the_client_tries_another_member():
+    with pytest.raises(ReadTimeoutError, match="failed to read its state"):
+        ask(Member(kind=QueriedCounter), errno.EIO)
