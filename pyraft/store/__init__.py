@@ -2,9 +2,12 @@
 
 ``Store`` is a key-value store with compare-and-set, watches, locks and queues. ``Replicated`` turns an
 ordinary class into a state machine. ``Sessions`` wraps any state machine and deduplicates retried commands.
+``SqliteFSM`` keeps its state in an SQLite database on disk.
 """
 
 from __future__ import annotations
+
+from typing import TYPE_CHECKING
 
 from . import commands, extensions
 from .calls import command, encode_call, query
@@ -16,6 +19,19 @@ from .replicated import Replicated
 from .semaphores import Grant, Holder, SemaphoreInfo
 from .sessions import Sessions
 from .store import Store
+
+if TYPE_CHECKING:
+    from .sqlite.fsm import SqliteFSM
+else:
+
+    def __getattr__(name: str) -> object:
+        # Some builds of Python have no sqlite3 module, and the other state machines do not need it.
+        if name == "SqliteFSM":
+            from .sqlite.fsm import SqliteFSM
+
+            return SqliteFSM
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
 
 Loan = Grant
 """Alias of ``Grant``."""
@@ -34,6 +50,7 @@ __all__ = [
     "SemaphoreInfo",
     "Sessions",
     "Sizes",
+    "SqliteFSM",
     "Store",
     "answer_query",
     "check_command",

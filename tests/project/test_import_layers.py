@@ -98,6 +98,7 @@ NOT_SIMULATED = [
     # State machines like those that users write: they never hold a lock while they wait.
     "store.store",
     "store.replicated",
+    "store.sqlite.*",
     "cli.*",
     "integrations.*",
     "testing",

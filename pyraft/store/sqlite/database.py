@@ -1,0 +1,231 @@
+"""One database file: its write-ahead log (WAL), and views of it that later commits do not change.
+
+The file formats are described in https://www.sqlite.org/fileformat2.html and walformat.html.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sqlite3
+import struct
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from ...errors import StorageError
+from ...runtime.fs import sync_file
+from .reader import read_only_uri
+from .writer import METADATA, Writer
+
+_log = logging.getLogger(__name__)
+
+CHUNK_BYTES = 1 << 20
+
+_CHECKPOINT_FRAMES = 256
+"""The WAL pages after which a commit moves them into the database. More would make that commit slower."""
+_RESTART_FRAMES = 8192
+"""The WAL pages after which a commit waits for the readers that keep the WAL from being reused."""
+_RESTART_WAIT_MS = 250
+_WAL_BYTES_AT_REST = 4 << 20
+
+_WAL_INDEX = struct.Struct("=16xI76xI")
+_WAL_HEADER_BYTES = 32
+_FRAME_HEADER_BYTES = 24
+
+
+class _WalIndex(NamedTuple):
+    """The fields that this module needs from the header of the ``-shm`` file."""
+
+    frames: int
+    """The committed frames in the WAL."""
+    copied: int
+    """The frames that a checkpoint has copied into the database file."""
+
+
+class Database:
+    """An open database file. Its descriptors stay open until ``close`` and every ``View`` are done.
+
+    Closing any descriptor of a file drops all of the process's POSIX locks on it, including SQLite's. For
+    that reason, this class opens each file once and closes it only after its own connections.
+    """
+
+    def __init__(self, path: Path, configure: Callable[[sqlite3.Connection], None]) -> None:
+        self.path = path
+        self._lock = threading.RLock()
+        self._checkpoint_lock = threading.Lock()
+        self._users = 1
+        self._views = 0
+        self._next_restart = _RESTART_FRAMES
+        with ExitStack() as files, ExitStack() as connections:
+            self.writer = writer = Writer(str(path))
+            connections.callback(writer.dispose)
+            if writer.run("PRAGMA journal_mode = WAL") != [("wal",)]:
+                raise StorageError(f"SQLite cannot use a write-ahead log for {path}. Use a local file system")
+            writer.run("PRAGMA foreign_keys = ON")
+            configure(writer)
+            writer.run("PRAGMA synchronous = NORMAL")
+            writer.run("PRAGMA wal_autocheckpoint = 0")
+            writer.run(f"PRAGMA journal_size_limit = {_WAL_BYTES_AT_REST}")
+            writer.run(f"CREATE TABLE IF NOT EXISTS {METADATA} (key PRIMARY KEY, value) WITHOUT ROWID")
+            [(self._page_bytes,)] = writer.run("PRAGMA page_size")
+            writer.install_guards()
+            self._file, self._wal, self._shm = (_open(files, f"{path}{end}") for end in ("", "-wal", "-shm"))
+            self._checkpointer = sqlite3.connect(path, timeout=0, check_same_thread=False)
+            connections.callback(self._checkpointer.close)
+            self._checkpointer.execute("PRAGMA synchronous = NORMAL")
+            connections.pop_all()
+            self._files = files.pop_all()
+
+    def retain(self) -> None:
+        """Keep the files open until a matching call of ``release``."""
+        with self._lock:
+            self._users += 1
+
+    def release(self) -> None:
+        """Undo one ``retain``."""
+        with self._lock:
+            self._users -= 1
+            if not self._users:
+                with self._files:
+                    self._checkpointer.close()
+
+    def close(self) -> None:
+        """Discard the open transaction, and close the files once no other thread uses them."""
+        try:
+            self.writer.dispose()
+        finally:
+            self.release()
+
+    def sync(self) -> None:
+        """Make all earlier commits durable.
+
+        Flushing the WAL is enough, because SQLite flushes the database file before it reuses the WAL. A
+        checkpoint would not be enough: it flushes nothing while a reader holds it back.
+        """
+        sync_file(self._wal)
+
+    def sync_all(self) -> None:
+        """Also flush the database file, for a database that was not written by SQLite alone."""
+        sync_file(self._file)
+        self.sync()
+
+    def limit_wal(self) -> None:
+        """Run a checkpoint if the WAL is due for one. Call this method after each commit."""
+        frames = self._wal_index().frames
+        if frames < _CHECKPOINT_FRAMES:
+            self._next_restart = _RESTART_FRAMES
+            return
+        # A view blocks the checkpoint, and works off the backlog on its own thread when it is released.
+        if self._views or not self._checkpoint_lock.acquire(blocking=False):
+            return
+        try:
+            if frames < self._next_restart:
+                self._checkpoint("PASSIVE")
+            elif not self._checkpoint("RESTART", _RESTART_WAIT_MS):
+                self._next_restart = 2 * frames
+                _log.warning(
+                    "failed to reset the write-ahead log path=%s size=%dMB: a long read is in progress. The "
+                    "file grows until that cursor or transaction is closed",
+                    self.path,
+                    frames * self._page_bytes >> 20,
+                )
+        finally:
+            self._checkpoint_lock.release()
+
+    def _checkpoint(self, mode: str, wait_ms: int = 0) -> bool:
+        """Copy the WAL into the database file, and return False if readers prevented the requested mode."""
+        self._checkpointer.execute(f"PRAGMA busy_timeout = {wait_ms}").close()
+        [(is_busy, _, _)] = self._checkpointer.execute(f"PRAGMA wal_checkpoint({mode})").fetchall()
+        return not is_busy
+
+    def _wal_index(self) -> _WalIndex:
+        return _WalIndex(*_WAL_INDEX.unpack(os.pread(self._shm, _WAL_INDEX.size, 0)))
+
+
+class View:
+    """The database at its latest commit, held by a read transaction while later commits go to the WAL.
+
+    Create a view on the thread that commits. Any one thread may then use it.
+    """
+
+    _is_open = False
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+        with ExitStack() as undo:
+            self.connection = sqlite3.connect(read_only_uri(database.path), uri=True, check_same_thread=False)
+            undo.enter_context(closing(self.connection))
+            self.connection.execute("BEGIN")
+            [(self._pages,)] = self.connection.execute("PRAGMA page_count").fetchall()
+            # Read this after the transaction has started. If some frames are not yet copied, the transaction
+            # uses the WAL, and SQLite does not overwrite it. Otherwise, the database file has every page.
+            index = database._wal_index()
+            self._frames = index.frames if index.copied < index.frames else 0
+            undo.pop_all()
+        with database._lock:
+            database.retain()
+            database._views += 1
+        self._is_open = True
+
+    def chunks(self) -> Iterator[bytes]:
+        """Yield the contents of a database file that equals this view, without making a copy on disk.
+
+        A checkpoint copies no frame that is newer than an open transaction. Each page of the view is
+        therefore in the WAL up to the view's last frame, or else unchanged in the database file.
+        """
+        database, size = self._database, self._database._page_bytes
+        newer = self._pages_in_wal()
+        step = CHUNK_BYTES // size
+        for first in range(0, self._pages, step):
+            count = min(step, self._pages - first)
+            chunk = os.pread(database._file, count * size, first * size)
+            patches = newer.get(first // step)
+            if patches or len(chunk) < count * size:
+                patched = bytearray(chunk.ljust(count * size, b"\0"))
+                for page, offset in (patches or {}).items():
+                    start = (page - first) * size
+                    patched[start : start + size] = os.pread(database._wal, size, offset)
+                chunk = bytes(patched)
+            yield chunk
+
+    def _pages_in_wal(self) -> dict[int, dict[int, int]]:
+        """Return the WAL offset of the latest version of each page, by chunk and zero-based page number."""
+        size = self._database._page_bytes
+        offsets: dict[int, dict[int, int]] = {}
+        for frame in range(self._frames):
+            start = _WAL_HEADER_BYTES + frame * (_FRAME_HEADER_BYTES + size)
+            page = int.from_bytes(os.pread(self._database._wal, 4, start)) - 1
+            if page < self._pages:
+                offsets.setdefault(page * size // CHUNK_BYTES, {})[page] = start + _FRAME_HEADER_BYTES
+        return offsets
+
+    def release(self, *, catch_up: bool = True) -> None:
+        """End the view and, if ``catch_up``, run the checkpoint that it has held back."""
+        if not self._is_open:
+            return
+        self._is_open, database = False, self._database
+        try:
+            self.connection.close()
+            if catch_up and database._wal_index().frames >= _CHECKPOINT_FRAMES:
+                # The next commit's checkpoint reports an error that persists. The second pass copies what was
+                # committed during the first.
+                with database._checkpoint_lock, suppress(sqlite3.Error):
+                    database._checkpoint("PASSIVE")
+                    database._checkpoint("PASSIVE")
+        finally:
+            with database._lock:
+                database._views -= 1
+                database.release()
+
+    def __del__(self) -> None:
+        # The function that digest() returns may never be called.
+        self.release(catch_up=False)
+
+
+def _open(files: ExitStack, path: str) -> int:
+    fd = os.open(path, os.O_RDONLY)
+    files.callback(os.close, fd)
+    return fd

@@ -1,0 +1,66 @@
+"""A hash of a database's contents that does not depend on the layout of its file."""
+
+# ruff: noqa: S608  (identifiers cannot be parameters, and are quoted)
+
+from __future__ import annotations
+
+import hashlib
+import sqlite3
+from collections.abc import Iterator
+from typing import Any
+
+from .writer import METADATA
+
+_FULL_TEXT_INDEXES = ("data", "idx", "segdir", "segments", "stat")
+"""The suffixes of the tables in which a full-text index keeps segments, whose shape depends on the commits."""
+
+
+def hash_contents(cursor: sqlite3.Cursor) -> bytes:
+    """Return a hash of the schema and of every row, except for pyraft's metadata."""
+    connection, digest = cursor.connection, hashlib.sha256()
+    # This distinguishes text from blobs, and accepts text that is not valid UTF-8.
+    text_factory, connection.text_factory = connection.text_factory, bytearray
+    try:
+        for row in _rows(cursor):
+            digest.update(b"\n")
+            for value in row:
+                if isinstance(value, bytes | bytearray):
+                    digest.update(b"%c%d:" % (b"b" if isinstance(value, bytes) else b"t", len(value)))
+                    digest.update(value)
+                else:
+                    digest.update(b"%a," % value)
+    finally:
+        connection.text_factory = text_factory
+    return digest.digest()
+
+
+def _rows(cursor: sqlite3.Cursor) -> Iterator[Any]:
+    yield from cursor.execute("PRAGMA main.user_version")
+    schema = cursor.execute(
+        "SELECT type, name, sql, rootpage > 0 FROM main.sqlite_master WHERE name != ? ORDER BY type, name",
+        (METADATA,),
+    ).fetchall()
+    yield from schema
+    tables = {name.decode(): is_stored for kind, name, _, is_stored in schema if kind == b"table"}
+    for name, is_stored in tables.items():
+        owner, _, suffix = name.rpartition("_")
+        # The rows of a virtual table are in ordinary tables whose names start with its own.
+        if is_stored and not (suffix in _FULL_TEXT_INDEXES and tables.get(owner) == 0):
+            yield (name.encode(),)
+            yield from _table_rows(cursor, _quote(name))
+
+
+def _table_rows(cursor: sqlite3.Cursor, table: str) -> sqlite3.Cursor:
+    info = cursor.execute(f"PRAGMA main.table_info({table})").fetchall()
+    columns = ", ".join(_quote(column[1].decode()) for column in info)
+    try:
+        return cursor.execute(f"SELECT _rowid_, {columns} FROM main.{table} ORDER BY 1")
+    except sqlite3.OperationalError as error:
+        if "no such column" not in str(error):
+            raise
+    key = ", ".join(str(position) for _, position in sorted((c[5], n) for n, c in enumerate(info, 1) if c[5]))
+    return cursor.execute(f"SELECT {columns} FROM main.{table} ORDER BY {key}")
+
+
+def _quote(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'

@@ -1,0 +1,370 @@
+"""``SqliteFSM``, a state machine whose state is an SQLite database."""
+
+# ruff: noqa: S608  (the interpolated table name is a constant)
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import sqlite3
+import threading
+import weakref
+from abc import abstractmethod
+from collections.abc import Mapping
+from contextlib import ExitStack
+from functools import cache, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, BinaryIO
+
+from ...errors import ConfigError, CorruptStoreError
+from ...fsm import Digest, FSMSnapshot, OnDiskFSM
+from ...log import Log
+from ...runtime.fs import make_directory, sync_directory, write_durably
+from .database import CHUNK_BYTES, Database, View
+from .digest import hash_contents
+from .reader import Reader
+from .writer import METADATA, has_deferred_key, is_machine_error
+
+if TYPE_CHECKING:
+    from ...snapshots.base import SnapshotSink
+
+_log = logging.getLogger(__name__)
+
+_CURRENT = "CURRENT"
+"""The file that names the database in use. Replacing it installs a restored database atomically.
+
+Each database has a new name, because SQLite finds the WAL by name, and old connections may still be open.
+"""
+_FILE = re.compile(r"(state-(\d+)\.sqlite)(-wal|-shm|-journal)?")
+_SCHEMA_KEY = "schema"
+"""The metadata row with the schema that created the database. It is text, and pyraft's other keys are blobs."""
+_MAGIC = b"SQLite format 3\0"
+
+
+class SqliteFSM(OnDiskFSM):
+    """A state machine that keeps its state in an SQLite database, which may be larger than memory.
+
+    Set ``schema``, implement ``execute`` with ``self.db``, and read from other threads through ``reader()``.
+    Keep all state in the database: other attributes are lost at a restart and are not sent to other members.
+
+    Attributes:
+        schema: The SQL script that creates the tables. It runs once, when a member creates its database, so
+            it must stay the same for the life of the cluster. Change the tables with commands instead.
+        db: The connection for ``execute``. Use it only on the FSM thread. Foreign keys are enforced. SQL that
+            would have different effects on different members raises ``sqlite3.NotSupportedError``:
+            transaction control, ``ATTACH``, most pragmas, temporary tables, deferred foreign keys, random
+            numbers and the clock.
+    """
+
+    schema: str = ""
+    db: sqlite3.Connection
+
+    # These are class attributes so that a subclass's __init__ need not call this class's.
+    __files: _Files | None = None
+
+    @abstractmethod
+    def execute(self, log: Log) -> Any:
+        """Apply a committed command to ``self.db``, and return the result for the caller.
+
+        This method runs on the FSM thread and must be deterministic. If it raises, its changes are undone,
+        and the caller receives the exception. An error that depends on the machine (a full disk, an I/O
+        error, a locked or corrupt database) stops the server instead, even if this method catches it.
+        """
+
+    def configure(self, connection: sqlite3.Connection) -> None:
+        """Prepare a new connection, which is ``db`` or a reader. By default, this method does nothing.
+
+        Override it to set ``row_factory`` or ``PRAGMA cache_size``, or to register deterministic functions.
+        """
+
+    def reader(self) -> sqlite3.Connection:
+        """Return a read-only connection that sees every command that this member has applied. Thread-safe.
+
+        The call is cheap, because each thread reuses its connection, and the caller need not close it. A
+        connection that is kept follows a restore. Finish cursors and transactions promptly: the write-ahead
+        log grows for as long as one is open.
+
+        Raises:
+            ConfigError: The state machine is not open.
+        """
+        return self.__opened().reader()
+
+    def open(self, directory: str) -> Mapping[bytes, bytes]:
+        """Open or create the database in ``directory``, and return the metadata of its last commit."""
+        if self.__files is not None:
+            raise ConfigError(
+                f"this {type(self).__name__} is already open. Give each server its own instance"
+            )
+        files = self.__files = _Files(Path(directory).absolute(), self)
+        try:
+            self.db = writer = files.current.writer
+            with writer.trusted() as cursor:
+                rows = cursor.execute(f"SELECT typeof(key) = 'blob', key, value FROM {METADATA}").fetchall()
+            self.__check_schema([value for is_blob, _, value in rows if not is_blob])
+        except BaseException:
+            SqliteFSM.close(self)
+            raise
+        return {key: value for is_blob, key, value in rows if is_blob}
+
+    def apply(self, log: Log) -> Any:
+        """Call ``execute`` in a savepoint."""
+        return self.__opened().latest.writer.run_command(partial(self.execute, log))
+
+    def commit(self, metadata: Mapping[bytes, bytes | None]) -> None:
+        """Commit the applied commands, or a restored database, together with ``metadata``."""
+        files = self.__opened()
+        files.latest.writer.finish(metadata)
+        files.install_staged()
+        files.current.limit_wal()
+
+    def sync(self) -> None:
+        """Make all earlier commits durable."""
+        self.__opened().sync()
+
+    def close(self) -> None:
+        """Close the database, and discard whatever is not committed."""
+        files, self.__files = self.__files, None
+        if files is not None:
+            files.close()
+
+    def snapshot(self) -> FSMSnapshot | bytes:
+        """Start a read transaction from which the snapshot is written later. The snapshot is an SQLite file."""
+        database = self.__opened().latest
+        if database.writer.in_transaction:  # A server always commits first.
+            with database.writer.trusted():
+                return database.writer.serialize()
+        return _Snapshot(View(database))
+
+    def restore(self, source: BinaryIO) -> None:
+        """Stage the SQLite file in ``source`` as the new state, which the next ``commit`` installs.
+
+        Raises:
+            ValueError: ``source`` is not an intact SQLite database. The state is unchanged.
+        """
+        self.db = self.__opened().stage(source, self.schema).writer
+
+    def digest(self) -> Digest:
+        """Return a function that hashes the schema and the rows as they are now, while commands continue."""
+        database = self.__opened().latest
+        if database.writer.in_transaction:  # Other connections cannot see these changes.
+            with database.writer.trusted() as cursor:
+                return hash_contents(cursor)
+        view = View(database)
+
+        @cache
+        def compute() -> bytes:
+            try:
+                self.configure(view.connection)  # An index may need the application's collation.
+                return hash_contents(sqlite3.Cursor(view.connection))
+            finally:
+                view.release()
+
+        return compute
+
+    def is_fatal(self, error: Exception) -> bool:
+        """Return whether ``error`` depends on the machine, as a full disk or a corrupt database does."""
+        return is_machine_error(error) or super().is_fatal(error)
+
+    def __opened(self) -> _Files:
+        files = self.__files
+        if files is None:
+            raise ConfigError(
+                f"this {type(self).__name__} is not open: its server has not started, or has stopped"
+            )
+        return files
+
+    def __check_schema(self, stored: list[bytes]) -> None:
+        """Create the tables of a new database, or warn if it was created from another schema."""
+        writer = self.__opened().current.writer
+        if not stored:
+            try:
+                writer.executescript(self.schema)
+            except sqlite3.Error as error:
+                if is_machine_error(error):
+                    raise
+                raise ConfigError(f"{type(self).__name__}.schema is invalid: {error}") from error
+            writer.finish({_SCHEMA_KEY: self.schema.encode()})
+        elif stored[0].split() != self.schema.encode().split():
+            _log.warning(
+                "%s.schema has changed since the database was created, and is not run again. A member that "
+                "starts from an empty directory may diverge. Revert it, and change the tables with a command",
+                type(self).__name__,
+            )
+
+
+class _Files:
+    """The state directory: the current database, its readers, and a restored one that awaits its commit."""
+
+    def __init__(self, directory: Path, fsm: SqliteFSM) -> None:
+        self._directory, self._fsm = directory, fsm
+        self._lock = threading.Lock()
+        self._local = threading.local()
+        self._readers: weakref.WeakSet[Reader] = weakref.WeakSet()
+        self._staged: Database | None = None
+        self._is_closed = False
+        make_directory(directory)
+        name, self._number = self._find_current()
+        self.current = Database(directory / name, fsm.configure)
+        try:
+            sync_directory(directory)
+            self._remove_unused()
+        except BaseException:
+            self.current.close()
+            raise
+
+    @property
+    def latest(self) -> Database:
+        """The database that commands change."""
+        return self._staged or self.current
+
+    def reader(self) -> Reader:
+        reader: Reader | None = getattr(self._local, "reader", None)
+        if reader is not None and reader.is_reusable():
+            return reader
+        with self._lock:
+            self._check_open()
+            reader = self._local.reader = Reader(self.current.path, self._fsm.reader)
+            self._fsm.configure(reader)
+            # Open the WAL now, because a restore may delete it as soon as the lock is released.
+            reader.execute("PRAGMA schema_version").fetchall()
+            self._readers.add(reader)
+        return reader
+
+    def sync(self) -> None:
+        with self._lock:
+            self._check_open()
+            database = self.current
+            database.retain()
+        try:
+            database.sync()
+        finally:
+            database.release()
+
+    def stage(self, source: BinaryIO, schema: str) -> Database:
+        """Copy ``source`` into a new database and verify it."""
+        self._number += 1
+        path = self._directory / f"state-{self._number}.sqlite"
+        with ExitStack() as undo:
+            undo.callback(self._remove_unused)
+            try:
+                _copy(source, path)
+                staged = Database(path, self._fsm.configure)
+                undo.callback(staged.close)
+                _verify(staged)
+            except sqlite3.DatabaseError as error:
+                if error.sqlite_errorcode & 0xFF not in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
+                    raise
+                raise ValueError(f"the snapshot is a corrupt SQLite database: {error}") from error
+            staged.writer.run(f"DELETE FROM {METADATA} WHERE typeof(key) = 'blob'")
+            staged.writer.run(
+                f"INSERT OR IGNORE INTO {METADATA} VALUES (?, ?)", (_SCHEMA_KEY, schema.encode())
+            )
+            self.current.writer.abandon()
+            undo.pop_all()
+        replaced, self._staged = self._staged, staged
+        if replaced is not None:
+            replaced.close()
+            self._remove_unused()
+        return staged
+
+    def install_staged(self) -> None:
+        """Make the staged database the current one, if there is one."""
+        staged = self._staged
+        if staged is None:
+            return
+        staged.sync_all()
+        sync_directory(self._directory)
+        self._staged = None  # From here on, CURRENT may name it, so it must not be deleted.
+        try:
+            write_durably(self._directory / _CURRENT, f"{staged.path.name}\n".encode())
+        except BaseException:
+            staged.close()
+            raise
+        with self._lock:
+            replaced, self.current = self.current, staged
+            self._retire_readers()
+        replaced.close()
+        self._remove_unused()
+
+    def close(self) -> None:
+        with self._lock:
+            self._is_closed = True
+            self._retire_readers()
+        staged, self._staged = self._staged, None
+        try:
+            if staged is not None:
+                staged.close()
+                self._remove_unused()
+        finally:
+            self.current.close()
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise ConfigError(f"this {type(self._fsm).__name__} is not open: its server has stopped")
+
+    def _retire_readers(self) -> None:
+        for reader in list(self._readers):
+            reader.retire()
+        self._readers.clear()
+
+    def _find_current(self) -> tuple[str, int]:
+        pointer = self._directory / _CURRENT
+        if not pointer.exists() and not any(_FILE.fullmatch(name) for name in os.listdir(self._directory)):
+            write_durably(pointer, b"state-1.sqlite\n")
+        match = _FILE.fullmatch(pointer.read_text("latin-1").strip()) if pointer.exists() else None
+        if match is None:
+            raise CorruptStoreError(
+                f"{pointer} is missing or corrupt. Write the name of the database file into it, or empty the "
+                "data directory and let this server rejoin the cluster"
+            )
+        return match[1], int(match[2])
+
+    def _remove_unused(self) -> None:
+        """Delete the databases that a restore has replaced or left unfinished."""
+        used = (self.current.path.name, self.latest.path.name)
+        for name in os.listdir(self._directory):
+            if (match := _FILE.fullmatch(name)) and match[1] not in used:
+                (self._directory / name).unlink(missing_ok=True)
+
+
+class _Snapshot(FSMSnapshot):
+    def __init__(self, view: View) -> None:
+        self._view = view
+
+    def persist(self, sink: SnapshotSink) -> None:
+        for chunk in self._view.chunks():
+            sink.write(chunk)
+
+    def release(self) -> None:
+        self._view.release()
+
+
+def _copy(source: BinaryIO, path: Path) -> None:
+    """Write ``source`` to ``path``, and raise ValueError unless it has the header and size of a database."""
+    with path.open("w+b") as file:
+        while chunk := source.read(CHUNK_BYTES):
+            file.write(chunk)
+            if hasattr(
+                os, "posix_fadvise"
+            ):  # Start writing to the disk now, so that the final flush is short.
+                os.posix_fadvise(file.fileno(), file.tell() - len(chunk), len(chunk), os.POSIX_FADV_DONTNEED)
+        size = file.tell()
+        file.seek(0)
+        header = file.read(100)
+    if not header.startswith(_MAGIC):
+        raise ValueError("the snapshot is not an SQLite database")
+    page_bytes = int.from_bytes(header[16:18])
+    expected = (65536 if page_bytes == 1 else page_bytes) * int.from_bytes(header[28:32])
+    if size < max(expected, 512):
+        raise ValueError(f"the snapshot is a truncated SQLite database: it has {size} of {expected} bytes")
+
+
+def _verify(database: Database) -> None:
+    run = database.writer.run
+    [(verdict,)] = run("SELECT CAST(quick_check AS BLOB) FROM pragma_quick_check(1)")
+    if verdict != b"ok":
+        raise ValueError(f"the snapshot is a corrupt SQLite database: {verdict.decode(errors='replace')}")
+    for (sql,) in run("SELECT CAST(sql AS BLOB) FROM sqlite_master WHERE type = 'table'"):
+        if has_deferred_key(sql.decode(errors="replace")):
+            raise ValueError("the snapshot has a deferred foreign key, which SqliteFSM does not allow")

@@ -1,0 +1,80 @@
+"""The read-only connections that ``SqliteFSM.reader`` returns."""
+
+from __future__ import annotations
+
+import sqlite3
+import threading
+import weakref
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+
+def read_only_uri(path: Path) -> str:
+    """Return the URI that opens the database at ``path`` for reading only."""
+    return f"{path.as_uri()}?mode=ro"
+
+
+class Reader(sqlite3.Connection):
+    """A read-only connection that forwards new statements once a restore has replaced its database."""
+
+    _is_closed = True
+
+    def __init__(self, path: Path, successor: Callable[[], sqlite3.Connection]) -> None:
+        """Connect to ``path``. ``successor`` returns a connection to the current database."""
+        super().__init__(read_only_uri(path), uri=True, isolation_level=None, check_same_thread=False)
+        self._successor = successor
+        self._lock = threading.RLock()
+        self._cursors: weakref.WeakSet[sqlite3.Cursor] = weakref.WeakSet()
+        self._is_retired = False
+        self._is_closed = False
+
+    def is_reusable(self) -> bool:
+        """Return whether a new statement would see the latest commit.
+
+        An unfinished cursor or an open transaction keeps the connection at the commit where it started.
+        """
+        with self._lock:
+            return not self._is_retired and self._is_idle()
+
+    def retire(self) -> None:
+        """Stop using the database. A statement or transaction in progress still finishes on it."""
+        with self._lock:
+            self._is_retired = True
+            if self._is_idle():
+                self.close()
+
+    def cursor(self, factory: Any = sqlite3.Cursor) -> Any:
+        with self._lock:
+            if not self._is_retired or (not self._is_closed and self.in_transaction):
+                cursor = super().cursor(factory)
+                self._cursors.add(cursor)
+                return cursor
+            self.retire()
+        cursor = self._successor().cursor(factory)
+        cursor.row_factory = self.row_factory
+        return cursor
+
+    def execute(self, sql: str, parameters: Any = (), /) -> Any:
+        return self.cursor().execute(sql, parameters)
+
+    def __enter__(self) -> Any:
+        return self
+
+    def __exit__(self, *_: object) -> Any:
+        with self._lock:
+            if not self._is_closed:
+                self.rollback()
+
+    def close(self) -> None:
+        with self._lock:
+            self._is_closed = True
+            super().close()
+
+    def __del__(self) -> None:
+        # Callers need not close a reader, so this avoids the ResourceWarning of Python 3.13.
+        if not self._is_closed:
+            super().close()
+
+    def _is_idle(self) -> bool:
+        return not self._is_closed and not self._cursors and not self.in_transaction

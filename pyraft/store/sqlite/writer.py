@@ -1,0 +1,451 @@
+"""The connection on which commands run. It keeps their effects independent of the batch and the member."""
+
+# ruff: noqa: S608  (the interpolated table name is a constant)
+
+from __future__ import annotations
+
+import re
+import sqlite3
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, NoReturn, Self, TypeVar
+
+T = TypeVar("T")
+
+METADATA = "_pyraft_metadata"
+"""The table that holds pyraft's metadata."""
+
+_RESERVED = "_pyraft"
+
+_MACHINE_ERRORS = {
+    sqlite3.SQLITE_BUSY: "database is locked",
+    sqlite3.SQLITE_CANTOPEN: "unable to open database file",
+    sqlite3.SQLITE_CORRUPT: "database disk image is malformed",
+    sqlite3.SQLITE_FULL: "database or disk is full",
+    sqlite3.SQLITE_INTERNAL: "internal error",
+    sqlite3.SQLITE_INTERRUPT: "interrupted",
+    sqlite3.SQLITE_IOERR: "disk I/O error",
+    sqlite3.SQLITE_NOLFS: "large file support is disabled",
+    sqlite3.SQLITE_NOMEM: "out of memory",
+    sqlite3.SQLITE_NOTADB: "file is not a database",
+    sqlite3.SQLITE_PERM: "access permission denied",
+    sqlite3.SQLITE_PROTOCOL: "locking protocol",
+    sqlite3.SQLITE_READONLY: "attempt to write a readonly database",
+}
+"""SQLITE_LOCKED is absent: it reports a conflict within one connection, which every member has alike."""
+
+_SCHEMA_PRAGMAS = frozenset(
+    {"foreign_key_check", "foreign_key_list", "index_info", "index_list", "index_xinfo", "table_info"}
+    | {"table_xinfo", "user_version"}
+)
+_MODULE_PRAGMAS = frozenset({"data_version", "page_size"})
+"""The pragmas that the full-text and R-tree modules run internally."""
+_TUNING_PRAGMAS = frozenset({"busy_timeout", "cache_size", "max_page_count", "mmap_size", "page_count"})
+_LAYOUT_TABLES = frozenset({"dbstat", "sqlite_dbpage", "sqlite_stmt"})
+_CREATE = frozenset(
+    {
+        sqlite3.SQLITE_CREATE_INDEX,
+        sqlite3.SQLITE_CREATE_TABLE,
+        sqlite3.SQLITE_CREATE_TRIGGER,
+        sqlite3.SQLITE_CREATE_VIEW,
+        sqlite3.SQLITE_CREATE_VTABLE,
+        sqlite3.SQLITE_CREATE_TEMP_INDEX,
+        sqlite3.SQLITE_CREATE_TEMP_TABLE,
+        sqlite3.SQLITE_CREATE_TEMP_TRIGGER,
+        sqlite3.SQLITE_CREATE_TEMP_VIEW,
+    }
+)
+_VOLATILE_FUNCTIONS = (
+    *("random", "randomblob", "current_date", "current_time", "current_timestamp", "total_changes"),
+    *("sqlite_version", "sqlite_source_id", "sqlite_compileoption_get", "sqlite_compileoption_used"),
+)
+_TIME_FUNCTIONS = ("date", "time", "datetime", "julianday", "unixepoch", "strftime", "timediff")
+
+_NO_TRANSACTIONS = (
+    "pyraft commits the transaction. Raise an exception to undo the command, or use a SAVEPOINT"
+)
+_QUOTED = re.compile(r"""'[^']*'|"[^"]*"|`[^`]*`|\[[^]]*]|--[^\n]*|/\*.*?\*/""", re.DOTALL)
+_DEFERRED = re.compile(r"(\bNOT\s+)?\bDEFERRABLE\s+INITIALLY\s+DEFERRED\b", re.IGNORECASE)
+_READS_ONLY = re.compile(r"\s*(SELECT|PRAGMA(?!.*user_version))\b", re.IGNORECASE)
+
+
+def is_machine_error(error: BaseException) -> bool:
+    """Return whether ``error`` is an SQLite error that another member would not get for the same command."""
+    if not isinstance(error, sqlite3.Error):
+        return False
+    code = getattr(error, "sqlite_errorcode", None)
+    if code is None:
+        return str(error) in _MACHINE_ERRORS.values()
+    if code == sqlite3.SQLITE_BUSY and str(error).endswith("SQL statements in progress"):
+        return False  # The command left a cursor unfinished, as it does on every member.
+    return code & 0xFF in _MACHINE_ERRORS
+
+
+def has_deferred_key(sql: str) -> bool:
+    """Return whether a table definition has a foreign key that is checked only at the commit."""
+    return any(not match[1] for match in _DEFERRED.finditer(_QUOTED.sub(" ", sql)))
+
+
+class Writer(sqlite3.Connection):
+    """A connection that runs each command in a savepoint of a transaction that only ``finish`` ends."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__(path, timeout=5.0, isolation_level=None, check_same_thread=False)
+        self._is_trusted = False
+        self._in_command = False
+        self._sql = ""
+        self._rejection = ""
+        self._failure: Exception | None = None
+        """A machine-dependent error. It is raised again by every later call, in case the user caught it."""
+        self._rollback: Exception | None = None
+        """The error with which SQLite rolled the transaction back during the current command."""
+        self._journal: list[tuple[str, Any]] = []
+        """The statements of the open transaction, with their parameters."""
+        self._cursors: weakref.WeakSet[sqlite3.Cursor] = weakref.WeakSet()
+        self._plain: sqlite3.Connection | None = None
+        """A connection that still has the built-in date and time functions."""
+
+    def install_guards(self) -> None:
+        """Start rejecting the SQL whose effect would differ between members."""
+        self.run("ATTACH ':memory:' AS _pyraft")
+        self.run("CREATE TABLE _pyraft._pyraft_reset (unused)")
+        self.set_authorizer(self._authorize)
+        # The authorizer does not see the functions in a column's DEFAULT, so the functions are replaced.
+        for name in _VOLATILE_FUNCTIONS:
+            self.create_function(name, -1, partial(self._call_volatile, name))
+        for name in _TIME_FUNCTIONS:
+            self.create_function(name, -1, partial(self._call_time, name), deterministic=True)
+
+    # The interface for SqliteFSM
+
+    def run(self, sql: str, parameters: Any = ()) -> list[Any]:
+        """Run one of pyraft's own statements, and return its rows."""
+        with self.trusted() as cursor:
+            # Cached statements are not authorized again. The comment keeps the user's from matching these.
+            return cursor.execute(sql + " -- pyraft", parameters).fetchall()
+
+    def run_command(self, command: Callable[[], T]) -> T:
+        """Call ``command``, and undo its changes if it raises."""
+        self._begin()
+        start = len(self._journal)
+        self._run_journaled("SAVEPOINT _pyraft_command")
+        # Otherwise, lastrowid and changes() would show what this connection did before the command.
+        self._run_journaled("REPLACE INTO _pyraft._pyraft_reset (rowid) VALUES (0)")
+        self._in_command = True
+        try:
+            result = command()
+            self._check_usable()
+        except BaseException:
+            self._end_command()
+            del self._journal[start:]
+            self._undo_command()
+            raise
+        self._end_command()
+        self._run_journaled("RELEASE _pyraft_command")
+        return result
+
+    def finish(self, metadata: Mapping[Any, Any]) -> None:
+        """Commit the transaction together with ``metadata``, in which None deletes a key."""
+        self._close_cursors()
+        self._begin()
+        for key, value in metadata.items():
+            if value is None:
+                self.run(f"DELETE FROM {METADATA} WHERE key = ?", (key,))
+            else:
+                self.run(f"REPLACE INTO {METADATA} VALUES (?, ?)", (key, value))
+        self.run("COMMIT")
+        self._journal.clear()
+
+    def abandon(self) -> None:
+        """Discard the transaction."""
+        self._close_cursors()
+        self._journal.clear()
+        if self.in_transaction:
+            self.run("ROLLBACK")
+
+    def dispose(self) -> None:
+        """Close the connection, which discards the transaction."""
+        self._close_cursors()
+        super().close()
+        if self._plain is not None:
+            self._plain.close()
+
+    @contextmanager
+    def trusted(self) -> Iterator[sqlite3.Cursor]:
+        """Yield a cursor for pyraft's own statements. Any error in them makes the connection unusable."""
+        cursor = sqlite3.Cursor(self)
+        self._is_trusted = True
+        try:
+            yield cursor
+        except Exception as error:
+            self._failure = self._failure or error
+            raise
+        finally:
+            self._is_trusted = False
+            cursor.close()
+
+    # The interface for the application
+
+    def cursor(self, factory: Any = None) -> Any:
+        if factory is not None:
+            self._reject("a cursor factory", "its errors would go unnoticed. Set row_factory instead")
+        cursor = super().cursor(_Cursor)
+        self._cursors.add(cursor)
+        return cursor
+
+    def execute(self, sql: str, parameters: Any = (), /) -> Any:
+        return self.cursor().execute(sql, parameters)
+
+    def executemany(self, sql: str, parameters: Iterable[Any], /) -> Any:
+        return self.cursor().executemany(sql, parameters)
+
+    def executescript(self, script: str, /) -> Any:
+        return self.cursor().executescript(script)
+
+    def commit(self) -> NoReturn:
+        self._reject("commit()", _NO_TRANSACTIONS)
+
+    def rollback(self) -> NoReturn:
+        self._reject("rollback()", _NO_TRANSACTIONS)
+
+    def __enter__(self) -> NoReturn:
+        self._reject("'with db'", _NO_TRANSACTIONS)
+
+    def close(self) -> NoReturn:
+        self._reject("close()", "pyraft closes the connection")
+
+    def blobopen(self, *args: Any, **kwargs: Any) -> NoReturn:
+        self._reject("blobopen()", "its errors would go unnoticed. Use substr() and UPDATE")
+
+    @property
+    def total_changes(self) -> NoReturn:
+        self._reject("total_changes", "it differs between members. Use the cursor's rowcount")
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name in ("isolation_level", "autocommit"):  # Assigning to either may commit.
+            self._reject(f"setting {name}", _NO_TRANSACTIONS)
+        super().__setattr__(name, value)
+
+    # Transactions
+
+    def _run_journaled(self, sql: str) -> None:
+        self.run(sql)
+        self._journal.append((sql + " -- pyraft", ()))
+
+    def _begin(self) -> None:
+        self._check_usable()
+        if not self.in_transaction:
+            self.run("BEGIN IMMEDIATE")
+
+    def _check_usable(self) -> None:
+        if error := self._failure or self._rollback:
+            raise error
+
+    def _end_command(self) -> None:
+        self._in_command = False
+        self._close_cursors()
+
+    def _close_cursors(self) -> None:
+        """Close the cursors that are still referenced, as by a traceback. They would block later commands."""
+        if self._cursors:
+            for cursor in list(self._cursors):
+                cursor.close()
+            self._cursors.clear()
+
+    def _undo_command(self) -> None:
+        self._rollback = None
+        self._check_usable()
+        if self.in_transaction:
+            self.run("ROLLBACK TO _pyraft_command")
+            self.run("RELEASE _pyraft_command")
+        else:
+            self._replay()
+
+    def _replay(self) -> None:
+        """Repeat the earlier statements of the batch, which ``OR ROLLBACK`` or ``RAISE(ROLLBACK)`` undid."""
+        self._begin()
+        with self.trusted() as cursor:
+            for sql, parameters in self._journal:
+                try:
+                    cursor.execute(sql, parameters)
+                except Exception as error:
+                    # The application caught this error the first time. With OR FAIL, it had an effect.
+                    if is_machine_error(error) or isinstance(error, MemoryError) or not self.in_transaction:
+                        raise
+
+    def _before_statement(self, sql: str) -> None:
+        self._sql, self._rejection = sql, ""
+        if self._in_command:
+            self._check_usable()
+        elif not _READS_ONLY.match(sql):  # As in a session_ended() hook, which joins the batch.
+            self._begin()
+
+    def _record(self, sql: str, parameters: Any) -> None:
+        if self.in_transaction:
+            self._journal.append((sql, _frozen(parameters)))
+
+    def _translate(self, error: Exception, start: int) -> Exception:
+        """Record the consequences of an error in the application's SQL, and return the error to raise.
+
+        Args:
+            start: The length of the journal before the statement.
+        """
+        if is_machine_error(error) or isinstance(error, MemoryError):
+            self._failure = self._failure or error
+            return error
+        if self._rejection:
+            error, self._rejection = sqlite3.NotSupportedError(self._rejection), ""
+            del self._journal[start:]  # The replay is trusted, so it would run the statement.
+        if not self.in_transaction and self._journal:
+            if self._in_command:
+                self._rollback = error  # Any further statement would commit by itself.
+            else:
+                del self._journal[start:]
+                self._replay()
+        return error
+
+    # Guards
+
+    def _reject(self, what: str, reason: str) -> NoReturn:
+        raise sqlite3.NotSupportedError(f"SqliteFSM does not allow {what}: {reason}")
+
+    def _authorize(
+        self, action: int, first: str | None, second: str | None, db: str | None, _: object
+    ) -> int:
+        if self._is_trusted:
+            return sqlite3.SQLITE_OK
+        objection = self._objection(action, (first or "").lower(), (second or "").lower(), db)
+        if not objection:
+            return sqlite3.SQLITE_OK
+        self._rejection = f"SqliteFSM does not allow {objection}"
+        return sqlite3.SQLITE_DENY
+
+    def _objection(self, action: int, first: str, second: str, db: str | None) -> str:
+        """Return what is wrong with an action that SQLite is about to compile, or "" if it is allowed."""
+        if action == sqlite3.SQLITE_TRANSACTION:
+            return f"{first.upper()}: {_NO_TRANSACTIONS}"
+        if action in (sqlite3.SQLITE_ATTACH, sqlite3.SQLITE_DETACH):
+            return "ATTACH or DETACH: other databases are not replicated"
+        if action == sqlite3.SQLITE_ANALYZE:
+            return "ANALYZE: members would load its statistics at different times, and order rows differently"
+        if action == sqlite3.SQLITE_PRAGMA and not self._allows_pragma(first):
+            return f"PRAGMA {first}: it concerns one member's connection or file. Use configure()"
+        if action in _CREATE and db != "main":
+            return "temporary tables, views or triggers: a restart would lose them"
+        if action in (sqlite3.SQLITE_CREATE_TABLE, sqlite3.SQLITE_ALTER_TABLE) and has_deferred_key(
+            self._sql
+        ):
+            return "deferred foreign keys: they would be checked for a whole batch, not for one command"
+        if first.startswith(_RESERVED) or second.startswith(_RESERVED):
+            return f"names that start with {_RESERVED}: they are reserved"
+        if not _LAYOUT_TABLES.isdisjoint((first, second)) and action != sqlite3.SQLITE_FUNCTION:
+            return "dbstat, sqlite_dbpage or sqlite_stmt: their contents differ between members"
+        return ""
+
+    def _allows_pragma(self, name: str) -> bool:
+        if name in _MODULE_PRAGMAS:
+            return name not in self._sql.lower()
+        return name in _SCHEMA_PRAGMAS or (name in _TUNING_PRAGMAS and not self._in_command)
+
+    def _call_volatile(self, name: str, *_: object) -> NoReturn:
+        self._rejection = (
+            f"SqliteFSM does not allow {name}(): its result differs between members. Put the value in the "
+            "command"
+        )
+        raise ValueError(name)
+
+    def _call_time(self, name: str, *arguments: Any) -> Any:
+        values = arguments[1:] if name == "strftime" else arguments
+        words = [_as_word(value) for value in values]
+        if not words or words[0] in ("subsec", "subsecond") or {"now", "localtime", "utc"} & set(words):
+            self._rejection = (
+                f"SqliteFSM does not allow {name}() to use the clock or the time zone: they differ between "
+                "members. Put the time in the command, or use log.appended_at"
+            )
+            raise ValueError(name)
+        if self._plain is None:
+            self._plain = sqlite3.connect(":memory:", check_same_thread=False)
+        return self._plain.execute(f"SELECT {name}({','.join('?' * len(arguments))})", arguments).fetchone()[
+            0
+        ]
+
+
+class _Cursor(sqlite3.Cursor):
+    """A cursor that reports its statements and errors to the ``Writer``."""
+
+    connection: Writer
+
+    def execute(self, sql: str, parameters: Any = (), /) -> Self:
+        writer = self.connection
+        writer._before_statement(sql)
+        start = len(writer._journal)
+        writer._record(sql, parameters)
+        try:
+            return super().execute(sql, parameters)
+        except Exception as error:
+            raise writer._translate(error, start) from None
+
+    def executemany(self, sql: str, parameters: Iterable[Any], /) -> Self:
+        writer = self.connection
+        writer._before_statement(sql)
+        start = len(writer._journal)
+
+        def recorded() -> Iterator[Any]:
+            nonlocal start
+            for row in parameters:
+                start = len(writer._journal)
+                writer._record(sql, row)
+                yield row
+
+        try:
+            return super().executemany(sql, recorded())
+        except Exception as error:
+            raise writer._translate(error, start) from None
+
+    def executescript(self, script: str, /) -> Self:
+        if self.connection._in_command:
+            self.connection._reject("executescript() in a command", "call execute() for each statement")
+        statement = ""
+        for part in script.split(";"):
+            statement += part + ";"
+            if sqlite3.complete_statement(statement):
+                self.execute(statement)
+                statement = ""
+        return self.execute(statement[:-1])
+
+    def fetchone(self) -> Any:
+        return self._fetch(super().fetchone)
+
+    def fetchmany(self, size: int | None = None) -> Any:
+        return self._fetch(partial(super().fetchmany, self.arraysize if size is None else size))
+
+    def fetchall(self) -> Any:
+        return self._fetch(super().fetchall)
+
+    def __next__(self) -> Any:
+        return self._fetch(super().__next__)
+
+    def _fetch(self, fetch: Callable[[], T]) -> T:
+        try:
+            return fetch()
+        except (sqlite3.Error, MemoryError) as error:
+            raise self.connection._translate(error, len(self.connection._journal)) from None
+
+
+def _frozen(parameters: Any) -> Any:
+    """Return a copy of a statement's parameters that later changes by the application do not affect."""
+    if isinstance(parameters, dict):
+        return {name: _frozen_value(value) for name, value in parameters.items()}
+    return [_frozen_value(value) for value in parameters]
+
+
+def _frozen_value(value: object) -> object:
+    return bytes(value) if isinstance(value, bytearray | memoryview) else value
+
+
+def _as_word(value: object) -> str:
+    """Return an argument of a date function as SQLite reads it: as text up to the first NUL, in any case."""
+    text = value.decode("latin-1") if isinstance(value, bytes) else str(value)
+    return text.partition("\0")[0].lower()

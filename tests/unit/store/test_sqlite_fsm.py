@@ -1,0 +1,445 @@
+"""``SqliteFSM`` without a server: commits, guards, snapshots, restores and readers."""
+
+# ruff: noqa: S608  (the commands are SQL text)
+
+from __future__ import annotations
+
+import io
+import logging
+import random
+import shutil
+import sqlite3
+import threading
+from contextlib import closing, suppress
+
+import pytest
+
+from pyraft import ConfigError, CorruptStoreError, Log, LogType
+from pyraft.fsm import capture_digest
+from pyraft.store import SqliteFSM
+from pyraft.store.sqlite import database
+
+
+class Script(SqliteFSM):
+    """A state machine whose commands are SQL statements, separated by `` ;; ``."""
+
+    schema = """
+        CREATE TABLE t (id INTEGER PRIMARY KEY, v UNIQUE);  -- a comment; with a semicolon
+        CREATE TRIGGER no_13 BEFORE INSERT ON t WHEN new.v = 13 BEGIN SELECT RAISE(ROLLBACK, 'no; 13'); END;
+    """
+    action = None
+
+    def execute(self, log):
+        if self.action is not None:
+            return self.action(self.db)
+        return [self.db.execute(sql).fetchall() for sql in log.data.decode().split(" ;; ")][-1]
+
+
+@pytest.fixture
+def opened(tmp_path):
+    machines = []
+
+    def open_(name="a", kind=Script):
+        machines.append(kind())
+        machines[-1].open(str(tmp_path / name))
+        return machines[-1]
+
+    yield open_
+    for machine in machines:
+        machine.close()
+
+
+@pytest.fixture
+def fsm(opened):
+    return opened()
+
+
+def run(fsm, command):
+    """Apply SQL text, or a function that takes the connection."""
+    fsm.action, data = (command, b"") if callable(command) else (None, command.encode())
+    return fsm.apply(Log(1, 1, LogType.COMMAND, data))
+
+
+def write(fsm, command):
+    run(fsm, command)
+    fsm.commit({})
+
+
+def values(fsm):
+    return [v for (v,) in fsm.reader().execute("SELECT v FROM t ORDER BY id")]
+
+
+def digest(fsm):
+    return capture_digest(fsm)()
+
+
+def persisted(snapshot):
+    sink = io.BytesIO()
+    snapshot.persist(sink)
+    snapshot.release()
+    return io.BytesIO(sink.getvalue())
+
+
+def insert_large(fsm, number, size=100_000):
+    write(fsm, f"REPLACE INTO t VALUES ({number % 40}, '{number}' || zeroblob({size}))")
+
+
+def test_only_committed_commands_and_metadata_survive_a_close(fsm, tmp_path):
+    run(fsm, "INSERT INTO t (v) VALUES (1)")
+    assert values(fsm) == []
+    fsm.commit({b"a": b"1", b"b": b"2", b"schema": b""})
+    fsm.commit({b"a": None})
+    run(fsm, "INSERT INTO t (v) VALUES (2)")
+    fsm.close()
+    assert fsm.open(str(tmp_path / "a")) == {b"b": b"2", b"schema": b""}
+    assert values(fsm) == [1]
+
+
+def test_a_failed_command_is_undone_and_the_rest_of_its_batch_stays(fsm):
+    run(fsm, "INSERT INTO t (v) VALUES (1)")
+    with pytest.raises(sqlite3.IntegrityError) as caught:
+        run(fsm, "INSERT INTO t (v) VALUES (2) ;; INSERT INTO t (v) VALUES (1)")
+    assert not fsm.is_fatal(caught.value)
+    write(fsm, "INSERT INTO t (v) VALUES (3)")
+    assert values(fsm) == [1, 3]
+
+
+@pytest.mark.parametrize("sql", ["INSERT OR ROLLBACK INTO t (v) VALUES (1)", "INSERT INTO t (v) VALUES (13)"])
+@pytest.mark.parametrize("is_caught", [False, True])
+def test_a_rollback_clause_undoes_only_its_own_command(fsm, sql, is_caught):
+    def earlier(db):
+        row = [1]
+        db.execute("INSERT INTO t (v) VALUES (?)", row)
+        row[0] = 99
+        db.executemany("INSERT INTO t (v) VALUES (:v)", ({"v": v} for v in (2, 3)))
+        with suppress(sqlite3.IntegrityError):
+            db.execute("INSERT OR FAIL INTO t (v) VALUES (4), (1)")
+        with suppress(sqlite3.NotSupportedError):
+            db.execute("COMMIT")
+
+    def failing(db):
+        db.execute("INSERT INTO t (v) VALUES (7)")
+        for statement in sql, "INSERT INTO t (v) VALUES (8)":
+            with suppress(*[sqlite3.Error] * is_caught):
+                db.execute(statement)
+
+    run(fsm, earlier)
+    fsm.db.execute("INSERT INTO t (v) VALUES (5)")  # As a session_ended() hook would.
+    for _ in range(2):
+        with pytest.raises(sqlite3.IntegrityError):
+            run(fsm, failing)
+    assert values(fsm) == []
+    write(fsm, "INSERT INTO t (v) VALUES (6)")
+    assert values(fsm) == [1, 2, 3, 4, 5, 6]
+
+
+def enter(db):
+    with db:
+        pass
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        *("COMMIT", "END", "ROLLBACK", "BEGIN", "RELEASE _pyraft_command", "ATTACH ':memory:' AS other"),
+        *("PRAGMA defer_foreign_keys = ON", "PRAGMA page_count", "PRAGMA data_version", "ANALYZE"),
+        *("CREATE TEMP TABLE x (a)", "CREATE TABLE temp.x (a)", "SELECT * FROM pragma_freelist_count"),
+        "CREATE TEMP TRIGGER x AFTER INSERT ON t BEGIN SELECT 1; END",
+        "CREATE TABLE c (p REFERENCES t deferrable /* really */ initially\ndeferred)",
+        "ALTER TABLE t ADD p REFERENCES t DEFERRABLE INITIALLY DEFERRED",
+        *("SELECT * FROM _pyraft_metadata", "DELETE FROM _PYRAFT_METADATA", "DROP TABLE _pyraft_metadata"),
+        *("SELECT random()", "SELECT randomblob(4)", "SELECT CURRENT_TIMESTAMP", "SELECT total_changes()"),
+        *("SELECT date()", "SELECT datetime('NOW')", "SELECT strftime('%s')", "SELECT time(1, 'localtime')"),
+        "CREATE TABLE d (a, at DEFAULT CURRENT_TIMESTAMP) ;; INSERT INTO d (a) VALUES (1)",
+        "SELECT CASE WHEN column1 = 3 THEN random() END FROM (VALUES (1), (2), (3))",
+        lambda db: db.commit(),
+        lambda db: db.rollback(),
+        lambda db: db.close(),
+        lambda db: db.total_changes,
+        lambda db: db.executescript("SELECT 1"),
+        lambda db: db.cursor().executescript("SELECT 1"),
+        lambda db: setattr(db, "isolation_level", None),
+        enter,
+    ],
+)
+def test_sql_that_depends_on_the_batch_or_the_member_is_rejected(fsm, command):
+    run(fsm, "INSERT INTO t (v) VALUES (1)")
+    with pytest.raises(sqlite3.NotSupportedError, match="SqliteFSM does not allow") as caught:
+        run(fsm, command)
+    assert not fsm.is_fatal(caught.value)
+    assert values(fsm) == []
+    fsm.commit({})
+    assert values(fsm) == [1]
+
+
+@pytest.mark.parametrize(
+    ("command", "result"),
+    [
+        ("SELECT date(86400, 'unixepoch'), strftime('%Y', '2020-02-02')", [("1970-01-02", "2020")]),
+        ("SAVEPOINT s ;; INSERT INTO t (v) VALUES (1) ;; ROLLBACK TO s ;; SELECT * FROM t", []),
+        ("ALTER TABLE t ADD w DEFAULT 'DEFERRABLE INITIALLY DEFERRED' ;; ALTER TABLE t RENAME TO u", []),
+        ("PRAGMA user_version = 3 ;; PRAGMA user_version", [(3,)]),
+        ("SELECT name FROM pragma_table_info('t')", [("id",), ("v",)]),
+        ("CREATE INDEX i ON t (date(v)) ;; INSERT INTO t (v) VALUES ('2020-02-02') ;; DROP TABLE t", []),
+    ],
+)
+def test_deterministic_sql_is_allowed(fsm, command, result):
+    assert run(fsm, command) == result
+
+
+def test_foreign_keys_are_enforced_for_each_command(fsm):
+    run(fsm, "CREATE TABLE c (p REFERENCES t NOT DEFERRABLE INITIALLY DEFERRED)")
+    with pytest.raises(sqlite3.IntegrityError):
+        run(fsm, "INSERT INTO c VALUES (1)")
+
+
+def test_results_do_not_depend_on_what_the_connection_did_before(opened):
+    def ignored(db):
+        before = db.execute("SELECT last_insert_rowid(), changes()").fetchone()
+        return before, db.execute("INSERT OR IGNORE INTO t (v) VALUES (1)").lastrowid
+
+    fsm = opened()
+    write(fsm, "INSERT INTO t (v) VALUES (1), (2), (3)")
+    first = run(fsm, ignored)
+    fsm.close()
+    assert run(opened(), ignored) == first
+
+
+def test_a_cursor_that_a_command_leaves_unfinished_does_not_block_the_next(fsm):
+    run(fsm, "INSERT INTO t (v) VALUES (1), (2), (3)")
+    kept = run(fsm, lambda db: db.execute("SELECT * FROM t"))
+    write(fsm, "DROP TABLE t")
+    with pytest.raises(sqlite3.ProgrammingError):
+        kept.fetchone()
+
+
+def test_a_lock_conflict_within_a_command_is_its_result(fsm):
+    run(fsm, "INSERT INTO t (v) VALUES (1), (2), (3)")
+    with pytest.raises(sqlite3.OperationalError, match="locked") as caught:
+        run(fsm, lambda db: [db.execute("DROP TABLE t") for _ in db.execute("SELECT * FROM t")])
+    assert not fsm.is_fatal(caught.value)
+
+
+@pytest.mark.parametrize("handling", ["raised", "swallowed", "replaced"])
+def test_a_full_disk_is_fatal_however_the_command_handles_it(fsm, handling):
+    def command(db):
+        try:
+            db.execute("INSERT INTO t (v) VALUES (zeroblob(1000000))")
+        except sqlite3.Error:
+            if handling == "raised":
+                raise
+            if handling == "replaced":
+                raise KeyError("out of stock") from None
+
+    fsm.db.execute("PRAGMA max_page_count = 20")
+    with pytest.raises(sqlite3.OperationalError, match="full") as caught:
+        run(fsm, command)
+    assert fsm.is_fatal(caught.value)
+    with pytest.raises(sqlite3.OperationalError, match="full"):
+        fsm.commit({b"position": b"1"})
+
+
+def test_a_database_that_another_connection_has_locked_is_fatal(fsm, tmp_path):
+    fsm.db.execute("PRAGMA busy_timeout = 0")
+    with closing(sqlite3.connect(tmp_path / "a/state-1.sqlite")) as other:
+        other.execute("BEGIN IMMEDIATE")
+        with pytest.raises(sqlite3.OperationalError, match="locked") as caught:
+            run(fsm, "SELECT 1")
+    assert fsm.is_fatal(caught.value)
+
+
+def test_the_digest_depends_on_the_rows_and_not_on_the_commits(opened):
+    commands = ["CREATE TABLE w (a, b, PRIMARY KEY (b, a)) WITHOUT ROWID"]
+    commands += ["CREATE VIRTUAL TABLE f USING fts5 (x)", "INSERT INTO t (v) VALUES (CAST(x'ff' AS TEXT))"]
+    commands += [f"INSERT INTO w VALUES ({n}, {-n}) ;; INSERT INTO f VALUES ('word{n}')" for n in range(40)]
+    one, many = opened("one"), opened("many")
+    for command in commands:
+        run(one, command)
+        run(many, command)
+        many.commit({command.encode(): b"x"})
+    uncommitted = digest(one)
+    one.commit({})
+    captured = capture_digest(many)
+    seen = {digest(one)}
+    assert seen == {uncommitted}
+    for value in "1", "1.0", "'1'", "x'31'", "NULL":
+        write(many, f"UPDATE t SET v = {value}")
+        seen.add(digest(many))
+    assert len(seen) == 6
+    assert captured() == digest(one)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_snapshot_shows_its_commit_whatever_happens_to_the_wal(opened, seed):
+    source, target, rng = opened("source"), opened("target"), random.Random(seed)
+    pending = []
+    for number in range(120):
+        insert_large(source, number, rng.choice([10, 300_000]))
+        if rng.random() < 0.1:
+            pending.append((source.snapshot(), digest(source)))
+        while pending and (rng.random() < 0.2 or number == 119):
+            snapshot, expected = pending.pop(rng.randrange(len(pending)))
+            target.restore(persisted(snapshot))
+            assert digest(target) == expected
+
+
+def test_a_snapshot_outlives_a_restore_and_a_close(opened):
+    fsm, other = opened(), opened("b")
+    write(fsm, "INSERT INTO t (v) VALUES (1)")
+    snapshot = fsm.snapshot()
+    fsm.restore(persisted(other.snapshot()))
+    fsm.commit({})
+    fsm.close()
+    other.restore(persisted(snapshot))
+    other.commit({})
+    assert values(other) == [1]
+
+
+def test_a_restore_is_staged_until_the_commit(opened, tmp_path):
+    fsm, other = opened(), opened("b")
+    run(other, "INSERT INTO t (v) VALUES ('new')")
+    other.commit({b"theirs": b"1"})
+    run(fsm, "INSERT INTO t (v) VALUES ('old')")
+    fsm.commit({b"ours": b"1"})
+    fsm.restore(persisted(other.snapshot()))
+    assert values(fsm) == ["old"]
+    shutil.copytree(tmp_path / "a", tmp_path / "crashed")
+    assert values(opened("crashed")) == ["old"]
+    fsm.close()
+    assert fsm.open(str(tmp_path / "a")) == {b"ours": b"1"}
+    fsm.restore(persisted(other.snapshot()))
+    fsm.commit({b"restored": b"1"})
+    fsm.close()
+    assert fsm.open(str(tmp_path / "a")) == {b"restored": b"1"}
+    assert values(fsm) == ["new"]
+    assert [len(list((tmp_path / name).glob("*.sqlite"))) for name in ("a", "crashed")] == [1, 1]
+
+
+@pytest.mark.parametrize(
+    "spoil",
+    [
+        lambda data: b"",
+        lambda data: b"{}",
+        lambda data: data[:-4096],
+        lambda data: data[:100] + b"\xff" * (len(data) - 100),
+        lambda data: data[:8192] + b"\xff" * (len(data) - 8192),
+    ],
+)
+def test_a_bad_snapshot_leaves_the_state_intact(fsm, tmp_path, spoil):
+    write(fsm, "INSERT INTO t (v) VALUES (1)")
+    with pytest.raises(ValueError, match="the snapshot is"):
+        fsm.restore(io.BytesIO(spoil(persisted(fsm.snapshot()).read())))
+    write(fsm, "INSERT INTO t (v) VALUES (2)")
+    assert values(fsm) == [1, 2]
+    assert [path.name for path in (tmp_path / "a").glob("*.sqlite")] == ["state-1.sqlite"]
+
+
+def test_an_ordinary_sqlite_file_can_be_restored(fsm):
+    with closing(sqlite3.connect(":memory:")) as plain:
+        plain.executescript("PRAGMA page_size = 65536; CREATE TABLE t (id, v); INSERT INTO t VALUES (1, 5)")
+        fsm.restore(io.BytesIO(plain.serialize()))
+    fsm.commit({})
+    fsm.restore(persisted(fsm.snapshot()))
+    fsm.commit({})
+    assert values(fsm) == [5]
+
+
+def test_readers_follow_a_restore_and_finish_what_they_started(opened):
+    fsm, other = opened(), opened("b")
+    write(fsm, "INSERT INTO t (v) VALUES (1), (2), (3)")
+    write(other, "INSERT INTO t (v) VALUES (9)")
+    busy = fsm.reader()
+    rows = busy.execute("SELECT v FROM t ORDER BY id")
+    idle = fsm.reader()
+    fsm.restore(persisted(other.snapshot()))
+    fsm.commit({})
+    for reader in busy, idle, fsm.reader():
+        with reader:
+            assert reader.execute("SELECT v FROM t").fetchall() == [(9,)]
+    assert rows.fetchall() == [(1,), (2,), (3,)]
+
+
+def test_an_unfinished_cursor_does_not_make_the_next_read_stale(fsm):
+    write(fsm, "INSERT INTO t (v) VALUES (1), (2), (3)")
+    unfinished = fsm.reader().execute("SELECT v FROM t")
+    write(fsm, "INSERT INTO t (v) VALUES (4)")
+    assert values(fsm) == [1, 2, 3, 4]
+    assert unfinished.fetchone() == (1,)
+
+
+def test_a_reader_cannot_write_and_may_be_closed(fsm):
+    with closing(fsm.reader()) as reader, pytest.raises(sqlite3.OperationalError, match="readonly"):
+        reader.execute("INSERT INTO t (v) VALUES (1)")
+    assert values(fsm) == []
+    fsm.close()
+    with pytest.raises(ConfigError, match="not open"):
+        fsm.reader()
+
+
+def test_reads_on_other_threads_never_fail_during_restores(fsm):
+    write(fsm, "INSERT INTO t (v) VALUES (1)")
+    data, done, seen = persisted(fsm.snapshot()).read(), threading.Event(), set()
+
+    def read():
+        while not done.is_set():
+            try:
+                seen.add(tuple(values(fsm)))
+            except Exception as error:
+                seen.add(error)
+
+    thread = threading.Thread(target=read)
+    thread.start()
+    try:
+        for _ in range(10):
+            fsm.restore(io.BytesIO(data))
+            fsm.commit({})
+    finally:
+        done.set()
+        thread.join()
+    assert seen <= {(1,)}
+
+
+def test_the_wal_shrinks_again_after_a_long_read(fsm, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(database, "_RESTART_FRAMES", 1500)
+    monkeypatch.setattr(database, "_RESTART_WAIT_MS", 1)
+    wal = tmp_path / "a/state-1.sqlite-wal"
+    for number in range(3):
+        insert_large(fsm, number)
+    rows = fsm.reader().execute("SELECT id FROM t")
+    for number in range(50):
+        insert_large(fsm, number)
+    assert wal.stat().st_size > 8_000_000
+    assert caplog.text.count("a long read is in progress") == 1
+    rows.close()
+    for number in range(50):
+        insert_large(fsm, number)
+    assert wal.stat().st_size <= 4 << 20
+
+
+def test_a_changed_schema_is_reported_and_not_run(opened, caplog):
+    class Changed(Script):
+        schema = Script.schema + "CREATE TABLE more (a)"
+
+    opened().close()
+    opened().close()
+    assert not caplog.records
+    with caplog.at_level(logging.WARNING), pytest.raises(sqlite3.OperationalError, match="no such table"):
+        run(opened(kind=Changed), "SELECT * FROM more")
+    assert "Changed.schema has changed" in caplog.text
+
+
+def test_an_invalid_schema_creates_nothing(opened):
+    class Invalid(Script):
+        schema = "CREATE TABLE t (a); CREATE TABEL u (a)"
+
+    with pytest.raises(ConfigError, match=r"Invalid\.schema is invalid"):
+        opened(kind=Invalid)
+    assert values(opened()) == []
+
+
+def test_a_database_without_its_pointer_file_is_not_deleted(opened, tmp_path):
+    opened().close()
+    (tmp_path / "a/CURRENT").unlink()
+    with pytest.raises(CorruptStoreError, match="CURRENT is missing"):
+        opened()
+    assert (tmp_path / "a/state-1.sqlite").exists()
