@@ -16,6 +16,7 @@ from ..store.calls import MARK, encode_call
 from ..store.changes import Entry
 from ..store.extensions import LONGEST_TTL
 from .context import ClientContext, ClientRuntime, checked_ttl
+from .http.endpoints import parse_endpoints
 from .http.transport import HttpTransport, SocketTransport
 from .reads import checked_max_age
 from .recipes.grants import GrantTracker
@@ -48,6 +49,9 @@ class Client:
     The client connects on first use and is thread-safe. Close it with ``close``, ``with`` or ``async with``.
     If it is still open when the interpreter exits, it waits up to ``timeout`` for its pending writes, releases
     its locks, and reports any failure on stderr.
+
+    In a forked child, the client and its locks, queues and mappings continue with a new session, unless it held
+    a lock or a queue item at the fork.
     """
 
     _timeout: float | None = None  # Set in a view from ``with_timeout``.
@@ -79,10 +83,16 @@ class Client:
         Raises:
             ConfigError: An argument is invalid.
         """
-        runtime = ClientRuntime()
-        tls_context = None if tls is None else _tls_context_source(tls, runtime)
-        new_transport = partial(SocketTransport, runtime, _checked_token(token), tls_context)
-        self._open(ClientContext(servers, runtime, new_transport, ttl=ttl, timeout=timeout, follow=follow))
+        addresses = [*map(str, parse_endpoints(servers))]  # An iterator could be read only once.
+
+        def new_context() -> ClientContext:
+            runtime = ClientRuntime()
+            tls_context = None if tls is None else _tls_context_source(tls, runtime)
+            new_transport = partial(SocketTransport, runtime, _checked_token(token), tls_context)
+            return ClientContext(addresses, runtime, new_transport, ttl=ttl, timeout=timeout, follow=follow)
+
+        self._open(new_context())
+        self._context.reopen = new_context
 
     @classmethod
     def over(cls, new_wire: Callable[[], HttpTransport], runtime: Runtime, **settings: Any) -> Client:
@@ -100,10 +110,17 @@ class Client:
         return client
 
     def _open(self, context: ClientContext) -> None:
-        self._context = context
-        self._grants = GrantTracker(context)
-        self._finalizer = finalize(self, context.close_soon)
+        self._first_tracker = GrantTracker(context)
+        self._finalizer = finalize(self, self._first_tracker.close_soon)
         self._finalizer.atexit = False
+
+    @property
+    def _grants(self) -> GrantTracker:
+        return self._first_tracker.for_this_process()
+
+    @property
+    def _context(self) -> ClientContext:
+        return self._first_tracker.for_this_process().context
 
     def with_timeout(self, seconds: float) -> Client:
         """Return a view of this client whose calls fail after ``seconds`` instead of the client's timeout.

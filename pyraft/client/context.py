@@ -12,7 +12,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakSet
 
-from ..errors import ConfigError, NotAppliedError, OutcomeUnknownError, RaftError, TransportError
+from ..errors import (
+    ConfigError,
+    ForkedProcessError,
+    NotAppliedError,
+    OutcomeUnknownError,
+    RaftError,
+    TransportError,
+)
 from ..runtime import ForkGuard, Signal, ThreadRuntime, checked_timeout
 from ..store.extensions import LONGEST_TTL
 from . import exit as exit_hooks
@@ -53,6 +60,16 @@ class Closeable(Protocol):
         """Stop the stream without blocking."""
 
 
+class Attachment(Protocol):
+    """A claim on the server that lasts as long as the client is open, such as on an embedded member."""
+
+    def resume(self) -> None:
+        """Renew the claim in a forked child without blocking. Further calls in that process do nothing."""
+
+    def close(self) -> None:
+        """Give up the claim without blocking."""
+
+
 class ClientContext:
     """A client's threads and shared state. Each thread starts on first use.
 
@@ -65,6 +82,9 @@ class ClientContext:
         callbacks: The worker that runs the done callbacks of futures.
         held_names: Returns the names of the locks and queues in which the client holds a grant.
         is_closed: Whether new calls are rejected.
+        reopen: Returns a new context with the same settings for a forked child. None if the transport cannot
+            be used there.
+        attachment: Closed after the last request has finished.
     """
 
     def __init__(
@@ -114,6 +134,8 @@ class ClientContext:
         self._operations: WeakSet[ClientFuture[Any]] = WeakSet()
         self.held_names: Callable[[], list[str]] = list
         self.is_closed = False
+        self.reopen: Callable[[], ClientContext] | None = None
+        self.attachment: Attachment | None = None
         if isinstance(runtime, ThreadRuntime):  # A simulated client cannot run outside its simulation.
             exit_hooks.register(self)
 
@@ -128,6 +150,14 @@ class ClientContext:
 
     def check_process(self) -> None:
         """Raise ``ForkedProcessError`` in a forked child."""
+        if not self._fork_guard.is_child:
+            return
+        if self.reopen is not None:
+            raise ForkedProcessError(
+                "a client that held a lock or a queue item when this process was forked, or was closed, cannot "
+                "be used in the child: the grant belongs to the parent. Release it before forking, or create "
+                "a new client in the child"
+            )
         self._fork_guard.check("the client")
 
     def new_future(self, description: str) -> ClientFuture[Any]:
@@ -303,6 +333,8 @@ class ClientContext:
         self._discovery_worker.stop()
         self.callbacks.stop()
         self.timers.stop()
+        if self.attachment is not None:
+            self.attachment.close()
         exit_hooks.unregister(self)
 
     def close_soon(self) -> None:

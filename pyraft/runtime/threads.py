@@ -8,6 +8,7 @@ lets the simulator run the same threaded code one task at a time, with a seed an
 from __future__ import annotations
 
 import os
+import queue
 import random
 import sys
 import threading
@@ -18,7 +19,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from math import inf
 from numbers import Real
-from queue import Empty, SimpleQueue
+from queue import Empty
 from typing import Any
 
 from ..errors import ConfigError
@@ -364,7 +365,8 @@ class ThreadInbox(Inbox):
     __slots__ = ("_dispose", "_overdue", "_overdue_left", "_queue")
 
     def __init__(self) -> None:
-        self._queue: SimpleQueue[Any] = SimpleQueue()
+        # Look the class up now: gevent may have replaced it since this module was imported.
+        self._queue: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._dispose: Callable[[Any], None] | None = None
         self._overdue: float | None = None  # the deadline that was found to have passed
         self._overdue_left = 0  # the number of events to deliver before returning None
@@ -416,6 +418,10 @@ class ThreadTask(Task):
     """A task that runs on a daemon thread."""
 
     def __init__(self, name: str, run: Callable[[], None], may_wait: bool = False) -> None:
+        global _current
+        # gevent may have patched threads since the import. All its greenlets would share the original object.
+        if type(_current) is not threading.local:
+            _current = threading.local()
         self.name = name
         self._run = run
         self._may_wait = may_wait

@@ -137,6 +137,31 @@ class GrantTracker:
         context.on_alive.append(self._on_session_alive)
         context.on_end.append(self._on_session_end)
         context.held_names = self._held_names
+        self._successors: list[GrantTracker] = []
+
+    def for_this_process(self) -> GrantTracker:
+        """Return this tracker, or in a forked child one with a new context, and thus a new session.
+
+        If the client held a grant at the fork, the result is the inherited tracker, which rejects every call.
+        """
+        context = self.context
+        # Take no lock here: a thread of the parent may have held it at the fork.
+        if not context.runtime.is_forked() or context.reopen is None or context.is_closed or self._holds:
+            return self
+        if not self._successors:  # If threads race, all use the first entry. The others never start a thread.
+            successor = context.reopen()
+            successor.reopen, successor.attachment = context.reopen, context.attachment
+            self._successors.append(GrantTracker(successor))
+            if context.attachment is not None:
+                context.attachment.resume()
+        return self._successors[0].for_this_process()
+
+    def close_soon(self) -> None:
+        """Schedule the shutdown of a client that was garbage collected. This takes no lock."""
+        if self._successors:
+            self._successors[0].close_soon()
+        elif not self.context.runtime.is_forked():
+            self.context.close_soon()
 
     def _held_names(self) -> list[str]:
         with self._lock:

@@ -70,12 +70,16 @@ class Lock:
             raise ConfigError(f"slots must be a positive integer, got {slots!r:.80}")
         self._command = commands.acquire(name, slots, note)
         self._make_hold = partial(Hold, client=client)
-        self._tracker = loans
+        self._first_tracker = loans
         self._name = name
         self._slots = slots
         self._blocks: list[_Block] = []
         self._timeout = checked_wait(timeout)
         self._call_timeout = call_timeout
+
+    @property
+    def _tracker(self) -> GrantTracker:
+        return self._first_tracker.for_this_process()
 
     def acquire(self, timeout: float | None = None) -> RaftFuture[Hold]:
         """Request the lock, and return a future that resolves once it is granted.

@@ -55,6 +55,10 @@ class Json:
 class KeyValueClient(Protocol):
     """The methods of ``Client`` that a ``ReplicatedDict`` calls."""
 
+    @property
+    def _context(self) -> ClientContext:
+        """The client's context in the current process."""
+
     def get(self, key: str) -> RaftFuture[Entry | None]:
         """Read a key."""
 
@@ -98,13 +102,26 @@ class ReplicatedDict(MutableMapping[str, Any]):
                 f"codec must have encode and decode methods like pyraft.client.Json, got {codec!r:.80}"
             )
         self._client = client
-        self._runtime = core.runtime
-        self._check_process = core.check_process
         self._timeout = call_timeout or core.timeout
         self._prefix = prefix
         self._codec = codec
-        self._cache = MappingCache(core, prefix)
-        self._cache.start()
+        self._is_closed = False
+        self._caches = {core: MappingCache(core, prefix)}  # A forked child adds its own.
+        self._caches[core].start()
+
+    @property
+    def _cache(self) -> MappingCache:
+        context = self._client._context
+        context.check_process()
+        cache = self._caches.get(context)
+        if cache is None:
+            new = MappingCache(context, self._prefix)
+            cache = self._caches.setdefault(context, new)
+            if self._is_closed:
+                cache.close()
+            elif cache is new:
+                cache.start()
+        return cache
 
     def __getitem__(self, key: Any) -> Any:
         entry = self._entries().get(self._prefix + key) if isinstance(key, str) else None
@@ -220,11 +237,13 @@ class ReplicatedDict(MutableMapping[str, Any]):
 
     def close(self) -> None:
         """Stop updating the local cache. Later reads raise ``NotAppliedError``."""
-        self._cache.close()
+        self._is_closed = True
+        for cache in [*self._caches.values()]:
+            cache.close()
 
     def __del__(self) -> None:
-        if "_cache" in self.__dict__:  # The attribute is missing if ``__init__`` raised.
-            self._cache.stop()
+        for cache in self.__dict__.get("_caches", {}).values():  # It is missing if ``__init__`` raised.
+            cache.stop()
 
     def _snapshot_items(self) -> list[tuple[str, Any]]:
         """Return a consistent, sorted list of the items.
@@ -262,14 +281,15 @@ class ReplicatedDict(MutableMapping[str, Any]):
 
     def _entries(self) -> Mapping[str, Entry]:
         """Return the cached entries, waiting for the initial snapshot if necessary."""
-        self._check_process()  # The cache is not updated in a forked child.
-        if not self._cache.is_ready:
+        cache = self._cache
+        if not cache.is_ready:
             self._check_can_block()
-        return self._cache.entries(self._timeout)
+        return cache.entries(self._timeout)
 
     def _check_can_block(self) -> None:
-        self._check_process()
-        reason = self._runtime.must_not_wait()
+        context = self._client._context
+        context.check_process()
+        reason = context.runtime.must_not_wait()
         if reason is not None:
             raise WouldDeadlockError(
                 f"waiting for the servers here could deadlock, because {reason}; await the client's methods "

@@ -98,9 +98,13 @@ class Queue:
         """
         self._make_job = partial(Job, client=client)
         self._command = commands.acquire(name)
-        self._tracker = loans
+        self._first_tracker = loans
         self._name = name
         self._call_timeout = call_timeout
+
+    @property
+    def _tracker(self) -> GrantTracker:
+        return self._first_tracker.for_this_process()
 
     def put(self, item: bytes) -> RaftFuture[int]:
         """Append ``item`` to the queue, and return a future of a number that increases with each item."""

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from ...errors import ConfigError, RaftError
+from ...errors import ConfigError, ForkedProcessError, RaftError
 from ...store.changes import Changes, Entry
 from ..futures import ClientFuture
 from ..http.events import EventStream
@@ -157,7 +157,15 @@ class WatchStream(ChangeStream):
         """Return a future of the next batch, or of None at the end of the stream.
 
         The same future is returned until ``mark_delivered`` is called, so a canceled wait loses no changes.
+
+        Raises:
+            ForkedProcessError: The caller is a forked child, in which the stream's thread does not run.
         """
+        if self._runtime.is_forked():
+            raise ForkedProcessError(
+                "the watch was started before this process was forked and belongs to the parent. Start a new "
+                "one with client.watch(prefix, after=watch.cursor)"
+            )
         with self._lock:
             future = self._next
             if future is None:
