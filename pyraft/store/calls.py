@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from contextvars import ContextVar
 from copy import deepcopy
 from functools import wraps
 from inspect import Parameter
@@ -29,6 +30,9 @@ _COMMAND_PREFIX, _QUERY_PREFIX = b"\x93\x01", b"\x93\xcc\x01"
 """The first bytes of a command and of a query. A query encodes the version in two bytes instead of one, which
 marks it as a query without changing the decoded value.
 """
+
+IN_DISK_QUERY = ContextVar("IN_DISK_QUERY", default=False)
+"""Whether the caller is a query of an ``OnDiskFSM``, which must not touch the uncommitted state."""
 
 
 class UnknownCallError(Exception):
@@ -139,7 +143,11 @@ def query(method: F) -> F:
     @wraps(method)
     def run(self: Any, *args: Any, **kwargs: Any) -> Any:
         if isinstance(self, OnDiskFSM):
-            return method(self, *args, **kwargs)
+            token = IN_DISK_QUERY.set(True)
+            try:
+                return method(self, *args, **kwargs)
+            finally:
+                IN_DISK_QUERY.reset(token)
         with self._replicated.lock:
             return method(self, *args, **kwargs)
 

@@ -12,32 +12,36 @@ from __future__ import annotations
 import io
 import sys
 import warnings
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from itertools import pairwise
 from types import ModuleType
 from typing import Any, BinaryIO, cast
 
 from ..errors import ConfigError
-from ..fsm import FSM, BatchingFSM, FSMSnapshot, capture_digest, has_digest
+from ..fsm import FSM, BatchingFSM, FSMSnapshot, capture_digest, disk_state, has_digest
 from ..log import Log
 from .conformance.common import NotImportableError, _ContractViolation, checking, short
 from .conformance.fsm import (
+    _DIGEST_LABEL,
     FsmFactory,
     _apply,
+    _apply_uncommitted,
     _batch,
     _classify_result,
+    _commit,
     _digest,
     _feed,
+    _FsmFixture,
     _on_another_thread,
     _outcome,
     _parts,
     _persisted,
+    _state,
     _to_logs,
     replay_in_subprocess,
     shifted_clock_and_random,
 )
-
-_MAX_CUTS = 12  # The maximum number of points in the command sequence at which to take a snapshot.
+from .conformance.on_disk import ON_DISK_CONTRACTS
 
 
 def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
@@ -46,6 +50,9 @@ def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
     Snapshots are compared byte for byte, so equal states must produce equal snapshots. The simulator uses the
     same comparison to check that two servers agree. If the state machine defines ``digest()``, that is
     checked too.
+
+    An ``OnDiskFSM`` runs in temporary directories and is compared by ``digest()`` if it has one. It is also
+    restarted, and crashed at each step of a commit. No check can show whether ``sync`` really flushes.
 
     If the factory is importable (a top-level class or function in a module other than ``__main__``), it is
     also run in subprocesses with a different hash seed, clock and time zone. Only those runs reliably detect
@@ -63,9 +70,12 @@ def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
     """
     checked = _checked_commands(commands)
     _check_factory(factory)
-    for contract in CONTRACTS:
-        with checking("state machine", contract):
-            contract(_FsmFixture(factory, checked))
+    on_disk = () if disk_state(factory()) is None else ON_DISK_CONTRACTS
+    # The on-disk contracts compare instances, so they follow those that establish determinism.
+    split = CONTRACTS.index(results_do_not_change)
+    for contract in (*CONTRACTS[:split], *on_disk, *CONTRACTS[split:]):
+        with checking("state machine", contract), _FsmFixture(factory, checked) as fixture:
+            contract(fixture)
 
 
 # Argument validation
@@ -117,51 +127,6 @@ def _check_factory(factory: Any) -> None:
         )
 
 
-# Fixture
-
-
-class _FsmFixture:
-    """The factory and commands under test, with helpers to run them and compare the outcomes."""
-
-    def __init__(self, factory: FsmFactory, commands: list[bytes | Log]) -> None:
-        self.factory = factory
-        self.commands = commands
-
-    def make(self) -> FSM:
-        """Create a state machine on a different thread than the one that will use it, as in a real server."""
-        return cast(FSM, _on_another_thread(self.factory))
-
-    def logs(self) -> list[Log]:
-        """Return the commands as new ``Log`` objects."""
-        return _to_logs(self.commands)
-
-    def make_with_commands(self, count: int | None = None) -> FSM:
-        """Return a new state machine that has applied the first ``count`` commands (default: all)."""
-        fsm = self.make()
-        _feed(fsm, self.logs()[:count])
-        return fsm
-
-    def expected(self) -> tuple[list[str], bytes]:
-        """Apply all commands to a new state machine, and return the outcomes and the final snapshot."""
-        fsm = self.make()
-        return _feed(fsm, self.logs()), _persisted(fsm.snapshot())
-
-    def cuts(self, limit: int = _MAX_CUTS) -> list[int]:
-        """Return up to ``limit`` evenly spaced command counts, including zero and the total."""
-        count = len(self.commands)
-        return sorted({round(step * count / (limit - 1)) for step in range(limit)})
-
-    def compare(self, actual: Sequence[str], expected: Sequence[str], start: int, where: str) -> None:
-        """Check that two lists of outcomes are equal. Both start at command number ``start``."""
-        for number, (outcome, original) in enumerate(zip(actual, expected, strict=True), start):
-            if outcome != original:
-                command = short(repr(self.commands[number]))
-                raise _ContractViolation(
-                    f"{where}, command {number} ({command}) {short(outcome)}, "
-                    f"but originally it {short(original)}"
-                )
-
-
 # Snapshot helpers
 
 
@@ -187,11 +152,14 @@ class _Pipe(io.RawIOBase):
 def _restore(fsm: FSM, data: bytes) -> FSM:
     """Restore ``fsm`` from a buffered, non-seekable reader and return it."""
     fsm.restore(cast(BinaryIO, io.BufferedReader(_Pipe(data, 1000))))
+    _commit(fsm)
     return fsm
 
 
 def _describe_difference(actual: bytes, expected: bytes) -> str:
     """Describe the first difference between two snapshots, with the surrounding bytes."""
+    if expected.startswith(_DIGEST_LABEL):
+        return f"got {short(actual.decode())}, expected {short(expected.decode())}"
     offset = next(
         (i for i, (a, b) in enumerate(zip(actual, expected, strict=False)) if a != b),
         min(len(actual), len(expected)),
@@ -257,7 +225,7 @@ def apply_is_deterministic(fixture: _FsmFixture) -> None:
         with shifted_clock_and_random(_defining_modules(fsm)):
             actual = _feed(fsm, fixture.logs())
         fixture.compare(actual, outcomes, 0, f"in {label} with a different clock and random seed")
-        state = _persisted(fsm.snapshot())
+        state = _state(fsm)
         if state != snapshot:
             raise _ContractViolation(
                 f"{label} with a different clock and random seed ended in a different state: "
@@ -294,19 +262,24 @@ def batching_is_equivalent(fixture: _FsmFixture) -> None:
     """apply_batch() has the same effect as applying the commands one at a time, for any batch size.
 
     Batches differ between servers, because they depend on which entries each server sees committed together.
+    For the same reason, the results and state of an OnDiskFSM must not depend on when commit() is called.
     """
-    if not isinstance(fixture.make(), BatchingFSM):
+    if not isinstance(fsm := fixture.make(), BatchingFSM) and disk_state(fsm) is None:
         return
     outcomes, snapshot = fixture.expected()
     for size in (len(outcomes), 2, 3, 64):
-        fsm = cast(BatchingFSM, fixture.make())
+        fsm = fixture.make()
         logs, actual = fixture.logs(), []
         for start in range(0, len(logs), size):
             batch = logs[start : start + size]
-            for log, result in zip(batch, _batch(fsm, batch), strict=True):
-                actual.append(_outcome(*_classify_result(fsm, log, result)))
+            if isinstance(fsm, BatchingFSM):
+                for log, result in zip(batch, _batch(fsm, batch), strict=True):
+                    actual.append(_outcome(*_classify_result(fsm, log, result)))
+            else:
+                actual += [_outcome(*_apply_uncommitted(fsm, log)) for log in batch]
+            _commit(fsm)
         fixture.compare(actual, outcomes, 0, f"in batches of {size}")
-        state = _persisted(fsm.snapshot())
+        state = _state(fsm)
         if state != snapshot:
             raise _ContractViolation(
                 f"batches of {size} ended in a different state than single commands: "
@@ -332,7 +305,7 @@ def snapshot_has_no_side_effects(fixture: _FsmFixture) -> None:
         actual.append(_outcome(*_apply(fsm, log)))
     fixture.compare(actual, outcomes, 0, "with a snapshot before each command")
     for when in ("first", "second"):
-        state = _persisted(fsm.snapshot())
+        state = _state(fsm)
         if state != snapshot:
             raise _ContractViolation(
                 f"after many snapshots, the {when} snapshot of the final state is wrong: "
@@ -345,14 +318,17 @@ def snapshot_is_point_in_time(fixture: _FsmFixture) -> None:
 
     persist() runs on its own thread while commands continue to be applied. The snapshot is labeled with the
     last index applied before it, so a server restored from it applies the later commands again
-    (hashicorp/raft, FSM.Snapshot). Copy the state, or share only data that is never modified in place.
+    (hashicorp/raft, FSM.Snapshot). Copy the state, or share only data that is never modified in place. The
+    snapshot of an OnDiskFSM must not see later commits: start a read transaction in snapshot().
     """
     for cut in fixture.cuts():
-        expected = _persisted(fixture.make_with_commands(cut).snapshot())
+        expected = _state(fixture.make_with_commands(cut))
         fsm = fixture.make_with_commands(cut)
         captured = fsm.snapshot()
         _feed(fsm, fixture.logs()[cut:])
         actual = _persisted(captured)
+        if expected.startswith(_DIGEST_LABEL):
+            actual = _state(_restore(fixture.make(), actual))
         if actual != expected:
             raise _ContractViolation(
                 f"a snapshot taken after {cut} commands had changed when it was persisted after "
@@ -368,9 +344,9 @@ def restore_matches_replay(fixture: _FsmFixture) -> None:
     """
     outcomes, snapshot = fixture.expected()
     for cut in fixture.cuts():
-        taken = _persisted(fixture.make_with_commands(cut).snapshot())
+        taken, state = _snapshot_and_state(fixture.make_with_commands(cut))
         _expect_same(
-            fixture, _restore(fixture.make(), taken), cut, (outcomes, snapshot), "a new instance", taken
+            fixture, _restore(fixture.make(), taken), cut, (outcomes, snapshot), "a new instance", state
         )
 
 
@@ -383,13 +359,18 @@ def restore_discards_previous_state(fixture: _FsmFixture) -> None:
     outcomes, snapshot = fixture.expected()
     count = len(fixture.commands)
     for cut in fixture.cuts(5):
-        taken = _persisted(fixture.make_with_commands(cut).snapshot())
+        taken, state = _snapshot_and_state(fixture.make_with_commands(cut))
         used = [("an instance that applied every command", fixture.make_with_commands())]
         other = fixture.make()
         _feed(other, _to_logs(fixture.commands[::-1]))
         used.append((f"an instance that applied the {count} commands in reverse", other))
         for label, fsm in used:
-            _expect_same(fixture, _restore(fsm, taken), cut, (outcomes, snapshot), label, taken)
+            _expect_same(fixture, _restore(fsm, taken), cut, (outcomes, snapshot), label, state)
+
+
+def _snapshot_and_state(fsm: FSM) -> tuple[bytes, bytes]:
+    snapshot = _persisted(fsm.snapshot())
+    return snapshot, snapshot if disk_state(fsm) is None else _state(fsm)
 
 
 def _expect_same(
@@ -397,11 +378,11 @@ def _expect_same(
 ) -> None:
     """Check that ``restored`` has the state after ``cut`` commands and continues as ``expected``."""
     where = f"{label}, restored from a snapshot after {cut} commands"
-    state = _persisted(restored.snapshot())
+    state = _state(restored)
     if state != taken:
         raise _ContractViolation(f"{where}, has a different state: {_describe_difference(state, taken)}")
     fixture.compare(_feed(restored, fixture.logs()[cut:]), expected[0][cut:], cut, f"in {where}")
-    state = _persisted(restored.snapshot())
+    state = _state(restored)
     if state != expected[1]:
         raise _ContractViolation(
             f"{where}, ended in a different state: {_describe_difference(state, expected[1])}"
@@ -414,18 +395,19 @@ def restore_handles_short_reads(fixture: _FsmFixture) -> None:
     The source is not seekable and can be read only once. Some readers return fewer bytes than requested, so
     call read() without a size, or in a loop until it returns b"".
     """
-    taken = _persisted(fixture.make_with_commands().snapshot())
+    taken, expected = _snapshot_and_state(fixture.make_with_commands())
     for chunk_size in (1, 7):
         fsm = fixture.make_with_commands(len(fixture.commands) // 2)
         try:
             fsm.restore(cast(BinaryIO, _Pipe(taken, chunk_size)))
         except Exception:  # noqa: S112  (raising is allowed)
             continue
-        state = _persisted(fsm.snapshot())
-        if state != taken:
+        _commit(fsm)
+        state = _state(fsm)
+        if state != expected:
             raise _ContractViolation(
                 f"restore() loaded a partial state from a source that returns {chunk_size} bytes per read: "
-                f"{_describe_difference(state, taken)}"
+                f"{_describe_difference(state, expected)}"
             )
 
 
@@ -475,13 +457,14 @@ def digest_is_point_in_time(fixture: _FsmFixture) -> None:
         captured[end] = capture_digest(fsm)
     digests = {cut: _on_another_thread(compute).hex() for cut, compute in captured.items()}
     fixture.compare(actual, outcomes, 0, "with digests between the commands")
-    state = _persisted(fsm.snapshot())
+    state = _state(fsm)
     if state != snapshot:
         raise _ContractViolation(f"digest() changed the state: {_describe_difference(state, snapshot)}")
+    final = _persisted(fsm.snapshot())
     for cut, digest in digests.items():
         where = f"when captured after {cut} commands and computed after {len(logs)}"
         _expect_digest(digest, _digest(fixture.make_with_commands(cut)), where)
-    if set(digests.values()) == {initial} and snapshot != _persisted(fixture.make().snapshot()):
+    if set(digests.values()) == {initial} and final != _persisted(fixture.make().snapshot()):
         raise _ContractViolation("the commands changed the state, but the digest never changed")
 
 

@@ -87,8 +87,15 @@ class SqliteFSM(OnDiskFSM):
 
         Raises:
             ConfigError: The state machine is not open.
+            sqlite3.NotSupportedError: The caller is ``execute``, which must read through ``db``.
         """
-        return self.__opened().reader()
+        files = self.__opened()
+        if files.latest.writer.is_called_by_command():
+            raise sqlite3.NotSupportedError(
+                "SqliteFSM does not allow reader() in a command: it does not see the earlier commands of the "
+                "batch, which differs between members. Use db"
+            )
+        return files.reader()
 
     def open(self, directory: str) -> Mapping[bytes, bytes]:
         """Open or create the database in ``directory``, and return the metadata of its last commit."""
@@ -164,14 +171,12 @@ class SqliteFSM(OnDiskFSM):
 
     def is_fatal(self, error: Exception) -> bool:
         """Return whether ``error`` depends on the machine, as a full disk or a corrupt database does."""
-        return is_machine_error(error) or super().is_fatal(error)
+        return is_machine_error(error) or isinstance(error, _NotOpenError) or super().is_fatal(error)
 
     def __opened(self) -> _Files:
         files = self.__files
         if files is None:
-            raise ConfigError(
-                f"this {type(self).__name__} is not open: its server has not started, or has stopped"
-            )
+            raise _not_open(self)
         return files
 
     def __check_schema(self, stored: list[bytes]) -> None:
@@ -191,6 +196,14 @@ class SqliteFSM(OnDiskFSM):
                 "starts from an empty directory may diverge. Revert it, and change the tables with a command",
                 type(self).__name__,
             )
+
+
+class _NotOpenError(ConfigError):
+    """An error of this member alone, so a client that gets it in a query tries another member."""
+
+
+def _not_open(fsm: SqliteFSM) -> _NotOpenError:
+    return _NotOpenError(f"this {type(fsm).__name__} is not open: its server has not started, or has stopped")
 
 
 class _Files:
@@ -301,7 +314,7 @@ class _Files:
 
     def _check_open(self) -> None:
         if self._is_closed:
-            raise ConfigError(f"this {type(self._fsm).__name__} is not open: its server has stopped")
+            raise _not_open(self._fsm)
 
     def _retire_readers(self) -> None:
         for reader in list(self._readers):

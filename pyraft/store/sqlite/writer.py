@@ -6,11 +6,14 @@ from __future__ import annotations
 
 import re
 import sqlite3
+import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, NoReturn, Self, TypeVar
+
+from ..calls import IN_DISK_QUERY
 
 T = TypeVar("T")
 
@@ -95,6 +98,7 @@ class Writer(sqlite3.Connection):
         super().__init__(path, timeout=5.0, isolation_level=None, check_same_thread=False)
         self._is_trusted = False
         self._in_command = False
+        self._command_thread = 0
         self._sql = ""
         self._rejection = ""
         self._failure: Exception | None = None
@@ -133,6 +137,7 @@ class Writer(sqlite3.Connection):
         self._run_journaled("SAVEPOINT _pyraft_command")
         # Otherwise, lastrowid and changes() would show what this connection did before the command.
         self._run_journaled("REPLACE INTO _pyraft._pyraft_reset (rowid) VALUES (0)")
+        self._command_thread = threading.get_ident()
         self._in_command = True
         try:
             result = command()
@@ -145,6 +150,10 @@ class Writer(sqlite3.Connection):
         self._end_command()
         self._run_journaled("RELEASE _pyraft_command")
         return result
+
+    def is_called_by_command(self) -> bool:
+        """Return whether the calling thread is running a command. Thread-safe."""
+        return self._in_command and self._command_thread == threading.get_ident()
 
     def finish(self, metadata: Mapping[Any, Any]) -> None:
         """Commit the transaction together with ``metadata``, in which None deletes a key."""
@@ -191,6 +200,8 @@ class Writer(sqlite3.Connection):
     def cursor(self, factory: Any = None) -> Any:
         if factory is not None:
             self._reject("a cursor factory", "its errors would go unnoticed. Set row_factory instead")
+        if (self._in_command or IN_DISK_QUERY.get()) and not self.is_called_by_command():
+            self._reject("db in a query or on another thread", "commands are using it. Call reader()")
         cursor = super().cursor(_Cursor)
         self._cursors.add(cursor)
         return cursor

@@ -10,19 +10,24 @@ from __future__ import annotations
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from datetime import timedelta
+from pathlib import Path
+from tempfile import TemporaryDirectory, mkdtemp
 from types import ModuleType
-from typing import Any, cast
+from typing import Any, Self, cast
 
 from ...errors import ConfigError
-from ...fsm import FSM, BatchingFSM, FSMSnapshot, capture_digest, has_digest
+from ...fsm import FSM, BatchingFSM, DiskState, FSMSnapshot, capture_digest, disk_state, has_digest
 from ...log import Log
 from .common import MemorySink, _ContractViolation, call_in_subprocess, describe, short
 
 FsmFactory = Callable[[], FSM]
 
+_MAX_CUTS = 12  # The maximum number of points in the command sequence at which to take a snapshot.
+_MAX_OPEN = 8  # No contract uses more on-disk instances at once, and each holds file descriptors.
+_DIGEST_LABEL = b"digest() = "
 _FIRST_INDEX = 3  # A real log starts with a configuration entry and the first leader's no-op.
 _APPENDED_AT = 1_700_000_000_000_000_000
 _SHIFT_DAYS = 400.25  # This shift changes the year, the day and the time of day.
@@ -66,6 +71,89 @@ def _shifted_clock(name: str, thread: int | None) -> Callable[[], float]:
     return clock
 
 
+# Fixture
+
+
+class _FsmFixture:
+    """The factory and commands under test, with helpers to run them and compare the outcomes."""
+
+    def __init__(self, factory: FsmFactory, commands: list[bytes | Log]) -> None:
+        self.factory = factory
+        self.commands = commands
+        self._temporary: TemporaryDirectory[str] | None = None
+        self._opened: dict[int, tuple[FSM, Path]] = {}
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with ExitStack() as cleanup:
+            if self._temporary is not None:
+                cleanup.enter_context(self._temporary)
+            for fsm, _directory in self._opened.values():
+                cleanup.callback(self.close, fsm)
+
+    def make(self) -> FSM:
+        """Create a state machine on a different thread than the one that will use it, as in a real server."""
+        fsm = cast(FSM, _on_another_thread(self.factory))
+        if disk_state(fsm) is not None:
+            self.open(fsm, self.new_directory())
+            _commit(fsm)
+        return fsm
+
+    def new_directory(self) -> Path:
+        """Create an empty directory that lasts as long as the fixture."""
+        self._temporary = self._temporary or TemporaryDirectory(prefix="pyraft-check-")
+        return Path(mkdtemp(dir=self._temporary.name))
+
+    def open(self, fsm: FSM, directory: Path) -> Mapping[bytes, bytes]:
+        """Open an on-disk state machine on another thread, and return its metadata."""
+        if len(self._opened) >= _MAX_OPEN:
+            self.close(next(iter(self._opened.values()))[0])
+        metadata = _on_another_thread(lambda: cast(DiskState, disk_state(fsm)).open(str(directory)))
+        self._opened[id(fsm)] = fsm, directory
+        return cast(Mapping[bytes, bytes], metadata)
+
+    def close(self, fsm: FSM) -> None:
+        """Close an on-disk state machine."""
+        del self._opened[id(fsm)]
+        cast(DiskState, disk_state(fsm)).close()
+
+    def directory(self, fsm: FSM) -> Path:
+        """Return the directory of an open state machine."""
+        return self._opened[id(fsm)][1]
+
+    def logs(self) -> list[Log]:
+        """Return the commands as new ``Log`` objects."""
+        return _to_logs(self.commands)
+
+    def make_with_commands(self, count: int | None = None) -> FSM:
+        """Return a new state machine that has applied the first ``count`` commands (default: all)."""
+        fsm = self.make()
+        _feed(fsm, self.logs()[:count])
+        return fsm
+
+    def expected(self) -> tuple[list[str], bytes]:
+        """Apply all commands to a new state machine, and return the outcomes and the final state."""
+        fsm = self.make()
+        return _feed(fsm, self.logs()), _state(fsm)
+
+    def cuts(self, limit: int = _MAX_CUTS) -> list[int]:
+        """Return up to ``limit`` evenly spaced command counts, including zero and the total."""
+        count = len(self.commands)
+        return sorted({round(step * count / (limit - 1)) for step in range(limit)})
+
+    def compare(self, actual: Sequence[str], expected: Sequence[str], start: int, where: str) -> None:
+        """Check that two lists of outcomes are equal. Both start at command number ``start``."""
+        for number, (outcome, original) in enumerate(zip(actual, expected, strict=True), start):
+            if outcome != original:
+                command = short(repr(self.commands[number]))
+                raise _ContractViolation(
+                    f"{where}, command {number} ({command}) {short(outcome)}, "
+                    f"but originally it {short(original)}"
+                )
+
+
 # Running in a subprocess
 
 
@@ -96,8 +184,9 @@ def _replay_with_shifted_clocks(
     entries = [
         Log(data=bytes.fromhex(data), extensions=bytes.fromhex(extensions)) for data, extensions in commands
     ]
-    fsm = load()()
-    return _feed(fsm, _to_logs(entries)), _persisted(fsm.snapshot()).hex(), _digest(fsm)
+    with _FsmFixture(load(), []) as fixture:
+        fsm = fixture.make()
+        return _feed(fsm, _to_logs(entries)), _state(fsm).hex(), _digest(fsm)
 
 
 def _shift_every_clock() -> None:
@@ -151,7 +240,19 @@ def _feed(fsm: FSM, logs: Sequence[Log]) -> list[str]:
     return [_outcome(*_apply(fsm, log)) for log in logs]
 
 
+def _commit(fsm: FSM) -> None:
+    """Commit the state if it is on disk. The metadata is constant, so that it cannot change a snapshot."""
+    if (disk := disk_state(fsm)) is not None:
+        disk.commit({b"raft/position": b"any"})
+
+
 def _apply(fsm: FSM, log: Log) -> tuple[str, Any]:
+    outcome = _apply_uncommitted(fsm, log)
+    _commit(fsm)
+    return outcome
+
+
+def _apply_uncommitted(fsm: FSM, log: Log) -> tuple[str, Any]:
     if isinstance(fsm, BatchingFSM):
         return _classify_result(fsm, log, _batch(fsm, [log])[0])
     try:
@@ -226,6 +327,15 @@ def _digest(fsm: FSM) -> str | None:
         return cast(bytes, _on_another_thread(capture_digest(fsm))).hex() if has_digest(fsm) else None
     except ConfigError:
         return None
+
+
+def _state(fsm: FSM) -> bytes:
+    """Return the state in comparable form: its snapshot, or its digest if it is on disk and has one.
+
+    Database files with equal contents usually have different bytes.
+    """
+    digest = None if disk_state(fsm) is None else _digest(fsm)
+    return _persisted(fsm.snapshot()) if digest is None else _DIGEST_LABEL + digest.encode()
 
 
 def _persisted(captured: Any) -> bytes:

@@ -16,7 +16,7 @@ import pytest
 
 from pyraft import ConfigError, CorruptStoreError, Log, LogType
 from pyraft.fsm import capture_digest
-from pyraft.store import SqliteFSM
+from pyraft.store import SqliteFSM, query
 from pyraft.store.sqlite import database
 
 
@@ -372,8 +372,22 @@ def test_a_reader_cannot_write_and_may_be_closed(fsm):
         reader.execute("INSERT INTO t (v) VALUES (1)")
     assert values(fsm) == []
     fsm.close()
-    with pytest.raises(ConfigError, match="not open"):
+    with pytest.raises(ConfigError, match="not open") as caught:
         fsm.reader()
+    assert fsm.is_fatal(caught.value)
+
+
+def test_a_command_cannot_use_a_reader_and_a_query_cannot_use_db(opened):
+    class Confused(Script):
+        @query
+        def count(self):
+            return self.db.execute("SELECT count(*) FROM t").fetchone()
+
+    fsm = opened(kind=Confused)
+    with pytest.raises(sqlite3.NotSupportedError, match="Use db"):
+        run(fsm, lambda db: fsm.reader())
+    with pytest.raises(sqlite3.NotSupportedError, match=r"Call reader\(\)"):
+        fsm.count()
 
 
 def test_reads_on_other_threads_never_fail_during_restores(fsm):
