@@ -23,6 +23,9 @@ from .transport.base import Transport, check_newcomers
 if TYPE_CHECKING:
     from .transport.tls import Tls
 
+STATE_FOLDER = "state"
+"""The subdirectory of the data directory that belongs to an on-disk state machine."""
+
 
 @dataclass(frozen=True, slots=True)
 class ServerComponents:
@@ -39,6 +42,7 @@ class ServerComponents:
     If it is set, the server first asks the other members whether the cluster already exists (discovery).
     """
     close: Callable[[], None]
+    state_directory: str | None = None
 
 
 def open_components(
@@ -97,7 +101,14 @@ def open_components(
         raise
     discovery_members = initial_members if is_new else None
     return ServerComponents(
-        config, store, snapshot_store, transport, initial_members, discovery_members, store.close
+        config,
+        store,
+        snapshot_store,
+        transport,
+        initial_members,
+        discovery_members,
+        store.close,
+        os.path.join(os.fsdecode(path), STATE_FOLDER),
     )
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
+from contextlib import nullcontext
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar, overload
 
@@ -17,11 +18,13 @@ from ._addresses import check_new_id, display_name
 from .config import Config, ReloadableConfig
 from .configuration import Configuration, Server, check_configuration, encode_configuration
 from .core.app_rpc import MAX_APP_RPC_BYTES
+from .core.apply.disk_fsm import DiskFsm
 from .core.node import Node
 from .core.read_index import StateRead
 from .core.read_lease import leads_by_lease, lease_read_index
 from .core.rules.election import HardState, may_have_participated
 from .core.rules.membership import Change, MembershipChange
+from .core.snapshot.disk_startup import closed_on_failure
 from .core.snapshot.user_restore import MAX_RESTORE_INDEX, UserRestoreRequest
 from .core.state.events import (
     BootstrapRequested,
@@ -45,13 +48,14 @@ from .errors import (
     RaftShutdownError,
     WouldDeadlockError,
 )
-from .fsm import FSM, check_plain_methods
+from .fsm import FSM, check_plain_methods, disk_state
 from .futures import ApplyFuture, ConfigurationFuture, IndexFuture, RaftFuture, SnapshotFuture
 from .log import COMMAND, Log, LogType
 from .logstore.base import LogStore, StableStore, check_stores_available
 from .messages import OLDEST_ACCEPTED_PROTOCOL_VERSION
 from .observers import LeadershipChanges, Observer
 from .runtime.compiled import is_compiled
+from .runtime.fs import check_directory_path
 from .runtime.process import ForkGuard, check_gil_enabled, check_threads_not_patched
 from .runtime.threads import Runtime, ThreadRuntime, checked_timeout
 from .snapshots.base import SnapshotMeta, SnapshotStore
@@ -91,6 +95,7 @@ class Raft:
         transport: Transport,
         *,
         runtime: Runtime | None = None,
+        state_directory: str | os.PathLike[str] | None = None,
     ) -> None:
         """Validate the arguments and restore the server's state from the stores.
 
@@ -105,17 +110,30 @@ class Raft:
             snapshot_store: The store for snapshots.
             transport: The connection to the other servers. It is closed when the server stops.
             runtime: The source of time, threads and randomness. Defaults to a ``ThreadRuntime``.
+            state_directory: The directory in which an ``OnDiskFSM`` keeps its state, and required only for
+                one. It is created if necessary, and must be kept or deleted together with the stores. The
+                server opens the state here and closes it at shutdown.
 
         Raises:
             ConfigError: If an argument is invalid.
             StorageError: If the stores cannot be read or their contents are inconsistent.
+            FSMFailedError: If the state machine cannot open or restore its state.
         """
         _check_components(config, fsm, log_store, stable_store, snapshot_store, transport)
         if display_name(config.local_id) != config.local_id and not has_existing_state(
             log_store, stable_store, snapshot_store
         ):
             check_new_id(config.local_id)
-        self._set_up(config, fsm, log_store, stable_store, snapshot_store, transport, runtime)
+        self._set_up(
+            config,
+            fsm,
+            log_store,
+            stable_store,
+            snapshot_store,
+            transport,
+            runtime,
+            state_directory=state_directory,
+        )
 
     def _set_up(
         self,
@@ -128,6 +146,7 @@ class Raft:
         runtime: Runtime | None,
         discovery_configuration: Configuration | None = None,
         on_stopped: Callable[[], None] = lambda: None,
+        state_directory: str | os.PathLike[str] | None = None,
     ) -> None:
         _check_components(config, fsm, log_store, stable_store, snapshot_store, transport)
         if runtime is None:
@@ -141,17 +160,20 @@ class Raft:
         self._started = False
         self._transport = transport
         self._lock = self._runtime.lock()
-        self._node = Node(
-            config=config,
-            fsm=fsm,
-            log_store=log_store,
-            stable_store=stable_store,
-            snapshot_store=snapshot_store,
-            transport=transport,
-            runtime=self._runtime,
-            discovery=discovery_configuration,
-            on_stopped=on_stopped,
-        )
+        disk = _disk_fsm(self._runtime, fsm, state_directory)
+        with nullcontext() if disk is None else closed_on_failure(disk):
+            self._node = Node(
+                config=config,
+                fsm=fsm,
+                log_store=log_store,
+                stable_store=stable_store,
+                snapshot_store=snapshot_store,
+                transport=transport,
+                runtime=self._runtime,
+                discovery=discovery_configuration,
+                on_stopped=on_stopped,
+                disk=disk,
+            )
         self._state = self._node.context.state
         self._proposals = self._node.context.proposals
 
@@ -181,7 +203,8 @@ class Raft:
         Args:
             path: The data directory. It is created if necessary and belongs permanently to the server ``id``.
             id: The server's permanent ID, unique within the cluster.
-            fsm: The state machine. Pass a new instance for each server and each start.
+            fsm: The state machine. Pass a new instance for each server and each start. An ``OnDiskFSM``
+                keeps its state in the subdirectory ``state``.
             address: The "host:port" to listen on. Omit it if you pass ``transport``.
             bootstrap: The initial members, including this server, as a mapping from ID to address or as a
                 ``Configuration``. Pass it at every start; it is used only if the directory has no state. In
@@ -234,6 +257,7 @@ class Raft:
                 None,
                 components.discovery_configuration,
                 components.close,
+                components.state_directory,
             )
         except BaseException:
             components.close()
@@ -824,6 +848,10 @@ class Raft:
         since the latest snapshot, the future refers to that snapshot. The server keeps running after any of
         the errors below. See section 7 of the Raft paper.
 
+        With an ``OnDiskFSM``, this copies the entire state, which compacting the log does not require. The
+        copy is kept for at least a minute, and then until a later one replaces it or the log no longer
+        continues from it. A restart removes it.
+
         Raises:
             NothingNewToSnapshotError: Through the future, if no entry has ever been applied.
             SnapshotFailedError: Through the future, if the state machine failed to produce the snapshot.
@@ -835,6 +863,16 @@ class Raft:
             future.try_set_exception(self._shutdown_error())
         else:
             self._node.snapshotter.request(future)
+        return future
+
+    def _snapshot_for_backup(self) -> SnapshotFuture:
+        """Take a snapshot that will be opened only once, so that an on-disk server can remove it afterward."""
+        self._check_usable()
+        future = SnapshotFuture(self._runtime)
+        if self._state.role is RaftState.SHUTDOWN:
+            future.try_set_exception(self._shutdown_error())
+        else:
+            self._node.snapshotter.request_for_backup(future)
         return future
 
     def backup(self, file: str | os.PathLike[str] | BinaryIO) -> SnapshotFuture:
@@ -1269,6 +1307,19 @@ def has_existing_state(log_store: LogStore, stable_store: StableStore, snapshot_
         or log_store.last_index() > 0
         or len(snapshot_store.list()) > 0
     )
+
+
+def _disk_fsm(runtime: Runtime, fsm: FSM, directory: str | os.PathLike[str] | None) -> DiskFsm | None:
+    state = disk_state(fsm)
+    if state is None:
+        return None
+    if directory is None:
+        raise ConfigError(
+            f"{type(fsm).__name__} keeps its state on disk, so it needs a directory: pass state_directory, "
+            "or use Raft.open"
+        )
+    check_directory_path(directory)
+    return DiskFsm(runtime, state, os.path.abspath(os.fsdecode(directory)))
 
 
 async def _keep_loop_awake(sleep: Callable[[float], Awaitable[None]]) -> None:

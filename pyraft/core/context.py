@@ -34,6 +34,7 @@ from .state.proposals import ProposalQueue
 if TYPE_CHECKING:
     import random
 
+    from .snapshot.checkpointer import Checkpointer
     from .snapshot.snapshotter import Snapshotter
 
 
@@ -47,6 +48,7 @@ class NodeContext(NodeServices):
     """A server's shared services plus the main thread's own state. Main thread only, unless noted otherwise."""
 
     snapshots: Snapshotter  # Set by node.py, because the snapshotter needs the context to be constructed.
+    checkpoints: Checkpointer | None = None  # The same object if the state machine is on disk.
 
     def __init__(
         self,
@@ -175,6 +177,9 @@ class NodeContext(NodeServices):
         self.compact()  # The new settings may retain fewer trailing entries.
 
     def _snapshot_taken(self, meta: SnapshotMeta) -> None:
+        if self.checkpoints is not None:
+            self.checkpoints.record_taken(meta)
+            return
         log = self.state.log
         if meta.index > log.snapshot.index:
             # Publish the position before deleting the entries.
@@ -195,6 +200,8 @@ class NodeContext(NodeServices):
         upto = max(
             log.last.index - self.config.trailing_logs, log.sizes.suffix_start(self.config.trailing_bytes) - 1
         )
+        if self.checkpoints is not None:
+            upto = self.checkpoints.limit_compaction(upto)
         if leadership is not None:
             # A disk that stalls during compaction must also cause a failover.
             leadership.write_started_at = self.runtime.now()

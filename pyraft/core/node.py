@@ -40,6 +40,7 @@ from ..runtime.waiters import Waiters
 from ..snapshots.base import SnapshotStore
 from ..transport.base import IncomingRpc, SnapshotSource, Transport
 from .app_rpc import AppRpc
+from .apply.disk_fsm import DiskFsm
 from .apply.fsm_runner import FsmRunner
 from .context import NodeContext
 from .disk_monitor import DirectoryMonitor, SnapshotMonitor, file_checks
@@ -55,6 +56,8 @@ from .roles.follower import Follower
 from .roles.vote_guard import must_screen, screen_candidate
 from .rpc_handlers import finish_catch_up, handle_heartbeat_fast, validate_request, with_sender
 from .snapshot.backups import Backups
+from .snapshot.checkpointer import Checkpointer
+from .snapshot.disk_startup import check_not_on_disk, open_disk_state
 from .snapshot.snapshotter import Snapshotter
 from .snapshot.startup import check_reaches, restore_newest
 from .state import problems
@@ -68,7 +71,7 @@ from .state.events import (
     SnapshotTaken,
     StopRequested,
 )
-from .state.node_state import NodeState, RaftState
+from .state.node_state import NodeState, RaftState, load_hard_state
 from .state.problems import startup_warnings
 from .state.proposals import ProposalQueue, futures_of
 from .supervisor import Supervisor
@@ -93,6 +96,7 @@ class Node:
         runtime: Runtime,
         discovery: Configuration | None,
         on_stopped: Callable[[], None],
+        disk: DiskFsm | None = None,
     ) -> None:
         """Load the state from the stores without starting any threads.
 
@@ -100,6 +104,7 @@ class Node:
             discovery: The servers to query before an empty disk may be used (see roles/discovery.py), or None
                 to skip discovery.
             on_stopped: Called on the main thread as the last step of shutdown, to close the stores.
+            disk: The unopened state of an on-disk state machine. If this method raises, the caller closes it.
 
         Raises:
             ConfigError: If another server is using the transport or one of the stores.
@@ -117,10 +122,17 @@ class Node:
         proposals = ProposalQueue(runtime, channel, config.max_proposals, config.max_proposal_bytes)
         check_stores_available(log_store, stable_store, config.local_id)
         _check_transport_available(transport)
-        restored = restore_newest(snapshot_store, fsm, config.local_id, log_store)
-        state = NodeState(config.local_id, log_store, stable_store, restored)
-        check_reaches(snapshot_store, restored, state.log.last, log_store)
-        state.check_hard_state()
+        if disk is None:
+            hard_state = load_hard_state(stable_store)
+            check_not_on_disk(hard_state, fsm)
+            restored = restore_newest(snapshot_store, fsm, config.local_id, log_store)
+            state = NodeState(config.local_id, log_store, stable_store, restored, hard_state)
+            check_reaches(snapshot_store, restored, state.log.last, log_store)
+            state.check_hard_state()
+        else:
+            state, restored = open_disk_state(
+                runtime, config.local_id, fsm, disk, log_store, stable_store, snapshot_store
+            )
         if config.stop_on_divergence:
             check_previous_stop(stable_store)
         self._stable_store = stable_store
@@ -141,6 +153,7 @@ class Node:
                 on_progress=partial(self._on_fsm_progress, proposals),
                 fail=notifier.fail,
                 restored=restored,
+                disk=disk,
             ),
             notifier=notifier,
             spawn=lambda name, run: self._threads.spawn(name, run),
@@ -152,14 +165,16 @@ class Node:
         self.verifier = Verifier(self.context, fsm)
         self.reader = ReadIndexThread(self.context)
         self.context.fsm.retry_reads = self.reader.resubmit
-        self.snapshotter = self.context.snapshots = Snapshotter(
+        if disk is not None:
+            self.context.checkpoints = Checkpointer(self.context, snapshot_store, log_store.directory, disk)
+        self.snapshotter = self.context.snapshots = self.context.checkpoints or Snapshotter(
             self.context, snapshot_store, log_store.directory
         )
         self.backups = Backups(self.context, self.snapshotter)
         self._parts = (log_store, stable_store, transport)
         self._fsm = fsm
         checks = file_checks(log_store, stable_store)
-        if hasattr(snapshot_store, "still_reaches"):
+        if disk is None and hasattr(snapshot_store, "still_reaches"):
             checks.append(
                 SnapshotMonitor(self.context, snapshot_store, self.snapshotter.request_for_peer).check
             )
@@ -205,7 +220,9 @@ class Node:
             context.id, context.header.addr, stored_configuration, self.initial_configuration
         ):
             context.log.warning("%s", text)
-        fsm_warning = problems.register_fsm(self._fsm, self, is_restored=context.fsm.has_changed)
+        fsm_warning = problems.register_fsm(
+            self._fsm, self, is_restored=context.fsm.has_changed or context.fsm.disk is not None
+        )
         if fsm_warning:
             context.log.warning("%s", fsm_warning)
         try:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from ..errors import NodeFailedError
 from ..runtime.threads import Task
 from .app_rpc import AppRpc
+from .apply.disk_fsm import DiskFsm
 from .context import NodeContext
 from .disk_monitor import DirectoryMonitor
 from .read_index import ReadIndexThread
@@ -76,11 +77,32 @@ class Supervisor:
         """
         context = self._context
         stuck = self._join_user_threads(context.config.shutdown_grace if grace is None else grace)
+        if context.fsm.disk is not None:
+            stuck = self._close_state(
+                context.fsm.disk, stuck, context.config.shutdown_grace if grace is None else grace
+            )
         for task in self._tasks:
             if not task.join(context.config.election_timeout * 2 + 5):
                 extra = {"stuck_thread": task.name}
                 context.log.error("thread %s did not exit:\n%s", task.name, task.stack(), extra=extra)
         return stuck
+
+    def _close_state(self, disk: DiskFsm, stuck: str | None, grace: float) -> str | None:
+        """Close an on-disk state once its threads have exited. Return ``stuck``, or why closing is stuck."""
+
+        def close() -> None:
+            self._fsm_task.join(None)
+            try:
+                with disk.exclusive:
+                    disk.close()
+            except NodeFailedError as error:
+                self._context.log.error("%s", error)
+
+        task = self._runtime.spawn(f"pyraft-{self._context.id}-close", close)
+        is_blocked = not self._fsm_task.join(0) or self._snapshotter.is_in_user_code
+        if task.join(0.1 if is_blocked else max(grace, _INTERNAL_JOIN_TIMEOUT)):
+            return stuck
+        return stuck or _describe_stuck(task, "OnDiskFSM.close", grace)
 
     def _guarded(self, name: str, run: Callable[[], None]) -> Callable[[], None]:
         """Wrap ``run`` so that any exception is logged and stops the server."""

@@ -157,3 +157,13 @@ class SnapshotStore(ABC):
             CorruptStoreError: The snapshot is corrupt.
             RaftError: The snapshot does not exist, or was deleted.
         """
+
+    def remove(self, id: str) -> None:  # noqa: B027  (optional to override)
+        """Delete the snapshot ``id`` if it exists.
+
+        Only a server with an ``OnDiskFSM`` calls this method, because it needs a snapshot only for a transfer
+        or a backup. The default implementation keeps the snapshot.
+
+        Raises:
+            StorageError: The snapshot could not be deleted.
+        """

@@ -206,6 +206,26 @@ class FileSnapshotStore(SnapshotStore):
             StorageError: The snapshot cannot be read.
             RaftError: The snapshot does not exist, or was deleted.
         """
+        return self._open(id, verify=True)
+
+    def open_unverified(self, id: str) -> tuple[SnapshotMeta, BinaryIO]:
+        """Open the snapshot like ``open``, but verify the data only as it is read.
+
+        This method is internal. It is for readers that can discard what they have read.
+        """
+        return self._open(id, verify=False)
+
+    def remove(self, id: str) -> None:
+        self._fork_guard.check("the snapshot store")
+        if self._is_read_only:
+            raise StorageError(f"the snapshot store {self._root} was opened read-only")
+        if ID.fullmatch(id):
+            self._deletion_marker = object()
+            self._checked.pop(id, None)
+            with disk_errors(f"failed to delete the snapshot {self._root / id}"):
+                drop(self._root / id)
+
+    def _open(self, id: str, verify: bool) -> tuple[SnapshotMeta, BinaryIO]:
         folder = self._root / id
         try:
             if not ID.fullmatch(id):
@@ -218,7 +238,8 @@ class FileSnapshotStore(SnapshotStore):
             ) from None
         try:
             expected = ExpectedFile(str(folder / STATE), stored.meta.size, stored.crc, REMEDY)
-            self._check_once(stored, file, expected)
+            if verify:
+                self._check_once(stored, file, expected)
             return stored.meta, open_checked(file, expected)
         except BaseException:
             file.close()

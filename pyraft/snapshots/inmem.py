@@ -58,6 +58,12 @@ class InmemSnapshotStore(SnapshotStore):
             )
         return newest.meta, BytesIO(newest.state)  # BytesIO is copy-on-write.
 
+    def remove(self, id: str) -> None:
+        for snapshot in tuple(self._snapshots):
+            if snapshot.meta.id == id:
+                with suppress(ValueError):  # Another thread removed it first.
+                    self._snapshots.remove(snapshot)
+
     def take(self, whole: _CompleteSnapshot) -> None:
         """Make the completed snapshot ``whole`` visible, unless the store already has a newer one.
 

@@ -60,6 +60,7 @@ class Capture(NamedTuple):
 
     newer_than: int
     callback: Callable[[CapturedState | RaftError], None]
+    with_state: bool = True  # If False, only the position is captured, and the state is empty.
 
 
 class Restore(NamedTuple):

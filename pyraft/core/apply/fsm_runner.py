@@ -33,7 +33,9 @@ from ...log import COMMAND, Log, LogType
 from ...metrics import Metrics
 from ...runtime.threads import Inbox, Runtime
 from ...snapshots.base import SnapshotMeta
+from ..rules.election import LogPosition
 from ..state.node_log import NodeLog
+from .disk_fsm import DiskFsm, read_to_end
 from .errors import UnreadErrors, fsm_failure, open_state, restore_failure
 from .events import ApplyUpTo, Capture, CapturedState, Committed, IndexWaiters, ReadAt, Restore, StopFsm
 from .outcomes import EXCEPTIONS, RESULTS, OutcomeHistory, exception_outcome, find_hook
@@ -69,6 +71,7 @@ class FsmRunner:
         on_progress: Callable[[], None],
         fail: Callable[[list[RaftFuture[Any]], Callable[[], BaseException]], None],
         restored: SnapshotMeta | None = None,
+        disk: DiskFsm | None = None,
     ) -> None:
         """Initialize the runner.
 
@@ -76,7 +79,9 @@ class FsmRunner:
             on_progress: Called on the FSM thread after each batch.
             fail: Fails the futures of entries that this server will never apply. It must not block, and must
                 run their callbacks on a thread where they cannot stall the server.
-            restored: The snapshot that the FSM was restored from, or None if the FSM is new.
+            restored: The snapshot that the FSM was restored from, or None if the FSM is new. For an
+                on-disk FSM, the position of its last commit.
+            disk: The open state of an on-disk FSM.
         """
         self.applied_index = 0
         self._applied_term = 0
@@ -103,12 +108,16 @@ class FsmRunner:
         self._apply_request: ApplyUpTo | None = None
         self._inbox: Inbox = runtime.inbox(f"{server_id}-fsm")
         self._fsm = fsm
+        self.disk = disk
+        self._is_abandoned = False
         self._batching = fsm if isinstance(fsm, BatchingFSM) else None
         # The state machines of pyraft.store can encode their results for comparison.
         self._encode_result = find_hook(fsm, "_comparable_result")
         self._encode_batch = find_hook(fsm, "_comparable_batch")
         self.outcomes = OutcomeHistory(
-            RESULTS if self._encode_result else EXCEPTIONS, self.applied_index, replays_up_to=log.last.index
+            RESULTS if self._encode_result else EXCEPTIONS,
+            self.applied_index,
+            replays_up_to=0 if disk else log.last.index,
         )
         self._fsm_log = log
         self._on_progress = on_progress
@@ -188,13 +197,15 @@ class FsmRunner:
         for waiters in list(self._awaited.values()):
             waiters.notify()
 
-    def capture(self, newer_than: int, callback: Callable[[CapturedState | RaftError], None]) -> None:
+    def capture(
+        self, newer_than: int, callback: Callable[[CapturedState | RaftError], None], with_state: bool = True
+    ) -> None:
         """Queue a capture of the FSM's state, provided that the applied index is greater than ``newer_than``.
 
         The callback receives the state, or an error if there is none. It runs on the FSM thread and must not
         block.
         """
-        self._inbox.put(Capture(newer_than, callback))
+        self._inbox.put(Capture(newer_than, callback, with_state))
 
     def restore(self, meta: SnapshotMeta, open: Callable[[], BinaryIO]) -> None:
         """Queue a restore from the snapshot that ``open()`` reads, if it is ahead of the FSM."""
@@ -220,7 +231,7 @@ class FsmRunner:
 
     def abandon(self) -> None:
         """Fail all pending futures on behalf of an FSM thread that is stuck in user code."""
-        self.stopping = True
+        self._is_abandoned = self.stopping = True
         self._inbox.close(self._dispose)
         self._dispose(self._batch)
         for read in list(self._reads):
@@ -404,7 +415,9 @@ class FsmRunner:
         if not self.has_changed:
             self.has_changed = any(log.type is COMMAND for log in logs)
         started_at = self._runtime.measured()
-        if self._batching is not None:
+        if self.disk is not None:
+            self._apply_and_commit(self.disk, logs, futures)
+        elif self._batching is not None:
             self._apply_in_batches(self._batching, logs, futures)
         else:
             self._apply_one_by_one(self._fsm, logs, futures)
@@ -468,7 +481,7 @@ class FsmRunner:
             start = end
         del logs, futures  # see _apply_one_by_one
 
-    def _apply_batch(self, fsm: BatchingFSM, logs: Sequence[Log], futures: Futures) -> None:
+    def _call_apply_batch(self, fsm: BatchingFSM, logs: Sequence[Log], futures: Futures) -> Any:
         self.calling = "apply_batch"
         results: Any = logs  # a sentinel until apply_batch() returns
         try:
@@ -487,6 +500,10 @@ class FsmRunner:
                 logs[0],
                 futures[0],
             )
+        return results
+
+    def _apply_batch(self, fsm: BatchingFSM, logs: Sequence[Log], futures: Futures) -> None:
+        results = self._call_apply_batch(fsm, logs, futures)
         encode, outcomes = self._encode_result, self.outcomes
         encoded = None if self._encode_batch is None else self._encode_batch(logs, results)
         if encoded is not None:
@@ -508,6 +525,173 @@ class FsmRunner:
                 future.try_set_result(result)
         self.calling = None
         del logs, futures, results, log, future, result  # see _apply_one_by_one
+
+    # on-disk state machines
+
+    def _apply_and_commit(self, disk: DiskFsm, logs: Sequence[Log], futures: Futures) -> None:
+        """Apply ``logs`` and commit the state. Results and the applied index are published only afterward."""
+        start = 0
+        while start < len(logs) and not self.stopping:
+            results: list[Any] = []
+            errors: dict[int, Exception] = {}
+            end = self._apply_uncommitted(logs, futures, start, results, errors)
+            if end == start or self._is_abandoned:  # another server may be using the directory by now
+                return
+            last = logs[end - 1]
+            self.calling = "commit"
+            mark = self._fsm_log.checksum.encode_mark(LogPosition(last.term, last.index))
+            disk.commit(last.index, last.term, mark)
+            self.calling = None
+            self._applied_term = last.term
+            self.applied_index = last.index
+            for offset, result in enumerate(results, start):
+                future = futures[offset]
+                if offset in errors:
+                    self.unread_errors.record(logs[offset], errors.pop(offset), future)
+                elif future is not None:
+                    future.try_set_result(result)
+            self._on_progress()
+            start = end
+        logs, futures, results, future, result = (), (), [], None, None  # see _apply_one_by_one
+
+    def _apply_uncommitted(
+        self,
+        logs: Sequence[Log],
+        futures: Futures,
+        start: int,
+        results: list[Any],
+        errors: dict[int, Exception],
+    ) -> int:
+        """Apply the entries from offset ``start`` until a commit is needed, and return the offset reached.
+
+        Args:
+            results: Receives one item for each entry.
+            errors: Receives the exceptions of the commands, by offset.
+        """
+        offset = start
+        while offset < len(logs) and not self.stopping:
+            log = logs[offset]
+            if log.type is COMMAND:
+                offset = self._apply_commands(logs, futures, offset, results, errors)
+                continue
+            if log.type is LogType.CONFIGURATION:
+                self._configuration_committed(log, futures[offset])
+            elif log.type is LogType.BARRIER and log.data:
+                if offset > start:
+                    break  # a digest sees only what is committed
+                self.calling = "digest"
+                self.on_marker(log)
+                self.calling = None
+            results.append(None)
+            offset += 1
+        logs, futures, results = (), (), []  # see _apply_one_by_one
+        return offset
+
+    def _apply_commands(
+        self,
+        logs: Sequence[Log],
+        futures: Futures,
+        start: int,
+        results: list[Any],
+        errors: dict[int, Exception],
+    ) -> int:
+        """Apply the command at ``start``, and those that follow if the FSM takes batches, without a commit."""
+        end, encode, encoded = start + 1, self._encode_result, None
+        if self._batching is None:
+            self.calling = "apply"
+            try:
+                returned = [self._fsm.apply(logs[start])]
+            except Exception as raised:
+                returned, errors[start] = [None], raised
+            except BaseException as fatal:
+                self._fail(fatal, logs[start], futures[start])
+        else:
+            while end < len(logs) and logs[end].type is COMMAND:
+                end += 1
+            returned = self._call_apply_batch(self._batching, logs[start:end], futures[start:end])
+            encoded = None if self._encode_batch is None else self._encode_batch(logs[start:end], returned)
+            if encoded is not None:
+                self.outcomes.add_batch(logs[start].index, encoded)
+                encode = None
+        for offset, result in enumerate(returned, start):
+            log = logs[offset]
+            if self._batching is not None and isinstance(result, BaseException):
+                if not isinstance(result, Exception):
+                    self._fail(result, log, futures[offset])
+                else:
+                    errors[offset] = result
+            if offset in errors:
+                self._stop_if_fatal(errors[offset], log, futures[offset])
+                self.outcomes.add(log.index, exception_outcome(errors[offset]))
+            elif encode is not None:
+                self.outcomes.add(log.index, encode(log, result))
+            results.append(result)
+        self.calling = None
+        logs, futures, results, returned, result = (), (), [], [], None  # see _apply_one_by_one
+        return end
+
+    def _restore_on_disk(self, disk: DiskFsm, event: Restore) -> None:
+        meta = event.meta
+        with disk.exclusive:
+            source = open_state(event)
+            self.calling = "restore"
+            try:
+                with source:
+                    self._fsm.restore(source)
+                    if not read_to_end(source):
+                        open_state(event).close()  # the store verifies it now
+            except NodeFailedError:
+                raise
+            except BaseException as raised:
+                raise restore_failure(meta, raised) from raised
+            self._install(disk, meta)
+
+    def _install(self, disk: DiskFsm, meta: SnapshotMeta) -> None:
+        """Commit the staged snapshot ``meta`` and make it durable."""
+        self._configuration, self._configuration_index = meta.configuration, meta.configuration_index
+        try:
+            self._store_configuration()
+        except BaseException as raised:
+            raise restore_failure(meta, raised) from raised
+        if self._is_abandoned:
+            return
+        self.calling = "commit"
+        disk.commit(meta.index, meta.term, meta.lineage)
+        self.calling = "sync"
+        disk.sync()
+        self.calling = None
+        self.has_changed = True
+        self._restored_at = meta.index
+        self.outcomes = OutcomeHistory(self.outcomes.scheme, meta.index, is_installed=True)
+        self._set_position(meta)
+        disk.on_installed(meta)
+
+    def _try_backup_on_disk(self, disk: DiskFsm, restore: StagedRestore) -> None:
+        with disk.exclusive:
+            self.calling = "restore"
+            started_at = self._runtime.measured()
+            error = restore.load(self._fsm, is_on_disk=True)
+            self.calling = None
+            self.metrics.restore_seconds.add(self._runtime.measured() - started_at)
+            restore.callback(error)
+            decision = restore.wait()
+            if decision is RestoreDecision.STOPPED:
+                self.stopping = True  # closing the state discards the backup
+                return
+            if decision is RestoreDecision.KEPT:
+                self._install(disk, restore.meta)
+            else:
+                self.calling = "open"
+                try:
+                    disk.reopen(self.applied_index)
+                except NodeFailedError as failure:
+                    restore.callback(failure)
+                    raise
+                self.calling = None
+                restore.callback(None)
+        self._stages_finished += 1
+
+    # configurations
 
     def _configuration_committed(self, log: Log, future: RaftFuture[Any] | None) -> None:
         self._configuration, self._configuration_index = decode_configuration(log.data), log.index
@@ -542,7 +726,7 @@ class FsmRunner:
         self.calling = "snapshot"
         started_at = self._runtime.measured()
         try:
-            state = self._fsm.snapshot()
+            state = self._fsm.snapshot() if event.with_state else b""
         except BaseException as raised:  # includes SystemExit: user code must not end this thread
             error = SnapshotFailedError(
                 f"FSM.snapshot failed at entry {self.applied_index} with {raised!r}. The server keeps "
@@ -553,7 +737,8 @@ class FsmRunner:
             return
         finally:
             self.calling = None
-            self.metrics.capture_seconds.add(self._runtime.measured() - started_at)
+            if event.with_state:
+                self.metrics.capture_seconds.add(self._runtime.measured() - started_at)
         if not isinstance(state, FSMSnapshot | bytes):
             event.callback(
                 SnapshotFailedError(
@@ -572,6 +757,12 @@ class FsmRunner:
         if meta.index <= self.applied_index or meta.index < self._fsm_log.snapshot.index:
             # The snapshot is obsolete: the FSM is past it, or a newer one is queued and may have displaced
             # it.
+            return
+        if self.disk is not None:
+            started_at = self._runtime.measured()
+            self._restore_on_disk(self.disk, event)
+            self.metrics.restore_seconds.add(self._runtime.measured() - started_at)
+            _log.info("restored snapshot=%s index=%d bytes=%d", meta.id, meta.index, meta.size)
             return
         source = open_state(event)
         self.has_changed = True
@@ -593,6 +784,9 @@ class FsmRunner:
         _log.info("restored snapshot=%s index=%d bytes=%d", meta.id, meta.index, meta.size)
 
     def _run_staged_restore(self, restore: StagedRestore) -> None:
+        if self.disk is not None:
+            self._try_backup_on_disk(self.disk, restore)
+            return
         self.has_changed = True
         self.calling = "restore"
         started_at = self._runtime.measured()

@@ -8,7 +8,9 @@ the snapshot thread to decide whether to keep it or roll back. No entries are ap
 from __future__ import annotations
 
 import io
+import os
 from collections.abc import Callable
+from contextlib import suppress
 from enum import Enum
 from typing import TYPE_CHECKING, BinaryIO, cast
 
@@ -16,6 +18,7 @@ from ...errors import FSMFailedError, RaftError, SnapshotFailedError
 from ...fsm import FSM, BackupRewriter, FSMSnapshot
 from ...runtime.threads import Runtime
 from ...snapshots.base import SnapshotMeta, SnapshotSink
+from .disk_fsm import read_to_end
 from .persist import persist, release_state
 
 if TYPE_CHECKING:
@@ -66,10 +69,13 @@ class StagedRestore:
 
     # -- FSM thread --
 
-    def load(self, fsm: FSM) -> SnapshotFailedError | None:
-        """Capture the current state of ``fsm`` and load the new one. Return the error if loading fails."""
+    def load(self, fsm: FSM, is_on_disk: bool = False) -> SnapshotFailedError | None:
+        """Capture the current state of ``fsm`` and load the new one. Return the error if loading fails.
+
+        An on-disk state is not captured, because it stays intact until the next commit.
+        """
         try:
-            previous = fsm.snapshot()
+            previous = b"" if is_on_disk else fsm.snapshot()
             if isinstance(previous, FSMSnapshot | bytes):
                 self._previous = previous
             else:
@@ -81,9 +87,11 @@ class StagedRestore:
                 if not isinstance(fsm, BackupRewriter):
                     fsm.restore(source)
                 elif fsm.restore_backup(source, self.meta.index):
-                    self.rewritten = fsm.snapshot()
+                    self.rewritten = fsm.rewritten_backup(self._staged.read_back)
                     if not isinstance(self.rewritten, FSMSnapshot | bytes):
                         raise TypeError(f"FSM.snapshot returned {type(self.rewritten).__name__}")
+                if is_on_disk:
+                    read_to_end(source)
         except BaseException as raised:  # includes SystemExit: user code must not end this thread
             error = SnapshotFailedError(
                 f"the state machine cannot read this backup: FSM.restore failed with {raised!r}. Nothing "
@@ -165,7 +173,7 @@ class StagedSnapshot(SnapshotSink):
         if type(sink).read_back is SnapshotSink.read_back:
             from tempfile import TemporaryFile
 
-            self._copy = cast("_TemporaryFileWrapper[bytes]", TemporaryFile())  # noqa: SIM115  (closed by its reader)
+            self._copy = cast("_TemporaryFileWrapper[bytes]", TemporaryFile())  # noqa: SIM115  (closed with the sink)
 
     @property
     def id(self) -> str:
@@ -181,15 +189,24 @@ class StagedSnapshot(SnapshotSink):
 
     def read_back(self) -> BinaryIO:
         if self._copy is not None:
-            self._copy.seek(0)
-            return cast(BinaryIO, self._copy)
+            self._copy.flush()
+            reader = os.fdopen(os.dup(self._copy.fileno()), "rb")  # its caller closes it
+            reader.seek(0)
+            return reader
         source = self._sink.read_back()
         assert source is not None
         return source
 
     def close(self) -> None:
         self._sink.lineage = self.lineage
+        self._close_copy()
         self._sink.close()
 
+    def _close_copy(self) -> None:
+        if self._copy is not None:
+            with suppress(OSError):
+                self._copy.close()
+
     def cancel(self) -> None:
+        self._close_copy()
         self._sink.cancel()

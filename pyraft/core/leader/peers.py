@@ -205,7 +205,7 @@ class Peers:
             transport=node.transport,
             replication=replication,
             to_main=node.inbox.put,
-            snapshots=node.snapshots,
+            snapshots=node.snapshots.for_peer(replication),
             on_result=partial(self._record_result, server, "entries"),
             on_lost_entries=partial(self._warn_lost_entries, server),
         )

@@ -77,6 +77,11 @@ class HardState:
 
     See rules/read_lease.py.
     """
+    is_on_disk: bool = False
+    """Whether the state machine is on disk. Once it is saved, ``NodeState`` keeps it set.
+
+    It is part of this record because every release checks the record's version before it starts.
+    """
 
     def at_term(self, term: int) -> HardState:
         """Return the state after observing ``term``. A higher term clears the vote."""

@@ -32,6 +32,9 @@ _CHECKPOINT = struct.Struct(">QQI")
 _TERM = struct.Struct(">Q")
 _SPECIAL = struct.Struct(">BQQ")
 
+ORIGIN_INDEX = 2
+"""The index of the first leader's no-op, whose unique data identifies the cluster."""
+
 _MAX_CRC_BYTES = 5 * 1024
 """The maximum input size of one ``crc32`` call.
 

@@ -36,7 +36,7 @@ class Backups:
 
         taken = SnapshotFuture(self._node.runtime)
         taken.add_done_callback(partial(self._on_snapshot_taken, target, future, taken))
-        self._snapshotter.request(taken)
+        self._snapshotter.request_for_backup(taken)
 
     def stop(self) -> None:
         """Abort the backups that are in progress."""

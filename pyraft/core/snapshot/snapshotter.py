@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Any, BinaryIO, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, TypeVar
 
 from ...configuration import Configuration
 from ...errors import (
@@ -33,6 +33,10 @@ from ..state.events import RestoreFailed, SnapshotTaken
 from .schedule import SnapshotSchedule
 from .startup import OTHER_MEMBERS, snapshot_position
 from .user_restore import UserRestoreRequest, UserRestoreWriter
+
+if TYPE_CHECKING:
+    from ..replication.snapshot_sender import SnapshotProvider
+    from ..state.leadership import PeerReplication
 
 _T = TypeVar("_T")
 
@@ -99,6 +103,14 @@ class Snapshotter:
         self._inbox.put(_Requested())
         if self._is_stuck:
             self._fail_queued(_reader_blocked_error)
+
+    def request_for_backup(self, future: SnapshotFuture) -> None:
+        """Request a snapshot that the caller will open only once."""
+        self.request(future)
+
+    def for_peer(self, replication: PeerReplication) -> SnapshotProvider:
+        """Return the source of the snapshots for one peer."""
+        return self
 
     def restore(self, restoring: UserRestoreRequest) -> None:
         """Request a user restore, which succeeds only if this server is the leader."""

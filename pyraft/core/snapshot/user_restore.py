@@ -146,8 +146,11 @@ class UserRestoreWriter:
         try:
             self._wait()
             if restore.rewritten is not None:
-                cancel(staged)
+                if self._node.fsm.disk is None:  # otherwise the rewritten state is read from it
+                    cancel(staged)
                 sink, size = self._write_rewritten(position, restore.rewritten)
+                if self._node.fsm.disk is not None:
+                    cancel(staged)
                 meta = replace(meta, id=sink.id, size=size)
             self._call_leader(lambda respond: RestoreWritten(respond, meta, sink, event.future))
             restore.keep()

@@ -21,6 +21,7 @@ from ...errors import RaftError
 from ...log import Log
 from ..rules.election import LogPosition
 from ..rules.log_checksum import (
+    ORIGIN_INDEX,
     Checkpoint,
     LogChecksums,
     add_to_checksum,
@@ -120,6 +121,15 @@ class RunningChecksum:
                 + at_position,
             )
         )
+
+    def encode_mark(self, position: LogPosition) -> bytes:
+        """Encode the checksums at ``ORIGIN_INDEX`` and at ``position``: a short form of ``encode_prefix``."""
+        generation = self._generation
+        since, first, at_position = self.since, self.checkpoints[:2], self._at_positions((position,))
+        if generation % 2 or generation != self._generation:
+            return b""
+        origin = [point for point in first if point.last_index == ORIGIN_INDEX < position.index]
+        return encode_checksums(LogChecksums(since, (*origin, *at_position)))
 
     def encode_for_restore(self, position: LogPosition, committed: int) -> bytes:
         """Encode the checksums for a user restore at ``position``, which is past the end of the log.

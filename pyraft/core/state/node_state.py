@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
+from dataclasses import replace
 
 from ...configuration import Configuration, decode_configuration
 from ...errors import REJOIN, CorruptStoreError, LogNotFoundError, NodeFailedError, StorageError
@@ -17,6 +18,7 @@ from ...snapshots.base import SnapshotMeta, SnapshotStore
 from ...status import RaftState as RaftState
 from ..rules.election import MAX_TERM, START_OF_LOG, CatchUpTarget, HardState, LogPosition
 from ..rules.membership import Configurations
+from .checkpoint import load_checkpoint, save_checkpoint
 from .node_log import CHECKSUM_SAVE_INTERVAL, NodeLog
 
 HARD_STATE_KEY = b"Ballot"  # The spelling is part of the disk format.
@@ -36,7 +38,10 @@ class NodeState:
         next_checksum_save: The commit index at which ``advance_commit`` next saves the log checksum, which
             blocks on the disk.
         on_configuration: Called after an entry or a snapshot has activated a configuration.
+        checkpoint: The saved checkpoint of an on-disk state machine, or None.
     """
+
+    checkpoint: SnapshotMeta | None = None
 
     def __init__(
         self,
@@ -44,11 +49,13 @@ class NodeState:
         log_store: LogStore,
         stable_store: StableStore,
         snapshot: SnapshotMeta | None = None,
+        hard_state: HardState | None = None,
     ) -> None:
         """Load the state from the stores.
 
         Args:
             snapshot: The latest readable snapshot, or None.
+            hard_state: The stored hard state, if the caller has already loaded it.
 
         Raises:
             StorageError: If a store cannot be read or its contents are inconsistent.
@@ -60,7 +67,7 @@ class NodeState:
         position = START_OF_LOG if snapshot is None else LogPosition(snapshot.term, snapshot.index)
         self.commit_index = position.index
         self._stable = stable_store
-        self.hard_state = load_hard_state(stable_store)
+        self.hard_state = hard_state or load_hard_state(stable_store)
         lineage = b"" if snapshot is None else snapshot.lineage
         self.log = NodeLog(log_store, position, lineage, lambda: stable_store.get(_CHECKSUM_KEY) or b"")
         self.next_checksum_save = position.index + CHECKSUM_SAVE_INTERVAL
@@ -127,6 +134,8 @@ class NodeState:
         Raises:
             StorageError: If the write fails. The state may or may not be stored, so the server must stop.
         """
+        if self.hard_state.is_on_disk:
+            hard_state = replace(hard_state, is_on_disk=True)
         if hard_state == self.hard_state:
             return
         if hard_state.term < self.hard_state.term:
@@ -211,6 +220,17 @@ class NodeState:
         except Exception as error:
             raise StorageError(f"failed to save the log checksum to the stable store: {error}") from error
 
+    def save_checkpoint(self, meta: SnapshotMeta) -> None:
+        """Record that the on-disk state is durable up to ``meta``, unless a later checkpoint is saved.
+
+        Raises:
+            StorageError: If the stable store fails. The server must stop.
+        """
+        saved = self.checkpoint
+        if saved is None or (meta.term, meta.index) > (saved.term, saved.index):
+            save_checkpoint(self._stable, meta)
+            self.checkpoint = meta
+
     def load_disputes(self) -> bytes:
         """Return the value that ``save_disputes`` stored last, or nothing."""
         return self._stable.get(_DISPUTES_KEY) or b""
@@ -235,7 +255,8 @@ def encode_hard_state(hard_state: HardState) -> bytes:
     Version 1 is a fixed-size header followed by the vote. Version 2 inserts
     ``CatchUpTarget.min_candidate_log`` after the header. Versions 3 and 4 extend versions 1 and 2 with
     ``max_lease_s`` before the vote. Older releases reject those two versions, which is intended: they would
-    not honor the lease grant.
+    not honor the lease grant. Versions 5 to 8 are versions 1 to 4 on a server whose state machine is on disk.
+    Older releases reject them too, because they would not find its checkpoint.
     """
     catch_up = hard_state.catch_up
     vote = b"" if hard_state.voted_for is None else hard_state.voted_for.encode()
@@ -243,7 +264,7 @@ def encode_hard_state(hard_state: HardState) -> bytes:
     version = (1 if min_candidate_log is None else 2) + (2 if hard_state.max_lease_s else 0)
     return (
         _HARD_STATE.pack(
-            version,
+            version + (_ON_DISK_OFFSET if hard_state.is_on_disk else 0),
             hard_state.term,
             hard_state.voted_for is not None,
             catch_up is not None,
@@ -263,7 +284,8 @@ def encode_hard_state(hard_state: HardState) -> bytes:
 _HARD_STATE = struct.Struct(">BQ??QQ")
 _POSITION = struct.Struct(">QQ")
 _SECONDS = struct.Struct(">d")
-_NEWEST_VERSION = 4
+_ON_DISK_OFFSET = 4
+_NEWEST_VERSION = 8
 
 
 def load_hard_state(stable_store: StableStore) -> HardState:
@@ -288,21 +310,21 @@ def load_hard_state(stable_store: StableStore) -> HardState:
     try:
         version, term, has_vote, has_target, target_term, target = _HARD_STATE.unpack_from(record)
         offset, min_candidate_log, max_lease_s = _HARD_STATE.size, None, 0.0
-        if version in (2, 4):
+        if version in (2, 4, 6, 8):
             min_candidate_log = LogPosition(*_POSITION.unpack_from(record, offset))
             offset += _POSITION.size
-        if version in (3, 4):
+        if version in (3, 4, 7, 8):
             (max_lease_s,) = _SECONDS.unpack_from(record, offset)
             offset += _SECONDS.size
         vote = record[offset:].decode()
     except (struct.error, UnicodeDecodeError) as error:
         raise CorruptStoreError(f"failed to decode the term and vote record: {error}") from error
     catch_up = CatchUpTarget(target_term, target, min_candidate_log) if has_target else None
-    return HardState(term, vote if has_vote else None, catch_up, max_lease_s)
+    return HardState(term, vote if has_vote else None, catch_up, max_lease_s, version > _ON_DISK_OFFSET)
 
 
 def is_empty(log_store: LogStore, stable_store: StableStore, snapshot_store: SnapshotStore) -> bool:
-    """Return whether the stores have no entries, snapshots or catch-up target, so that discovery must run.
+    """Return whether the stores have no entries, snapshots, checkpoint or catch-up target, so that discovery must run.
 
     This is also true after a crash during discovery. The function reads from disk.
 
@@ -311,7 +333,8 @@ def is_empty(log_store: LogStore, stable_store: StableStore, snapshot_store: Sna
     """
     if log_store.last_index() > 0 or len(snapshot_store.list()) > 0:
         return False
-    return load_hard_state(stable_store).catch_up is None
+    hard_state = load_hard_state(stable_store)
+    return hard_state.catch_up is None and not (hard_state.is_on_disk and load_checkpoint(stable_store))
 
 
 def _read_configurations(store: LogStore, log: NodeLog, snapshot: SnapshotMeta | None) -> Configurations:

@@ -1,0 +1,146 @@
+"""The core's handle to an on-disk state machine, and the position that is committed with its state.
+
+See docs/design/on-disk-state.md.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, BinaryIO, NamedTuple
+
+from ...errors import REJOIN, CorruptStoreError, FSMFailedError, RaftShutdownError
+from ...fsm import DiskState
+from ...runtime.fs import disk_errors, make_directory
+from ...runtime.threads import Runtime
+from ...snapshots.base import SnapshotMeta
+
+POSITION_KEY = b"raft/position"
+_POSITION = struct.Struct(">BQQ")  # The format version, index and term. The log checksums follow.
+_VERSION = 1
+_CHUNK_BYTES = 1024 * 1024
+
+
+class StatePosition(NamedTuple):
+    """The last entry that an on-disk state contains, and the encoded checksums of the log up to it, if known."""
+
+    last_index: int = 0
+    term: int = 0
+    lineage: bytes = b""
+
+
+class DiskFsm:
+    """An on-disk state machine whose failures are reported as FSMFailedError.
+
+    Attributes:
+        directory: The directory of the state.
+        exclusive: The lock that keeps ``sync``, ``close`` and a staged restore apart.
+        on_installed: Called on the FSM thread once a restored snapshot is durable in the state. Must not
+            block.
+    """
+
+    def __init__(self, runtime: Runtime, state: DiskState, directory: str) -> None:
+        self.directory = directory
+        self.exclusive = runtime.lock()
+        self.on_installed: Callable[[SnapshotMeta], None] = lambda meta: None
+        self._state = state
+        self._is_open = False
+        self._inode = 0
+        self._failure: FSMFailedError | None = None
+
+    def open(self) -> StatePosition:
+        """Open the state and return its position, whose index is 0 if the state is new.
+
+        Raises:
+            FSMFailedError: If the state machine cannot open the state.
+            StorageError: If the directory cannot be created or the position is corrupt.
+        """
+        with disk_errors(f"cannot create the state directory {self.directory}"):
+            make_directory(Path(self.directory))
+            self._inode = os.stat(self.directory).st_ino
+        metadata = self._call("open", self._state.open, self.directory)
+        self._is_open = True
+        if not isinstance(metadata, Mapping):
+            raise FSMFailedError(
+                "OnDiskFSM.open must return the metadata of the last commit as a mapping, got "
+                f"{type(metadata).__name__}"
+            )
+        record = metadata.get(POSITION_KEY)
+        if record is None:
+            return StatePosition()
+        if not isinstance(record, bytes) or len(record) < _POSITION.size or record[0] != _VERSION:
+            raise CorruptStoreError(
+                f"the position of the state in {self.directory} is corrupt or was written by a newer release "
+                f"of pyraft: {record!r:.80}. Nothing was changed. {REJOIN}"
+            )
+        _, index, term = _POSITION.unpack_from(record)
+        return StatePosition(index, term, record[_POSITION.size :])
+
+    def commit(self, index: int, term: int, lineage: bytes) -> None:
+        """Commit the pending changes as the state after the entry at ``index``."""
+        position = _POSITION.pack(_VERSION, index, term) + lineage
+        self._call("commit", self._state.commit, {POSITION_KEY: position})
+
+    def sync(self) -> None:
+        """Make all commits durable. The caller must hold ``exclusive`` once the server's threads run.
+
+        Raises:
+            FSMFailedError: If this or an earlier call failed. After a failed fsync, the next one may succeed
+                although the data is lost.
+            RaftShutdownError: If the state is closed.
+        """
+        if self._failure is not None:
+            raise self._failure
+        if not self._is_open:
+            raise RaftShutdownError()
+        self._call("sync", self._sync)
+
+    def _sync(self) -> None:
+        self._state.sync()
+        # Deleted files can still be synced, but the log must not be compacted on the strength of them.
+        if os.stat(self.directory).st_ino != self._inode:
+            raise FileNotFoundError(f"{self.directory} was replaced while the server was running")
+
+    def reopen(self, index: int) -> None:
+        """Discard a staged restore and return to the committed state, which is at ``index``."""
+        self.close()
+        found = self.open().last_index
+        if found != index:
+            raise FSMFailedError(
+                f"the state in {self.directory} is at entry {found} instead of {index} after a restore was "
+                "discarded. OnDiskFSM.restore must leave the old state intact until the next commit"
+            )
+
+    def close(self) -> None:
+        """Close the state if it is open."""
+        if self._is_open:
+            self._is_open = False
+            self._call("close", self._state.close)
+
+    def _call(self, name: str, method: Callable[..., Any], *arguments: Any) -> Any:
+        try:
+            return method(*arguments)
+        except BaseException as error:  # includes SystemExit: user code must not end the thread silently
+            if name == "open" and isinstance(error, KeyboardInterrupt):
+                raise
+            self._failure = FSMFailedError(
+                f"OnDiskFSM.{name} failed for the state in {self.directory} with {error!r}. Fix the cause, "
+                "such as a full disk, and restart the server; it continues from the state's last commit. If "
+                "the state is corrupt, see docs/operations/replace-a-disk.md"
+            )
+            raise self._failure from error
+
+
+def read_to_end(source: BinaryIO) -> bool:
+    """Read what ``FSM.restore`` left of ``source``, whose checksum is verified at its end.
+
+    Returns:
+        False if the state machine has closed the stream, so that it may be unverified.
+    """
+    if source.closed:
+        return False
+    while source.read(_CHUNK_BYTES):
+        pass
+    return True

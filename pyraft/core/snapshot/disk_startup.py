@@ -1,0 +1,286 @@
+"""Opening an on-disk state machine at startup, and reconciling its position with the log.
+
+Everything is verified before the first commit, so a state that is rejected stays unchanged. The cases are
+listed in docs/design/on-disk-state.md.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from ...configuration import Configuration, decode_configuration
+from ...errors import (
+    REJOIN,
+    ConfigError,
+    CorruptStoreError,
+    FSMFailedError,
+    LogNotFoundError,
+    RaftError,
+    StorageError,
+)
+from ...fsm import FSM
+from ...log import LogType
+from ...logstore.base import LogStore, StableStore
+from ...runtime.threads import Runtime
+from ...snapshots.base import SnapshotMeta, SnapshotStore
+from ..apply.disk_fsm import DiskFsm, StatePosition
+from ..apply.fsm_runner import FsmRunner
+from ..rules.election import HardState
+from ..rules.log_checksum import ORIGIN_INDEX, Checkpoint, add_to_checksum, decode_checksums
+from ..state.checkpoint import load_checkpoint
+from ..state.node_log import NodeLog
+from ..state.node_state import NodeState
+from .startup import _is_read_error, _is_superseded, _log_errors, _restore, check_reaches, snapshot_position
+
+_log = logging.getLogger(__name__)
+
+_READ_BYTES = 1024 * 1024
+_NO_BASE = SnapshotMeta("", 0, 0, Configuration(), 0, 0)
+
+
+def check_not_on_disk(hard_state: HardState, fsm: FSM) -> None:
+    """Raise ConfigError if the stores belong to an on-disk state machine, which the plain ``fsm`` is not."""
+    if hard_state.is_on_disk:
+        raise ConfigError(
+            f"this server's state machine keeps its state on disk, but {type(fsm).__name__} is not an "
+            "OnDiskFSM and would start without that state. Nothing was changed. Pass the on-disk state "
+            "machine. To switch to one in memory, start the server with an empty directory, so that it "
+            "receives a snapshot from the leader, or restore a backup into a new cluster"
+        )
+
+
+def find_base(
+    log_store: LogStore, stable_store: StableStore, snapshot_store: SnapshotStore
+) -> SnapshotMeta | None:
+    """Return the checkpoint or snapshot that the log of an on-disk server continues from, or None.
+
+    Only metadata is read, and nothing is changed.
+
+    Raises:
+        StorageError: If a store cannot be read.
+    """
+    candidates = [load_checkpoint(stable_store), *_snapshots(snapshot_store, log_store)[:1]]
+    return max(filter(None, candidates), key=snapshot_position, default=None)
+
+
+@contextmanager
+def closed_on_failure(disk: DiskFsm) -> Iterator[None]:
+    """Close the state if the block raises, and remove it again if the block has created it."""
+    existed = os.path.lexists(disk.directory)
+    was_empty = not existed
+    with suppress(OSError):
+        was_empty = not os.listdir(disk.directory)
+    try:
+        yield
+    except BaseException:
+        with suppress(FSMFailedError):
+            disk.close()
+        with suppress(OSError):
+            for path in Path(disk.directory).iterdir() if was_empty else ():
+                shutil.rmtree(path) if path.is_dir() else path.unlink()
+            if not existed:
+                os.rmdir(disk.directory)
+        raise
+
+
+def open_disk_state(
+    runtime: Runtime,
+    server_id: str,
+    fsm: FSM,
+    disk: DiskFsm,
+    log_store: LogStore,
+    stable_store: StableStore,
+    snapshot_store: SnapshotStore,
+) -> tuple[NodeState, SnapshotMeta | None]:
+    """Open the state, and bring it up to the checkpoint from a snapshot or the log if it is behind.
+
+    Returns:
+        The server's Raft state, and the position of the state machine or None if it is new.
+
+    Raises:
+        CorruptStoreError: If the state does not belong to the log and cannot be rebuilt safely.
+        FSMFailedError: If the state machine fails.
+        StorageError: If a store fails.
+    """
+    newest = find_base(log_store, stable_store, snapshot_store)
+    base = newest or _NO_BASE
+    found = position = disk.open()
+    _check_origin(disk, found, _checkpoint_in(base.lineage, ORIGIN_INDEX), base.lineage)
+    restored = None
+    if not found.last_index or not _log_connects(log_store, found.last_index, base):
+        restored = _stage_snapshot(server_id, fsm, disk, found, base, log_store, snapshot_store)
+    if restored is not None:
+        position = StatePosition(restored.index, restored.term, restored.lineage)
+    state = NodeState(server_id, log_store, stable_store, newest)
+    state.checkpoint = load_checkpoint(stable_store)
+    check_reaches(snapshot_store, base if base.id else None, state.log.last, log_store)
+    state.check_hard_state()
+    if position.last_index:
+        _check_matches(disk, position, state.log)
+
+    if restored is not None:
+        disk.commit(*position)
+        _log.info("restored snapshot=%s index=%d [id=%s]", restored.id, restored.index, server_id)
+    if position.last_index < base.index:
+        if restored is None and state.checkpoint is not None:
+            _log.warning(
+                "%s, but it had reached entry %d; rebuilding it from the log [id=%s]",
+                _describe(disk, found),
+                state.checkpoint.index,
+                server_id,
+            )
+        start = replace(base, index=position.last_index, term=position.term)
+        runner = FsmRunner(runtime, server_id, fsm, state.log, lambda: None, lambda *_: None, start, disk)
+        runner.apply_up_to(base.index)
+        position = StatePosition(base.index, base.term)
+    if position is not found or base.id:
+        disk.sync()
+    # From here on, the stores are incomplete without the state.
+    state.save_hard_state(replace(state.hard_state, is_on_disk=True))
+    if base.id:
+        state.save_checkpoint(base)
+    if not position.last_index:
+        return state, None
+    state.advance_commit(position.last_index)  # only committed entries are ever applied
+    return state, _with_members(position, base, state)
+
+
+def _snapshots(store: SnapshotStore, log_store: LogStore) -> list[SnapshotMeta]:
+    try:
+        metas = store.list()
+    except RaftError:
+        raise
+    except Exception as error:
+        raise StorageError(f"the snapshot store failed to list its snapshots: {error!r}") from error
+    return [meta for meta in metas if not _is_superseded(meta, log_store)]
+
+
+def _log_connects(log_store: LogStore, index: int, base: SnapshotMeta) -> bool:
+    """Return whether the log has every entry that a state at ``index`` needs to reach ``base``."""
+    if index >= base.index:
+        return True
+    with _log_errors():
+        try:
+            return (
+                0 < log_store.first_index() <= index + 1 and log_store.get_log(base.index).term == base.term
+            )
+        except LogNotFoundError:
+            return False
+
+
+def _stage_snapshot(
+    server_id: str,
+    fsm: FSM,
+    disk: DiskFsm,
+    found: StatePosition,
+    base: SnapshotMeta,
+    log_store: LogStore,
+    store: SnapshotStore,
+) -> SnapshotMeta | None:
+    """Stage the newest snapshot that leads to ``base``. Return None if the log alone rebuilds a new state."""
+    failures: list[RaftError] = []
+    for meta in _snapshots(store, log_store):
+        if not _log_connects(log_store, meta.index, base):
+            continue
+        try:
+            _restore(store, fsm, meta)
+        except RaftError as error:
+            _log.error("failed to restore snapshot=%s: %s [id=%s]", meta.id, error, server_id)
+            failures.append(error)
+            disk.reopen(found.last_index)
+        else:
+            return meta
+    if _log_connects(log_store, found.last_index, base):
+        return None
+    for failure in failures:
+        if isinstance(failure, FSMFailedError) and not _is_read_error(failure):
+            raise failure  # no data is lost, so do not advise clearing the directory
+    details = "".join(f" ({failure})" for failure in failures)
+    raise _rejection(
+        f"{_describe(disk, found)}, but this server had reached entry {base.index}, and neither the log nor a "
+        f"snapshot{details} has the entries in between. The state was deleted or replaced with an old copy, "
+        "or its disk is not mounted"
+    )
+
+
+def _describe(disk: DiskFsm, position: StatePosition) -> str:
+    if not position.last_index:
+        return f"the state in {disk.directory} is missing or empty"
+    return f"the state in {disk.directory} is too old: it ends at entry {position.last_index}"
+
+
+def _checkpoint_in(lineage: bytes, index: int) -> Checkpoint | None:
+    checksums = decode_checksums(lineage)
+    checkpoints = () if checksums is None else checksums.checkpoints
+    return next((checkpoint for checkpoint in checkpoints if checkpoint.last_index == index), None)
+
+
+def _are_comparable(lineage: bytes, other: bytes) -> bool:
+    first, second = decode_checksums(lineage), decode_checksums(other)
+    return first is not None and second is not None and first.since == second.since
+
+
+def _check_origin(disk: DiskFsm, position: StatePosition, own: Checkpoint | None, lineage: bytes) -> None:
+    """Reject a state whose log began differently. This works however far apart the state and the log are."""
+    origin = _checkpoint_in(position.lineage, ORIGIN_INDEX)
+    if origin and own and origin != own and _are_comparable(position.lineage, lineage):
+        raise _foreign(disk, ORIGIN_INDEX)
+
+
+def _check_matches(disk: DiskFsm, position: StatePosition, log: NodeLog) -> None:
+    """Raise CorruptStoreError unless the state at ``position`` was built from the entries of ``log``."""
+    index, lineage = position.last_index, log.checksum.encode()
+    _check_origin(disk, position, _checkpoint_in(lineage, ORIGIN_INDEX), lineage)
+    if index > log.last.index:
+        end = f"ends at entry {log.last.index}" if log.last.index else "is empty"
+        raise _rejection(
+            f"the state in {disk.directory} is ahead of the log: it is at entry {index}, but the log {end}. "
+            "The log was deleted or replaced with an old copy, or the state was copied from another server"
+        )
+    if log.term_at(index) not in (None, position.term):
+        raise _foreign(disk, index)
+    mark = _checkpoint_in(position.lineage, index)
+    if mark is None or not _are_comparable(position.lineage, lineage):
+        return
+    value = mark.value
+    if log.checksum.at(index) is None:  # the log's checksum is known only further on
+        while index < log.last.index:
+            logs = log.read(index + 1, log.last.index, _READ_BYTES)
+            value, index = add_to_checksum(value, logs), logs[-1].index
+    if log.checksum.at(index) not in (None, value):
+        raise _foreign(disk, position.last_index)
+
+
+def _foreign(disk: DiskFsm, index: int) -> CorruptStoreError:
+    return _rejection(
+        f"the state in {disk.directory} belongs to another cluster: it was built from a log that differs from "
+        f"this server's at or before entry {index}. It may have been copied from another server, or the "
+        "wrong disk may be mounted"
+    )
+
+
+def _rejection(cause: str) -> CorruptStoreError:
+    return CorruptStoreError(f"{cause}. Nothing was changed. {REJOIN}")
+
+
+def _with_members(position: StatePosition, base: SnapshotMeta, state: NodeState) -> SnapshotMeta:
+    """Return ``position`` together with the configuration that was in effect there."""
+    index = position.last_index
+    meta = replace(base, index=index, term=position.term)
+    known = state.configurations
+    for members, at in ((known.latest, known.latest_index), (known.committed, known.committed_index)):
+        if at <= index:
+            return replace(meta, configuration=members, configuration_index=at)
+    # At least two configuration entries follow the state, so search the log for the one before them.
+    for at in range(index, base.index, -1):
+        with suppress(LogNotFoundError):  # some log stores allow gaps
+            entry = state.log.stored(at)
+            if entry.type is LogType.CONFIGURATION:
+                return replace(meta, configuration=decode_configuration(entry.data), configuration_index=at)
+    return meta

@@ -1,0 +1,59 @@
+"""Keeping the log for peers that are being rebuilt from a snapshot of an on-disk state.
+
+Checkpoints are cheap and frequent, whereas a transfer may take minutes. If the leader compacted its log in the
+meantime, the peer would need another snapshot as soon as it had installed the first.
+"""
+
+from __future__ import annotations
+
+from ...snapshots.base import SnapshotMeta
+from ..services import NodeServices
+from ..state.leadership import PeerReplication
+
+_SILENT_TIMEOUTS = 10
+"""Election timeouts without a response after which nothing is kept for a peer."""
+_MIN_BYTES = 64 * 1024 * 1024
+"""The size up to which the log is kept even if the snapshot is smaller."""
+
+
+class LogRetention:
+    """The snapshot that each peer was last given. The snapshot thread writes, and any thread may read."""
+
+    def __init__(self, node: NodeServices) -> None:
+        self._node = node
+        self._given: dict[PeerReplication, SnapshotMeta] = {}
+
+    def add(self, replication: PeerReplication, meta: SnapshotMeta) -> None:
+        """Keep the entries after ``meta`` until the peer has acknowledged them."""
+        self._given = {**self._given, replication: meta}
+
+    def expire(self) -> None:
+        """Forget the peers for which nothing is kept any longer."""
+        self._given = {peer: meta for peer, meta in self._given.items() if self._needed(peer, meta)}
+
+    def oldest_needed(self) -> int | None:
+        """Return the index of the oldest entry that a peer is to continue from, or None."""
+        return min(filter(None, (self._needed(*given) for given in self._given.items())), default=None)
+
+    def is_responding(self, replication: PeerReplication) -> bool:
+        """Return whether this server still replicates to the peer and has heard from it recently."""
+        silent_s = self._node.runtime.now() - replication.contact
+        return replication.alive and silent_s < _SILENT_TIMEOUTS * self._node.config.election_timeout
+
+    def can_continue(self, meta: SnapshotMeta) -> bool:
+        """Return whether the log would be kept for a peer that installs ``meta`` now."""
+        return self._node.state.log.term_at(meta.index) == meta.term and self._is_worthwhile(meta.index, meta)
+
+    def _needed(self, replication: PeerReplication, meta: SnapshotMeta) -> int:
+        """Return the index that the peer is to continue from, or 0 if nothing is kept for it."""
+        index = max(meta.index, replication.acked_index)
+        is_available = index >= self._node.state.log.oldest_known()
+        return (
+            index
+            if is_available and self.is_responding(replication) and self._is_worthwhile(index, meta)
+            else 0
+        )
+
+    def _is_worthwhile(self, index: int, meta: SnapshotMeta) -> bool:
+        """Return whether sending the entries after ``index`` is cheaper than sending a new snapshot."""
+        return self._node.state.log.sizes.bytes_after(index) <= max(meta.size, _MIN_BYTES)
