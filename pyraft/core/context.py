@@ -179,6 +179,7 @@ class NodeContext(NodeServices):
     def _snapshot_taken(self, meta: SnapshotMeta) -> None:
         if self.checkpoints is not None:
             self.checkpoints.record_taken(meta)
+            self.compact()
             return
         log = self.state.log
         if meta.index > log.snapshot.index:

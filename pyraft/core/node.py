@@ -166,7 +166,9 @@ class Node:
         self.reader = ReadIndexThread(self.context)
         self.context.fsm.retry_reads = self.reader.resubmit
         if disk is not None:
-            self.context.checkpoints = Checkpointer(self.context, snapshot_store, log_store.directory, disk)
+            self.context.checkpoints = Checkpointer(
+                self.context, snapshot_store, log_store.directory, disk, lambda: self.context.leadership
+            )
         self.snapshotter = self.context.snapshots = self.context.checkpoints or Snapshotter(
             self.context, snapshot_store, log_store.directory
         )

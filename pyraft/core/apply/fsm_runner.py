@@ -631,13 +631,13 @@ class FsmRunner:
         return end
 
     def _restore_on_disk(self, disk: DiskFsm, event: Restore) -> None:
-        meta = event.meta
+        meta, fsm = event.meta, self._fsm
         with disk.exclusive:
             source = open_state(event)
             self.calling = "restore"
             try:
                 with source:
-                    self._fsm.restore(source)
+                    fsm.restore(source)
                     if not read_to_end(source):
                         open_state(event).close()  # the store verifies it now
             except NodeFailedError:
@@ -648,7 +648,7 @@ class FsmRunner:
 
     def _install(self, disk: DiskFsm, meta: SnapshotMeta) -> None:
         """Commit the staged snapshot ``meta`` and make it durable."""
-        self._configuration, self._configuration_index = meta.configuration, meta.configuration_index
+        self._configuration_index, self._configuration = meta.configuration_index, meta.configuration
         try:
             self._store_configuration()
         except BaseException as raised:

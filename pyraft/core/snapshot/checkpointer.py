@@ -27,15 +27,15 @@ from ...snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
 from ..apply.disk_fsm import DiskFsm
 from ..apply.persist import write_snapshot
 from ..rules.election import LogPosition
+from ..services import NodeServices
 from ..state.events import NodeFailed, SnapshotTaken
-from ..state.leadership import PeerReplication
+from ..state.leadership import Leadership, PeerReplication
 from .retention import LogRetention
 from .schedule import SnapshotSchedule
 from .snapshotter import Snapshotter, _drain, _Grown, _Reconfigured, _Requested, _Result, _Stop
 from .startup import snapshot_position
 
 if TYPE_CHECKING:
-    from ..context import NodeContext
     from ..replication.snapshot_sender import SnapshotProvider
 
 _CLAIM_SECONDS = 60.0
@@ -58,12 +58,18 @@ class _Claim:
 class Checkpointer(Snapshotter):
     """The snapshot thread and its inbox, for an on-disk state machine."""
 
-    _node: NodeContext
-
-    def __init__(self, node: NodeContext, store: SnapshotStore, log_directory: object, disk: DiskFsm) -> None:
+    def __init__(
+        self,
+        node: NodeServices,
+        store: SnapshotStore,
+        log_directory: object,
+        disk: DiskFsm,
+        leadership: Callable[[], Leadership | None],
+    ) -> None:
         super().__init__(node, store, log_directory)
         self._schedule = _CheckpointSchedule(node, store, log_directory)
         self._disk = disk
+        self._leadership = leadership
         self._retention = LogRetention(node)
         self._peer_requests: deque[_PeerRequest] = deque()  # accessed from any thread
         self._single_use: set[SnapshotFuture] = set()  # accessed from any thread
@@ -135,7 +141,7 @@ class Checkpointer(Snapshotter):
     # -- main thread --
 
     def record_taken(self, meta: SnapshotMeta) -> None:
-        """Save the checkpoint ``meta``, up to which the state is durable, and compact the log."""
+        """Save the checkpoint ``meta``, up to which the state is durable, and allow compaction up to it."""
         node, log = self._node, self._node.state.log
         node.state.save_checkpoint(meta)
         needed = self._retention.oldest_needed()
@@ -144,12 +150,11 @@ class Checkpointer(Snapshotter):
             self._is_held_back = True
         elif meta.index > log.snapshot.index:
             log.snapshot = LogPosition(meta.term, meta.index)
-        node.compact()
 
     def limit_compaction(self, upto: int) -> int:
         """Return the last index up to ``upto`` that may be deleted without a peer needing another snapshot."""
         needed = self._retention.oldest_needed()
-        if needed is None or needed > min(upto, self._node.state.log.snapshot.index):
+        if needed is None or needed > upto or needed >= self._node.state.log.snapshot.index:
             return upto
         self._is_held_back = True
         return needed - 1
@@ -408,7 +413,7 @@ class Checkpointer(Snapshotter):
         ids = {meta.id for meta in listed}
         self._removed &= ids
         self._written &= ids
-        checkpoint, leadership = node.state.checkpoint, node.leadership
+        checkpoint, leadership = node.state.checkpoint, self._leadership()
         peers = [] if leadership is None else list(leadership.peers.values())
         is_waiting = False
         for meta in listed:
@@ -448,7 +453,7 @@ class _CheckpointSchedule(SnapshotSchedule):
 class _PeerRequest:
     """A replicator's request for a snapshot. ``result`` is set before ``done``."""
 
-    def __init__(self, replication: PeerReplication, node: NodeContext) -> None:
+    def __init__(self, replication: PeerReplication, node: NodeServices) -> None:
         self.replication = replication
         self.result: SnapshotMeta | RaftError | None = None
         self.done = node.runtime.signal()
