@@ -500,7 +500,10 @@ class FsmRunner:
                 logs[0],
                 futures[0],
             )
-        return results
+        try:
+            return results
+        finally:
+            del logs, futures, results  # see _apply_one_by_one
 
     def _apply_batch(self, fsm: BatchingFSM, logs: Sequence[Log], futures: Futures) -> None:
         results = self._call_apply_batch(fsm, logs, futures)
