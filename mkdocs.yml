@@ -32,6 +32,7 @@ nav:
       - how-to/use-the-client.md
       - how-to/embed-the-server.md
       - how-to/integrations.md
+      - how-to/run-patroni.md
       - how-to/test-with-the-simulator.md
       - how-to/write-a-store-or-transport.md
       - how-to/migrate-from-go.md
