@@ -15,6 +15,7 @@ from .errors import ConfigError
 from .fsm import FSM
 from .logstore._lmdb.directory import store_exists
 from .logstore.lmdb_store import LMDBStore
+from .recovery import STATE_FOLDER
 from .runtime.fs import check_directory_path
 from .snapshots.base import SnapshotStore
 from .snapshots.file_store import RETAIN, FileSnapshotStore, check_retain
@@ -22,9 +23,6 @@ from .transport.base import Transport, check_newcomers
 
 if TYPE_CHECKING:
     from .transport.tls import Tls
-
-STATE_FOLDER = "state"
-"""The subdirectory of the data directory that belongs to an on-disk state machine."""
 
 
 @dataclass(frozen=True, slots=True)

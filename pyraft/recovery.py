@@ -24,21 +24,27 @@ from .configuration import (
     decode_configuration,
     encode_configuration,
 )
+from .core.apply.disk_fsm import DiskFsm
 from .core.apply.events import CapturedState
 from .core.apply.fsm_runner import FsmRunner
 from .core.apply.persist import write_snapshot
 from .core.rules.election import MAX_TERM, START_OF_LOG, HardState, LogPosition
 from .core.rules.log_checksum import unique_noop_data
+from .core.snapshot.disk_startup import check_not_on_disk, closed_on_failure, find_base, open_disk_state
 from .core.snapshot.startup import check_reaches, restore_newest
 from .core.state.node_log import NodeLog
 from .core.state.node_state import HARD_STATE_KEY, encode_hard_state, load_hard_state
 from .errors import ConfigError, FSMFailedError, NodeFailedError, RaftError, SnapshotFailedError, StorageError
-from .fsm import FSM, FSMSnapshot, check_plain_methods
+from .fsm import FSM, FSMSnapshot, check_plain_methods, disk_state
 from .log import Log, LogType
 from .logstore.base import LogStore, StableStore, check_stores_available
+from .runtime.fs import check_directory_path
 from .runtime.threads import Runtime, ThreadRuntime
 from .snapshots.base import SnapshotMeta, SnapshotStore
 from .transport.base import Transport, check_newcomers
+
+STATE_FOLDER = "state"
+"""The subdirectory of the data directory that belongs to an on-disk state machine."""
 
 _CHUNK_BYTES = 1 << 20
 _TERM_GAP = 2**16
@@ -55,6 +61,7 @@ def recover_cluster(
     configuration: Configuration,
     *,
     runtime: Runtime | None = None,
+    state_directory: str | os.PathLike[str] | None = None,
 ) -> None:
     """Force a new configuration into the stores of a stopped server, to recover from a loss of quorum.
 
@@ -63,7 +70,8 @@ def recover_cluster(
     servers is safe only if their logs end with the same entry, because each one commits its own log.
 
     The function applies the entire log to ``fsm``, stores a snapshot with the new configuration and then
-    discards the log.
+    discards the log. An ``OnDiskFSM`` is not copied: the function checks that its state belongs to the log,
+    and appends the configuration. The server applies the rest of the log once it has elected itself.
 
     Args:
         config: The server's settings. ``local_id`` must be a voter in ``configuration``.
@@ -74,6 +82,8 @@ def recover_cluster(
         transport: The server's transport, which validates the addresses.
         configuration: The new members of the cluster.
         runtime: The source of time, threads and randomness. Defaults to a ``ThreadRuntime``.
+        state_directory: The directory of an ``OnDiskFSM``, as for ``Raft``. Defaults to ``state`` in the
+            directory of the log store. If there is no such directory, the state is checked only at startup.
 
     Raises:
         ConfigError: If the configuration or the state machine is invalid, or the stores are empty or in use.
@@ -86,6 +96,28 @@ def recover_cluster(
     check_newcomers(transport.check_address, configuration, Configuration((Server(config.local_id, ""),)))
     check_plain_methods(fsm)
     check_stores_available(log_store, stable_store, config.local_id)
+    runtime = ThreadRuntime() if runtime is None else runtime
+    if disk_state(fsm) is not None:
+        stores = log_store, stable_store, snapshot_store
+        _check_disk_state(runtime, config.local_id, fsm, state_directory, *stores)
+        recover_members(config.local_id, *stores, configuration, runtime=runtime)
+        return
+    check_not_on_disk(load_hard_state(stable_store), fsm)
+    _recover_with_snapshot(
+        runtime, config, fsm, log_store, stable_store, snapshot_store, transport, configuration
+    )
+
+
+def _recover_with_snapshot(
+    runtime: Runtime,
+    config: Config,
+    fsm: FSM,
+    log_store: LogStore,
+    stable_store: StableStore,
+    snapshot_store: SnapshotStore,
+    transport: Transport,
+    configuration: Configuration,
+) -> None:
     restored = restore_newest(snapshot_store, fsm, config.local_id, log_store, with_any_members=True)
     position = START_OF_LOG if restored is None else LogPosition(restored.term, restored.index)
     if not load_hard_state(stable_store).term and not log_store.last_index() and restored is None:
@@ -94,7 +126,7 @@ def recover_cluster(
             "Check that this is the right directory"
         )
     log = NodeLog(log_store, position, b"" if restored is None else restored.lineage)
-    _apply_all(ThreadRuntime() if runtime is None else runtime, config.local_id, fsm, log, restored)
+    _apply_all(runtime, config.local_id, fsm, log, restored)
     if not log.last.index:
         raise ConfigError(f"the log of {config.local_id} is empty: bootstrap a new cluster instead")
     check_reaches(snapshot_store, None, log.last, log_store)
@@ -122,6 +154,36 @@ def recover_cluster(
     log.reset(log.last)
 
 
+def _check_disk_state(
+    runtime: Runtime,
+    server_id: str,
+    fsm: FSM,
+    directory: str | os.PathLike[str] | None,
+    log_store: LogStore,
+    stable_store: StableStore,
+    snapshot_store: SnapshotStore,
+) -> None:
+    """Open and close an on-disk state as a start would, so that an unusable one stops the recovery.
+
+    The uncommitted entries are not applied here. If the recovery were interrupted afterward, the old cluster
+    could still replace them, and the state could not undo them.
+    """
+    if directory is None:
+        if not isinstance(log_store.directory, str):
+            return
+        directory = os.path.join(log_store.directory, STATE_FOLDER)
+        if not os.path.isdir(directory):
+            return
+    check_directory_path(directory)
+    _open_log_for_recovery(server_id, log_store, stable_store, snapshot_store)
+    state = disk_state(fsm)
+    assert state is not None
+    disk = DiskFsm(runtime, state, os.path.abspath(directory))
+    with closed_on_failure(disk):
+        open_disk_state(runtime, server_id, fsm, disk, log_store, stable_store, snapshot_store)
+    disk.close()
+
+
 def recover_members(
     server_id: str,
     log_store: LogStore,
@@ -144,13 +206,7 @@ def recover_members(
     _check_can_lead(server_id, configuration)
     check_stores_available(log_store, stable_store, server_id)
     runtime = ThreadRuntime() if runtime is None else runtime
-    restored = restore_newest(snapshot_store, DiscardingFSM(), server_id, log_store)
-    position = START_OF_LOG if restored is None else LogPosition(restored.term, restored.index)
-    log = NodeLog(log_store, position, b"" if restored is None else restored.lineage)
-    if not log.last.index:
-        raise ConfigError(f"the log of {server_id} is empty: bootstrap a new cluster instead")
-    check_reaches(snapshot_store, restored, log.last, log_store)
-    log.check_reaches_commit(server_id)
+    log = _open_log_for_recovery(server_id, log_store, stable_store, snapshot_store)
     hard_state = load_hard_state(stable_store)
     hard_state = replace(hard_state, term=_unused_term(hard_state, log.last, server_id), voted_for=None)
     # Save the term before the entries, so that this server cannot vote in that term for a candidate that
@@ -162,6 +218,34 @@ def recover_members(
     # No leader remains that could help this server reach its catch-up target.
     if hard_state.catch_up is not None:
         _save_hard_state(stable_store, replace(hard_state, catch_up=None))
+
+
+def open_log(
+    server_id: str, log_store: LogStore, stable_store: StableStore, snapshot_store: SnapshotStore
+) -> NodeLog:
+    """Open the log with the checks of a start that need no state machine. This function is internal.
+
+    Raises:
+        StorageError: If the server could not start from the stores.
+    """
+    if load_hard_state(stable_store).is_on_disk:
+        base = find_base(log_store, stable_store, snapshot_store)
+    else:
+        base = restore_newest(snapshot_store, DiscardingFSM(), server_id, log_store)
+    position = START_OF_LOG if base is None else LogPosition(base.term, base.index)
+    log = NodeLog(log_store, position, b"" if base is None else base.lineage)
+    check_reaches(snapshot_store, base if base is not None and base.id else None, log.last, log_store)
+    log.check_reaches_commit(server_id)
+    return log
+
+
+def _open_log_for_recovery(
+    server_id: str, log_store: LogStore, stable_store: StableStore, snapshot_store: SnapshotStore
+) -> NodeLog:
+    log = open_log(server_id, log_store, stable_store, snapshot_store)
+    if not log.last.index:
+        raise ConfigError(f"the log of {server_id} is empty: bootstrap a new cluster instead")
+    return log
 
 
 def _ends_with(log: NodeLog, members: Configuration) -> bool:

@@ -5,19 +5,25 @@ from __future__ import annotations
 import logging
 import os
 from argparse import Namespace
-from collections.abc import Callable, Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 
 from ..configuration import Configuration, decode_configuration
+from ..core.apply.disk_fsm import DiskFsm, StatePosition
 from ..core.rules.election import START_OF_LOG, HardState, LogPosition
-from ..core.snapshot.startup import check_reaches, restore_newest
-from ..core.state.node_log import NodeLog
+from ..core.snapshot.disk_startup import open_disk_state
+from ..core.snapshot.startup import snapshot_position
+from ..core.state.checkpoint import load_checkpoint
 from ..core.state.node_state import load_hard_state
 from ..errors import REJOIN, ConfigError, CorruptStoreError, RaftError, StorageError
 from ..log import Log
+from ..logstore.base import StableStore
 from ..logstore.offline import StoppedStore
-from ..recovery import DiscardingFSM
+from ..recovery import STATE_FOLDER, DiscardingFSM, open_log
+from ..runtime import ThreadRuntime
+from ..runtime.fs import disk_errors
 from ..snapshots import FileSnapshotStore, InmemSnapshotStore
 from ..snapshots.base import SnapshotMeta, SnapshotStore
 from ..snapshots.file_store import FOLDER
@@ -36,8 +42,9 @@ class StoppedServer:
 
     Attributes:
         newest: The metadata of the newest snapshot, if there is one.
-        end: The last position covered by the log or a snapshot.
+        end: The last position covered by the log, a snapshot or the checkpoint.
         configuration: The latest configuration that this server knows.
+        checkpoint: The checkpoint of an on-disk state machine, if there is one.
     """
 
     store: StoppedStore
@@ -46,6 +53,7 @@ class StoppedServer:
     newest: SnapshotMeta | None
     end: LogPosition
     configuration: Configuration
+    checkpoint: SnapshotMeta | None = None
 
 
 def open_stopped(directory: str) -> StoppedStore:
@@ -79,17 +87,107 @@ def read_state(store: StoppedStore) -> StoppedServer:
     )
     newest = next(iter(snapshots.list()), None)
     last = store.last_index()
-    ends = [LogPosition(newest.term, newest.index)] if newest is not None else []
+    checkpoint = load_checkpoint(store)
+    base = max(filter(None, (checkpoint, newest)), key=snapshot_position, default=None)
+    ends = [snapshot_position(base)] if base is not None else []
     if last:
         ends.append(LogPosition(store.get_log(last).term, last))
-    configuration = newest.configuration if newest is not None else Configuration()
-    configuration_index = newest.configuration_index if newest is not None else 0
+    configuration = base.configuration if base is not None else Configuration()
+    configuration_index = base.configuration_index if base is not None else 0
     later = [index for index in store.configurations if index > configuration_index]
     if later:
         configuration = decode_configuration(store.get_log(later[-1]).data)
-    return StoppedServer(
-        store, snapshots, load_hard_state(store), newest, max(ends, default=START_OF_LOG), configuration
-    )
+    end = max(ends, default=START_OF_LOG)
+    return StoppedServer(store, snapshots, load_hard_state(store), newest, end, configuration, checkpoint)
+
+
+def check_disk_state(state: StoppedServer, *, verify: bool) -> int | None:
+    """Run the startup checks on an on-disk state without changing it, and return the index of its last commit.
+
+    Args:
+        verify: Whether to also read the entire state.
+
+    Returns:
+        None if there is no such state, or if only the application can read it.
+
+    Raises:
+        StorageError: The state is corrupt, or the server would reject it.
+    """
+    if not state.hard_state.is_on_disk:
+        return None
+    from ..store.sqlite.offline import read_stopped  # Import late: other directories do not need SQLite.
+
+    directory = Path(str(state.store.directory), STATE_FOLDER)
+    with disk_errors(f"cannot read {directory}"):
+        is_empty = not directory.exists() or not any(directory.iterdir())
+    metadata = {} if is_empty else read_stopped(directory, verify=verify)
+    if metadata is None:
+        return None
+    runtime, store = ThreadRuntime(), state.store
+    disk = _ReadOnlyDisk(runtime, _KnownMetadata(metadata), str(directory))
+    with _without_logging():
+        open_disk_state(
+            runtime,
+            store.server_id or "",
+            DiscardingFSM(),
+            disk,
+            store,
+            _DiscardedWrites(store),
+            state.snapshots,
+        )
+    return disk.open().last_index
+
+
+@dataclass
+class _KnownMetadata:
+    """A ``DiskState`` that has the metadata of a stopped state, and ignores commits."""
+
+    metadata: Mapping[bytes, bytes]
+
+    def open(self, directory: str) -> Mapping[bytes, bytes]:
+        return self.metadata
+
+    def commit(self, metadata: Mapping[bytes, bytes | None]) -> None:
+        pass
+
+    def sync(self) -> None:
+        pass
+
+    def close(self) -> None:
+        pass
+
+
+class _ReadOnlyDisk(DiskFsm):
+    """A ``DiskFsm`` that does not create a missing directory."""
+
+    def open(self) -> StatePosition:
+        return super().open() if os.path.isdir(self.directory) else StatePosition()
+
+    def sync(self) -> None:
+        pass
+
+
+class _DiscardedWrites(StableStore):
+    """A view of a stable store that accepts writes and discards them."""
+
+    def __init__(self, store: StableStore) -> None:
+        self._store = store
+
+    def get(self, key: bytes) -> bytes | None:
+        return self._store.get(key)
+
+    def set(self, key: bytes, value: bytes) -> None:
+        pass
+
+
+@contextmanager
+def _without_logging() -> Iterator[None]:
+    """Silence the startup code, which would log what the command reports itself."""
+    logging.disable()
+    try:
+        yield
+    finally:
+        logging.disable(logging.NOTSET)
 
 
 def log(options: Namespace) -> int:
@@ -138,14 +236,15 @@ def check(options: Namespace) -> int:
                 for finding in _startup_errors(state)
                 if not any(known in finding for known in findings)
             ]
+            state_index = None if findings else check_disk_state(state, verify=True)
         except StorageError as error:
             findings.append(str(error))
         if findings:
             return _report_corruption(options, findings)
         if options.json:
-            print_json(_as_json(state))
+            print_json(_as_json(state, state_index))
         else:
-            _report_intact(state)
+            _report_intact(state, state_index)
     return SUCCESS
 
 
@@ -165,18 +264,11 @@ def _caught(findings: Callable[[], Iterator[str]]) -> Iterator[str]:
 
 def _startup_errors(state: StoppedServer) -> Iterator[str]:
     """Yield the error that the files would cause at startup, if there is one."""
-    id = state.store.server_id or ""
-    logging.disable()  # The startup code would log what this command reports itself.
     try:
-        restored = restore_newest(state.snapshots, DiscardingFSM(), id, state.store)
-        position = START_OF_LOG if restored is None else LogPosition(restored.term, restored.index)
-        log = NodeLog(state.store, position, b"" if restored is None else restored.lineage)
-        check_reaches(state.snapshots, restored, log.last, state.store)
-        log.check_reaches_commit(id)
+        with _without_logging():
+            open_log(state.store.server_id or "", state.store, state.store, state.snapshots)
     except RaftError as error:
         yield str(error)
-    finally:
-        logging.disable(logging.NOTSET)
 
 
 def _report_corruption(options: Namespace, findings: list[str]) -> int:
@@ -190,7 +282,7 @@ def _report_corruption(options: Namespace, findings: list[str]) -> int:
     return CORRUPT
 
 
-def _report_intact(state: StoppedServer) -> None:
+def _report_intact(state: StoppedServer, state_index: int | None) -> None:
     store, hard_state = state.store, state.hard_state
     vote = "" if hard_state.voted_for is None else f", voted for {printable(hard_state.voted_for)}"
     print_out(
@@ -201,6 +293,10 @@ def _report_intact(state: StoppedServer) -> None:
         print_out(f"log: entries {store.first_index()} to {store.last_index()}")
     for meta in state.snapshots.list():
         print_out(f"snapshot: the state after entry {meta.index} of term {meta.term}, {meta.size} bytes")
+    if state.checkpoint is not None:
+        print_out(f"checkpoint: entry {state.checkpoint.index} of term {state.checkpoint.term}")
+    if hard_state.is_on_disk:
+        print_out(f"state on disk: {_describe_state(state_index, state.checkpoint)}")
     print_out(f"members: {printable(format_members(state.configuration))}")
     print_out(
         f"Its last entry is {state.end.index} of term {state.end.term}, and its stored commit index is "
@@ -208,7 +304,17 @@ def _report_intact(state: StoppedServer) -> None:
     )
 
 
-def _as_json(state: StoppedServer) -> dict[str, object]:
+def _describe_state(index: int | None, checkpoint: SnapshotMeta | None) -> str:
+    if index is None:
+        return "not checked, because only the application can read it"
+    position = f"the state after entry {index}" if index else "missing or empty"
+    is_behind = checkpoint is not None and index < checkpoint.index
+    return position + ("; it is behind the checkpoint, and will be rebuilt at startup" if is_behind else "")
+
+
+def _as_json(state: StoppedServer, state_index: int | None) -> dict[str, object]:
+    checkpoint = None if state.checkpoint is None else state.checkpoint.index
+    on_disk = {"checkpoint": checkpoint, "state_index": state_index} if state.hard_state.is_on_disk else {}
     return {
         "id": state.store.server_id,
         "term": state.hard_state.term,
@@ -219,5 +325,6 @@ def _as_json(state: StoppedServer) -> dict[str, object]:
         "committed": state.store.get_commit_index(),
         "snapshots": [meta.index for meta in state.snapshots.list()],
         "members": {server.id: server.address for server in state.configuration.servers},
+        **on_disk,
         "damage": [],
     }

@@ -21,7 +21,7 @@ from ..store.formats import session_snapshot, store_snapshot
 from ..transport import InmemNetwork, InmemTransport
 from .entries import format_members
 from .exit_codes import CORRUPT, NEGATIVE, SUCCESS, USAGE, ExitError
-from .offline import StoppedServer, open_stopped, read_state
+from .offline import StoppedServer, check_disk_state, open_stopped, read_state
 from .output import confirm, format_size, print_out, printable
 
 _READ_BYTES = 1 << 20
@@ -34,8 +34,10 @@ def recover(options: Namespace) -> int:
         try:
             state = read_state(store)
             uses_store = _uses_store(state)
+            check_disk_state(state, verify=False)
         except StorageError as error:
-            raise ExitError(CORRUPT, printable(f"{error} Nothing was changed")) from error
+            reassurance = "" if "Nothing was changed" in str(error) else " Nothing was changed"
+            raise ExitError(CORRUPT, printable(f"{error}{reassurance}")) from error
         id = store.server_id
         if id is None:
             raise ExitError(
@@ -66,6 +68,8 @@ def _uses_store(stopped: StoppedServer) -> bool:
 
     The CLI cannot apply the log of a custom state machine.
     """
+    if stopped.hard_state.is_on_disk:
+        return False
     newest, store = stopped.newest, stopped.store
     if newest is not None:
         # Corruption is reported by a later step.

@@ -86,7 +86,7 @@ class BackupStreams:
             )
         self._check_capacity()
         await gateway.refresh(request.seconds("max_age", 0.0, inf), request.timeout)
-        future = gateway.raft.snapshot()
+        future = gateway.raft._snapshot_for_backup()
         meta = await _await_snapshot(future)
         state = await asyncio.to_thread(future.open)
         name = f"pyraft-{meta.term}-{meta.index}.backup"

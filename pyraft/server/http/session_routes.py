@@ -12,7 +12,8 @@ from base64 import b64encode
 from collections.abc import Iterable, Iterator
 from math import inf
 
-from ...errors import ConfigError, SessionEndedError
+from ...errors import ConfigError, ReadTimeoutError, SessionEndedError
+from ...status import RaftState
 from ...store import Grant, Sessions, Store
 from ...store.codec import pack, unpack_request
 from ...store.store import StoreCursor
@@ -59,9 +60,13 @@ async def read(gateway: Gateway, request: Request, name: str) -> Response:
             raise ConfigError("the body must be [1, max_age, seen, [read, ...]] in msgpack")
 
     async def run_reads() -> EncodedResults:
-        if any(map(is_query, reads)):
-            return await asyncio.to_thread(gateway.answer_reads, reads)
-        return gateway.answer_reads(reads)
+        if not any(map(is_query, reads)):
+            return gateway.answer_reads(reads)
+        results = await asyncio.to_thread(gateway.answer_reads, reads)
+        # A server that stops closes an on-disk state, and the resulting error is not the query's result.
+        if gateway.raft.state is RaftState.SHUTDOWN:
+            raise ReadTimeoutError("this member stopped during the query; retry on another member")
+        return results
 
     return _packed(await read_fresh(gateway, request, run_reads, max_age, seen))
 

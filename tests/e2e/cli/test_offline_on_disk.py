@@ -1,0 +1,155 @@
+"""Tests for the offline commands and ``recover_cluster`` on a directory with a checkpoint and no snapshot."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from contextlib import closing
+
+import pytest
+
+from pyraft import Config, ConfigError, Configuration, CorruptStoreError, Log, Raft, Store, recover_cluster
+from pyraft.configuration import encode_configuration
+from pyraft.log import LogType
+from pyraft.logstore import LMDBStore
+from pyraft.snapshots import FileSnapshotStore
+from pyraft.transport import InmemNetwork, InmemTransport
+from tests.e2e.cli.test_offline import directory_state, pyraft
+from tests.support.clusters import WAIT_TIMEOUT, config, eventually
+from tests.support.orders import Orders
+
+ADDRESS = "10.0.0.1:7000"
+ITEMS = [f"item {number}" for number in range(20)]
+
+
+def open_server(folder, fsm, **settings):
+    transport = InmemTransport(InmemNetwork(), ADDRESS)
+    return Raft.open(
+        folder, id="n1", fsm=fsm, transport=transport, bootstrap={"n1": ADDRESS}, config=config(**settings)
+    )
+
+
+def fill(folder, copy_while_running=None):
+    settings = {"snapshot_threshold": 1, "snapshot_interval": 0.01, "trailing_logs": 0}
+    with open_server(folder, Orders(), **settings) as raft:
+        raft.wait_for_leader(timeout=WAIT_TIMEOUT)
+        for item in ITEMS:
+            raft.apply(item.encode()).result(WAIT_TIMEOUT)
+        eventually(lambda: raft.status().snapshot_index == raft.last_index, "a checkpoint covers the log")
+        if copy_while_running is not None:
+            shutil.copytree(folder / "state", copy_while_running)
+
+
+@pytest.fixture(scope="module")
+def originals(tmp_path_factory):
+    root = tmp_path_factory.mktemp("originals")
+    fill(root / "n1", copy_while_running=root / "crashed")
+    fill(root / "foreign")
+    return root
+
+
+@pytest.fixture
+def folder(originals, tmp_path):
+    return shutil.copytree(originals / "n1", tmp_path / "n1")
+
+
+def lose_quorum(folder, capsys):
+    """Append a configuration with two voters that do not exist, and a command that is not committed."""
+    report = json.loads(pyraft(capsys, "check", folder, "--json").out)
+    index, term = report["last_index"], report["last_term"]
+    members = Configuration.of_voters({"n1": ADDRESS, "n2": "10.0.0.2:7000", "n3": "10.0.0.3:7000"})
+    with closing(LMDBStore(folder, server_id="n1")) as store:
+        configuration = Log(index + 1, term, LogType.CONFIGURATION, encode_configuration(members))
+        store.store_logs([configuration, Log(index + 2, term, data=b"uncommitted")])
+
+
+def recover_in_python(folder, fsm, **options):
+    transport, members = InmemTransport(InmemNetwork(), ADDRESS), Configuration.of_voters({"n1": ADDRESS})
+    with closing(LMDBStore(folder, server_id="n1")) as store:
+        snapshots = FileSnapshotStore(folder)
+        recover_cluster(Config(local_id="n1"), fsm, store, store, snapshots, transport, members, **options)
+
+
+def items_after_a_start(folder):
+    fsm = Orders()
+    with open_server(folder, fsm) as raft:
+        raft.wait_for_leader(timeout=WAIT_TIMEOUT)
+        raft.barrier().result(WAIT_TIMEOUT)
+        return fsm.items()
+
+
+def replace_state(folder, source):
+    shutil.rmtree(folder / "state")
+    shutil.copytree(source, folder / "state")
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_check_and_log_read_the_checkpoint_and_the_state_and_change_nothing(
+    originals, folder, capsys, has_crashed
+):
+    if has_crashed:  # All of the data is still in the write-ahead log.
+        replace_state(folder, originals / "crashed")
+    before = directory_state(folder)
+    report = json.loads(pyraft(capsys, "check", folder, "--json").out)
+    assert (report["snapshots"], report["members"]) == ([], {"n1": ADDRESS})
+    assert report["checkpoint"] == report["state_index"] == report["last_index"] > len(ITEMS)
+    assert (
+        f"state on disk: the state after entry {report['last_index']}\n"
+        in pyraft(capsys, "check", folder).out
+    )
+    pyraft(capsys, "log", folder)
+    assert directory_state(folder) == before
+
+
+def overwrite_a_page(folder, _):
+    with next((folder / "state").glob("*.sqlite")).open("r+b") as file:
+        file.seek(-4096, 2)
+        file.write(b"\xff" * 4096)
+
+
+@pytest.mark.parametrize(
+    ("damage", "finding"),
+    [
+        (lambda folder, _: shutil.rmtree(folder / "state"), "is missing or empty"),
+        (lambda folder, _: (folder / "state" / "CURRENT").unlink(), "names the database file"),
+        (lambda folder, originals: replace_state(folder, originals / "foreign/state"), "another cluster"),
+        (overwrite_a_page, "is corrupt"),
+    ],
+)
+def test_check_reports_a_state_that_cannot_be_used(originals, folder, capsys, damage, finding):
+    damage(folder, originals)
+    before = directory_state(folder)
+    assert finding in pyraft(capsys, "check", folder, code=5).out
+    assert directory_state(folder) == before
+
+
+def test_check_says_that_it_cannot_read_the_state_of_another_state_machine(folder, capsys):
+    shutil.rmtree(folder / "state")
+    (folder / "state").mkdir()
+    (folder / "state" / "data.mdb").write_bytes(b"opaque")
+    assert "state on disk: not checked" in pyraft(capsys, "check", folder).out
+
+
+@pytest.mark.parametrize("how", ["command", "function", "function with a directory"])
+def test_recovery_keeps_the_state_and_commits_the_rest_of_the_log(folder, capsys, how):
+    lose_quorum(folder, capsys)
+    if how == "command":
+        pyraft(capsys, "recover", folder, "--yes")
+    else:
+        recover_in_python(
+            folder, Orders(), **({} if how == "function" else {"state_directory": folder / "state"})
+        )
+    assert not FileSnapshotStore(folder).list()
+    assert items_after_a_start(folder) == [*ITEMS, "uncommitted"]
+
+
+def test_recovery_rejects_a_foreign_state_and_a_plain_state_machine(originals, folder, capsys):
+    replace_state(folder, originals / "foreign/state")
+    before = pyraft(capsys, "log", folder).out, directory_state(folder)
+    assert "another cluster" in pyraft(capsys, "recover", folder, "--yes", code=5).err
+    assert directory_state(folder) == before[1]
+    with pytest.raises(CorruptStoreError, match="another cluster"):
+        recover_in_python(folder, Orders())
+    with pytest.raises(ConfigError, match="not an OnDiskFSM"):
+        recover_in_python(folder, Store())
+    assert pyraft(capsys, "log", folder).out == before[0]
