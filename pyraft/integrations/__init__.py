@@ -6,7 +6,7 @@ Each adapter is a submodule that needs the extra of the same name. The rest of p
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING, Any
@@ -57,7 +57,7 @@ class Connection:
             raise ConfigError("certificate and key also need ca, the certificate that signed the servers'")
         follow = options.get("follow", True)
         connection = cls(
-            [*servers] if isinstance(servers, Iterable) and not isinstance(servers, str | bytes) else servers,
+            [*servers] if isinstance(servers, Iterator) else servers,  # Each client reads them again.
             options.get("token"),
             Tls.from_files(*files.values()) if files["ca"] else None,
             _BOOLEANS.get(follow.lower(), follow) if isinstance(follow, str) else follow,  # type: ignore[arg-type]
