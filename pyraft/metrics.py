@@ -198,6 +198,12 @@ STATUS_METRICS = (
         "The number of members that this server knows to have diverged. Raft.status().divergences names them.",
     ),
     Metric(
+        "failure_tolerance",
+        GAUGE,
+        TIMES,
+        "How many more voters may fail before the cluster loses its quorum. Only the leader reports this metric.",
+    ),
+    Metric(
         "peer_behind_entries",
         GAUGE,
         ENTRIES,
@@ -422,6 +428,7 @@ class _Collector:
 def _status_values(raft: Measured) -> dict[str, dict[str, int]]:
     """Return the values of ``STATUS_METRICS`` by name and then by peer ID, which is "" if there is no peer."""
     status = raft.status()
+    tolerance = status.failure_tolerance
     peers = {id: max(status.last_index - peer.match, 0) for id, peer in status.peers.items()}
     return {
         "is_leader": {"": int(status.leader_id == status.id)},
@@ -430,6 +437,7 @@ def _status_values(raft: Measured) -> dict[str, dict[str, int]]:
         "applied_index": {"": status.applied_index},
         "problems": {"": len(status.problems)},
         "diverged_members": {"": len({id for report in status.divergences for id in report.members})},
+        "failure_tolerance": {} if tolerance is None else {"": tolerance},
         "peer_behind_entries": peers,
     }
 

@@ -19,6 +19,7 @@ from .config import Config, ReloadableConfig
 from .configuration import Configuration, Server, check_configuration, encode_configuration
 from .core.app_rpc import MAX_APP_RPC_BYTES
 from .core.apply.disk_fsm import DiskFsm
+from .core.leader.availability import failure_tolerance
 from .core.node import Node
 from .core.read_index import StateRead
 from .core.read_lease import leads_by_lease, lease_read_index
@@ -1105,6 +1106,7 @@ class Raft:
             failure=self._node.failure,
             problems=(*map(str, divergences), *context.problems.describe()),
             divergences=divergences,
+            failure_tolerance=failure_tolerance(context, configurations.latest),
             core="compiled" if is_compiled() else "source",
         )
 

@@ -241,3 +241,8 @@ class Status:
     """The build of the core that is running: ``source`` or ``compiled`` (see docs/reference/performance.md)."""
     divergences: tuple[Divergence, ...] = ()
     """The replica divergences that this server knows of. Each is also described in ``problems``."""
+    failure_tolerance: int | None = None
+    """How many more voters may fail before the cluster loses its quorum, or None on any server but the leader.
+
+    The leader counts itself and the voters that currently accept its entries.
+    """

@@ -47,6 +47,7 @@ def status(options: Namespace) -> int:
 
 def _print_status(cluster: dict[str, Any]) -> None:
     last_index = max((member.get("last_index", 0) for member in cluster["members"]), default=0)
+    tolerance = cluster.get("failure_tolerance")  # Older servers do not report it.
     print_table(
         (
             "ID",
@@ -59,12 +60,16 @@ def _print_status(cluster: dict[str, Any]) -> None:
             "LATE",
             "CLIENTS",
             "MEMBERS",
+            "TOLERANCE",
             "CLUSTER",
             # These two stay last, because scripts count from the end: other cells may contain spaces.
             "PID",
             "VERSION",
         ),
-        [_row(member, last_index) for member in cluster["members"]],
+        [
+            _row(member, last_index, tolerance if member["id"] == cluster["leader"] else None)
+            for member in cluster["members"]
+        ],
     )
     # The field "wrong" lists the cluster's problems. Older servers report neither it nor a headline.
     problems = cluster.get("wrong", ())
@@ -79,13 +84,17 @@ def _print_status(cluster: dict[str, Any]) -> None:
         )
     for text in problems:
         print_out(f"- {printable(text)}")
+    if problems and cluster["leader"] is not None and tolerance is not None:
+        print_out(
+            f"failure tolerance: {tolerance or 'no'} more voter{'' if tolerance == 1 else 's'} may fail"
+        )
 
 
-def _row(member: dict[str, Any], last_index: int) -> list[object]:
+def _row(member: dict[str, Any], last_index: int, tolerance: int | None) -> list[object]:
     # The field "answers" is True if the member responded, False if it did not, and None if that is unknown.
     if not member["answers"]:
         role = "no answer" if member["answers"] is False else "unknown"
-        return [member["id"], role, *(None,) * 7, member["address"], None, None, None]
+        return [member["id"], role, *(None,) * 7, member["address"], tolerance, None, None, None]
     role = member["role"] if member["suffrage"] == "voter" else f"{member['role']}, {member['suffrage']}"
     since_contact = member.get("heard")
     return [
@@ -99,6 +108,7 @@ def _row(member: dict[str, Any], last_index: int) -> list[object]:
         _milliseconds(member.get("late")),
         member.get("clients"),
         member["address"],
+        tolerance,
         # The cluster version that the member has applied, and the highest one that it supports.
         f"{member.get('cluster_version', 1)}/{member.get('max_cluster_version', 1)}",
         member.get("pid"),

@@ -494,6 +494,7 @@ class Gateway:
             "last_index": status.last_index,
             "commit_index": status.commit_index,
             "applied_index": status.applied_index,
+            "failure_tolerance": status.failure_tolerance,
             "heard": None if status.last_contact is None else round(status.last_contact, 3),
             "failure": None if status.failure is None else str(status.failure),
             "write": round(metrics["log_write_latest_seconds"], 6),

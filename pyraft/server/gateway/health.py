@@ -43,6 +43,8 @@ class Health:
         term: The highest term that a member reports.
         ill: The ids of the members that respond but have a problem that they do not report themselves.
         diverged: The ids of the members whose state machines are reported to have diverged.
+        failure_tolerance: How many more voters may fail before the cluster loses its quorum. It is 0 if the
+            cluster is down.
     """
 
     state: str
@@ -52,6 +54,7 @@ class Health:
     term: int
     ill: list[str]
     diverged: list[str] = field(default_factory=list)
+    failure_tolerance: int = 0
 
     def as_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -160,7 +163,11 @@ def _availability(
         headline += f", and all {len(members)} members are healthy"
     else:
         headline += " and the only member"
-    return Health(DEGRADED if problems else HEALTHY, headline, problems, str(leader["id"]), term, degraded)
+    health = Health(DEGRADED if problems else HEALTHY, headline, problems, str(leader["id"]), term, degraded)
+    # A voter may respond to this server and still not accept the leader's entries. Only the leader knows, but
+    # older versions and hashicorp/raft do not report it.
+    tolerance, reported = reachable + unknown - quorum, leader.get("failure_tolerance")
+    return replace(health, failure_tolerance=tolerance if reported is None else min(tolerance, reported))
 
 
 def _leader(members: Iterable[MemberReport], responding: Iterable[MemberReport]) -> MemberReport | None:

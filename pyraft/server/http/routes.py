@@ -379,6 +379,7 @@ async def _status(gateway: Gateway, request: Request, name: str) -> Response:
             "headline": health.headline,
             "wrong": health.wrong,
             "diverged": health.diverged,
+            "failure_tolerance": health.failure_tolerance,
             **summarize_versions(members),
             "members": members,
         },
