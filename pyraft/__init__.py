@@ -1,7 +1,8 @@
 """Replicated state machines based on the Raft consensus algorithm.
 
 Subclass ``FSM``, open a server with ``Raft.open``, submit commands with ``Raft.apply`` and wait for the
-returned futures. To use a running key-value cluster, see ``Client``.
+returned futures. To use a running key-value cluster, see ``Client``. To share one member among the
+worker processes of a web application, see ``embed``.
 
 Importing this package is cheap, because each submodule is loaded when one of its names is first used.
 """
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     )
     from .config import Config, ReloadableConfig
     from .configuration import Configuration, Server, Suffrage
+    from .embedding.api import embed
     from .errors import (
         AbortedByRestoreError,
         CantBootstrapError,
@@ -191,6 +193,7 @@ __all__ = [
     "WouldDeadlockError",
     "bootstrap_cluster",
     "command",
+    "embed",
     "has_existing_state",
     "query",
     "read_config_json",
@@ -215,6 +218,7 @@ _NAMES_BY_MODULE = {
     ],
     "config": ["Config", "ReloadableConfig"],
     "configuration": ["Configuration", "Server", "Suffrage"],
+    "embedding.api": ["embed"],
     "fsm": ["FSM", "BatchingFSM", "ConfigurationStore", "FSMSnapshot", "OnDiskFSM"],
     "futures": ["ApplyFuture", "ConfigurationFuture", "IndexFuture", "RaftFuture", "SnapshotFuture"],
     "log": ["Log", "LogType"],

@@ -6,6 +6,7 @@ keeps working.
 
 from __future__ import annotations
 
+import os
 import unicodedata
 
 from .errors import ConfigError
@@ -63,6 +64,22 @@ def split_address(address: object, name: str) -> tuple[str, int]:
         raise _host_port_error(address, name, problem)
     host, _, port = address.rpartition(":")
     return host.removeprefix("[").removesuffix("]"), int(port)
+
+
+def unix_path(address: object, name: str) -> str | None:
+    """Return the absolute path in an address of the form ``unix:PATH``, or None for any other address.
+
+    Raises:
+        ConfigError: If the path is empty or contains a null character.
+    """
+    if not isinstance(address, str) or not address.startswith("unix:"):
+        return None
+    path = address.removeprefix("unix:")
+    if path.isdecimal():  # A port on a host that is named "unix".
+        return None
+    if not path or "\0" in path:
+        raise ConfigError(f"{name}={address!r} needs the path of a socket, as in 'unix:/run/app/pyraft.sock'")
+    return os.path.abspath(path)
 
 
 def is_wildcard_host(host: str) -> bool:

@@ -14,6 +14,10 @@ from shlex import quote
 # Hints whose CLI form is more than a translated call. Messages must use these constants.
 NO_CLUSTER_HINT = "pass bootstrap= to open(), call bootstrap_cluster(), or add it to a cluster"
 OTHER_TRANSPORT_HINT = "perhaps it uses another transport"
+SECOND_WORKER_HINT = (
+    ". If several worker processes run this code, as under gunicorn or uvicorn, another worker has already "
+    "opened this member: use pyraft.embed(), which shares one member among all workers"
+)
 
 _STRING = r"""('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")"""
 """A string as ``repr`` formats it."""
@@ -47,6 +51,7 @@ ADVICE: tuple[tuple[str, str | Callable[..., str]], ...] = (
     (rf"rights={_NO_VALUE}", "--tokens"),
     (r"insecure=True", "--insecure"),
     (rf"\{{{_MEMBER}(?:, {_MEMBER})*\}}", _member_list),
+    (re.escape(SECOND_WORKER_HINT), ""),
     # Every `pyraft serve` uses the same transport, so a wrong port is the more likely cause.
     (re.escape(OTHER_TRANSPORT_HINT), "perhaps that is its client port"),
 )

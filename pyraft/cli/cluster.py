@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 from urllib.parse import quote, urlencode
 
 from .._addresses import client_address, split_address
+from .._advice import shell_word
 from ..client.http.connection import ClosedWithoutResponseError, LivenessCheck, ResponseStream
 from ..client.http.endpoints import EndpointPool, parse_endpoints
 from ..client.http.retry import AttemptTimeout, RetryPolicy, error_text, is_retryable
@@ -484,6 +485,12 @@ class ClusterClient:
         """
         with suppress(ConfigError, StopIteration):
             leader = next(member for member in cluster["members"] if member["id"] == id)
+            if leader.get("answers") and "clients" not in leader:
+                raise ExitError(
+                    NOT_APPLIED,
+                    f"Leader {id} has no client port. Run this command on its machine, or first move the "
+                    f"leadership here with `pyraft members lead {shell_word(str(cluster.get('asked')))}`",
+                )
             address = client_address(leader.get("clients"), leader["address"])
             endpoint = Endpoint(*split_address(address, "clients"))
             # Through a tunnel or from a container, the address may lead to an unrelated local server.

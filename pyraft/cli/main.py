@@ -116,8 +116,8 @@ def _client_options(
         "--servers",
         default=os.environ.get("PYRAFT_SERVERS", DEFAULT_SERVERS),
         metavar="HOST:PORT,...",
-        help="client addresses of one or more members (default: $PYRAFT_SERVERS, or the addresses of pyraft "
-        "dev)",
+        help="client addresses of one or more members, or unix:PATH (default: $PYRAFT_SERVERS, or the "
+        "addresses of pyraft dev)",
     )
     options.add_argument(
         "--json", action="store_true", help="print JSON; lists and streams have one object per line"
@@ -181,7 +181,8 @@ def _add_serving(commands: Any) -> None:
         "--clients",
         default="127.0.0.1:7100",
         metavar="HOST:PORT",
-        help="address to listen on for clients (default: %(default)s)",
+        help="address to listen on for clients, or unix:PATH for a socket that only this user can open "
+        "(default: %(default)s)",
     )
     # These abbreviations predate --client-ca, which would make them ambiguous. Registering them directly
     # keeps them out of the help text.

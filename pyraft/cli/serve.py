@@ -93,16 +93,21 @@ def _with_cli_advice(text: str) -> str:
     return to_cli_advice(text)
 
 
-def serve(options: Namespace) -> int:
-    """Run a server. The same command line works for the first start and for every restart."""
+def configure_process(directory: str, log_level: str) -> None:
+    """Set up logging, limits and garbage collection in a process that only runs a server."""
     output = logging.StreamHandler()
     output.setFormatter(_LogFormatter("%(asctime)s %(levelname)s %(message)s"))
-    logging.basicConfig(level=options.log_level.upper(), handlers=[output])
+    logging.basicConfig(level=log_level.upper(), handlers=[output])
     logging.getLogger("uvicorn").setLevel(logging.WARNING)
-    _warn_if_root(options.directory)
-    ensure_temp_dir(options.directory)
+    _warn_if_root(directory)
+    ensure_temp_dir(directory)
     _raise_file_limit()
     gc.set_threshold(_GC_THRESHOLD)  # Server must not do this: it may run inside an application.
+
+
+def serve(options: Namespace) -> int:
+    """Run a server. The same command line works for the first start and for every restart."""
+    configure_process(options.directory, options.log_level)
     stopping = threading.Event()
     signals: list[int] = []
 
@@ -132,11 +137,11 @@ def serve(options: Namespace) -> int:
     except RaftError as error:
         raise ExitError(NEGATIVE, _with_cli_advice(str(error))) from error
     if failure is not None:
-        raise ExitError(_exit_code(failure), f"the server stopped: {failure}")
+        raise ExitError(exit_code(failure), f"the server stopped: {failure}")
     return SUCCESS
 
 
-def _exit_code(failure: BaseException) -> int:
+def exit_code(failure: BaseException) -> int:
     """Return the exit code for a failed server. A service manager does not restart it after ``CORRUPT``."""
     cause: BaseException | None = failure
     while cause is not None and not isinstance(cause, CorruptStoreError):
@@ -256,13 +261,13 @@ def _check_misplaced_data(directory: str, id: str) -> None:
     bootstrap an empty cluster.
     """
     path = Path(directory).absolute()
-    if _stored_server_id(path) is not None:
+    if stored_server_id(path) is not None:
         return
     children: list[Path] = []
     with suppress(OSError):
         children = sorted(path.iterdir())
     for other in (path.parent, *children):
-        if _stored_server_id(other) == id:
+        if stored_server_id(other) == id:
             raise ExitError(
                 USAGE,
                 f"{directory!r} contains no server data, but the data of {id!r} is in {str(other)!r}. "
@@ -271,7 +276,7 @@ def _check_misplaced_data(directory: str, id: str) -> None:
             )
 
 
-def _stored_server_id(directory: Path) -> object:
+def stored_server_id(directory: Path) -> object:
     """Return the server id that is recorded in ``directory``.
 
     The result is an empty string if the id is unreadable, and None if the directory has no server data.

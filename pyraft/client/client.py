@@ -70,7 +70,8 @@ class Client:
 
         Args:
             servers: The client addresses of one or more members, as ``"host:port,host:port"`` or a list. One
-                is enough, but a second lets the client start while the first is down.
+                is enough, but a second lets the client start while the first is down. ``"unix:PATH"`` is a
+                Unix socket.
             ttl: Seconds without a keepalive after which the cluster expires this client's session and
                 releases its locks.
             timeout: Seconds after which a read or write fails if it has not completed.

@@ -21,8 +21,8 @@ _forks = 0
 _PATCHING_LIBRARIES = frozenset({"gevent", "eventlet"})
 
 _UNPATCHED_ADVICE = (
-    "Run pyraft in a process without monkey patching: with gunicorn, use the gthread worker class (-k "
-    "gthread); otherwise, use a separate process"
+    "Use pyraft.embed(), which runs the member in its own process, or avoid monkey patching: with gunicorn, "
+    "use the gthread worker class (-k gthread)"
 )
 
 
@@ -53,7 +53,8 @@ class ForkGuard:
         if self.is_child:
             raise ForkedProcessError(
                 f"{what} was opened before this process was forked and belongs to the parent. Open it in "
-                "the process that uses it (with multiprocessing, use the start method 'spawn')"
+                "the process that uses it (with multiprocessing, use the start method 'spawn'). To share one "
+                "member among worker processes, use pyraft.embed()"
             )
 
 

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import socket
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakSet
 
 from .. import __version__
-from .._addresses import check_dialable, is_wildcard_host, split_address
+from .._addresses import check_dialable, is_wildcard_host, split_address, unix_path
+from .._advice import SECOND_WORKER_HINT
 from .._open import open_components
 from ..client import Client
 from ..client.context import ClientRuntime
@@ -24,7 +27,9 @@ from ..errors import ConfigError, NotStartedError, TransportError, WouldDeadlock
 from ..fsm import FSM
 from ..raft import Raft
 from ..runtime import ForkGuard, Signal, Task, ThreadRuntime
+from ..runtime.fs import make_directory
 from ..runtime.process import check_sockets_not_patched, check_threads_not_patched
+from ..runtime.unix_sockets import listen_unix
 from ..status import RaftState
 from ..store import Sessions, Store
 from .gateway.gateway import Gateway
@@ -38,6 +43,8 @@ from .trust import MemberPortFilter, exposure, shares_ca
 from .verification import PeriodicVerification
 
 if TYPE_CHECKING:
+    import ssl
+
     import uvicorn
 
     from ..transport._dual import DualTransport
@@ -63,7 +70,7 @@ class Server:
     Attributes:
         raft: The underlying Raft server.
         fsm: The state machine, wrapped in ``Sessions``.
-        clients: The address of the client port, as "host:port".
+        clients: The address of the client port, as "host:port" or "unix:PATH".
     """
 
     def __init__(
@@ -91,7 +98,8 @@ class Server:
                 every start.
             clients: The "host:port" on which to serve HTTP. Port 0 selects a free port. An address other than
                 loopback requires ``tls``, ``rights`` or ``insecure``. With ``tls`` but no ``rights``, clients
-                must present a certificate.
+                must present a certificate. "unix:PATH" is a Unix socket that only this user can open. It never
+                uses TLS, and is not advertised to the clients of other members.
             join: The "host:port" of any member of an existing cluster that this server should join. Either
                 the member port or the client port works.
             fsm: A custom state machine. Defaults to a new ``Store``.
@@ -111,8 +119,9 @@ class Server:
         _check_extra()
         _check_security_types(tls, rights, insecure)
         extra_hosts = checked_hosts(hosts)
-        host, port = split_address(clients, "clients")
-        _check_access_control(host, clients, tls, rights, insecure)
+        self._socket_path = unix_path(clients, "clients")
+        host, port = ("localhost", 0) if self._socket_path else split_address(clients, "clients")
+        _check_access_control(host, clients, None if self._socket_path else tls, rights, insecure)
         if join is not None:
             split_address(join, "join")
             check_dialable(join)
@@ -132,10 +141,13 @@ class Server:
         self._runtime = ThreadRuntime()
         self._verification = PeriodicVerification(self._runtime, verify_interval)
         self._fork_guard = ForkGuard()
-        self._socket = _listen(host, port, clients)
+        if self._socket_path:
+            self._socket = _listen_unix(self._socket_path, self._directory)
+            self.clients = f"unix:{self._socket_path}"
+        else:
+            self._socket = _listen(host, port, clients)
+            self.clients = f"{clients.rpartition(':')[0]}:{self._socket.getsockname()[1]}"
         register_listener(self._socket)
-        bound_port = self._socket.getsockname()[1]
-        self.clients = f"{clients.rpartition(':')[0]}:{bound_port}"
         try:
             self._reloader = CredentialReloader(self._runtime, rights, tls, self._review_trust)
             check_threads_not_patched()
@@ -181,7 +193,7 @@ class Server:
             self.raft, self.fsm, about=self._about, runtime=self._runtime, directory=self._directory
         )
         self._app = App(self.raft, self.fsm, guard=self._guard, gateway=gateway)
-        self._http = _http_server(self._app, self._reloader)
+        self._http = _http_server(self._app, None if self._socket_path else self._reloader.context())
         self._reloader.start(f"pyraft-{id}-renewal")
         self._verification.start(self.raft, self.fsm)
         self._task = self._runtime.spawn(f"pyraft-{id}-http", self._serve)
@@ -320,8 +332,10 @@ class Server:
         return host
 
     def _about(self) -> dict[str, Any]:
+        port = self.clients.rpartition(":")[2]
         return {
-            "clients": f"{self._advertised_host()}:{self.clients.rpartition(':')[2]}",
+            # On another machine, the path of a Unix socket would lead to another member or to none.
+            "clients": None if self._socket_path else f"{self._advertised_host()}:{port}",
             "version": __version__,
             "pid": os.getpid(),
             "run": self._run_id,
@@ -341,6 +355,8 @@ class Server:
             caller_filter = MemberPortFilter(rights, tls, self._known_members)
         transport = cast("DualTransport | GrpcTransport", self.raft._transport)
         transport.caller_filter = caller_filter
+        if self._socket_path and tls is not None:
+            return  # Clients of a Unix socket have no certificates.
         previous, self._exposure = self._exposure, exposure(tls, rights, transport.local_address)
         if self._exposure not in (None, previous):
             _log.warning("%s", self._exposure)
@@ -391,7 +407,7 @@ def _check_extra() -> None:
         ) from error
 
 
-def _http_server(app: App, reloader: CredentialReloader) -> uvicorn.Server:
+def _http_server(app: App, tls_context: ssl.SSLContext | None) -> uvicorn.Server:
     # The HTTP thread would otherwise import these modules on first use, while the application is running.
     import concurrent.futures.thread  # noqa: F401
 
@@ -418,7 +434,7 @@ def _http_server(app: App, reloader: CredentialReloader) -> uvicorn.Server:
         timeout_graceful_shutdown=_CANCEL_SECONDS,
     )
     config.load()
-    config.ssl = reloader.context()  # Older versions of uvicorn accept only file names in the constructor.
+    config.ssl = tls_context  # Older versions of uvicorn accept only file names in the constructor.
     return uvicorn.Server(config)
 
 
@@ -466,4 +482,15 @@ def _listen(host: str, port: int, clients: str) -> socket.socket:
         raise TransportError(
             f"cannot listen on {clients}: {error.strerror or error}. If another process is using the port, "
             f"find it with `ss -ltnp 'sport = :{port}'` and stop it, or choose another address"
+            + (SECOND_WORKER_HINT if error.errno == errno.EADDRINUSE else "")
         ) from error
+
+
+def _listen_unix(path: str, data_directory: str) -> socket.socket:
+    try:
+        if os.path.dirname(path) == data_directory:
+            make_directory(Path(data_directory))
+        return listen_unix(path)
+    except OSError as error:
+        hint = SECOND_WORKER_HINT if error.errno == errno.EADDRINUSE else ""
+        raise TransportError(f"cannot listen on unix:{path}: {error.strerror or error}{hint}") from error

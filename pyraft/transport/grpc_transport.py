@@ -25,6 +25,7 @@ from typing import Any, BinaryIO
 import grpc
 
 from .._addresses import split_address
+from .._advice import SECOND_WORKER_HINT
 from ..configuration import Server
 from ..errors import ConfigError, NotDeliveredError, RaftError, TransportError, UnsupportedProtocolError
 from ..messages import (
@@ -168,7 +169,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
                 ) from error
             raise TransportError(
                 f"cannot listen on {bind}: {reason or error}. If another process is using the port, find it "
-                f"with `ss -ltnp 'sport = :{port}'` and stop it, or choose another address"
+                f"with `ss -ltnp 'sport = :{port}'` and stop it, or choose another address{SECOND_WORKER_HINT}"
             ) from error
 
     def attach(self, raft: Any) -> None:

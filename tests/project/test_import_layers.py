@@ -35,6 +35,7 @@ ORDERS = {
         "client",
         "server",
         "cli __main__",
+        "embedding",
         "__init__ names opening",
         "testing",
         "integrations",
@@ -100,6 +101,7 @@ NOT_SIMULATED = [
     "store.replicated",
     "store.sqlite.*",
     "cli.*",
+    "embedding.*",
     "integrations.*",
     "testing",
     "testing.*",
@@ -139,6 +141,8 @@ CONFINED = {
     "importlib": [
         "__init__",
         "cli.main",
+        "embedding.api",
+        "embedding.member",
         "cli.serve",  # Imports the state machine that --fsm names.
         "client",
         "runtime.compiled",

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from math import inf
 from typing import TYPE_CHECKING, Any
 
-from ..._addresses import is_wildcard_host, split_address
+from ..._addresses import is_wildcard_host, split_address, unix_path
 from ...errors import ConfigError, TransportError
 from .transport import Endpoint, HttpRequest, HttpTransport
 
@@ -191,21 +191,27 @@ class EndpointPool:
 def parse_endpoints(addresses: Any, name: str = "servers") -> list[Endpoint]:
     """Parse ``"host:port,host:port"`` or a list of addresses. ``name`` identifies the setting in errors.
 
+    An address may also be ``unix:PATH``.
+
     Raises:
         ConfigError: No address is given, or an address is not ``host:port``.
     """
     if isinstance(addresses, str):
-        addresses = re.split(r"[\s,;]+", addresses)
+        addresses = re.findall(r"unix:(?![0-9]+\b)[^,\n]*|[^\s,;]+", addresses)  # A path may contain spaces.
     if isinstance(addresses, bytes) or not isinstance(addresses, Iterable):
         raise ConfigError(
             f"servers must be 'host:port,host:port' or a list of addresses, got {addresses!r:.200}"
         )
     texts = [text.strip() if isinstance(text, str) else text for text in addresses]
-    endpoints = [Endpoint(*split_address(text, name)) for text in texts if text != ""]
+    endpoints = [
+        Endpoint(path, 0) if (path := unix_path(text, name)) else Endpoint(*split_address(text, name))
+        for text in texts
+        if text != ""
+    ]
     if not endpoints:
         raise ConfigError(f"{name} is empty: specify the host:port of at least one member")
     for endpoint in endpoints:
-        if not endpoint.host or not endpoint.port:
+        if not endpoint.is_unix and not (endpoint.host and endpoint.port):
             raise ConfigError(f"{name}: an address needs a host and a port, got {str(endpoint)!r}")
     return list(dict.fromkeys(endpoints))
 

@@ -16,8 +16,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
+from weakref import WeakSet
 
 from ...errors import NotDeliveredError, TransportError
+from ...runtime.process import patching_library
+from ...runtime.unix_sockets import connect_unix
 from .connection import Connection, FramingError, LivenessCheck, ResponseStream, encode_head
 
 if TYPE_CHECKING:
@@ -33,13 +36,32 @@ _CONNECTION_ERRORS = (OSError, FramingError, ValueError)
 """The errors of a failed exchange. A TLS socket raises ``ValueError`` after another thread has closed it."""
 
 
+_green_connections: WeakSet[Connection] = WeakSet()
+"""The connections of greenlets, which unlike threads survive a fork and would read the parent's responses."""
+
+
+def _close_green_connections() -> None:
+    for connection in [*_green_connections]:
+        connection.close()
+
+
+os.register_at_fork(after_in_child=_close_green_connections)
+
+
 class Endpoint(NamedTuple):
-    """The address at which a server listens for clients."""
+    """The address at which a server listens for clients. A Unix socket has its path as ``host``, and port 0."""
 
     host: str
     port: int
 
+    @property
+    def is_unix(self) -> bool:
+        """Whether this is a Unix socket, which never uses TLS."""
+        return not self.port and self.host.startswith("/")
+
     def __str__(self) -> str:
+        if self.is_unix:
+            return f"unix:{self.host}"
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
@@ -313,7 +335,7 @@ class SocketTransport(HttpTransport):
 
     def _open(self, endpoint: Endpoint, deadline: float) -> Connection:
         connection = self._connect(endpoint, deadline)
-        if self._context is None or self._verify_accepted(endpoint, connection, deadline):
+        if self._context is None or endpoint.is_unix or self._verify_accepted(endpoint, connection, deadline):
             return connection
         return self._connect(endpoint, deadline)
 
@@ -335,6 +357,8 @@ class SocketTransport(HttpTransport):
 
     def _connect(self, endpoint: Endpoint, deadline: float) -> Connection:
         self._disconnect()
+        if self._runtime.is_forked() and self._runtime.on_own_thread():
+            self._runtime.signal().wait()  # A greenlet that survived a fork must not act for the parent.
         seconds = min(deadline - self._runtime.now(), self._connect_seconds)
         try:
             self._host = _host_header(endpoint)
@@ -342,6 +366,8 @@ class SocketTransport(HttpTransport):
         except (OSError, ValueError) as error:  # ValueError means that the host name is invalid.
             raise NotDeliveredError(f"failed to connect to {endpoint}: {describe_error(error)}") from error
         connection = Connection(sock, self._runtime.now)
+        if patching_library(type(sock)) is not None:
+            _green_connections.add(connection)
         self._connection, self._endpoint = connection, endpoint
         if self._is_closed:
             self._disconnect()
@@ -389,6 +415,8 @@ def _open_socket(
     endpoint: Endpoint, seconds: float, context: Callable[[], ssl.SSLContext] | None
 ) -> socket.socket:
     """Connect to ``endpoint``, and complete the TLS handshake if there is a ``context``."""
+    if endpoint.is_unix:
+        return connect_unix(endpoint.host, seconds)
     sock = socket.create_connection(endpoint, timeout=seconds)
     try:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -399,6 +427,8 @@ def _open_socket(
 
 
 def _host_header(endpoint: Endpoint) -> str:
+    if endpoint.is_unix:
+        return "localhost"
     host = endpoint.host.partition("%")[0]  # The zone of an IPv6 address has no meaning on another host.
     name = host if host.isascii() else host.encode("idna").decode()
     return str(Endpoint(name, endpoint.port)).removesuffix(":80")

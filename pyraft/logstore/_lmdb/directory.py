@@ -30,6 +30,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
+from ..._advice import SECOND_WORKER_HINT
 from ...errors import REJOIN, ConfigError, CorruptStoreError, StorageError
 from ...runtime.fs import disk_errors, make_directory, occupy_standard_streams, sync_directory, write_durably
 from .verify import check_data_file
@@ -316,6 +317,8 @@ class _FileLock:
                 if self._is_reader
                 else "close that store first, or give this server its own directory"
             )
+            if not self._is_reader and _THIS_PROCESS not in holder:
+                advice += SECOND_WORKER_HINT
             raise StorageError(f"{self._path.parent} is in use by {holder}: {advice}") from error
         _held.add(self)
 
@@ -349,11 +352,14 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_release_in_child)
 
 
+_THIS_PROCESS = ", which is this process"
+
+
 def _describe_holder(fd: int) -> str:
     pid, _, name = os.pread(fd, 1000, 0).decode(errors="replace").strip().partition(" ")
     if not pid:
         return "a process that is still opening it"
-    note = ", which is this process" if pid == str(os.getpid()) else ""
+    note = _THIS_PROCESS if pid == str(os.getpid()) else ""
     return f"process {pid}{note}" + (f" (server {name!r})" if name else "")
 
 

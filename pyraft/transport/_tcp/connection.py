@@ -25,6 +25,7 @@ from math import inf
 from typing import Any
 from weakref import WeakSet
 
+from ..._advice import SECOND_WORKER_HINT
 from ...errors import TransportError
 from ...runtime.threads import Runtime
 from ..base import PossibleProtocolMismatchError
@@ -383,6 +384,7 @@ def listen(host: str, port: int) -> socket.socket:
         raise TransportError(
             f"cannot listen on {bind}: {error.strerror or error}. If another process is using the port, "
             f"find it with `ss -ltnp 'sport = :{port}'` and stop it, or choose another address"
+            + (SECOND_WORKER_HINT if error.errno == errno.EADDRINUSE else "")
         ) from error
     return sock
 

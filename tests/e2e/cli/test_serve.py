@@ -17,11 +17,11 @@ from pyraft import Config
 from pyraft.cli.exit_codes import USAGE, ExitError
 from pyraft.cli.main import make_parser
 from pyraft.cli.serve import (
-    _exit_code,
     _LogFormatter,
     _open,
     _warn_if_join_missing,
     _warn_if_root,
+    exit_code,
     parse_config,
     parse_members,
 )
@@ -231,4 +231,4 @@ def test_sighup_stops_only_a_process_attached_to_a_terminal(has_terminal, how, o
 )
 def test_full_disk_is_not_reported_as_corruption(failure, cause, code):
     failure.__cause__ = cause
-    assert _exit_code(failure) == code
+    assert exit_code(failure) == code

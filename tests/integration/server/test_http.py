@@ -348,7 +348,7 @@ def test_server_uses_only_options_of_the_oldest_supported_uvicorn(server, monkey
             super().__init__(*arguments, **options)
 
     monkeypatch.setattr(uvicorn, "Config", Config)
-    _http_server(server._app, server._reloader)
+    _http_server(server._app, None)
     assert used_options
     assert used_options - set(UVICORN_0_34.split()) == set()
 

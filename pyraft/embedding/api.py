@@ -1,0 +1,206 @@
+"""The ``embed`` function, which validates its arguments and describes the member to the supervisor."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import sys
+from collections.abc import Callable, Mapping
+from dataclasses import asdict
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any
+from weakref import finalize
+
+from .._addresses import split_address
+from ..client import Client
+from ..config import Config
+from ..errors import ConfigError
+from ..runtime import checked_timeout
+from ..runtime.fs import check_directory_path
+from .attachment import MemberAttachment
+from .protocol import MEMBER_SOCKET, Message, Request
+
+if TYPE_CHECKING:
+    from ..fsm import FSM
+    from ..transport.tls import Tls
+
+own_directory: str | None = None
+"""In a member's process, its directory. The module of its state machine may call ``embed`` when imported."""
+
+
+def embed(
+    directory: str | os.PathLike[str],
+    *,
+    id: str,
+    members: Mapping[str, str] | None = None,
+    fsm: str | Callable[[], FSM] | None = None,
+    address: str | None = None,
+    advertise: str | None = None,
+    join: str | None = None,
+    tls: Tls | None = None,
+    config: Config | None = None,
+    verify_interval: float = 300.0,
+    ttl: float = 10.0,
+    timeout: float = 10.0,
+    linger: float = 10.0,
+    start_timeout: float = 60.0,
+) -> Client:
+    """Start this machine's member unless it is running, and return a client that is connected to it.
+
+    Every worker process of an application makes the same call. The member runs in its own process, is
+    restarted if it dies, and serves only this user, through the Unix socket ``member.sock`` in ``directory``.
+    Its log is ``member.log`` in ``directory``. The call waits for the member to start, but not for a quorum.
+
+    If the settings or the source files of the state machine have changed, the call restarts the member. A
+    setting that cannot take effect raises an exception or logs a warning. Requires the ``[server]`` extra.
+
+    Args:
+        directory: The member's data directory, which is created if necessary.
+        id: The unique and permanent ID of this machine's member.
+        members: The ID and "host:port" of each initial member, including this one.
+        fsm: The state machine as "module:Class", or the class itself. The member imports it with the caller's
+            ``sys.path``, working directory and environment, and calls it without arguments. Defaults to the
+            key-value store.
+        address: The "host:port" to listen on for other members. Defaults to this member's in ``members``.
+        advertise: The address at which other members reach this one. Defaults to this member's in ``members``.
+        join: The "host:port" of a member of a running cluster to join, instead of bootstrapping one.
+        tls: Certificates for the member port.
+        config, verify_interval: As for ``pyraft.server.Server``.
+        ttl, timeout: As for ``Client``.
+        linger: Seconds that the member keeps running after its last client was closed or has exited.
+        start_timeout: Seconds to wait for the member to start.
+
+    Raises:
+        ConfigError: An argument is invalid, or the state machine cannot be imported.
+        StorageError: The directory cannot be opened or is corrupt.
+        TransportError: The member cannot listen on its address.
+        NodeFailedError: The member died while starting, or did not start in time.
+    """
+    check_directory_path(directory)
+    path = os.path.realpath(directory)
+    server = _member_addresses(id, members, address, advertise, join)
+    settings = {
+        "server": {"id": id, "verify_interval": verify_interval, **server},
+        "fsm": _fsm_name(fsm),
+        "tls": _encode_tls(tls),
+        "config": _encode_config(config),
+    }
+    request = _request(settings, _checked_seconds("linger", linger))
+    start_timeout = _checked_seconds("start_timeout", start_timeout)
+    client = Client([f"unix:{os.path.join(path, MEMBER_SOCKET)}"], ttl=ttl, timeout=timeout, follow=False)
+    if path != own_directory:
+        attachment = MemberAttachment(path, request)
+        attachment.open(start_timeout)
+        client._context.attachment = attachment
+        # A client that was never used has no thread that would close it after garbage collection.
+        finalize(client, attachment.close).atexit = False
+    return client
+
+
+def _checked_seconds(name: str, value: object) -> float:
+    if isinstance(value, bool) or not isinstance(value, int | float) or not value >= 0:
+        raise ConfigError(f"{name} must be a non-negative number of seconds, got {value!r:.80}")
+    return checked_timeout(value) or 0.0
+
+
+def _member_addresses(
+    id: str, members: Mapping[str, str] | None, address: str | None, advertise: str | None, join: str | None
+) -> Message:
+    """Return the arguments of ``Server`` that say where the member listens and how it finds its cluster."""
+    if not id or not isinstance(id, str):
+        raise ConfigError(f"id must be a non-empty str, got {id!r:.80}")
+    if members is not None or join is None:
+        if not isinstance(members, Mapping) or not all(isinstance(name, str) for name in members):
+            raise ConfigError(
+                f"members must map each member's ID to its address, as in {{{id!r}: '10.0.0.1:7000'}}, got "
+                f"{members!r:.200}. To join a running cluster, pass join= and address= instead"
+            )
+        if id not in members:
+            raise ConfigError(f"members lists {[*members]} but not this member, {id!r}")
+        for name, listed in members.items():
+            split_address(listed, f"members[{name!r}]")
+        address, advertise = address or members[id], advertise or members[id]
+    if address is None:
+        raise ConfigError('join= needs address="host:port", on which this member listens for the others')
+    return {
+        "address": address,
+        "advertise": None if advertise == address else advertise,
+        "bootstrap": dict(members) if members and join is None else None,
+        "join": join,
+    }
+
+
+def _fsm_name(fsm: object) -> str | None:
+    if fsm is None:
+        return None
+    name = f"{fsm.__module__}:{fsm.__qualname__}" if callable(fsm) and hasattr(fsm, "__qualname__") else fsm
+    module, _, attribute = name.partition(":") if isinstance(name, str) else ("", "", "")
+    is_valid = all(module.split(".")) and all(part.isidentifier() for part in attribute.split("."))
+    if not is_valid or module in ("__main__", "__mp_main__"):
+        raise ConfigError(
+            "fsm must name a class that another process can import, as in 'myapp.state:Accounts', got "
+            f"{name!r:.200}. Define the class at the top level of a module other than the main script"
+        )
+    return f"{module}:{attribute}"
+
+
+def _encode_config(config: object) -> Message | None:
+    if config is not None and not isinstance(config, Config):
+        raise ConfigError(f"config must be a pyraft.Config, got {config!r:.200}")
+    return None if config is None or config == Config() else asdict(config)
+
+
+def _encode_tls(tls: object) -> Message | None:
+    """Return the arguments of ``Tls.from_files``, which follows a rotation, or else those of ``Tls``."""
+    if tls is None:
+        return None
+    from ..transport.tls import Tls
+
+    if not isinstance(tls, Tls):
+        raise ConfigError(f"tls must be a pyraft.transport.Tls, got {type(tls).__name__}: use Tls.from_files")
+    if tls.files is not None:
+        return {"files": [None if file is None else os.path.abspath(file) for file in tls.files]}
+    return {"pem": [pem.decode("latin-1") for pem in (tls.certificate, tls.private_key, tls.ca)]}
+
+
+def _request(settings: Message, linger: float) -> Request:
+    # The locations are part of the key, because a deployment may put the new code into a new directory.
+    locations = [_location(name) for name in ("pyraft", settings["fsm"]) if name]
+    try:
+        description = json.dumps([settings, locations], sort_keys=True)
+    except TypeError as error:
+        raise ConfigError(f"a setting of embed() has the wrong type: {error}") from error
+    try:
+        cwd = os.getcwd()
+    except FileNotFoundError:
+        cwd = "/"
+    search_path = [os.path.join(cwd, entry) for entry in map(str, sys.path) if os.pathsep not in entry]
+    return Request(
+        key=hashlib.sha256(description.encode()).hexdigest(),
+        settings=settings,
+        python=_interpreter(),
+        cwd=cwd,
+        environment={**os.environ, "PYTHONPATH": os.pathsep.join(search_path)},
+        linger=linger,
+    )
+
+
+def _location(name: str) -> Any:
+    """Return where the top-level package of "module:Class" is, without importing it."""
+    try:
+        spec = find_spec(name.partition(":")[0].partition(".")[0])
+    except (ImportError, ValueError):
+        spec = None
+    if spec is None:
+        return None  # The member reports the import error.
+    paths = [spec.origin] if spec.origin else spec.submodule_search_locations or []
+    return sorted({os.path.realpath(path) for path in paths})
+
+
+def _interpreter() -> str:
+    """Return the Python executable. Under uWSGI or mod_wsgi, ``sys.executable`` is the web server."""
+    if "python" in os.path.basename(sys.executable).lower():
+        return sys.executable
+    candidate = os.path.join(sys.exec_prefix, "bin", "python{}.{}".format(*sys.version_info))
+    return candidate if os.path.exists(candidate) else sys.executable

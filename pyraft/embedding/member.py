@@ -1,0 +1,167 @@
+"""The member's process: a ``Server`` on a Unix socket that stops when its supervisor's connection ends."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import socket
+import sys
+import sysconfig
+import threading
+import traceback
+from contextlib import suppress
+from importlib import import_module
+from operator import attrgetter
+from pathlib import Path
+from typing import Any
+
+from .. import errors
+from .._advice import SECOND_WORKER_HINT
+from ..cli.serve import configure_process, exit_code, stored_server_id
+from ..config import Config
+from ..errors import ConfigError, RaftError
+from ..fsm import FSM
+from ..server import Server
+from ..status import RaftState
+from ..transport.tls import Tls
+from . import api
+from .protocol import MEMBER_SOCKET, STOP_SECONDS, Channel, Message, failure, file_hash
+
+_log = logging.getLogger("pyraft.embedding.member")
+_POLL_INTERVAL = 0.05
+
+
+def main(directory: str, channel: Channel, lock: int) -> int:
+    """Load the settings and the code, serve once the supervisor permits it, and return the exit code."""
+    for descriptor in (channel.socket.fileno(), lock):
+        os.set_inheritable(descriptor, False)
+    # A process that the state machine forks must not keep the next supervisor out.
+    inherited = [lock]
+    os.register_at_fork(after_in_child=lambda: os.close(inherited.pop()) if inherited else None)
+    settings = channel.receive()
+    if settings is None:
+        return 0
+    may_open, stopping = threading.Event(), threading.Event()
+    threading.Thread(target=_follow_supervisor, args=(channel, may_open, stopping), daemon=True).start()
+    configure_process(directory, "info")
+    api.own_directory = directory
+    try:
+        arguments = _load(directory, settings)
+        channel.send({"sources": _sources()})
+        may_open.wait()
+        if not stopping.is_set():
+            _serve(directory, arguments, channel, stopping)
+    except Exception as error:
+        _log.error("the member failed: %s", _describe(error)["text"], exc_info=error)
+        with suppress(OSError):
+            channel.send(_describe(error))
+        return exit_code(error)
+    return 0
+
+
+def _follow_supervisor(channel: Channel, may_open: threading.Event, stopping: threading.Event) -> None:
+    while channel.receive() is not None:
+        may_open.set()
+    stopping.set()
+    may_open.set()
+    # The supervisor may be dead, so the kernel has to end this process if it hangs.
+    signal.alarm(STOP_SECONDS)
+
+
+def _load(directory: str, settings: Message) -> dict[str, Any]:
+    """Return the arguments of ``Server``, after all the checks that are possible while another member runs."""
+    id, stored_id = settings["server"]["id"], stored_server_id(Path(directory))
+    if stored_id and stored_id != id:
+        raise ConfigError(f"the directory belongs to member {stored_id!r}, not {id!r}. IDs are permanent")
+    tls = settings["tls"]
+    if tls is not None and "files" in tls:
+        tls = Tls.from_files(*tls["files"])
+    elif tls is not None:
+        tls = Tls(*(pem.encode("latin-1") for pem in tls["pem"]))
+    return {
+        **settings["server"],
+        "tls": tls,
+        "config": None if settings["config"] is None else Config(**settings["config"]),
+        "fsm": None if settings["fsm"] is None else _create_fsm(settings["fsm"]),
+    }
+
+
+def _create_fsm(name: str) -> FSM:
+    module, _, attribute = name.partition(":")
+    try:
+        fsm = attrgetter(attribute)(import_module(module))()
+    except (Exception, SystemExit) as error:
+        frames = [
+            frame for frame in traceback.extract_tb(error.__traceback__)[1:] if frame.name == "<module>"
+        ]
+        place = f" ({frames[-1].filename}, line {frames[-1].lineno})" if frames else ""
+        hint = ""
+        if isinstance(error, errors.NotAppliedError | errors.ReadTimeoutError):
+            hint = (
+                ". The module uses the client when it is imported; move the state machine to its own module"
+            )
+        raise ConfigError(
+            f"cannot load fsm={name!r}: {type(error).__name__}: {error}{place}{hint}"
+        ) from error
+    if not isinstance(fsm, FSM):
+        raise ConfigError(f"fsm={name!r} must be a subclass of pyraft.FSM, but returned {type(fsm).__name__}")
+    return fsm
+
+
+def _sources() -> dict[str, str]:
+    """Return the hash of each imported source file outside the standard library."""
+    standard = sysconfig.get_path("stdlib") + os.sep
+    # Use ``__dict__``, because reading an attribute of a lazy module would import it.
+    paths = [getattr(module, "__dict__", {}).get("__file__") for module in [*sys.modules.values()]]
+    return {
+        path: file_hash(path)
+        for path in paths
+        if isinstance(path, str) and path.endswith(".py")
+        if not path.startswith(standard) or "-packages" in path
+    }
+
+
+def _serve(directory: str, arguments: dict[str, Any], channel: Channel, stopping: threading.Event) -> None:
+    signals: list[int] = []
+    # Do not set the event in the handler: the interrupted thread may be holding its lock.
+    signal.signal(signal.SIGTERM, lambda number, frame: signals.append(number))
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    with Server(directory, clients=f"unix:{os.path.join(directory, MEMBER_SOCKET)}", **arguments) as server:
+        _log.info("%s serves clients at %s pid=%s", arguments["id"], server.clients, os.getpid())
+        with suppress(OSError):
+            channel.send({"warnings": _ignored_settings(server, arguments["bootstrap"])})
+        while (
+            not signals and not stopping.wait(_POLL_INTERVAL) and server.raft.state is not RaftState.SHUTDOWN
+        ):
+            pass
+        if server.raft.failure is not None:
+            raise server.raft.failure
+
+
+def _ignored_settings(server: Server, members: dict[str, str] | None) -> list[str]:
+    actual = {member.id: member.address for member in server.raft.status().configuration.servers}
+    if not actual or members is None or members == actual:
+        return []
+    warning = (
+        f"members={members} has no effect, because it only bootstraps a new cluster, and this one has the "
+        f"members {actual}. Change the membership with `pyraft members --servers {server.clients}`, and then "
+        "update the argument"
+    )
+    _log.warning("%s", warning)
+    return [warning]
+
+
+def _describe(error: Exception) -> Message:
+    """Return the message for ``error``, with the closest class that a caller can create from a text."""
+    kinds = ("ConfigError", "CorruptStoreError", "StorageError", "TransportError", "ReplicaDivergedError")
+    kind = next((name for name in kinds if isinstance(error, getattr(errors, name))), "NodeFailedError")
+    text = str(error) if isinstance(error, RaftError) else f"{type(error).__name__}: {error}"
+    return failure(kind, text.replace(SECOND_WORKER_HINT, "")[:4000])
+
+
+if __name__ == "__main__":
+    code = main(sys.argv[1], Channel(socket.socket(fileno=int(sys.argv[2]))), int(sys.argv[3]))
+    with suppress(OSError, ValueError):
+        sys.stdout.flush()
+    os._exit(code)  # Threads that the state machine's module has started must not keep the process alive.

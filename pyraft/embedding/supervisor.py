@@ -1,0 +1,324 @@
+"""The supervisor: a process that runs the member while it has users, with their newest settings and code.
+
+It has one thread and imports neither the server nor the application, so their faults cannot affect it.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+import selectors
+import shutil
+import signal
+import socket
+import sys
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
+from typing import cast
+
+from ..runtime.unix_sockets import listen_unix
+from .member_process import MemberProcess
+from .protocol import (
+    DO_NOT_RESTART,
+    MEMBER_SOCKET,
+    SUPERVISOR_LOCK,
+    SUPERVISOR_SOCKET,
+    Channel,
+    Message,
+    Request,
+    failure,
+    log_path,
+)
+
+_log = logging.getLogger(__name__)
+_POLL_INTERVAL = 0.2
+_FIRST_USER_SECONDS = 5.0
+_LOAD_SECONDS = 60.0
+"""Seconds that a member may take to import its state machine. Opening a large directory has no limit."""
+_MIN_BACKOFF, _MAX_BACKOFF = 0.1, 10.0
+_STABLE_SECONDS = 30.0
+"""Seconds of uptime after which the backoff is reset."""
+_RETRY_SETTINGS_SECONDS = 60.0
+"""Seconds before settings that failed may replace a running member again without a new call of ``embed``."""
+_MAX_LOG_BYTES = 5 << 20
+_SUPERSEDED = (
+    "the settings or the code location passed to embed() have not taken effect: the member in {} runs with "
+    "newer ones, which other processes use. It returns to this call's settings after those processes have exited"
+)
+
+
+@dataclass(eq=False)
+class _User:
+    """A client that ``embed`` returned or is about to return."""
+
+    channel: Channel
+    request: Request
+    since: float
+    is_waiting: bool
+    failed_until: float = -inf
+
+    @property
+    def key(self) -> str:
+        return self.request["key"]
+
+
+class Supervisor:
+    """The supervisor's event loop."""
+
+    def __init__(self, directory: str, listener: socket.socket, lock: int) -> None:
+        self._directory = directory
+        self._listener = listener
+        self._lock = lock
+        self._selector = selectors.DefaultSelector()
+        self._users: dict[Channel, _User] = {}
+        self._member: MemberProcess | None = None
+        self._linger = _FIRST_USER_SECONDS
+        self._used_at = self._wanted_at = self._started_at = time.monotonic()
+        self._restart_at = -inf
+        self._backoff = _MIN_BACKOFF
+        self._is_stopping = False
+        listener.setblocking(False)
+        self._selector.register(listener, selectors.EVENT_READ)
+
+    def run(self) -> None:
+        """Supervise until the last user has gone, the directory is deleted, or SIGTERM arrives."""
+        signal.signal(signal.SIGTERM, lambda number, frame: setattr(self, "_is_stopping", True))
+        try:
+            while not self._is_done():
+                self._poll(self._member)
+                self._check_member()
+                self._reconcile()
+        finally:
+            _log.info("exiting")
+            self._listener.close()  # New callers start another supervisor, which waits for the lock.
+            if self._member is not None:
+                self._member.stop()
+            if self._has_lock_file():
+                for name in (SUPERVISOR_SOCKET, MEMBER_SOCKET):
+                    with suppress(OSError):
+                        os.unlink(os.path.join(self._directory, name))
+
+    def _is_done(self) -> bool:
+        is_unused = not self._users and time.monotonic() >= self._used_at + self._linger
+        return self._is_stopping or is_unused or not self._has_lock_file()
+
+    def _has_lock_file(self) -> bool:
+        try:
+            return os.path.samestat(os.fstat(self._lock), os.stat(f"{self._directory}/{SUPERVISOR_LOCK}"))
+        except OSError:
+            return False
+
+    # ── Users ──
+
+    def _poll(self, member: MemberProcess | None) -> None:
+        """Wait briefly for a user or ``member``, and record the users that have come or gone."""
+        if member is not None:
+            self._selector.register(member.channel.socket, selectors.EVENT_READ)
+        has_callers = member is self._member and any(user.is_waiting for user in self._users.values())
+        events = self._selector.select(0 if has_callers else _POLL_INTERVAL)
+        if member is not None:
+            self._selector.unregister(member.channel.socket)
+        if self._users:
+            self._used_at = time.monotonic()
+        for key, _ in events:
+            if key.fileobj is self._listener:
+                self._accept()
+            elif key.data is not None:
+                self._read(key.data)
+        _rotate_log(log_path(self._directory))
+
+    def _accept(self) -> None:
+        try:
+            sock, _ = self._listener.accept()
+        except OSError:
+            time.sleep(_MIN_BACKOFF)  # The process may have run out of descriptors.
+            return
+        sock.setblocking(False)
+        self._selector.register(sock, selectors.EVENT_READ, Channel(sock))
+
+    def _read(self, channel: Channel) -> None:
+        try:
+            message = channel.receive()
+        except BlockingIOError:
+            return
+        if message is None or not Request.__required_keys__ - {"since"} <= message.keys():
+            self._drop(channel)
+            return
+        request = cast("Request", message)
+        # A key keeps its age while it has users, so a recycled worker does not make old settings the newest.
+        ages = [user.since for user in self._users.values() if user.key == request["key"]]
+        since = min([request.get("since", time.monotonic()), *ages])
+        self._users[channel] = _User(channel, request, since, is_waiting="since" not in request)
+        self._linger = request["linger"]
+
+    def _drop(self, channel: Channel) -> None:
+        self._users.pop(channel, None)
+        with suppress(KeyError, ValueError):
+            self._selector.unregister(channel.socket)
+        channel.socket.close()
+
+    def _send(self, users: Iterable[_User], message: Message) -> None:
+        for user in users:
+            # A paused process may not be reading. After a partial message, it has to reconnect.
+            try:
+                user.channel.send(message)
+            except OSError:
+                self._drop(user.channel)
+
+    # ── The member ──
+
+    def _reconcile(self) -> None:
+        """Start or replace the member if necessary, and respond to the callers of ``embed``."""
+        users, member, now = [*self._users.values()], self._member, time.monotonic()
+        if not users or self._is_stopping:
+            return
+        callers = [user for user in users if user.is_waiting]
+        # Of the users with the same key, prefer the latest: its environment and paths are the most recent.
+        newest = max(reversed(users), key=lambda user: (user.failed_until <= now, user.since))
+        is_wanted = member is not None and any(user.key == member.request["key"] for user in users)
+        if is_wanted:
+            self._wanted_at = now
+        reason = None
+        if member is None:
+            reason = "no member is running" if callers or now >= self._restart_at else None
+        elif member.request["key"] != newest.key:
+            # If the member's own users have only just gone, they may be workers that are being recycled.
+            is_due = is_wanted or now >= self._wanted_at + self._linger
+            if any(user.key == newest.key for user in callers) or (is_due and newest.failed_until <= now):
+                reason = "its settings or the location of its code have changed"
+        elif any(user.key == newest.key for user in callers) and (source := member.changed_source()):
+            reason = f"{source} has changed"
+        if reason is not None:
+            _log.info("starting the member because %s", reason)
+            if (error := self._replace_member(newest.request)) is not None:
+                self._report_failure(newest.key, error)
+                return
+        for user in callers:
+            self._respond(user)
+
+    def _respond(self, user: _User) -> None:
+        member = self._member
+        assert member is not None
+        is_current = user.key == member.request["key"]
+        warnings = member.warnings if is_current else [_SUPERSEDED.format(self._directory)]
+        user.is_waiting = False
+        self._send([user], {"pid": member.pid, "since": user.since, "warnings": warnings})
+
+    def _replace_member(self, request: Request) -> Message | None:
+        """Start a member, and return the error if that fails. The old one runs until the new code has loaded."""
+        try:
+            member = MemberProcess(self._directory, request, self._lock)
+        except OSError as error:
+            return failure("NodeFailedError", f"cannot run {request['python']}: {error}")
+        report = self._wait_for_report(member, time.monotonic() + _LOAD_SECONDS)
+        if "error" not in report:
+            if self._member is not None:
+                self._member.stop()
+                self._member = None
+            member.proceed()
+            report = self._wait_for_report(member, inf)
+        if "error" in report:
+            member.kill()
+            return report
+        self._member, self._started_at = member, time.monotonic()
+        return None
+
+    def _wait_for_report(self, member: MemberProcess, deadline: float) -> Message:
+        while (report := member.poll()) is None:
+            if self._is_done():
+                return failure("NodeFailedError", "its supervisor is exiting")
+            if time.monotonic() >= deadline:
+                return failure("ConfigError", f"importing its code took more than {_LOAD_SECONDS:g} s")
+            self._poll(member)
+        return report
+
+    def _report_failure(self, key: str, error: Message) -> None:
+        """Fail the calls that asked for ``key``, and warn the other users if no member is running."""
+        _log.error("failed to start the member: %s", error["text"])
+        if self._is_done():
+            return  # The callers retry with the next supervisor.
+        is_running = self._member is not None and self._member.request["key"] == key
+        others_asked = False
+        for user in [user for user in self._users.values() if user.key == key]:
+            if user.is_waiting:
+                self._send([user], error)
+                self._drop(user.channel)
+            elif not is_running:
+                user.failed_until, others_asked = time.monotonic() + _RETRY_SETTINGS_SECONDS, True
+        if self._member is None and not self._users:
+            self._linger = 0.0
+        elif self._member is None:
+            is_final = others_asked and error["error"] in ("CorruptStoreError", "ReplicaDivergedError")
+            self._schedule_restart(f"failed to start: {error['text']}", is_final)
+
+    def _check_member(self) -> None:
+        member = self._member
+        if member is not None and (report := member.poll()) is not None:
+            self._member = None
+            if time.monotonic() - self._started_at >= _STABLE_SECONDS:
+                self._backoff = _MIN_BACKOFF
+            self._schedule_restart(f"stopped: {report.get('text')}", member.stop() == DO_NOT_RESTART)
+
+    def _schedule_restart(self, problem: str, is_final: bool) -> None:
+        delay = inf if is_final else self._backoff
+        self._restart_at = time.monotonic() + delay
+        self._backoff = min(2 * self._backoff, _MAX_BACKOFF)
+        plan = "It stays down until embed() is called again" if is_final else f"Restarting it in {delay:g} s"
+        text = f"the member in {self._directory} {problem}. {plan}; its log is {log_path(self._directory)}"
+        _log.warning("%s", text)
+        self._send([user for user in self._users.values() if not user.is_waiting], {"warnings": [text]})
+
+
+def _rotate_log(path: str) -> None:
+    """Move the log's content to a second file if it is too large. The member keeps its descriptor."""
+    with suppress(OSError):
+        if os.fstat(2).st_size > _MAX_LOG_BYTES:
+            try:
+                with open(path, "rb") as log, open(f"{path}.1", "wb", opener=_open_private) as older:
+                    log.seek(-_MAX_LOG_BYTES, os.SEEK_END)
+                    shutil.copyfileobj(log, older)
+            finally:
+                os.ftruncate(2, 0)
+
+
+def _open_private(path: str, flags: int) -> int:
+    return os.open(path, flags, 0o600)
+
+
+def main(directory: str) -> None:
+    """Become the directory's supervisor unless there is one, and let the caller go on once it listens."""
+    try:
+        lock = _open_private(os.path.join(directory, SUPERVISOR_LOCK), os.O_RDWR | os.O_CREAT)
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        log = _open_private(log_path(directory), os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        listener = listen_unix(os.path.join(directory, SUPERVISOR_SOCKET))
+    except BlockingIOError:
+        os.write(1, b"ok\n")
+        return
+    except OSError as error:
+        sys.exit(str(error))
+    # Detach, so that the caller has no child to reap and nothing that a kill of its children would reach.
+    if os.fork():
+        os.write(1, b"ok\n")
+        os._exit(0)
+    os.dup2(log, 1)
+    os.dup2(log, 2)
+    os.close(log)
+    os.ftruncate(lock, 0)
+    with suppress(OSError):
+        os.write(lock, f"{os.getpid()}\n".encode())
+    # The signal mask and ignored signals are inherited from the caller.
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    logging.basicConfig(level="INFO", format="%(asctime)s %(levelname)s supervisor: %(message)s")
+    _log.info("started pid=%s", os.getpid())
+    Supervisor(directory, listener, lock).run()
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

@@ -1,0 +1,215 @@
+"""Tests of ``pyraft.embed`` with real supervisors and members, called from the test's own process."""
+
+import importlib
+import json
+import os
+import signal
+import socket
+import stat
+import subprocess
+import sys
+from contextlib import ExitStack
+from types import SimpleNamespace
+
+import pytest
+
+from pyraft import (
+    Config,
+    ConfigError,
+    CorruptStoreError,
+    NodeFailedError,
+    StorageError,
+    TransportError,
+    embed,
+)
+from tests.support.certificates import make_tls
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.embedded import ROOT, STATE, kill_all, pid_of, starts, wait_until_gone
+from tests.support.ports import free_addresses
+
+pytestmark = pytest.mark.slow
+
+QUICK = Config(heartbeat_timeout=0.5, election_timeout=0.5, leader_lease_timeout=0.5)
+
+
+@pytest.fixture
+def machine(tmp_path):
+    """A single-member cluster's directory, and ``embed`` with its arguments. Nothing outlives the test."""
+    members, directories = {"n1": free_addresses(1)[0]}, set()
+    with ExitStack() as clients:
+
+        def call(directory=tmp_path / "data", **options):
+            directories.add(directory)
+            defaults = {"id": "n1", "members": members, "linger": 0, "timeout": WAIT_TIMEOUT}
+            return clients.enter_context(embed(directory, **defaults | options))
+
+        yield SimpleNamespace(embed=call, directory=tmp_path / "data", members=members)
+    try:
+        for directory in directories:
+            wait_until_gone(directory)
+    finally:
+        for directory in directories:
+            kill_all(directory)
+
+
+def cli(directory, *arguments):
+    command = [sys.executable, "-m", "pyraft", *arguments, "--servers", f"unix:{directory}/member.sock"]
+    return subprocess.run(
+        [*command, "--timeout", "40"], capture_output=True, text=True, cwd=ROOT, timeout=100
+    )
+
+
+def test_member_in_a_long_path_is_private_and_serves_the_cli_until_its_last_user_has_gone(machine, tmp_path):
+    directory = tmp_path / ("a long name " * 12) / "data"
+    first, second = machine.embed(directory), machine.embed(directory)
+    first.put("colour", b"red").result()
+    first.close()
+
+    assert second.get("colour").result().value == b"red"
+    assert cli(directory, "get", "colour").stdout.strip() == "red"
+    assert starts(directory) == 1
+    for name in ("member.sock", "supervisor.sock", "member.log"):
+        assert stat.S_IMODE((directory / name).stat().st_mode) == 0o600
+    assert os.getsid(pid_of(directory, "member")) != os.getsid(0)
+    second.close()
+    wait_until_gone(directory)
+    assert not (directory / "member.sock").exists()
+
+
+def test_member_comes_back_after_every_kill_while_its_user_is_idle(machine, caplog):
+    client, directory = machine.embed(), machine.directory
+    assert client.add("n").result() == 1
+
+    for number, victims in enumerate([["member"], ["supervisor"], ["supervisor", "member"]], 2):
+        targets = {role: pid_of(directory, role) for role in ("supervisor", "member")}
+        if len(victims) == 2:
+            os.kill(targets["member"], signal.SIGSTOP)  # It must not notice the death of its supervisor.
+        for role in victims:
+            os.kill(targets[role], signal.SIGKILL)
+        eventually(lambda: starts(directory) == number, f"the member restarts without {victims}")  # noqa: B023
+        pid_of(directory, "member", other_than=targets["member"])
+
+    assert client.add("n").result() == 2
+    assert "was killed by signal 9" in caplog.text
+    assert str(directory / "member.log") in caplog.text
+
+
+def test_log_is_bounded_and_a_deleted_directory_is_not_recreated(machine):
+    machine.embed()
+    log = machine.directory / "member.log"
+
+    with log.open("ab") as file:
+        file.write(b"x" * (6 << 20))
+
+    eventually(lambda: log.stat().st_size < 5 << 20, "the log is rotated")
+    assert log.with_suffix(".log.1").stat().st_size >= 5 << 20
+    machine.directory.rename(machine.directory.with_name("moved"))
+    wait_until_gone(machine.directory)
+    assert not machine.directory.exists()
+
+
+def test_startup_errors_reach_the_caller_with_their_cause(machine, tmp_path, monkeypatch):
+    (tmp_path / "dying_state.py").write_text("import os\nos._exit(7)\n")
+    monkeypatch.syspath_prepend(tmp_path)
+
+    with pytest.raises(ConfigError, match=r"No module named 'no_such_module'.*member\.log"):
+        machine.embed(fsm="no_such_module:State")
+    with pytest.raises(NodeFailedError, match="exited with status 7"):
+        machine.embed(fsm="dying_state:State")
+    host, port = machine.members["n1"].split(":")
+    with (
+        socket.create_server((host, int(port))),
+        pytest.raises(TransportError, match="already in use") as raised,
+    ):
+        machine.embed()
+    assert "pyraft.embed()" not in str(raised.value)
+    wait_until_gone(machine.directory)
+    (machine.directory / "data.mdb").unlink()
+    with pytest.raises(CorruptStoreError, match=r"data\.mdb"):
+        machine.embed()
+    with pytest.raises(StorageError, match="cannot create the directory"):
+        machine.embed(tmp_path / "dying_state.py")
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"id": "n2"}, "but not this member"),
+        ({"members": None}, "members must map"),
+        ({"members": {"n1": 7000}}, "is not host:port"),
+        ({"members": None, "join": "127.0.0.1:1"}, "needs address"),
+        ({"fsm": "module.Class"}, "another process can import"),
+        ({"fsm": "__main__:State"}, "another process can import"),
+        ({"fsm": lambda: None}, "another process can import"),
+        ({"config": {}}, "must be a pyraft.Config"),
+        ({"tls": "ca.pem"}, "must be a pyraft.transport.Tls"),
+        ({"linger": -1}, "linger must be"),
+        ({"ttl": 0}, "ttl must be"),
+    ],
+)
+def test_invalid_argument_starts_nothing(machine, options, message):
+    with pytest.raises(ConfigError, match=message):
+        machine.embed(**options)
+
+    assert not machine.directory.exists()
+
+
+def test_new_code_takes_effect_and_broken_code_leaves_the_member_running(machine, tmp_path, monkeypatch):
+    source = tmp_path / "reloaded_state.py"
+    source.write_text(STATE.format(version="1"))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", ["", *sys.path])
+    importlib.invalidate_caches()
+    counter = importlib.import_module("reloaded_state").Counter
+    old = machine.embed(fsm=counter)
+    assert old.call(counter.add, 5).result() == 5
+
+    source.write_text("def broken(:\n")
+    with pytest.raises(ConfigError, match="SyntaxError"):
+        machine.embed(fsm=counter)
+    assert (old.call(counter.version).result(), starts(machine.directory)) == ("1", 1)
+
+    source.write_text(STATE.format(version="22"))
+    machine.embed(fsm="reloaded_state:Counter")
+    assert (old.call(counter.version).result(), old.call(counter.add, 1).result()) == ("22", 6)
+    assert starts(machine.directory) == 2
+
+
+def test_newest_settings_stay_until_their_users_have_gone(machine, caplog):
+    directory = machine.directory
+    old = machine.embed()
+    old.put("key", b"value").result()
+
+    new = machine.embed(config=QUICK, members={**machine.members, "n2": free_addresses(1)[0]})
+    assert "has no effect, because it only bootstraps" in caplog.text
+    recycled = machine.embed()
+    old.close()
+    machine.embed()
+    assert "have not taken effect" in caplog.text
+    with pytest.raises(ConfigError, match="belongs to member 'n1'"):
+        machine.embed(id="n2", members={"n2": machine.members["n1"]})
+    assert starts(directory) == 2
+
+    new.close()
+    eventually(lambda: starts(directory) == 3, "the member returns to the old settings")
+    assert recycled.get("key").result().value == b"value"
+
+
+def test_three_machines_with_tls_forward_everything_and_start_without_a_quorum(machine, tmp_path):
+    members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+    tls = make_tls(tmp_path, "member")
+    clients = [machine.embed(tmp_path / id, id=id, members=members, tls=tls) for id in members]
+
+    for number, client in enumerate(clients, 1):
+        with client.lock("lock"):
+            assert client.add("n").result() == number
+        client.queue("jobs").put(b"job").result()
+        with clients[0].queue("jobs").take().result() as job:
+            assert job.item == b"job"
+        assert client.get("n").result().value == b"%d" % number
+        assert next(client.watch("n")).puts["n"].key == "n"
+
+    status = json.loads(cli(tmp_path / "n2", "status", "--json").stdout)
+    assert [(member["id"], member.get("clients")) for member in status["members"]] == [
+        (id, None) for id in members
+    ]
