@@ -19,7 +19,10 @@ KEY_LIFETIMES = 2
 QUEUE_BACKOFF = 2
 """The version from which a queue item backs off after its second failure."""
 
-MAX_VERSION = KEY_LIFETIMES
+TYPED_CALLS = 3
+"""The version from which a leader accepts ``Replicated`` calls with domain types or a class version."""
+
+MAX_VERSION = TYPED_CALLS
 """The highest cluster version that this code supports."""
 
 LIMIT_NAME = "format"
