@@ -91,7 +91,7 @@ if TYPE_CHECKING:
     from .recovery import read_config_json, read_peers_json, recover_cluster
     from .snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
     from .status import Divergence, PeerState, PeerStatus, RaftState, ServerInfo, Status, Verification
-    from .store import Changes, Entry, Replicated, Sessions, Store, command, query
+    from .store import Changes, Entry, Replicated, Sessions, Store, command, command_context, query
     from .transport.base import Transport
 
 __version__ = "0.1.0"
@@ -193,6 +193,7 @@ __all__ = [
     "WouldDeadlockError",
     "bootstrap_cluster",
     "command",
+    "command_context",
     "embed",
     "has_existing_state",
     "query",
@@ -235,7 +236,7 @@ _NAMES_BY_MODULE = {
     "recovery": ["read_config_json", "read_peers_json", "recover_cluster"],
     "snapshots.base": ["SnapshotMeta", "SnapshotSink", "SnapshotStore"],
     "status": ["Divergence", "PeerState", "PeerStatus", "RaftState", "ServerInfo", "Status", "Verification"],
-    "store": ["Changes", "Entry", "Replicated", "Sessions", "Store", "command", "query"],
+    "store": ["Changes", "Entry", "Replicated", "Sessions", "Store", "command", "command_context", "query"],
     "transport.base": ["Transport"],
 }
 _MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names}

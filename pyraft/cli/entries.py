@@ -84,7 +84,7 @@ def _describe_data(data: bytes) -> str:
     except (ConfigError, CommandTooLargeError):
         pass
     try:
-        name, arguments = decode_call(data)
+        name, arguments, *_ = decode_call(data)
     except ConfigError:
         return f"command {abbreviate(data)}"
     return f"{name}({_joined([abbreviate(argument) for argument in arguments])})"

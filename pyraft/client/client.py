@@ -12,7 +12,7 @@ from weakref import finalize
 from ..errors import CommandFailedError, ConfigError, ConflictError, NotAppliedError
 from ..futures import RaftFuture
 from ..store import commands
-from ..store.calls import MARK, encode_call
+from ..store.calls import MARK, MIGRATION_PENDING, MethodSpec, encode_call, pack_migration
 from ..store.changes import Entry
 from ..store.extensions import LONGEST_TTL
 from .context import ClientContext, ClientRuntime, checked_ttl
@@ -425,13 +425,32 @@ class Client:
 
         For example: ``client.call(Accounts.deposit, "ann", 5)``. A command is applied exactly once, and a
         query is a linearizable read. An ``OnDiskFSM`` can have queries too.
+
+        If the method raises an exception, the future fails with a ``CommandFailedError`` that is also an instance
+        of the exception's class. If the state has an older class version than ``method``, it is migrated first.
         """
         data = encode_call(method, *args, **kwargs)
-        call = getattr(method, MARK)
-        if call.kind == "command":
-            return self._send(call.name, data, any_state_machine=True)
-        future = self._context.new_future(call.name)
-        self._context.read(["query", data], 0.0, future.finish, self._deadline())
+        spec: MethodSpec = getattr(method, MARK)
+        context, deadline = self._context, self._deadline()
+        future = context.new_future(spec.name)
+
+        def finish(value: Any, error: BaseException | None) -> None:
+            future.run_step(lambda: future.finish(*spec.decode_outcome(data, value, error)))
+
+        def migrate_or_finish(value: Any, error: BaseException | None) -> None:
+            if isinstance(error, CommandFailedError) and error.kind == MIGRATION_PENDING:
+                retry = future.chain_callback(lambda _: context.read(["query", data], 0.0, finish, deadline))
+                migration = pack_migration(spec.schema.version)
+                future.run_step(
+                    lambda: context.send(migration, retry, deadline=deadline, any_state_machine=True)
+                )
+            else:
+                finish(value, error)
+
+        if spec.kind == "command":
+            context.send(data, finish, deadline=deadline, any_state_machine=True)
+        else:
+            context.read(["query", data], 0.0, migrate_or_finish, deadline)
         return future
 
     def _send(

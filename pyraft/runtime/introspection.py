@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dis import Instruction, get_instructions
 from itertools import pairwise
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 _DYNAMIC_NAMES = frozenset({"setattr", "vars", "__dict__"})
@@ -36,13 +36,36 @@ def signature(function: Callable[..., Any]) -> inspect.Signature:
     return inspect.signature(function)
 
 
-def annotated_names(kind: type) -> set[str]:
-    """Return the names that the body of a class annotates, without evaluating the annotations."""
+def annotations_of(kind: type) -> dict[str, Any]:
+    """Return the annotations in the body of a class, without evaluating them."""
     if sys.version_info >= (3, 14):
         from annotationlib import Format, get_annotations
 
-        return set(get_annotations(kind, format=Format.STRING))
-    return set(inspect.get_annotations(kind))
+        return get_annotations(kind, format=Format.STRING)
+    return inspect.get_annotations(kind)
+
+
+def annotated_names(kind: type) -> set[str]:
+    """Return the names that the body of a class annotates."""
+    return set(annotations_of(kind))
+
+
+def referenced_classes(members: Iterable[object]) -> Iterator[type]:
+    """Yield the classes that the code of ``members`` names, as in ``Order``, ``models.Order`` or ``Order.Line``."""
+    for item, scope in _reachable(members):
+        if isinstance(item, type):
+            yield item
+        elif isinstance(item, CodeType):
+            found = {id(value): value for name in item.co_names if (value := scope.get(name)) is not None}
+            pending = list(found.values())
+            while pending:
+                value = pending.pop()
+                if isinstance(value, type):
+                    yield value
+                if isinstance(value, type | ModuleType):
+                    inner = {id(child): child for child in map(vars(value).get, item.co_names)}
+                    pending += [child for key, child in inner.items() if key not in found]
+                    found |= inner
 
 
 def assigned_attributes(members: Iterable[object]) -> tuple[dict[str, set[type]], bool]:
@@ -80,6 +103,11 @@ def _stored_type(value: Instruction, owner: Instruction, store: Instruction) -> 
 
 def _reachable_code(members: Iterable[object]) -> Iterator[CodeType]:
     """Yield the application's code in ``members``, in the functions that they wrap, and in those that they call."""
+    return (item for item, _ in _reachable(members) if isinstance(item, CodeType))
+
+
+def _reachable(members: Iterable[object]) -> Iterator[tuple[object, dict[str, Any]]]:
+    """Yield ``members`` and the code and closure variables that they lead to, each with its global names."""
     stack: list[tuple[object, dict[str, Any]]] = [(member, {}) for member in members]
     seen: set[int] = set()
     while stack:
@@ -88,8 +116,8 @@ def _reachable_code(members: Iterable[object]) -> Iterator[CodeType]:
             continue
         seen.add(id(item))
         inner: list[object] = []
+        yield item, scope
         if isinstance(item, CodeType):
-            yield item
             called = [scope.get(name) for name in item.co_names]
             inner = [*item.co_consts, *(value for value in called if isinstance(value, FunctionType))]
         elif isinstance(item, FunctionType):

@@ -14,8 +14,10 @@ from .calls import command, encode_call, query
 from .changes import Changes, Entry, Page, Sizes
 from .codec import pack_answer, pack_refusal, read_answer
 from .dispatch import answer_query, check_command
+from .domain.context import CommandContext, command_context
+from .domain.values import TypeCodec
 from .extensions import session_of
-from .replicated import Replicated
+from .replicated import Replicated, encode_migration
 from .semaphores import Grant, Holder, SemaphoreInfo
 from .sessions import Sessions
 from .store import Store
@@ -40,6 +42,7 @@ Lending = SemaphoreInfo
 
 __all__ = [
     "Changes",
+    "CommandContext",
     "Entry",
     "Grant",
     "Holder",
@@ -52,11 +55,14 @@ __all__ = [
     "Sizes",
     "SqliteFSM",
     "Store",
+    "TypeCodec",
     "answer_query",
     "check_command",
     "command",
+    "command_context",
     "commands",
     "encode_call",
+    "encode_migration",
     "extensions",
     "pack_answer",
     "pack_refusal",

@@ -2,22 +2,33 @@
 
 A call is encoded as the msgpack array ``[1, name, arguments]``. The caller fills in default arguments, so
 that servers whose code has different defaults still apply the same call.
+
+A *typed* call is ``[1, name + TYPED, [version, compatible_with, arguments]]``, with the versions of the
+caller's class, and with the arguments and the result in the encoding of ``domain/values.py``.
+To a release without typed calls, it is an unknown command: its leader rejects
+the call, and a member that finds it in the log stops instead of diverging.
 """
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from copy import deepcopy
-from functools import wraps
+from functools import cached_property, wraps
 from inspect import Parameter
-from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, Literal, NamedTuple, ParamSpec, TypeVar, cast
 
-from ..errors import ConfigError
+import msgpack
+
+from ..errors import CommandFailedError, ConfigError
 from ..fsm import OnDiskFSM
 from ..runtime.introspection import signature
 from .codec import pack, unpack
+from .domain.exceptions import for_remote_caller
+from .domain.schema import Schema
+from .domain.values import UnknownTypeError, is_model_type
 from .limits import check_limits
 
 P = ParamSpec("P")
@@ -25,6 +36,12 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 VERSION = 1
 MARK = "__pyraft_call__"
+TYPED = " (needs a newer pyraft)"
+"""The suffix of a typed call's name. Older releases quote the name in their error messages."""
+_TYPED_BYTES = TYPED.encode()
+MIGRATE = "(migrate)"
+"""The name of the call that only migrates the state to the caller's class version."""
+MIGRATION_PENDING = "MigrationPending"
 
 _COMMAND_PREFIX, _QUERY_PREFIX = b"\x93\x01", b"\x93\xcc\x01"
 """The first bytes of a command and of a query. A query encodes the version in two bytes instead of one, which
@@ -39,6 +56,16 @@ class UnknownCallError(Exception):
     """This version of the class has no such method, or the method takes different arguments."""
 
 
+class Call(NamedTuple):
+    """A decoded call. The arguments of a typed call are still in their plain form."""
+
+    name: str
+    arguments: list[Any]
+    version: int = 1
+    compatible_with: int = 1
+    is_typed: bool = False
+
+
 class MethodSpec:
     """The kind, name and signature of a ``@command`` or ``@query`` method."""
 
@@ -49,6 +76,26 @@ class MethodSpec:
         self.parameters = list(self.signature.parameters.values())[1:]
         self.positional = sum(parameter.kind is not Parameter.KEYWORD_ONLY for parameter in self.parameters)
         self._check(method)
+        self.method = method
+        # The ``Replicated`` class replaces this schema with its own. A method of a mixin keeps it.
+        self.schema = Schema(type("YourClass", (), {}))
+        self.schema.methods.append(method)
+        self.is_adopted = False
+
+    @cached_property
+    def is_typed(self) -> bool:
+        """Whether calls use the typed encoding even if their arguments are plain values."""
+        return self.schema.is_typed_method(self.method)
+
+    def decode_outcome(self, data: bytes, value: Any, error: BaseException | None) -> tuple[Any, Any]:
+        """Return the result and the error for the remote caller that sent the call ``data``."""
+        if error is not None:
+            return None, for_remote_caller(error, self.schema.types)
+        try:
+            return self.schema.types.decode(value) if is_typed(data) else value, None
+        except (UnknownTypeError, ValueError) as problem:
+            text = f"{self.name} has run, but this client cannot decode its result: {problem}"
+            return None, CommandFailedError("ResultNotSendable", text)
 
     def _check(self, method: Callable[..., Any]) -> None:
         if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method):
@@ -111,14 +158,16 @@ def _copy_default(default: Any) -> Any:
 
     If commands shared and modified the default, a restart would reset it on one server only.
     """
-    return deepcopy(default) if isinstance(default, list | dict | set) else default
+    is_mutable = isinstance(default, list | dict | set) or is_model_type(type(default))
+    return deepcopy(default) if is_mutable else default
 
 
 def command(method: F) -> F:
     """Mark a method of a ``Replicated`` subclass as a command, which may change the state.
 
     Every server runs the same commands in the same order, so the method must be deterministic: it may depend
-    only on the state and its arguments. If it raises an exception, the client receives a CommandFailedError.
+    only on the state and its arguments. If it raises an exception, the caller can catch it by
+    its own type or as CommandFailedError. For the time and random values, use ``command_context``.
     """
     spec = MethodSpec("command", method)
 
@@ -149,6 +198,8 @@ def query(method: F) -> F:
             finally:
                 IN_DISK_QUERY.reset(token)
         with self._replicated.lock:
+            if self._replicated.older is not None:
+                return self._replicated.older_query(spec.name)(*args, **kwargs)
             return method(self, *args, **kwargs)
 
     setattr(run, MARK, spec)
@@ -175,9 +226,52 @@ def encode_call(method: Callable[Concatenate[Any, P], Any], *args: P.args, **kwa
         raise ConfigError(
             f"{spec.name} is a bound method. Pass it as {type(method.__self__).__name__}.{spec.name}"
         )
-    packed = pack([VERSION, spec.name, spec.bind_arguments(args, kwargs)])
+    packed = _pack_call(spec, spec.bind_arguments(args, kwargs))
     check_limits(packed, f"the call of {spec.name}")
     return packed if spec.kind == "command" else _QUERY_PREFIX + packed.removeprefix(_COMMAND_PREFIX)
+
+
+def _pack_call(spec: MethodSpec, arguments: list[Any]) -> bytes:
+    if not spec.is_typed:
+        with suppress(ConfigError):
+            return pack([VERSION, spec.name, arguments])
+    try:
+        plain = spec.schema.types.encode(arguments)
+    except (UnknownTypeError, ValueError) as error:
+        raise ConfigError(f"cannot encode the arguments of {spec.name}: {error}") from error
+    return pack_typed(Call(spec.name, plain, spec.schema.version, spec.schema.compatible_with))
+
+
+def pack_typed(call: Call) -> bytes:
+    """Encode a typed command whose arguments are in their plain form."""
+    return pack([VERSION, call.name + TYPED, [call.version, call.compatible_with, call.arguments]])
+
+
+def pack_migration(version: int) -> bytes:
+    """Encode a command that only migrates the state to the class version ``version``."""
+    return pack_typed(Call(MIGRATE, [], version, version))
+
+
+def is_typed(data: bytes) -> bool:
+    """Return whether ``data`` is a typed call."""
+    return typed_version(data) > 0
+
+
+def typed_version(data: bytes) -> int:
+    """Return the class version of a typed call, or 0 for anything else, without decoding the arguments."""
+    if _TYPED_BYTES not in data:
+        return 0
+    reader = msgpack.Unpacker()
+    try:
+        reader.feed(data)
+        reader.read_array_header()
+        reader.skip()
+        name = reader.unpack()
+        reader.read_array_header()
+        version = reader.unpack() if type(name) is str and name.endswith(TYPED) else 0
+    except (ValueError, TypeError, RecursionError, msgpack.UnpackException):
+        return 0
+    return int(version) if isinstance(version, int) and version > 0 else 0
 
 
 def is_query(data: bytes) -> bool:
@@ -185,13 +279,17 @@ def is_query(data: bytes) -> bool:
     return data.startswith(_QUERY_PREFIX)
 
 
-def decode_call(data: bytes) -> tuple[str, list[Any]]:
-    """Return the method name and the arguments of an encoded call.
+def decode_call(data: bytes) -> Call:
+    """Decode a call.
 
     Raises:
         ConfigError: ``data`` is not an encoded call.
     """
     match unpack(data):
         case [int(version), str(name), list(arguments)] if version == VERSION and version is not True:
-            return name, arguments
+            if not name.endswith(TYPED):
+                return Call(name, arguments)
+            match arguments:
+                case [int(version), int(oldest), list(arguments)] if 0 < oldest <= version:
+                    return Call(name.removesuffix(TYPED), arguments, int(version), int(oldest), True)
     raise ConfigError(f"the data ({len(data)} bytes) is not a method call. Create it with encode_call")

@@ -109,6 +109,21 @@ TOO_MANY_UNACKNOWLEDGED = "TooManyUnanswered"
 RESULT_DISCARDED = "AnswerGone"
 
 
+ERROR_DETAILS = "pyraft-error"
+"""The first item of an error's value if the others describe the exception (see ``domain/exceptions.py``)."""
+
+
+class StoredError(CommandFailedError):
+    """An application's exception that carries the fields of its stored result."""
+
+    _stored: list[Any]
+
+
+def is_library_kind(kind: str) -> bool:
+    """Return whether ``kind`` is the name of one of the library's own command errors."""
+    return kind in _TEXTS
+
+
 def pack_answer(value: Any) -> bytes:
     """Encode the result of a command that returned ``value``. ``read_answer`` decodes it.
 
@@ -135,11 +150,13 @@ def pack_refusal(error: BaseException) -> bytes:
     except Exception:
         # An application can raise the library's errors with arbitrary values in them. A result must still be
         # stored, or a retry would apply the command again.
-        return pack([1, *_application_error_fields(error)])
+        return pack([1, *application_error_fields(error)])
 
 
 def _error_fields(error: BaseException) -> list[Any]:
     match error:
+        case StoredError():
+            return error._stored
         case ConflictError():
             return ["ConflictError", "", error.found]
         case StateFullError():
@@ -150,10 +167,11 @@ def _error_fields(error: BaseException) -> list[Any]:
             return [error.kind, "", error.value]
         case CommandFailedError():
             return [_storable(error.kind), _storable(error.text), None]
-    return _application_error_fields(error)
+    return application_error_fields(error)
 
 
-def _application_error_fields(error: BaseException) -> list[Any]:
+def application_error_fields(error: BaseException) -> list[Any]:
+    """Return the kind, text and value that are stored for an application's exception."""
     kind = _storable(type(error).__name__)
     # Without text, the client would mistake this for the library's error of the same name and might retry.
     return [kind, _stored_message(error) or (kind if kind in _TEXTS else ""), None]
@@ -242,7 +260,7 @@ _TEXTS: dict[str, Callable[[Any], str]] = {
     ),
     "ResultNotSendable": lambda name: (
         f"the command was applied, but its result of type {name} cannot be encoded. Return None, bool, int, "
-        "float, str, bytes, list or dict"
+        "float, str, bytes, list or dict, or name its type in the return annotation of a Replicated method"
     ),
     "ResultTooLarge": lambda size: (
         f"the command was applied, but its result ({size} bytes) is too large to store for deduplication. "

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from ..fsm import FSM, OnDiskFSM
 from . import commands
+from .calls import is_typed, typed_version
 from .codec import command_error, pack_refusal
 from .limits import check_limits
-from .replicated import Replicated, check_call, run_query
+from .replicated import Replicated, check_call, class_version, run_query, without_migration
 from .sessions import Sessions
 from .store import Store
-from .versions import INITIAL_VERSION
+from .versions import INITIAL_VERSION, TYPED_CALLS
 
 
 def check_command(fsm: FSM, data: bytes) -> None:
@@ -41,7 +42,49 @@ def check_command_limits(fsm: FSM, data: bytes) -> None:
 
 def required_version(fsm: FSM, data: bytes) -> int:
     """Return the cluster version that a command requires."""
-    return commands.required_version(data) if isinstance(_unwrap(fsm), Store) else INITIAL_VERSION
+    inner = _unwrap(fsm)
+    if isinstance(inner, Store):
+        return commands.required_version(data)
+    return TYPED_CALLS if isinstance(inner, Replicated) and is_typed(data) else INITIAL_VERSION
+
+
+def expected_version(fsm: FSM) -> int:
+    """Return the cluster version that every command of ``fsm`` will require."""
+    inner = _unwrap(fsm)
+    return (
+        TYPED_CALLS if isinstance(inner, Replicated) and inner.__pyraft_schema__.is_typed else INITIAL_VERSION
+    )
+
+
+def class_versions(fsm: FSM) -> tuple[int, int]:
+    """Return the class version of the state and that of this server's code. Both are 1 without ``Replicated``."""
+    inner = _unwrap(fsm)
+    return (
+        (class_version(inner), inner.__pyraft_schema__.version) if isinstance(inner, Replicated) else (1, 1)
+    )
+
+
+def required_class_version(fsm: FSM, data: bytes) -> int:
+    """Return the class version to which a command migrates the state, or 0 if it causes no migration."""
+    inner = _unwrap(fsm)
+    if not isinstance(inner, Replicated):
+        return 0
+    version = typed_version(data)
+    return version if version > class_version(inner) else 0
+
+
+def harmless_form(fsm: FSM, data: bytes, cluster_version: int) -> bytes:
+    """Return a form of a command that no member stops at, for when a version could not be raised.
+
+    This is the command itself, the same call for the current class version, or no bytes, which members of every
+    release reject with ``BadCommand``.
+    """
+    inner = _unwrap(fsm)
+    if not isinstance(inner, Replicated):
+        return data
+    if required_version(fsm, data) > cluster_version:
+        return b""
+    return (without_migration(inner, data) or b"") if required_class_version(fsm, data) else data
 
 
 def answer_query(fsm: FSM, question: bytes) -> bytes:

@@ -3,18 +3,41 @@
 from __future__ import annotations
 
 import logging
+import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import partial, wraps
+from itertools import count
 from threading import RLock
-from typing import Any, BinaryIO, Self
+from types import EllipsisType, FrameType
+from typing import Any, BinaryIO, ClassVar, Self
 
 from ..configuration import Configuration
-from ..errors import CommandTooLargeError, ConfigError, CorruptStoreError, ReadTimeoutError
+from ..errors import (
+    CommandFailedError,
+    CommandTooLargeError,
+    ConfigError,
+    CorruptStoreError,
+    ReadTimeoutError,
+)
 from ..fsm import FSM, ConfigurationStore, Digest, OnDiskFSM
 from ..log import Log
 from ..runtime.introspection import annotated_names, assigned_attributes
-from .calls import MARK, MethodSpec, UnknownCallError, decode_call, is_query
+from . import extensions
+from .calls import (
+    MARK,
+    MIGRATE,
+    MIGRATION_PENDING,
+    Call,
+    MethodSpec,
+    UnknownCallError,
+    decode_call,
+    is_query,
+    is_typed,
+    pack_migration,
+    pack_typed,
+)
 from .codec import (
     DIRECT_CALL,
     UNSUPPORTED_ASSIGNMENT,
@@ -25,19 +48,31 @@ from .codec import (
     pack_refusal,
     unpack,
 )
+from .domain.context import CommandContext, current_context
+from .domain.exceptions import for_local_caller
+from .domain.schema import Schema, Types
+from .domain.snapshot import add_header, split_header
+from .domain.values import TypeTable, UnknownTypeError, is_model_type
 from .formats.digests import replicated_digest
 from .formats.outcomes import comparable_value
 from .limits import check_limits
-from .replicated_state import SUPPORTED_TYPES, Attributes, describe_drift, is_method, unpack_state
+from .replicated_state import (
+    SUPPORTED_TYPES,
+    Attributes,
+    describe_drift,
+    has_domain_values,
+    is_method,
+    unpack_state,
+)
 
 _log = logging.getLogger(__name__)
 
-_MAGIC = b"pyraft-replicated-1\n"
 _ATOMS = (type(None), bool, int, float, str, bytes)
+_direct_calls = count(1)
 
 
 class UpdateNeededError(Exception):
-    """The log contains a command that this server's version of the class does not define."""
+    """The log or a snapshot contains something that this server's version of the class cannot apply."""
 
 
 class _Bookkeeping:
@@ -46,12 +81,30 @@ class _Bookkeeping:
     Attributes:
         lock: Held while a command or query runs.
         state: The tracker of the object's attributes, or None until a server uses the object.
+        previous: The object of the preceding class version, once a server uses this one.
+        older: The object of an older class version that holds the state until it is migrated, or None.
+        clock: The latest time that a command has seen, in nanoseconds, or 0.
+        is_plain_call: Whether the running command has the plain encoding.
+        has_history: Whether the object has applied a command or restored a snapshot.
+        has_domain_attribute: Whether ``__init__`` has assigned a domain value.
     """
 
     def __init__(self) -> None:
         self.lock = RLock()
         self.state: Attributes | None = None
         self.is_applying = False
+        self.previous: Replicated | None = None
+        self.older: Replicated | None = None
+        self.clock = 0
+        self.is_plain_call = False
+        self.has_history = False
+        self.has_domain_attribute = False
+
+    def older_query(self, name: str) -> Any:
+        """Return the query ``name`` of the object that holds the state until it is migrated."""
+        if self.older is None or _find_method(self.older, name, "query") is None:
+            raise CommandFailedError(MIGRATION_PENDING, f"{name} needs a state that is not migrated yet")
+        return getattr(self.older, name)
 
     @contextmanager
     def guard_command(self, name: str) -> Iterator[None]:
@@ -62,7 +115,22 @@ class _Bookkeeping:
         with self.lock:
             if self.state is not None and not self.is_applying:
                 raise ConfigError(DIRECT_CALL.format(name, name))
+            if self.is_applying or current_context.get() is not None:
+                yield
+                return
+            context = CommandContext(Log(next(_direct_calls), appended_at=time.time_ns()), self.clock)
+            with self.running(context):
+                yield
+
+    @contextmanager
+    def running(self, context: CommandContext) -> Iterator[None]:
+        """Provide ``context`` to ``command_context``, and remember the time that was read from it."""
+        token = current_context.set(context)
+        try:
             yield
+        finally:
+            current_context.reset(token)
+            self.clock = context._clock
 
 
 class Replicated(FSM):
@@ -70,17 +138,33 @@ class Replicated(FSM):
 
     Set the initial state as attributes in ``__init__``, and mark methods with ``@command`` and ``@query``.
 
-    Attributes may hold None, bool, int, float, str, bytes, list, dict, tuple and set. Other values raise
-    ConfigError. Snapshots include every attribute. If a new version of the class adds an attribute, restoring
-    an older snapshot gives it the value set by ``__init__``. If it renames or removes an attribute or changes
-    its type, the stored value is restored unchanged, and a warning is logged.
+    Arguments, results and attributes may be None, bool, int, float, str, bytes, list, dict, tuple, set,
+    ``datetime``, ``date``, ``time``, ``timedelta``, ``Decimal`` and ``UUID``. They may also be the dataclasses,
+    enums, named tuples and pydantic models that the class names in its annotations or methods. Other values
+    raise ConfigError.
 
-    Upgrade all servers before using a new command. A server that finds an unknown command in the log stops
+    The class statement accepts these keyword arguments:
+
+    - ``types``: Further types and exceptions, as a list, or as a dict by the names under which to store them.
+    - ``version``: The class version, which is 1 by default. The first call of a higher version migrates the
+      state, at the same log index on every server.
+    - ``previous``: The class of the preceding version, or a function that creates an instance of it. It applies
+      the log up to the migration, and is then passed to the method ``migrate(self, old)``. By then, ``self`` has
+      the attributes that both versions define. It may be None once no log, snapshot or backup is that old.
+    - ``compatible_with``: The lowest version whose calls mean the same as those of this version. Callers of
+      these versions keep working throughout an upgrade. The default is ``version``.
+
+    Snapshots include every attribute. If the class gains an attribute without a new version, restoring an older
+    snapshot gives it the value set by ``__init__``. If an attribute is renamed or removed or changes its type,
+    the stored value is restored unchanged, and a warning is logged.
+
+    Upgrade all servers before using a new command or type. A server that finds an unknown one in the log stops
     with an error.
     """
 
     __slots__ = ("_replicated",)
     _replicated: _Bookkeeping
+    __pyraft_schema__: ClassVar[Schema]
 
     def __new__(cls, *_: Any, **__: Any) -> Self:
         """Set up the bookkeeping here, so that subclasses need not call ``super().__init__()``."""
@@ -88,8 +172,16 @@ class Replicated(FSM):
         object.__setattr__(instance, "_replicated", _Bookkeeping())
         return instance
 
-    def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Reject a command or query that shadows an ``FSM`` method, and an override that omits the decorator."""
+    def __init_subclass__(
+        cls,
+        *,
+        types: Types | None = None,
+        version: int | None = None,
+        previous: Callable[[], Replicated] | EllipsisType | None = ...,
+        compatible_with: int | None = None,
+        **kwargs: Any,
+    ) -> None:
+        """Record the class arguments, and reject commands and queries that are declared incorrectly."""
         super().__init_subclass__(**kwargs)
         for name, value in vars(cls).items():
             is_marked = isinstance(getattr(value, MARK, None), MethodSpec)
@@ -102,13 +194,21 @@ class Replicated(FSM):
                     f"{cls.__name__}.{name} overrides a command or query, so it also needs @command or @query"
                 )
         _release_digest_name(cls)
+        if "__pyraft_schema__" in vars(cls):  # @dataclass(slots=True) has created the class again.
+            return
+        schemas = [base.__pyraft_schema__ for base in cls.__bases__ if issubclass(base, Replicated)]
+        base = max(schemas, key=lambda schema: (schema.version, schema.is_declared))
+        cls.__pyraft_schema__ = schema = Schema(cls, base, _local_classes(sys._getframe(1)))
+        if types is not None:
+            schema.register(types)
+        if version is not None or previous is not ... or compatible_with is not None:
+            schema.declare_version(version, previous, compatible_with)
+        _adopt_methods(cls, schema)
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Reject values that a snapshot cannot store, because they would be lost or altered by a restart."""
         if type(value) not in SUPPORTED_TYPES and not is_method(self, name):
-            raise ConfigError(
-                UNSUPPORTED_ASSIGNMENT.format(f"{type(self).__name__}.{name}", type(value).__name__)
-            )
+            _check_assignment(self, name, type(value))
         object.__setattr__(self, name, value)
 
     def apply(self, log: Log) -> Any:
@@ -117,7 +217,7 @@ class Replicated(FSM):
         An exception that the command raises is reported to the client that sent it.
         """
         try:
-            name, arguments = decode_call(log.data)
+            call = decode_call(log.data)
         except ConfigError:
             raise command_error("BadCommand") from None
         # Trust the sender's marker rather than the local class. Otherwise servers with different versions of
@@ -127,48 +227,50 @@ class Replicated(FSM):
         bookkeeping = self._replicated
         with bookkeeping.lock, applying():
             self._attach()
-            spec = _find_method(self, name, "command")
-            bookkeeping.is_applying = True
-            try:
-                if spec is None:
-                    raise UnknownCallError(name)
-                result = spec.run(self, arguments)
-            except UnknownCallError as unknown:
-                raise UpdateNeededError(
-                    f"{type(self).__name__} has no command {str(unknown)[:200]!r} on this server, but the "
-                    "log contains it. Upgrade the application on this server, or restore the method if a "
-                    "newer version removed it"
-                ) from None
-            finally:
-                bookkeeping.is_applying = False
-            return _copy_result(result)
+            with bookkeeping.running(CommandContext(log, bookkeeping.clock)):
+                _reach_version(self, call.version)
+                if call.name == MIGRATE and call.is_typed:
+                    return class_version(self)
+                holder = _holder(self)
+                result = _run_command(holder, call, self.is_fatal)
+            if not call.is_typed:
+                return _copy_result(result)
+            types = holder.__pyraft_schema__.types
+            # ``Sessions`` encodes the result of such an entry for a remote caller.
+            return _copy_typed_result(result, types, keep_plain=log.extensions.startswith(extensions.MARK))
 
     def snapshot(self) -> bytes:
         """Return all attributes, serialized."""
         with self._replicated.lock:
-            return _MAGIC + self._attach().pack(self)
+            self._attach()
+            holder = _holder(self)
+            packed = holder._attach().pack(holder)
+            return add_header(packed, class_version(self), self._replicated.clock, has_domain_values(packed))
 
     def restore(self, source: BinaryIO) -> None:
         """Replace all attributes with those in the snapshot."""
-        data = _read_all(source)
-        if not data.startswith(_MAGIC):
-            raise CorruptStoreError(
-                f"the snapshot belongs to a different state machine: it starts with {data[:40]!r}"
-            )
-        try:
-            state = unpack_state(data[len(_MAGIC) :])
-        except (ValueError, TypeError) as error:
-            raise CorruptStoreError(f"the snapshot is truncated or corrupt: {error}") from error
-        with self._replicated.lock:
-            attributes = self._attach()
-            attributes.replace(self, state)
-            drift = describe_drift(type(self), attributes.initial_types, state)
+        version, clock, data = split_header(_read_all(source))
+        bookkeeping = self._replicated
+        with bookkeeping.lock:
+            self._attach()
+            holder = _object_for(self, version, "the snapshot")
+            try:
+                state = unpack_state(data, holder.__pyraft_schema__.types)
+            except UnknownTypeError as error:
+                raise UpdateNeededError(f"cannot restore the snapshot: {error}. {_TYPE_ADVICE}") from None
+            except (ValueError, TypeError) as error:
+                raise CorruptStoreError(f"the snapshot is truncated or corrupt: {error}") from error
+            attributes = holder._attach()
+            attributes.replace(holder, state)
+            _set_holder(self, holder)
+            bookkeeping.clock, bookkeeping.has_history = clock, True
+            drift = describe_drift(type(holder), attributes.initial_types, state)
         if drift:
             _log.warning(
                 "the snapshot does not match this version of %s: %s. The stored values were restored unchanged. "
                 "If this server runs an older version, upgrade it. Otherwise keep the old attributes, or add a "
                 "@command that converts or deletes them and call it once all servers are upgraded",
-                type(self).__name__,
+                type(holder).__name__,
                 "; ".join(drift),
             )
 
@@ -180,8 +282,14 @@ class Replicated(FSM):
         """
         with self._replicated.lock:
             # Do not attach: an object that belongs to no server must still accept direct calls afterwards.
-            attributes = self._replicated.state or Attributes(self)
-            return partial(replicated_digest, attributes.pack_for_digest(self))
+            if self.__pyraft_schema__.previous is not None:
+                self._attach()  # The state starts in the oldest version.
+            holder = _holder(self)
+            attributes = holder._replicated.state or Attributes(holder, holder.__pyraft_schema__)
+            packed, version = attributes.pack_for_digest(holder), holder.__pyraft_schema__.version
+            if version > 1 or self._replicated.clock:
+                packed = add_header(packed, version, self._replicated.clock, True)
+            return partial(replicated_digest, packed)
 
     def _find_digest_method(self) -> Callable[[], Digest]:
         return partial(Replicated.digest, self)
@@ -189,7 +297,9 @@ class Replicated(FSM):
     def _digest_schema(self) -> str:
         # A new version of the class may add an attribute, which the members that run the old one lack.
         with self._replicated.lock:
-            return " ".join(sorted(self._attach().initial_types))
+            self._attach()
+            holder = _holder(self)
+            return " ".join([*sorted(holder._attach().initial_types), *holder.__pyraft_schema__.layout()])
 
     def store_configuration(self, index: int, configuration: Configuration) -> None:
         """Mark the object as used by a server, which rejects direct calls even before the first command."""
@@ -203,15 +313,24 @@ class Replicated(FSM):
 
     def _comparable_result(self, log: Log, result: Any) -> bytes:
         """Return the form of a command's result that members compare. The FSM thread calls this."""
+        if is_typed(log.data):
+            with suppress(UnknownTypeError, ValueError):  # A subclass has replaced the result.
+                result = _holder(self).__pyraft_schema__.types.encode(result)
         return comparable_value(result)
 
     def _attach(self) -> Attributes:
         """Mark the object as used by a server, and return the tracker of its attributes."""
         bookkeeping = self._replicated
         if bookkeeping.state is None:
-            bookkeeping.state = Attributes(self)
+            schema = self.__pyraft_schema__
+            if schema.previous is not None:
+                bookkeeping.previous = _create_previous(schema, schema.previous)
+                bookkeeping.older = _holder(bookkeeping.previous)
+            bookkeeping.state = Attributes(self, schema)
         return bookkeeping.state
 
+
+Replicated.__pyraft_schema__ = Schema(Replicated)
 
 # Registered rather than inherited, so that a subclass can list both classes as bases in either order.
 ConfigurationStore.register(Replicated)
@@ -244,6 +363,233 @@ def _release_digest_name(cls: type[Replicated]) -> None:
         setattr(cls, "digest", _Absent())  # noqa: B010
 
 
+def _local_classes(frame: FrameType | None) -> dict[str, type]:
+    """Return the classes that are local to the function in which a class statement runs."""
+    while frame is not None and frame.f_code.co_name in ("__new__", "__init_subclass__"):
+        frame = frame.f_back
+    if frame is None or frame.f_locals is frame.f_globals:
+        return {}
+    return {name: value for name, value in frame.f_locals.items() if isinstance(value, type)}
+
+
+def _adopt_methods(cls: type[Replicated], schema: Schema) -> None:
+    """Tie the commands and queries to ``schema``, because ``encode_call`` is given only the method."""
+    members = {name: member for base in reversed(cls.__mro__) for name, member in vars(base).items()}
+    for name, member in members.items():
+        spec = getattr(member, MARK, None)
+        if not isinstance(spec, MethodSpec):
+            continue
+        schema.methods.append(spec.method)
+        if spec.kind == "command":
+            schema.commands.append(spec.method)
+        if name in vars(cls) and not spec.is_adopted:
+            spec.schema, spec.is_adopted = schema, True
+        elif schema.is_declared and name not in vars(cls):
+            # An inherited method gets a copy, which is called with this class's version and types.
+            copy = _redeclare(member, spec)
+            getattr(copy, MARK).schema, getattr(copy, MARK).is_adopted = schema, True
+            setattr(cls, name, copy)
+
+
+def _redeclare(member: Callable[..., Any], spec: MethodSpec) -> Callable[..., Any]:
+    @wraps(member)
+    def inherited(*args: Any, **kwargs: Any) -> Any:
+        return member(*args, **kwargs)
+
+    setattr(inherited, MARK, MethodSpec(spec.kind, spec.method))
+    return inherited
+
+
+def _check_assignment(owner: Replicated, name: str, kind: type) -> None:
+    """Raise ConfigError unless the attribute ``name`` may get a value of ``kind``, which is not a plain type."""
+    bookkeeping, schema, context = owner._replicated, owner.__pyraft_schema__, current_context.get()
+    # A plain call must fail as it does on older releases, unless those cannot run this class at all.
+    may_be_typed = (
+        not bookkeeping.is_plain_call
+        or schema.is_declared
+        or bookkeeping.has_domain_attribute
+        or (context is not None and context._is_used)
+    )
+    attribute = f"{type(owner).__name__}.{name}"
+    if may_be_typed and schema.types.supports(kind):
+        bookkeeping.has_domain_attribute |= bookkeeping.state is None and context is None
+    elif may_be_typed and is_model_type(kind):
+        raise ConfigError(f"cannot set {attribute}: add {kind.__name__} to the types argument of the class")
+    else:
+        raise ConfigError(UNSUPPORTED_ASSIGNMENT.format(attribute, kind.__name__))
+
+
+# Class versions
+
+
+def class_version(owner: Replicated) -> int:
+    """Return the class version of the state, which is lower than that of the class until it is migrated."""
+    if owner._replicated.state is None and owner.__pyraft_schema__.previous is not None:
+        with owner._replicated.lock:
+            owner._attach()
+    return _holder(owner).__pyraft_schema__.version
+
+
+def encode_migration(cls: type[Replicated]) -> bytes:
+    """Encode a command that only migrates the state to the version of ``cls``, and returns the state's version.
+
+    Any other command of that version also migrates the state before it runs.
+    """
+    if Replicated not in getattr(cls, "__mro__", ()):
+        raise ConfigError(f"expected a subclass of Replicated, got {cls!r:.200}")
+    return pack_migration(cls.__pyraft_schema__.version)
+
+
+def without_migration(owner: Replicated, data: bytes) -> bytes | None:
+    """Return the command ``data`` as a call of the state's class version, or None if it needs the newer one."""
+    try:
+        call, current = decode_call(data), class_version(owner)
+        if call.compatible_with > current:
+            return None
+        older = pack_typed(call._replace(version=current))
+        check_call(owner, older)
+    except ConfigError:
+        return None
+    return older
+
+
+def _holder(owner: Replicated) -> Replicated:
+    """Return the object that holds the state."""
+    older = owner._replicated.older
+    return owner if older is None else older
+
+
+def _set_holder(owner: Replicated, holder: Replicated) -> None:
+    owner._replicated.older = None if holder is owner else holder
+    holder._replicated.older = None
+
+
+def _create_previous(schema: Schema, factory: Callable[[], Any]) -> Replicated:
+    try:
+        previous = factory()
+        if not isinstance(previous, Replicated) or previous.__pyraft_schema__.version != schema.version - 1:
+            raise TypeError(f"{type(previous).__name__} is not a Replicated class of that version")
+        previous._attach()
+    except Exception as error:
+        raise UpdateNeededError(
+            f"cannot create version {schema.version - 1} of {schema.cls.__name__} from its previous argument: "
+            f"{error}"
+        ) from error
+    return previous
+
+
+def _object_for(owner: Replicated, version: int, source: str) -> Replicated:
+    """Return the object of a class version, or raise UpdateNeededError. ``source`` is for the message."""
+    found: Replicated | None = owner
+    while found is not None and found.__pyraft_schema__.version != version:
+        found = found._replicated.previous
+    if found is not None:
+        return found
+    own = owner.__pyraft_schema__.version
+    advice = "Upgrade the application on this server" if version > own else "Pass that class as previous="
+    raise UpdateNeededError(
+        f"{source} has class version {version}, but this server runs version {own} of {type(owner).__name__}. "
+        f"{advice}"
+    )
+
+
+def _reach_version(owner: Replicated, version: int) -> None:
+    """Migrate the state for a command of class version ``version``, or reject a command that is too old."""
+    bookkeeping, current = owner._replicated, class_version(owner)
+    if version > current or not bookkeeping.has_history:
+        # Without history, an older command is not a late one: this server lacks the class that applied it.
+        _object_for(owner, version, "the log")
+    bookkeeping.has_history = True
+    for step in range(current + 1, version + 1):
+        new = _object_for(owner, step, "the log")
+        _migrate(_holder(owner), new)
+        _set_holder(owner, new)
+    if version < current:
+        _check_caller(_holder(owner), version)
+
+
+def _migrate(old: Replicated, new: Replicated) -> None:
+    """Move the state from ``old`` to ``new``.
+
+    A failure is fatal. If it only failed the command, a server that replays the log with a corrected
+    ``migrate`` would migrate at an earlier index than the others.
+    """
+    attributes, version = new._attach(), new.__pyraft_schema__.version
+    new._replicated.older, new._replicated.is_applying = None, True
+    try:
+        state = old._attach().current(old)
+        attributes.replace(new, {name: state[name] for name in state if name in attributes.initial_types})
+        getattr(new, "migrate")(old)  # noqa: B009  (only a subclass defines it)
+        attributes.pack(new)  # Fail now if no snapshot could be taken.
+    except Exception as error:
+        new._replicated.older = old
+        raise UpdateNeededError(
+            f"{type(new).__name__}.migrate failed to migrate the state to version {version}: {error!r}. Correct "
+            "it and restart the server, whose log and snapshots are intact"
+        ) from error
+    finally:
+        new._replicated.is_applying = False
+    old._attach().replace(old, {})
+
+
+def _check_caller(holder: Replicated, version: int) -> None:
+    schema = holder.__pyraft_schema__
+    if version < schema.compatible_with:
+        # Never change this text, because sessions store it.
+        raise CommandFailedError(
+            "ClassVersionTooOld",
+            f"the caller uses class version {version}, but the state has version {schema.version}. Nothing was "
+            "changed. Upgrade the caller",
+        )
+
+
+# Running calls
+
+_TYPE_ADVICE = (
+    "Upgrade the application on this server. If this is the newer code, keep the old types in the previous "
+    "class version"
+)
+
+
+def _run_command(holder: Replicated, call: Call, is_fatal: Callable[[Exception], bool]) -> Any:
+    bookkeeping, name = holder._replicated, type(holder).__name__
+    try:
+        arguments = _arguments(holder, call)
+    except UnknownTypeError as error:
+        raise UpdateNeededError(f"cannot apply {call.name[:200]!r}: {error}. {_TYPE_ADVICE}") from None
+    except ValueError:
+        raise command_error("BadCommand") from None
+    spec = _find_method(holder, call.name, "command")
+    bookkeeping.is_applying, bookkeeping.is_plain_call = True, not call.is_typed
+    try:
+        if spec is None:
+            raise UnknownCallError(call.name)
+        return spec.run(holder, arguments)
+    except UnknownCallError as unknown:
+        raise UpdateNeededError(
+            f"{name} has no command {str(unknown)[:200]!r} on this server, but the "
+            "log contains it. Upgrade the application on this server, or restore the method if a "
+            "newer version removed it"
+        ) from None
+    except Exception as error:
+        if is_fatal(error):
+            raise
+        failure = for_local_caller(error, holder.__pyraft_schema__.types if call.is_typed else None)
+    finally:
+        bookkeeping.is_applying = bookkeeping.is_plain_call = False
+    try:
+        raise failure  # Outside the handler, so that the original does not become its context.
+    finally:
+        del failure  # The traceback refers to this frame.
+
+
+def _arguments(holder: Replicated, call: Call) -> list[Any]:
+    arguments: list[Any] = (
+        holder.__pyraft_schema__.types.decode(call.arguments) if call.is_typed else call.arguments
+    )
+    return arguments
+
+
 def run_query(owner: Replicated | OnDiskFSM, data: bytes) -> bytes:
     """Run an encoded ``@query`` call on ``owner`` and return the encoded result. Thread-safe.
 
@@ -255,37 +601,85 @@ def run_query(owner: Replicated | OnDiskFSM, data: bytes) -> bytes:
     except (ConfigError, CommandTooLargeError) as error:
         return pack_refusal(error)
     try:
-        name, arguments = decode_call(data)
+        call = decode_call(data)
     except ConfigError:
         return pack_refusal(command_error("UnknownQuery"))
-    spec = _find_method(owner, name, "query")
+    if isinstance(owner, OnDiskFSM):
+        return _answer_query(owner, call)
+    with owner._replicated.lock:  # Encode under the lock: the result may refer to the state.
+        try:
+            holder = _holder_for_query(owner, call)
+        except (CommandFailedError, ConfigError) as error:
+            return pack_refusal(error)
+        return _answer_query(holder, call)
+
+
+def _holder_for_query(owner: Replicated, call: Call) -> Replicated:
+    current, holder = class_version(owner), _holder(owner)
+    _check_caller(holder, call.version)
+    if call.version > current:
+        spec = _find_method(holder, call.name, "query")
+        if call.compatible_with > current or spec is None or not spec.accepts(len(call.arguments)):
+            text = f"the caller uses class version {call.version}, but the state still has version {current}"
+            raise CommandFailedError(MIGRATION_PENDING, text)
+    return holder
+
+
+def _answer_query(owner: Replicated | OnDiskFSM, call: Call) -> bytes:
+    spec = _find_method(owner, call.name, "query")
     if spec is None:
         return pack_refusal(command_error("UnknownQuery"))
+    types = (owner.__pyraft_schema__ if isinstance(owner, Replicated) else spec.schema).types
     try:
-        if isinstance(owner, OnDiskFSM):
-            return pack_answer(spec.run(owner, arguments))
-        with owner._replicated.lock:  # Encode under the lock: the result may refer to the state.
-            return pack_answer(spec.run(owner, arguments))
+        arguments = types.decode(call.arguments) if call.is_typed else call.arguments
+    except (UnknownTypeError, ValueError) as error:
+        return pack_refusal(_undecodable(call, error))
+    try:
+        result = spec.run(owner, arguments)
+        return pack_answer(_copy_typed_result(result, types, keep_plain=True) if call.is_typed else result)
     except UnknownCallError:
         return pack_refusal(command_error("UnknownQuery"))
     except Exception as error:
         if isinstance(owner, OnDiskFSM) and owner.is_fatal(error):
             raise ReadTimeoutError(f"this member failed to read its state: {error!r}") from error
-        return pack_refusal(error)
+        return pack_refusal(for_local_caller(error, types) if call.is_typed else error)
+
+
+def _undecodable(call: Call, error: Exception) -> ConfigError:
+    return ConfigError(
+        f"cannot decode the arguments of {call.name[:80]}: {error}. Upgrade the servers before their clients"
+    )
 
 
 def check_call(owner: Replicated, data: bytes) -> None:
     """Raise ConfigError unless ``data`` is a valid call of one of ``owner``'s commands."""
     check_limits(data)
-    name, arguments = decode_call(data)
+    call = decode_call(data)
+    name, given = call.name[:80], len(call.arguments)
     if is_query(data):
-        raise ConfigError(f"{name[:80]}: {command_error('IsQuery').text}")
-    spec = _find_method(owner, name, "command")
-    if spec is None or not spec.accepts(len(arguments)):
+        raise ConfigError(f"{name}: {command_error('IsQuery').text}")
+    current = class_version(owner)
+    if call.version > owner.__pyraft_schema__.version and without_migration(owner, data) is not None:
+        return
+    try:
+        if not owner._replicated.has_history:
+            _object_for(owner, call.version, "the call")
+        holder = _object_for(owner, max(call.version, current), "the call")
+    except UpdateNeededError as error:
+        raise ConfigError(str(error)) from None
+    # Every member rejects an outdated call when it applies it, with an error that the caller can recognize.
+    if (call.name == MIGRATE and call.is_typed) or call.version < holder.__pyraft_schema__.compatible_with:
+        return
+    spec = _find_method(holder, call.name, "command")
+    if spec is None or not spec.accepts(given):
         raise ConfigError(
-            f"{type(owner).__name__} has no command {name[:80]!r} that takes {len(arguments)} arguments. "
+            f"{type(holder).__name__} has no command {name!r} that takes {given} arguments. "
             "Upgrade the servers before their clients"
         )
+    try:
+        _arguments(holder, call)
+    except (UnknownTypeError, ValueError) as error:
+        raise _undecodable(call, error) from error
 
 
 def _find_method(owner: FSM, name: str, kind: str) -> MethodSpec | None:
@@ -301,6 +695,16 @@ def _copy_result(result: Any) -> Any:
         return unpack(pack(result))
     except ConfigError:
         raise command_error("ResultNotSendable", type(result).__name__[:200]) from None
+
+
+def _copy_typed_result(result: Any, types: TypeTable, keep_plain: bool) -> Any:
+    """Copy the result of a typed call, either in its plain form or with its types."""
+    try:
+        plain = unpack(pack(types.encode(result)))
+        return plain if keep_plain else types.decode(plain)
+    except (UnknownTypeError, ValueError, ConfigError) as error:
+        name = error.type_name if isinstance(error, UnknownTypeError) else ""
+        raise command_error("ResultNotSendable", (name or type(result).__name__)[:200]) from None
 
 
 def _read_all(source: BinaryIO) -> bytes:

@@ -10,6 +10,9 @@ A restored server must be identical to one that applied every entry, which plain
 - msgpack writes a list that is referenced twice as two lists. A later command would then change both
   references on most servers, but only one on a restored server. The snapshot therefore ends with the paths of
   all shared objects. Older versions do not interpret these paths and read the rest as before.
+
+A state that contains domain values is first converted with ``TypeTable.encode``, and stored under one reserved
+key. Any other state keeps the format that older releases read.
 """
 
 from __future__ import annotations
@@ -28,6 +31,8 @@ import msgpack
 from ..errors import ConfigError
 from ..runtime.introspection import assigned_attributes
 from .codec import UNSTORABLE_ATTRIBUTE, UNSUPPORTED_TYPE
+from .domain.schema import Schema
+from .domain.values import TypeTable, UnknownTypeError, UnsupportedTypeError
 from .nesting import Container, describe_container, pack_nested, unpack_nested
 
 _MUTABLE_TYPES = (list, dict, set)
@@ -60,6 +65,9 @@ _SHARED_KEY = "(places)"
 An older version carries this key along while the state changes. The checksum detects such stale paths.
 """
 
+_TYPED_KEY = "(typed)"
+_PACKED_TYPED_KEY = msgpack.packb(_TYPED_KEY)
+
 Path = list[Any]
 """The keys and indexes that lead to a value. A NaN key cannot be looked up, so it is given as ``[position]``."""
 
@@ -67,17 +75,22 @@ Path = list[Any]
 class Attributes:
     """A serializer for the state of one object, which also remembers the object's initial state."""
 
-    def __init__(self, owner: object) -> None:
+    def __init__(self, owner: object, schema: Schema) -> None:
         """Record the initial state of ``owner``, whose ``__init__`` must have returned.
 
         Raises:
             ConfigError: An attribute holds a value that cannot be stored in a snapshot.
         """
         self._class = type(owner)
-        self._class_defaults = {name: packed for name, _, packed in _class_attributes(self._class)}
+        self._types = schema.types
+        # In a class without domain types, a class attribute that holds some is a cache or a constant.
+        self._class_types = schema.types if schema.is_typed else None
+        self._class_defaults = {
+            name: packed for name, _, packed in _class_attributes(self._class, self._class_types)
+        }
         initial = dict(_instance_attributes(owner))
         self._names = list(initial)
-        self._initial = pack_state(initial)
+        self._initial = pack_state(initial, types=self._types)
         self.initial_types = {name: type(value) for name, value in initial.items()}
 
     def pack(self, owner: object) -> bytes:
@@ -86,11 +99,15 @@ class Attributes:
         Raises:
             ConfigError: An attribute holds a value that cannot be stored in a snapshot.
         """
-        current = {**self._modified_class_attributes(), **dict(_instance_attributes(owner))}
+        current = self.current(owner)
         # Keep the order of __init__, even if an attribute was deleted and set again.
         state = {**{name: current[name] for name in self._names if name in current}, **current}
         deleted = [name for name in self._names if name not in current]
-        return pack_state({**state, _DELETED_KEY: deleted} if deleted else state)
+        return pack_state({**state, _DELETED_KEY: deleted} if deleted else state, types=self._types)
+
+    def current(self, owner: object) -> dict[str, Any]:
+        """Return the attributes that make up the state of ``owner``."""
+        return {**self._modified_class_attributes(), **dict(_instance_attributes(owner))}
 
     def pack_for_digest(self, owner: object) -> bytes:
         """Serialize the current state of ``owner`` in a form that does not reveal whether it was restored.
@@ -98,17 +115,18 @@ class Attributes:
         Raises:
             ConfigError: An attribute holds a value that cannot be stored in a snapshot.
         """
-        current = {**self._modified_class_attributes(), **dict(_instance_attributes(owner))}
+        current = self.current(owner)
         # A restore turns a modified class attribute into an instance attribute. It remains one even if later
         # commands change it back, whereas other servers then regard it as a constant again.
         constants = {
             name
             for name, packed in self._class_defaults.items()
-            if name in current and pack_state({name: current[name]}) == packed
+            if name in current and pack_state({name: current[name]}, types=self._types) == packed
         }
         # Shared references are left out. If commands store a constant of the application, a restore separates
         # the earlier references to it from the later ones.
-        return pack_state({name: current[name] for name in sorted(current.keys() - constants)}, sharing=False)
+        state = {name: current[name] for name in sorted(current.keys() - constants)}
+        return pack_state(state, sharing=False, types=self._types)
 
     def replace(self, owner: object, state: dict[str, Any]) -> None:
         """Replace the attributes of ``owner`` with ``state``. Omitted attributes get their initial values."""
@@ -116,8 +134,8 @@ class Attributes:
             object.__delattr__(owner, name)
         initial: dict[str, Any] = {}
         for name in self._modified_class_attributes():
-            initial |= unpack_state(self._class_defaults[name])
-        initial |= unpack_state(self._initial)
+            initial |= unpack_state(self._class_defaults[name], self._types)
+        initial |= unpack_state(self._initial, self._types)
         for name in state.pop(_DELETED_KEY, ()):
             initial.pop(name, None)
         for name, value in {**initial, **state}.items():
@@ -131,7 +149,7 @@ class Attributes:
         before = self._class_defaults
         return {
             name: value
-            for name, value, packed in _class_attributes(self._class)
+            for name, value, packed in _class_attributes(self._class, self._class_types)
             if packed != before.get(name, packed)
         }
 
@@ -204,7 +222,7 @@ def _instance_attributes(owner: object) -> Iterator[tuple[str, Any]]:
             yield name, value
 
 
-def _class_attributes(kind: type) -> Iterator[tuple[str, Any, bytes]]:
+def _class_attributes(kind: type, types: TypeTable | None) -> Iterator[tuple[str, Any, bytes]]:
     """Yield the name, value and encoding of each list, dict and set defined on the class.
 
     Those that cannot be serialized are assumed to be caches or function tables, and are skipped.
@@ -215,16 +233,17 @@ def _class_attributes(kind: type) -> Iterator[tuple[str, Any, bytes]]:
     for name, value in attributes.items():
         if type(value) in _MUTABLE_TYPES and not name.startswith("__"):
             try:
-                yield name, value, pack_state({name: value})
+                yield name, value, pack_state({name: value}, types=types)
             except ConfigError:
                 continue
 
 
-def pack_state(values: dict[str, Any], sharing: bool = True) -> bytes:
+def pack_state(values: dict[str, Any], sharing: bool = True, types: TypeTable | None = None) -> bytes:
     """Serialize attributes deterministically, regardless of the order in which sets were built.
 
     Args:
         sharing: Whether to record which lists, dicts and sets are the same object.
+        types: The domain types that the attributes may contain. Without it, they may contain none.
 
     Raises:
         ConfigError: An attribute holds an unsupported value. The message names the attribute.
@@ -238,26 +257,45 @@ def pack_state(values: dict[str, Any], sharing: bool = True) -> bytes:
             else packed
         )
     except (TypeError, ValueError, OverflowError, RecursionError):
+        if types is not None:
+            with suppress(UnknownTypeError, ValueError, ConfigError):
+                return pack_state({_TYPED_KEY: types.encode(values)}, sharing)
         for name, value in values.items():
             try:
-                _pack(value)
+                _pack(value if types is None else _encode_or_keep(value, types))
             except (TypeError, ValueError, OverflowError, RecursionError) as error:
                 raise ConfigError(UNSTORABLE_ATTRIBUTE.format(name, error)) from error
         raise
 
 
-def unpack_state(data: bytes) -> Any:
+def _encode_or_keep(value: Any, types: TypeTable) -> Any:
+    """Encode ``value``. If no registration could help, leave it to ``_pack``, whose error text is stable."""
+    try:
+        return types.encode(value)
+    except UnsupportedTypeError:
+        return value
+    except (UnknownTypeError, ConfigError) as error:
+        raise TypeError(error) from error
+
+
+def has_domain_values(packed: bytes) -> bool:
+    """Return whether the output of ``pack_state`` is in the format that older releases cannot read."""
+    return packed.startswith(_PACKED_TYPED_KEY, 1)
+
+
+def unpack_state(data: bytes, types: TypeTable | None = None) -> Any:
     """Decode the output of ``pack_state``.
 
     Raises:
         ValueError: ``data`` is malformed.
+        UnknownTypeError: ``data`` contains a type that is not in ``types``.
     """
     values = _unpack(data)
     if type(values) is dict and _SHARED_KEY in values:
         checksum, path_groups = values.pop(_SHARED_KEY)
         if checksum == _checksum(_pack(values)):
             _restore_sharing(values, path_groups)
-    return values
+    return types.decode(values[_TYPED_KEY]) if types is not None and has_domain_values(data) else values
 
 
 def _pack(value: Any) -> bytes:

@@ -99,6 +99,8 @@ NOT_SIMULATED = [
     # State machines like those that users write: they never hold a lock while they wait.
     "store.store",
     "store.replicated",
+    "store.domain.context",
+    "store.domain.values",
     "store.sqlite.*",
     "cli.*",
     "embedding.*",

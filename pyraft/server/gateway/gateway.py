@@ -21,10 +21,11 @@ from ...raft import Raft
 from ...runtime import Runtime, ThreadRuntime
 from ...store import Sessions, Store, commands, extensions
 from ...store.codec import pack, read_answer, unpack
-from ...store.dispatch import check_command_limits, required_version
-from ...store.versions import INITIAL_VERSION, MAX_VERSION
+from ...store.dispatch import check_command_limits, class_versions, required_class_version, required_version
+from ...store.versions import INITIAL_VERSION, MAX_VERSION, TYPED_CALLS
 from .counters import RequestCounters
 from .forwarder import Forwarder
+from .futures import start_after
 from .membership import JoinHandler, change_members
 from .overview import Overview
 from .proposals import (
@@ -162,12 +163,33 @@ class Gateway:
         """
         if ttl:
             self._check_sessions()
-            return self._propose(ApplyCommand(command, float(ttl)), timeout)
+            return self._propose_checked(ApplyCommand(command, float(ttl)), timeout)
         if self.store is not None and self._sessions is not None and self.tracing is None:
             future = self._apply_as_leader(command, timeout)
             if future is not None:
                 return future
-        return self._propose(ApplyCommand(command), timeout)
+        return self._propose_checked(ApplyCommand(command), timeout)
+
+    def _propose_checked(self, proposal: ApplyCommand, timeout: float) -> RaftFuture[Any]:
+        """Propose a command. A leader of an older release would append a typed call unchecked, and stop at it."""
+        versions = self.versions
+        if (
+            versions is None
+            or versions.current >= TYPED_CALLS
+            or type(proposal.command) is not bytes
+            or required_version(self.fsm, proposal.command) < TYPED_CALLS
+        ):
+            return self._propose(proposal, timeout)
+        attempt = versions.require(TYPED_CALLS)  # On a follower, this only checks the members.
+
+        def propose() -> RaftFuture[Any]:
+            if isinstance(attempt.exception(), UnsupportedProtocolError):
+                read_answer(version_too_low(attempt.exception()))
+            return self._propose(proposal, timeout)
+
+        future: RaftFuture[Any] = RaftFuture(self._runtime)
+        start_after([attempt], propose, future)
+        return future
 
     def _apply_as_leader(self, command: bytes, timeout: float) -> RaftFuture[Any] | None:
         """Submit a ``Store`` command without building a proposal, or return None if it needs ``_propose``.
@@ -504,6 +526,7 @@ class Gateway:
             if isinstance(self.fsm, Sessions)
             else INITIAL_VERSION,
             "max_cluster_version": INITIAL_VERSION if self.versions is None else MAX_VERSION,
+            **dict(zip(("class_version", "max_class_version"), class_versions(self.fsm), strict=True)),
             "problems": [to_cli_advice(text) for text in (*status.problems, *about.get("problems", ()))],
             "diverged": sorted({id for report in status.divergences for id in report.members}),
             "unreachable": {id: to_cli_advice(text) for id, text in unreachable.items()},
@@ -540,7 +563,7 @@ class Gateway:
         try:
             proposal = decode_proposal(fields)
             if isinstance(proposal, ApplyCommand):
-                if self._await_version(fields, proposal.command, done):
+                if self._await_version(fields, proposal, done):
                     return
                 future = self._apply_command(proposal)
             elif isinstance(proposal, ChangeMembers):
@@ -567,18 +590,24 @@ class Gateway:
         return self.versions.add_if_supported(change.id, change.address, start)
 
     def _await_version(
-        self, fields: WireProposal, command: bytes, done: Callable[[ProposalOutcome], None]
+        self, fields: WireProposal, proposal: ApplyCommand, done: Callable[[ProposalOutcome], None]
     ) -> bool:
-        """If a command requires a higher cluster version, execute it once that is reached, and return True."""
-        version = required_version(self.fsm, command)
-        if self.versions is None or version <= self.versions.current:
+        """If a command requires a higher version, execute it once that is reached, and return True."""
+        versions, command = self.versions, proposal.command
+        if versions is None or (
+            required_version(self.fsm, command) <= versions.current
+            and not required_class_version(self.fsm, command)
+        ):
             return False
-        attempt = self.versions.require(version)
+        attempt = versions.prepare([command])
+        assert attempt is not None
 
         def resume(_: object) -> None:
             error = attempt.exception()
             if error is None:
                 self._execute(fields, done)
+            elif (older := versions.harmless(command)) and older != command:
+                self._execute(encode_proposal(proposal._replace(command=older)), done)
             elif isinstance(error, UnsupportedProtocolError):
                 done(ProposalOutcome(OK, version_too_low(error)))
             else:  # The command was not submitted, so a retry is safe.

@@ -6,15 +6,20 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from ...errors import CommandTooLargeError, ConfigError, NotAppliedError, RaftError, SessionEndedError
+from ...errors import (
+    CommandTooLargeError,
+    ConfigError,
+    NotAppliedError,
+    RaftError,
+    SessionEndedError,
+    UnsupportedProtocolError,
+)
 from ...futures import RaftFuture
 from ...log import Log
 from ...raft import Raft
 from ...runtime import Runtime
 from ...store import Sessions, Store, check_command, extensions, pack_answer, pack_refusal
 from ...store.codec import pack, unpack_request, was_not_admitted
-from ...store.dispatch import required_version
-from ...store.versions import INITIAL_VERSION
 from .futures import when_all_done
 from .proposals import (
     INVALID_COMMAND,
@@ -247,11 +252,8 @@ class SessionHandler:
         if invalid is not None:
             self._reject_invalid(session, request, invalid, done)
             return []
-        version = max(required_version(self._sessions, command) for command, _ in request.commands)
-        if version == INITIAL_VERSION:
-            return self._submit(session, request, done)
-        attempt = self.versions.require(version)
-        if attempt.done():
+        attempt = self.versions.prepare([command for command, _ in request.commands])
+        if attempt is None or attempt.done():
             return self._submit(session, request, done, attempt)
         self._expiry.record_activity(session)
 
@@ -272,6 +274,14 @@ class SessionHandler:
         attempt: RaftFuture[Any] | None = None,
     ) -> list[RaftFuture[bytes]]:
         """Append the commands. ``attempt`` is the completed attempt to reach the version that they require."""
+        if attempt is not None and attempt.exception() is not None:
+            if not isinstance(attempt.exception(), UnsupportedProtocolError) and not all(
+                self.versions.harmless(command) for command, _ in request.commands
+            ):
+                done(ProposalOutcome(NOT_LEADER, str(attempt.exception())))  # The next attempt may succeed.
+                return []
+            commands = [(self.versions.harmless(command), ttl) for command, ttl in request.commands]
+            request = request._replace(commands=commands)
         self._reserve(session, request)
         # Record the activity first: an expiry that was decided earlier then precedes these commands in the
         # log.

@@ -7,12 +7,14 @@ version can be raised only while every member responds.
 
 Safety does not depend on this module: a member that is too old stops by itself (see ``pyraft.store.versions``).
 The checks here protect availability, by not raising the version while such a member exists.
+
+The class version of a ``Replicated`` state machine is raised in the same way, but only when a call needs it.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
 from typing import Any
 
@@ -22,8 +24,16 @@ from ...futures import RaftFuture
 from ...log import Log
 from ...raft import Raft
 from ...runtime import Runtime
-from ...store import Sessions, pack_refusal
+from ...store import Sessions, extensions, pack_refusal
+from ...store.calls import pack_migration
 from ...store.codec import command_error, pack, unpack
+from ...store.dispatch import (
+    class_versions,
+    expected_version,
+    harmless_form,
+    required_class_version,
+    required_version,
+)
 from ...store.versions import INITIAL_VERSION, MAX_VERSION, raise_version
 from .futures import start_after, when_all_done
 from .proposals import VERSION
@@ -35,6 +45,10 @@ _RETRY_SECONDS = 1.0
 _ROLLBACK_SECONDS = 3600.0
 _POLL_SECONDS = 60.0
 _UNKNOWN_COMMAND = pack_refusal(command_error("BadCommand"))
+
+
+class _ClassVersionError(UnsupportedProtocolError):
+    """Some members do not run the class version that a call requires."""
 
 
 class ClusterVersions:
@@ -87,12 +101,60 @@ class ClusterVersions:
             future.try_set_exception(error)
         return future
 
+    def prepare(self, commands: Sequence[bytes]) -> RaftFuture[Any] | None:
+        """Raise the cluster version and the class version as far as ``commands`` require.
+
+        Returns:
+            None if they need only the initial versions, and otherwise a future like that of ``require``. If it
+            fails, pass each command through ``harmless`` before appending it.
+        """
+        version = max(required_version(self._sessions, command) for command in commands)
+        if version == INITIAL_VERSION:
+            return None
+        attempt = self.require(version)
+        class_version = max(required_class_version(self._sessions, command) for command in commands)
+        if not class_version:
+            return attempt
+        future: RaftFuture[Any] = RaftFuture(self._runtime)
+        start_after(
+            [attempt], lambda: attempt if attempt.exception() else self._migrate(class_version), future
+        )
+        return future
+
+    def harmless(self, command: bytes) -> bytes:
+        """Return a form of ``command`` that no member stops at. It is empty if the command must be rejected."""
+        return harmless_form(self._sessions, command, self.current)
+
+    def _migrate(self, version: int) -> RaftFuture[Any]:
+        """Append the migration to a class version, if every member has the code for it."""
+        members = self._raft.status().configuration.servers
+        probes = self._probe_all(members)
+
+        def propose() -> RaftFuture[Any]:
+            if members != self._raft.status().configuration.servers:
+                raise NotAppliedError("the membership changed while the state was being migrated")
+            current, supported = class_versions(self._sessions)
+            reports = {id: _reported_version(probe, "max_class_version") for id, probe in probes.items()}
+            advice = _advise_on_members(version, {self._id: supported, **reports}, "the application")
+            if advice and current < version:
+                raise _ClassVersionError(
+                    f"class version {version} is required, but the state has version {current}: {advice}"
+                )
+            return self._raft.apply_log(Log(data=pack_migration(version), extensions=extensions.do()), 0)
+
+        future: RaftFuture[Any] = RaftFuture(self._runtime)
+        start_after(list(probes.values()), propose, future)
+        return future
+
     def upgrade_if_due(self) -> None:
         """Raise the cluster version if the state machine needs a newer one or the rollback period is over.
 
         The leader calls this method periodically.
         """
-        wanted, now = self._sessions.wanted_version, self._runtime.now()
+        wanted, now = (
+            max(self._sessions.wanted_version, expected_version(self._sessions)),
+            self._runtime.now(),
+        )
         if self.current < MAX_VERSION and now >= self._poll_at:
             self._poll_at = now + _POLL_SECONDS
             self._poll_support(now)
@@ -190,12 +252,13 @@ def explain_rejection(result: bytes, attempt: RaftFuture[Any]) -> bytes:
 
 def version_too_low(reason: object) -> bytes:
     """Encode the result of a command that was rejected because of the cluster version."""
-    return pack_refusal(CommandFailedError("ClusterVersionTooLow", f"the command changed nothing: {reason}"))
+    kind = "ClassVersionTooLow" if isinstance(reason, _ClassVersionError) else "ClusterVersionTooLow"
+    return pack_refusal(CommandFailedError(kind, f"the command changed nothing: {reason}"))
 
 
-def supported_version(description: Mapping[str, Any]) -> int:
+def supported_version(description: Mapping[str, Any], field: str = "max_cluster_version") -> int:
     """Return the highest cluster version that a member supports, according to its ``Gateway.describe``."""
-    version = description.get("max_cluster_version")
+    version = description.get(field)
     return version if type(version) is int else INITIAL_VERSION
 
 
@@ -215,7 +278,7 @@ def summarize_versions(members: Iterable[Mapping[str, Any]]) -> dict[str, int | 
     }
 
 
-def _reported_version(probe: RaftFuture[bytes]) -> int | None:
+def _reported_version(probe: RaftFuture[bytes], field: str = "max_cluster_version") -> int | None:
     """Return the version in the response to a completed probe, or None if there was no response."""
     try:
         description = unpack(probe.result())
@@ -223,16 +286,16 @@ def _reported_version(probe: RaftFuture[bytes]) -> int | None:
         return INITIAL_VERSION
     except RaftError:
         return None
-    return supported_version(description) if isinstance(description, dict) else INITIAL_VERSION
+    return supported_version(description, field) if isinstance(description, dict) else INITIAL_VERSION
 
 
-def _advise_on_members(version: int, reports: Mapping[str, int | None]) -> str:
+def _advise_on_members(version: int, reports: Mapping[str, int | None], software: str = "pyraft") -> str:
     """Return what the operator must do before ``version`` can be reached, or an empty string if nothing."""
     outdated = [id for id, supported in reports.items() if supported is not None and supported < version]
     unreachable = [id for id, supported in reports.items() if supported is None]
     advice = []
     if outdated:
-        advice.append(f"upgrade pyraft on {', '.join(outdated)}")
+        advice.append(f"upgrade {software} on {', '.join(outdated)}")
     if unreachable:
         advice.append(f"restart or remove {', '.join(unreachable)} (no response)")
     return "; ".join(advice)

@@ -16,12 +16,14 @@ from typing import Any
 
 import msgpack
 
+from ..codec import ERROR_DETAILS, pack
 from ..semaphores import SemaphoreSnapshot
 from ..session_table import SessionTable
 from ..table import Cell
 from .outcomes import comparable_answer
 
 _ERROR_PREFIX = b"\x94\x01"  # [1, kind, text, value]
+_DETAILS_PREFIX = b"\x94" + pack(ERROR_DETAILS)
 
 
 def store_digest(counters: list[int], cells: dict[str, Cell], semaphores: list[SemaphoreSnapshot]) -> bytes:
@@ -77,7 +79,9 @@ def _comparable(result: bytes) -> Any:
     fields.feed(result[len(_ERROR_PREFIX) :])
     kind = fields.unpack()
     fields.skip()
-    return [kind, result[len(_ERROR_PREFIX) + fields.tell() :]]
+    value = result[len(_ERROR_PREFIX) + fields.tell() :]
+    # The arguments of an exception usually contain its message.
+    return [kind, pack(None) if value.startswith(_DETAILS_PREFIX) else value]
 
 
 def _hash(records: Iterable[Any]) -> bytes:

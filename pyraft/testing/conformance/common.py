@@ -28,6 +28,7 @@ from typing import Any
 
 from ...fsm import FSMSnapshot
 from ...snapshots.base import SnapshotSink
+from ...store.domain.values import is_model_type, own_attributes
 
 _TIMEOUT = 120.0  # Seconds to wait for a subprocess.
 _SUBPROCESS_ENV_VAR = "PYRAFT_TESTING_INSIDE_A_PROCESS"
@@ -218,6 +219,8 @@ def describe(value: Any, depth: int = 0) -> str:
         return f"{name}({value.isoformat()})"
     if isinstance(value, BaseException):
         return f"{name}{describe(value.args, deeper)}"
+    if not isinstance(value, Enum) and is_model_type(type(value)):  # Its repr would show the order of a set.
+        return f"{name}{describe(own_attributes(value), deeper)}"
     if getattr(type(value), "__repr__", None) is object.__repr__:
         return f"{name}{describe(_attributes(value), deeper)}"
     return _ADDRESS.sub("", repr(value))

@@ -1,6 +1,6 @@
 """Tests that every route rejects values beyond the limits before they reach the log."""
 
-from decimal import Decimal
+from fractions import Fraction
 
 import msgpack
 import pytest
@@ -67,7 +67,7 @@ class Prices(Replicated):
 
     @command
     def set(self, text):
-        self.prices = {"tea": Decimal(text)} if text else {}
+        self.prices = {"tea": Fraction(text)} if text else {}
 
     @command
     def nest(self, depth):
@@ -95,7 +95,7 @@ def test_state_that_cannot_be_snapshotted_is_a_problem_until_a_snapshot_succeeds
             server.raft.snapshot().result(WAIT_TIMEOUT)
         (problem,) = server.raft.status().problems
         assert "attribute prices" in problem
-        assert "Decimal" in problem
+        assert "Fraction" in problem
 
         client.call(Prices.set, "").result()
         server.raft.snapshot().result(WAIT_TIMEOUT)

@@ -270,7 +270,7 @@ def test_encode_call_rejects_invalid_arguments():
     for wrong in (
         lambda: encode_call(Accounts.deposit),
         lambda: encode_call(Accounts.deposit, "ann", 1, "note"),
-        lambda: encode_call(Accounts.deposit, {"ann"}),
+        lambda: encode_call(Accounts.deposit, range(3)),
         lambda: encode_call(Accounts().deposit, "ann"),
         lambda: encode_call(Accounts.__init__),
     ):

@@ -1,0 +1,1 @@
+"""What ``Replicated`` needs for domain models: typed values, exceptions, a command context and class versions."""

@@ -1,0 +1,209 @@
+"""Find the types that a ``Replicated`` class uses, and hold what its class statement declares.
+
+The types come from the application's own code: the ``types`` argument, annotations, and the classes that the
+methods refer to. The last source covers ``self.orders: dict[str, Order] = {}``, whose annotation Python discards,
+and the exceptions that commands raise.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+import typing
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from enum import Enum
+from functools import cached_property
+from types import ModuleType
+from typing import Any
+
+from ...errors import ConfigError
+from ...runtime.introspection import annotations_of, referenced_classes, signature
+from .values import TypeCodec, TypeTable, field_names, is_model_type, is_pydantic, is_standard_type
+
+Types = Iterable[type | TypeCodec[Any]] | Mapping[str, type | TypeCodec[Any]]
+
+_DOTTED_NAME = re.compile(r"[^\W\d][\w.]*")
+
+
+class Schema:
+    """The types and the version of one ``Replicated`` class.
+
+    Annotations are resolved on first use, because they may name classes that are defined later.
+
+    Attributes:
+        version: The class version.
+        previous: A factory for the class of the preceding version, or None.
+        compatible_with: The lowest class version whose callers this version accepts.
+        is_declared: Whether the class statement of the class or of a base has any of pyraft's arguments.
+    """
+
+    def __init__(self, cls: type, base: Schema | None = None, scope: Mapping[str, Any] | None = None) -> None:
+        """Create a schema that inherits from ``base``. ``scope`` has the local names around the class statement."""
+        self.cls = cls
+        self.version: int = base.version if base else 1
+        self.previous: Callable[[], Any] | None = base.previous if base else None
+        self.compatible_with: int = base.compatible_with if base else 1
+        self.is_declared: bool = base.is_declared if base else False
+        self.methods: list[Callable[..., Any]] = []
+        self.commands: list[Callable[..., Any]] = []
+        self._registered: list[tuple[str | None, type | TypeCodec[Any]]] = [*base._registered] if base else []
+        self._scope: dict[str, Any] = {**(base._scope if base else {}), **(scope or {})}
+
+    def register(self, types: Types) -> None:
+        """Add the ``types`` argument of the class statement."""
+        if not isinstance(types, Iterable):
+            raise ConfigError(f"types must be a list or dict of classes, got {types!r:.200}")
+        entries: list[Any] = (
+            [*types.items()] if isinstance(types, Mapping) else [(None, item) for item in types]
+        )
+        for name, item in entries:
+            if name is not None and type(name) is not str:
+                raise ConfigError(f"the keys of types must be names, got {name!r:.200}")
+            if not isinstance(item, TypeCodec) and not (
+                isinstance(item, type) and (_is_application_type(item) or is_standard_type(item))
+            ):
+                raise ConfigError(
+                    f"types of {self.cls.__name__} may contain dataclasses, enums, named tuples, pydantic "
+                    f"models, exceptions and TypeCodec objects, got {item!r:.200}"
+                )
+        self._registered[:0] = entries
+        self.is_declared = True
+
+    def declare_version(self, version: Any, previous: Any, compatible_with: Any) -> None:
+        """Set the version arguments of the class statement. ``previous`` is ``...`` if it was omitted."""
+        name = self.cls.__name__
+        if type(version) is not int or not 1 <= version < 1 << 31:
+            raise ConfigError(f"the version of {name} must be a positive integer, got {version!r:.80}")
+        if previous is ... and version > 1:
+            raise ConfigError(
+                f"{name} has version {version}, so it needs previous=<the class of version {version - 1}>, which "
+                "applies the log up to the migration. Pass previous=None if no log or snapshot is that old"
+            )
+        previous = None if previous is ... else previous
+        if previous is not None and not (callable(previous) and callable(getattr(self.cls, "migrate", None))):
+            raise ConfigError(f"previous must be a class, and {name} must define migrate(self, old)")
+        compatible_with = version if compatible_with is None else compatible_with
+        if type(compatible_with) is not int or not 1 <= compatible_with <= version:
+            raise ConfigError(f"compatible_with must be between 1 and {version}, got {compatible_with!r:.80}")
+        self.version, self.previous, self.compatible_with = version, previous, compatible_with
+        self.is_declared = True
+
+    @cached_property
+    def types(self) -> TypeTable:
+        """All types that the class can encode or raise."""
+        table = TypeTable(self.cls.__name__)
+        for name, item in self._registered:
+            if isinstance(item, TypeCodec):
+                table.codecs.setdefault(item.cls, item)
+            table.add(item.cls if isinstance(item, TypeCodec) else item, name)
+        members = [member for base in self.cls.__mro__ for member in vars(base).values()]
+        pending = [
+            *table.names,
+            *self._attribute_types(self.cls),
+            *referenced_classes(members + self.methods),
+        ]
+        pending += [kind for method in self.methods for kind in self._signature_types(method)]
+        seen: set[type] = set()
+        while pending:
+            kind = pending.pop()
+            if kind in seen or hasattr(kind, "_replicated"):
+                continue
+            seen.add(kind)
+            if _is_application_type(kind):
+                table.add(kind)
+                pending += self._attribute_types(kind)
+                if not is_pydantic(kind):
+                    # @dataclass(slots=True) creates a second class, whose methods still refer to the first.
+                    named = referenced_classes(vars(kind).values())
+                    pending += [other for other in named if repr(other) != repr(kind)]
+        return table
+
+    @cached_property
+    def is_typed(self) -> bool:
+        """Whether all calls use the typed encoding: the class declares or annotates a domain type.
+
+        An enum that is also a ``str`` or ``int`` does not count, because the plain encoding accepts it.
+        """
+        annotated = [kind for method in self.commands for kind in self._signature_types(method)]
+        return self.is_declared or any(
+            _is_domain_type(kind) and not issubclass(kind, str | int)
+            for kind in (*annotated, *self._attribute_types(self.cls))
+        )
+
+    def is_typed_method(self, method: Callable[..., Any]) -> bool:
+        """Return whether the calls of ``method`` use the typed encoding."""
+        return self.is_typed or any(map(_is_domain_type, self._signature_types(method)))
+
+    def layout(self) -> list[str]:
+        """Describe the fields of the types. Members can compare their states only if these are equal."""
+        names = self.types.names.items() if self.is_typed else ()
+        return sorted(f"{name}({','.join(fields)})" for kind, name in names if (fields := field_names(kind)))
+
+    def _signature_types(self, method: Callable[..., Any]) -> Iterator[type]:
+        declared = signature(method)
+        hints = [
+            *(parameter.annotation for parameter in declared.parameters.values()),
+            declared.return_annotation,
+        ]
+        scope = getattr(inspect.unwrap(method), "__globals__", {})
+        return self._classes_in(hints, {**scope, **self._scope, **vars(self.cls)}, set())
+
+    def _attribute_types(self, kind: Any, seen: set[int] | None = None) -> Iterator[type]:
+        seen = set() if seen is None else seen
+        if is_pydantic(kind):
+            yield from self._classes_in([field.annotation for field in kind.model_fields.values()], {}, seen)
+        for base in kind.__mro__:
+            if not base.__module__.startswith(("pyraft.store.", "pydantic.", "builtins")):
+                scope = {**getattr(sys.modules.get(base.__module__), "__dict__", {}), **self._scope}
+                scope |= {name: value for name, value in vars(base).items() if isinstance(value, type)}
+                hints = [hint for hint in annotations_of(base).values() if "ClassVar" not in str(hint)]
+                yield from self._classes_in(hints, scope, seen)
+
+    def _classes_in(self, hints: Iterable[Any], scope: Mapping[str, Any], seen: set[int]) -> Iterator[type]:
+        """Yield the classes in ``hints``. A string is searched rather than evaluated, so it cannot fail."""
+        for hint in hints:
+            inner: Iterable[Any] = ()
+            if isinstance(hint, typing.ForwardRef):
+                inner = [hint.__forward_arg__]
+            elif isinstance(hint, str):
+                found = [_look_up(name, scope) for name in _DOTTED_NAME.findall(hint)]
+                inner = [item for item in found if not isinstance(item, str)]
+            elif (origin := typing.get_origin(hint)) is typing.Literal:
+                inner = map(type, typing.get_args(hint))
+            elif origin is not None:
+                inner = [origin, *typing.get_args(hint)]
+            elif isinstance(hint, type) and not typing.is_typeddict(hint):
+                yield hint
+            elif id(hint) not in seen:
+                seen.add(id(hint))
+                if isinstance(hint, type):
+                    yield from self._attribute_types(hint, seen)
+                elif type(hint).__module__.startswith("typing"):  # A NewType, a type alias or a TypeVar.
+                    inner = [_resolved(hint, name) for name in ("__supertype__", "__value__", "__bound__")]
+            yield from self._classes_in(inner, scope, seen)
+
+
+def _resolved(hint: Any, name: str) -> Any:
+    try:
+        return getattr(hint, name, None)
+    except NameError:  # The alias is evaluated lazily and uses a name that exists only for type checkers.
+        return None
+
+
+def _look_up(dotted: str, scope: Mapping[str, Any]) -> Any:
+    first, *rest = dotted.split(".")
+    found = scope.get(first)
+    for name in rest:
+        if isinstance(found, ModuleType | type) and not (isinstance(found, type) and issubclass(found, Enum)):
+            found = getattr(found, name, None)
+    return found
+
+
+def _is_application_type(kind: type) -> bool:
+    return is_model_type(kind) or issubclass(kind, Exception)
+
+
+def _is_domain_type(kind: type) -> bool:
+    # A named tuple does not count, because the plain encoding accepts it as a list.
+    return is_standard_type(kind) or (is_model_type(kind) and not issubclass(kind, tuple))

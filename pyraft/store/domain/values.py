@@ -1,0 +1,476 @@
+"""Convert domain values to plain msgpack values and back.
+
+A value that msgpack cannot represent exactly becomes a dict with one key, ``{"$Name": content}``. The name is
+only ever looked up in a ``TypeTable``, never imported. No constructor or validator of a dataclass or model runs,
+because it could change the value or read a clock.
+
+The encoded form is stored in logs and snapshots and compared between members, so it must never change.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Generator, Iterable, Mapping
+from copy import deepcopy
+from datetime import date, datetime, time, timedelta, timezone, tzinfo
+from decimal import Decimal
+from enum import Enum, Flag
+from functools import cached_property
+from operator import itemgetter
+from types import GeneratorType, MemberDescriptorType, NoneType
+from typing import Any, Generic, TypeVar
+from uuid import UUID
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+import msgpack
+
+from ..codec import pack, unpack
+from ..limits import check_limits
+
+T = TypeVar("T")
+
+_Steps = Generator[Any, Any, Any]
+"""The conversion of one container. It yields each item, receives its conversion, and returns the result."""
+
+_ATOMS = frozenset({NoneType, bool, float, str, bytes, msgpack.Timestamp, msgpack.ExtType})
+_COLLECTIONS: dict[str, type] = {"tuple": tuple, "set": set, "frozenset": frozenset}
+_MICROSECOND = timedelta(microseconds=1)
+
+_EXTRA, _PRIVATE, _UNSET = "(extra)", "(private)", "(unset)"
+"""The keys under which a record stores what is not a field."""
+
+
+class UnknownTypeError(Exception):
+    """A value has a type, field, enum member or time zone that this process does not know."""
+
+    def __init__(self, message: str, type_name: str = "") -> None:
+        super().__init__(message)
+        self.type_name = type_name
+
+
+class UnsupportedTypeError(UnknownTypeError):
+    """A value has a type that only a ``TypeCodec`` could encode."""
+
+
+@dataclasses.dataclass(frozen=True)
+class TypeCodec(Generic[T]):
+    """The encoding of an immutable type that pyraft does not support by itself, for ``types`` of ``Replicated``.
+
+    Both functions must be deterministic. For example: ``TypeCodec(IPv4Address, str, IPv4Address)``.
+
+    Attributes:
+        cls: The exact type of the values.
+        encode: A function that converts a value to supported types.
+        decode: The inverse of ``encode``.
+    """
+
+    cls: type[T]
+    encode: Callable[[T], Any]
+    decode: Callable[[Any], T]
+
+
+class TypeTable:
+    """The application's types, by the names under which they are stored."""
+
+    def __init__(self, owner: str) -> None:
+        """Create an empty table. ``owner`` is the name of the ``Replicated`` class, for error messages."""
+        self.owner = owner
+        self.names: dict[type, str] = {}
+        self.codecs: dict[type, TypeCodec[Any]] = {}
+        self._types: dict[str, list[type]] = {}
+
+    def add(self, kind: type, name: str | None = None) -> None:
+        """Add ``kind``, unless it is known already. Its name omits the module, which may differ by process."""
+        if kind not in self.names:
+            self.names[kind] = name = name or default_name(kind)
+            self._types.setdefault(name, []).append(kind)
+
+    def find(self, name: str) -> type:
+        """Return the type that is stored as ``name``, or raise UnknownTypeError."""
+        found = self._types.get(name, [])
+        if len(found) == 1 and name not in _RESERVED:
+            return found[0]
+        if found:
+            raise UnknownTypeError(
+                f"{self.owner} uses several types named {name}. Give them different names with "
+                f"class {self.owner}(Replicated, types={{'Name': cls}})"
+            )
+        raise UnknownTypeError(f"{self.owner} has no type named {name[:200]!r}")
+
+    def name_of(self, kind: type) -> str:
+        """Return the stored name of ``kind``, or raise UnknownTypeError."""
+        name = self.names.get(kind)
+        if name is not None and (kind in self.codecs or is_model_type(kind)):
+            self.find(name)
+            return name
+        if is_model_type(kind):
+            raise UnknownTypeError(
+                f"the type {kind.__name__} is not registered. Use it in an annotation of a command or query, "
+                f"or declare class {self.owner}(Replicated, types=[{kind.__name__}])",
+                kind.__name__,
+            )
+        raise UnsupportedTypeError(
+            f"the type {kind.__name__} is not supported. Use a dataclass or a built-in type, or register a "
+            "TypeCodec for it",
+            kind.__name__,
+        )
+
+    def supports(self, kind: type) -> bool:
+        """Return whether ``kind`` is a domain type that can be encoded."""
+        return is_standard_type(kind) or kind in self.codecs or (kind in self.names and is_model_type(kind))
+
+    def encode(self, value: Any) -> Any:
+        """Return ``value`` in terms of plain values. An object that is referenced twice is converted once.
+
+        Raises:
+            UnknownTypeError: The value contains an unsupported or unregistered type.
+            ValueError: The value contains itself, or a dict key that is mutable.
+        """
+        return _convert(value, _Encoder(self).visit)
+
+    def decode(self, plain: Any) -> Any:
+        """Reverse ``encode``.
+
+        Raises:
+            UnknownTypeError: The value was encoded by code with other types.
+            ValueError: ``plain`` is malformed.
+        """
+        try:
+            return _convert(plain, _Decoder(self).visit)
+        except (UnknownTypeError, MemoryError, OSError):
+            raise
+        except Exception as error:  # Includes whatever an application's __hash__ or TypeCodec raises.
+            raise ValueError(f"malformed value: {error!r}") from error
+
+
+def default_name(kind: type) -> str:
+    """Return the name under which ``kind`` is stored unless the application chooses one."""
+    return kind.__qualname__.rpartition("<locals>.")[2]
+
+
+def is_standard_type(kind: type) -> bool:
+    """Return whether ``kind`` is one of the standard library's value types that need no registration."""
+    # Compare names, because check_fsm replaces datetime.datetime with a subclass that has a shifted clock.
+    return kind.__module__ in ("datetime", "decimal", "uuid") and kind.__name__ in _STANDARD
+
+
+def is_model_type(kind: type) -> bool:
+    """Return whether ``kind`` is a dataclass, a pydantic model, an enum or a named tuple."""
+    if issubclass(kind, BaseException):
+        return False
+    return dataclasses.is_dataclass(kind) or is_pydantic(kind) or issubclass(kind, Enum) or _is_named(kind)
+
+
+def is_pydantic(kind: type) -> bool:
+    """Return whether ``kind`` is a model of pydantic 2, without importing pydantic."""
+    return any(
+        base.__name__ == "BaseModel" and base.__module__ == "pydantic.main" for base in kind.__mro__[1:]
+    )
+
+
+def _is_named(kind: type) -> bool:
+    return issubclass(kind, tuple) and hasattr(kind, "_fields")
+
+
+def field_names(kind: Any) -> list[str]:
+    """Return the fields of a dataclass, pydantic model or named tuple, and an empty list for any other type."""
+    if dataclasses.is_dataclass(kind):
+        return [field.name for field in dataclasses.fields(kind)]
+    return list(kind.model_fields if is_pydantic(kind) else kind._fields if _is_named(kind) else ())
+
+
+def own_attributes(value: object) -> dict[str, Any]:
+    """Return the slots and instance attributes of ``value``, except caches, which a query may have filled."""
+    kind = type(value)
+    found = {
+        name: getattr(value, name)
+        for base in kind.__mro__
+        for name, member in vars(base).items()
+        if isinstance(member, MemberDescriptorType) and not name.startswith("__") and hasattr(value, name)
+    }
+    for name, item in getattr(value, "__dict__", {}).items():
+        if not name.startswith("__") and not isinstance(getattr(kind, name, None), cached_property):
+            found[name] = item
+    return found
+
+
+def _convert(value: Any, visit: Callable[[Any], Any]) -> Any:
+    """Run ``visit`` and the steps that it returns. Recursion would make the depth limit differ by server."""
+    stack: list[_Steps] = []
+    result = visit(value)
+    while True:
+        if type(result) is GeneratorType:
+            stack.append(result)
+            result = None
+        if not stack:
+            return result
+        try:
+            item = stack[-1].send(result)
+        except StopIteration as done:
+            stack.pop()
+            result = done.value
+        else:
+            result = visit(item)
+
+
+def _each(items: Iterable[Any]) -> _Steps:
+    converted = []
+    for item in items:
+        converted.append((yield item))
+    return converted
+
+
+def _each_value(items: Mapping[Any, Any]) -> _Steps:
+    return dict(zip(items, (yield from _each(items.values())), strict=True))
+
+
+def _tag_of(plain: Mapping[Any, Any]) -> str | None:
+    key = next(iter(plain)) if len(plain) == 1 else None
+    return key[1:] if type(key) is str and key.startswith("$") else None
+
+
+def _is_atom(value: Any) -> bool:
+    return -(1 << 63) <= value < 1 << 64 if type(value) is int else type(value) in _ATOMS
+
+
+class _Encoder:
+    def __init__(self, table: TypeTable) -> None:
+        self._table = table
+        # The conversion of each mutable object by id(). Holding the object keeps its id from being reused.
+        self._done: dict[int, tuple[Any, Any]] = {}
+        self._active: set[int] = set()
+        self._layouts: dict[type, tuple[str, list[str], bool]] = {}
+        self._is_in_key = False
+
+    def visit(self, value: Any) -> Any:
+        kind = type(value)
+        if _is_atom(value):
+            return value
+        if kind is int:
+            return {"$int": value.to_bytes(value.bit_length() // 8 + 1, signed=True)}
+        if kind is bytearray or kind is memoryview:
+            return bytes(value)
+        if kind is list:
+            return self._track(value, _each(value), True)
+        if kind is dict:
+            return self._track(value, self._dict(value), True)
+        if kind in (tuple, set, frozenset):
+            return self._track(value, self._collection(value), kind is set)
+        if is_standard_type(kind):
+            return {f"${kind.__name__}": _STANDARD[kind.__name__][0](value)}
+        if kind not in self._layouts:
+            self._layouts[kind] = f"${self._table.name_of(kind)}", field_names(kind), _has_identity(kind)
+        tag, fields, has_identity = self._layouts[kind]
+        if kind in self._table.codecs:
+            return self._track(value, self._custom(tag, value), False)
+        if isinstance(value, Enum):
+            return {tag: value.value if isinstance(value, Flag) else value.name}
+        return self._track(value, self._record(tag, fields, value), has_identity)
+
+    def _track(self, value: Any, steps: _Steps, has_identity: bool) -> _Steps:
+        key, name = id(value), type(value).__name__
+        if has_identity and self._is_in_key:
+            raise ValueError(
+                f"a dict key contains a mutable {name}: make it frozen, or use its ID as the key"
+            )
+        if key in self._done:
+            return self._done[key][1]
+        if key in self._active:
+            raise ValueError(f"a {name} contains itself: refer to it by a key instead")
+        self._active.add(key)
+        plain = yield from steps
+        self._active.remove(key)
+        if has_identity:
+            self._done[key] = value, plain
+        return plain
+
+    def _dict(self, value: dict[Any, Any]) -> _Steps:
+        if all(map(_is_atom, value)) and _tag_of(value) is None:
+            return (yield from _each_value(value))
+        # The content remains a map, so that members ignore its order when they compare results.
+        content = {}
+        for key, item in value.items():
+            self._is_in_key = True
+            packed = pack((yield key))
+            self._is_in_key = False
+            content[packed] = yield item
+        if len(content) != len(value):
+            raise ValueError("a dict has different keys with the same content, such as two NaNs")
+        return {"$dict": content}
+
+    def _collection(self, value: Any) -> _Steps:
+        items = yield from _each(value)
+        if type(value) is not tuple:
+            items.sort(key=pack)  # The iteration order of a set differs between processes.
+        return {f"${type(value).__name__}": items}
+
+    def _custom(self, tag: str, value: Any) -> _Steps:
+        return {tag: (yield self._table.codecs[type(value)].encode(value))}
+
+    def _record(self, tag: str, fields: list[str], value: Any) -> _Steps:
+        attributes = value._asdict() if isinstance(value, tuple) else own_attributes(value)  # type: ignore[attr-defined]
+        content = {name: attributes.pop(name) for name in fields if name in attributes}
+        others: dict[str, Any] = {_EXTRA: dict(sorted(attributes.items(), key=itemgetter(0)))}
+        if is_pydantic(type(value)):
+            others = {
+                _EXTRA: dict(value.__pydantic_extra__ or {}),
+                _PRIVATE: dict(value.__pydantic_private__ or {}),
+                _UNSET: [name for name in fields if name not in value.model_fields_set],
+            }
+        content |= {key: item for key, item in others.items() if item}
+        return {tag: (yield from _each_value(content))}
+
+
+def _has_identity(kind: Any) -> bool:
+    """Return whether a command can tell two references to one object from two equal objects."""
+    if dataclasses.is_dataclass(kind):
+        parameters = kind.__dataclass_params__  # type: ignore[union-attr]
+        return not (parameters.frozen and parameters.eq)
+    return is_pydantic(kind) and not kind.model_config.get("frozen")
+
+
+class _Decoder:
+    def __init__(self, table: TypeTable) -> None:
+        self._table = table
+        self._done: dict[int, tuple[Any, Any]] = {}
+
+    def visit(self, plain: Any) -> Any:
+        return self._once(plain) if type(plain) in (list, dict) else plain
+
+    def _once(self, plain: Any) -> _Steps:
+        if id(plain) not in self._done:
+            self._done[id(plain)] = plain, (yield from self._container(plain))
+        return self._done[id(plain)][1]
+
+    def _container(self, plain: Any) -> _Steps:
+        if type(plain) is list:
+            return (yield from _each(plain))
+        tag = _tag_of(plain)
+        if tag is None:
+            return (yield from _each_value(plain))
+        (content,) = plain.values()
+        if tag == "int":
+            return int.from_bytes(b"" + content, signed=True)
+        if tag in _COLLECTIONS:
+            return _COLLECTIONS[tag]((yield from _each(content)))
+        if tag in _STANDARD:
+            return _STANDARD[tag][1](content)
+        if tag == "dict":
+            for key in content:
+                check_limits(key, "a dict key")
+            keys = yield from _each(map(unpack, content))
+            return dict(zip(keys, (yield from _each(content.values())), strict=True))
+        kind = self._table.find(tag)
+        if kind in self._table.codecs:
+            return self._table.codecs[kind].decode((yield content))
+        if issubclass(kind, Enum):
+            return _enum_member(kind, content)
+        if not is_model_type(kind):
+            raise UnknownTypeError(f"{tag} is not a dataclass, model or enum")
+        return _build_record(kind, (yield from _each_value(content)))
+
+
+def _enum_member(kind: type[Enum], content: Any) -> Enum:
+    try:
+        return kind(content) if issubclass(kind, Flag) else kind[content]
+    except (KeyError, ValueError):
+        raise UnknownTypeError(f"{kind.__name__} has no member {content!r:.200}") from None
+
+
+def _build_record(kind: Any, content: dict[str, Any]) -> Any:
+    extra, private, unset = content.pop(_EXTRA, {}), content.pop(_PRIVATE, {}), content.pop(_UNSET, [])
+    names = field_names(kind)
+    if unknown := [name for name in content if name not in names]:
+        raise UnknownTypeError(f"{kind.__name__} has no field {unknown[0]!r:.200}")
+    fields = content if list(content) == names else _with_defaults(kind, names, content)
+    if issubclass(kind, tuple):
+        return tuple.__new__(kind, fields.values())
+    value = object.__new__(kind)
+    if is_pydantic(kind):
+        state = {
+            "__dict__": fields,
+            "__pydantic_fields_set__": {*content, *extra} - {*unset},
+            "__pydantic_extra__": {**extra} if extra or kind.model_config.get("extra") == "allow" else None,
+            "__pydantic_private__": {**private} if kind.__private_attributes__ else None,
+        }
+        value.__setstate__(state)
+        return value
+    for name, item in (fields | extra).items():
+        if name.startswith("__"):
+            raise ValueError(f"{name[:200]} is not a valid attribute")
+        object.__setattr__(value, name, item)
+    return value
+
+
+def _with_defaults(kind: Any, names: list[str], content: dict[str, Any]) -> dict[str, Any]:
+    """Add the fields that older code did not have. A factory such as ``uuid4`` would differ by member."""
+    fields = {}
+    for name in names:
+        if name in content:
+            fields[name] = content[name]
+            continue
+        if dataclasses.is_dataclass(kind):
+            field: Any = kind.__dataclass_fields__[name]
+            default, factory = field.default, field.default_factory
+            if not field.init and default is factory is dataclasses.MISSING:
+                continue
+        elif is_pydantic(kind):
+            field = kind.model_fields[name]
+            factory = field.default_factory
+            default = dataclasses.MISSING if field.is_required() or factory else field.default
+        else:
+            default, factory = kind._field_defaults.get(name, dataclasses.MISSING), None
+        if factory in (list, dict, set):
+            fields[name] = factory()
+        elif default is not dataclasses.MISSING:
+            fields[name] = deepcopy(default)
+        else:
+            raise UnknownTypeError(
+                f"{kind.__name__}.{name} is missing from the value and has no constant default"
+            )
+    return fields
+
+
+def _encode_clock(value: datetime | time) -> list[Any]:
+    return [value.replace(tzinfo=None).isoformat(), value.fold, _encode_zone(value.tzinfo)]
+
+
+def _encode_zone(zone: tzinfo | None) -> Any:
+    if zone is None:
+        return None
+    if isinstance(zone, ZoneInfo) and zone.key:
+        return zone.key
+    offset = zone.utcoffset(None)
+    if offset is None:
+        raise UnknownTypeError(
+            f"the time zone {type(zone).__name__} is not supported. Use datetime.timezone or ZoneInfo(key)"
+        )
+    name = zone.tzname(None)
+    is_named = type(zone) is timezone and name != timezone(offset).tzname(None)
+    return [offset // _MICROSECOND, name] if is_named else [offset // _MICROSECOND]
+
+
+def _decode_clock(kind: type[datetime] | type[time], content: list[Any]) -> datetime | time:
+    text, fold, stored = content
+    zone: tzinfo | None = None
+    if type(stored) is str:
+        try:
+            zone = ZoneInfo(stored)
+        except (ZoneInfoNotFoundError, IsADirectoryError):
+            raise UnknownTypeError(f"the time zone {stored[:200]!r} is not installed") from None
+    elif stored is not None:
+        zone = timezone(stored[0] * _MICROSECOND, *stored[1:])
+    return kind.fromisoformat(text).replace(fold=fold, tzinfo=zone)
+
+
+_STANDARD: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
+    "datetime": (_encode_clock, lambda content: _decode_clock(datetime, content)),
+    "time": (_encode_clock, lambda content: _decode_clock(time, content)),
+    "date": (date.isoformat, date.fromisoformat),
+    "timedelta": (lambda span: [span.days, span.seconds, span.microseconds], lambda parts: timedelta(*parts)),
+    # The case of the exponent depends on the thread's decimal context.
+    "Decimal": (lambda number: str(number).replace("e", "E"), lambda text: Decimal("" + text)),
+    "UUID": (str, UUID),
+}
+
+_RESERVED = frozenset({"int", "dict", *_COLLECTIONS, *_STANDARD})

@@ -1,0 +1,140 @@
+"""Typed calls and class migrations through the gateway and the client."""
+
+from contextlib import contextmanager
+from decimal import Decimal
+from uuid import UUID
+
+import pytest
+
+from pyraft import Client, CommandFailedError, Sessions
+from pyraft.store import encode_call, read_answer
+from pyraft.store.calls import MARK
+from pyraft.testing import SimCluster
+from tests.integration.server.test_cluster_version import followers, report_old_version
+from tests.integration.server.test_session_expiry import QUICK, Scenario
+from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.http_clusters import running
+from tests.support.shop import CAVIAR, TEA, CompatibleShopV2, Shop, ShopV2, TooExpensiveError
+
+
+class Deployment(Scenario):
+    """A simulated cluster whose servers start with the class in ``code``."""
+
+    def __init__(self):
+        super().__init__(3, 7, QUICK)
+        self.code = Shop
+        self.cluster = SimCluster(servers=3, seed=7, config=QUICK, fsm=lambda: Sessions(self.code()))
+        self.number = 0
+
+    def upgrade(self, server, code):
+        self.code = code
+        self.cluster.crash(server)
+        self.cluster.restart(server)
+        self.cluster.run(2)
+        self.open_all()
+
+    def call(self, method, *args, retry=False):
+        self.number += not retry
+        data = encode_call(method, *args)
+        answer = self.wait(self.gateway().do(self.session, self.number, 1, [data])).answers[0]
+        try:
+            outcome = read_answer(answer), None
+        except CommandFailedError as error:
+            outcome = None, error
+        value, error = getattr(method, MARK).decode_outcome(data, *outcome)
+        if error is not None:
+            raise error
+        return value
+
+    def assert_members_agree(self):
+        result = self.wait(self.cluster.leader().raft.verify_state(timeout=10))
+        assert (result.outcome, dict(result.unchecked)) == ("equal", {})
+        assert not any(server.raft.status().divergences for server in self.cluster.servers.values())
+
+
+@contextmanager
+def deployment():
+    sim = Deployment()
+    with sim.cluster as cluster:
+        cluster.leader()
+        cluster.run(1)
+        sim.open_all()
+        yield sim
+
+
+def test_typed_call_never_reaches_a_member_of_an_older_release():
+    with deployment() as sim:
+        old, other = followers(sim)
+        upgrade = report_old_version(sim.gateway(old))
+        sim.session = sim.open_session(600)
+
+        with pytest.raises(CommandFailedError, match=f"ClusterVersionTooLow.*upgrade pyraft on {old.id}"):
+            sim.call(Shop.place, TEA)
+        with pytest.raises(CommandFailedError, match=f"upgrade pyraft on {old.id}"):
+            sim.wait(sim.gateway(other).apply(encode_call(Shop.place, TEA)))
+        assert sim.cluster.leader().fsm.fsm.orders == {}
+
+        upgrade()
+        sim.cluster.run(3)
+        assert sim.cluster.leader().fsm.cluster_version == 3
+        assert sim.call(Shop.place, TEA).lines == TEA
+
+
+def test_retry_gets_the_same_result_and_the_same_exception():
+    with deployment() as sim:
+        sim.session = sim.open_session(600)
+        assert sim.call(Shop.place, TEA) == sim.call(Shop.place, TEA, retry=True)
+        for retry in False, True:
+            with pytest.raises(TooExpensiveError) as raised:
+                sim.call(Shop.place, CAVIAR, retry=retry)
+            assert raised.value.total == 250
+        sim.assert_members_agree()
+
+
+@pytest.mark.parametrize("code", [ShopV2, CompatibleShopV2])
+def test_state_is_migrated_once_every_member_is_upgraded(code):
+    with deployment() as sim:
+        sim.session = sim.open_session(600)
+        servers, placed = list(sim.cluster.servers.values()), 0
+        for server in servers:
+            sim.call(Shop.place, TEA)
+            placed += 1
+            if code is CompatibleShopV2:
+                sim.call(code.place, TEA)
+                sim.wait(sim.gateway().apply(encode_call(code.place, TEA)))
+                placed += 2
+            elif sim.gateway().describe()["max_class_version"] == 2:
+                with pytest.raises(CommandFailedError, match=f"upgrade the application on .*{server.id}"):
+                    sim.call(code.place, TEA)
+            sim.assert_members_agree()
+            if server is servers[1]:
+                sim.wait(server.raft.snapshot())
+            sim.upgrade(server, code)
+
+        sim.call(code.place, TEA)
+
+        sim.assert_members_agree()
+        shops = [server.fsm.fsm for server in servers]
+        assert {(shop.total, *shop.migrated_at) for shop in shops} == {
+            (Decimal("2.5") * (placed + 1), shops[0].migrated_at[0])
+        }
+
+
+@pytest.mark.slow
+def test_client_calls_a_versioned_class(tmp_path):
+    with (
+        running(tmp_path, size=1, fsm=ShopV2()) as (server,),
+        Client(server.clients, timeout=WAIT_TIMEOUT) as client,
+    ):
+        assert client.call(ShopV2.revenue).result() == 0  # A query migrates the state too.
+        assert len(server.fsm.fsm.migrated_at) == 1
+
+        order = client.call(ShopV2.place, TEA).result()
+        assert client.call(ShopV2.get, order.id).result() == order
+        with pytest.raises(TooExpensiveError):
+            client.call(ShopV2.place, CAVIAR).result()
+        with pytest.raises(KeyError) as raised:
+            client.call(ShopV2.get, UUID(int=0)).result()
+        assert raised.value.args == (UUID(int=0),)
+        with pytest.raises(CommandFailedError, match="ClassVersionTooOld"):
+            client.call(Shop.place, TEA).result()
