@@ -98,7 +98,8 @@ class SimCluster(BaseCluster):
             servers: The number of servers, all of which are voters.
             seed: The seed that determines the schedule, delays, timeouts, faults and client operations.
             fsm: The state machine class or factory. It is called for every server start, and occasionally by
-                the checkers.
+                the checkers. An ``OnDiskFSM`` gets a temporary directory on each server, which ``close``
+                deletes.
             config: The settings for every server.
             faults: The faults to inject until ``stop_faults`` is called. By default, the network and the
                 disks are reliable.
@@ -211,6 +212,7 @@ class SimCluster(BaseCluster):
             server.disk.conditions = type(server.disk.conditions)()
             server.disk.is_full = False
             server.disk.slow_by = 0.0
+            server.disk.at_point = None
             server.fsm_delay, server.fsm_error = 0.0, None
         self.revive_all()
 
@@ -291,6 +293,9 @@ class SimCluster(BaseCluster):
                 self.scheduler.kill(server.group)
             self.scheduler.kill(self.scheduler.world)
             self.scheduler.close()
+        for server in self.servers.values():
+            if server.disk.state is not None:
+                server.disk.state.remove()
 
     def __enter__(self) -> SimCluster:
         return self

@@ -33,6 +33,7 @@ from ..runtime.limits import Limits
 from .checkers.linearizability import Operation
 from .cluster import SimCluster
 from .faults.base import Fault
+from .faults.corner_cases import CrashAtPoint
 from .faults.episodes import Episodes
 from .faults.lease import DriftingLease
 from .faults.process import Crash
@@ -55,7 +56,7 @@ from .sim.arguments import check_fsm_factory, check_probability
 from .sim.policies import POLICIES, NoPreemptionPolicy, Policy, draw_policy
 from .sim.tasks import SimulationError
 from .sim.violation import Violation
-from .sim_kv import KvFsm
+from .sim_kv import KvFsm, OnDiskKvFsm
 
 _T = TypeVar("_T", bound="FaultSpec | ClientSpec | Scenario")
 
@@ -65,8 +66,9 @@ _EPISODE_PROBABILITY = 0.25  # the probability that a seed runs episodes instead
 _TIGHT_LIMITS_PROBABILITY = 0.25  # of the seeds of the service workload
 _MAX_COMMAND_BYTES = 1000  # bytes; longer than any KvFsm command
 
-WORKLOADS = ("core", "service")
-"""The workloads: commands submitted directly to ``Raft``, or real clients that use the key-value service."""
+WORKLOADS = ("core", "service", "on-disk")
+"""The workloads: commands submitted directly to ``Raft``, real clients that use the key-value service, and
+direct commands to a state machine on disk."""
 
 OF_SHORT_COMMANDS = ("max_command_bytes", "max_proposal_bytes", "max_uncommitted_bytes")
 """The size limits whose drawn values assume the short commands of a ``KvFsm``."""
@@ -146,7 +148,8 @@ class Scenario:
         fsm: The state machine as ``module:Class``, or "" for ``KvFsm``.
         note: A free-form description.
         workload: "core" submits commands directly to ``Raft``. "service" runs real clients against the
-            gateway and ``Sessions(Store())``; a client's position then determines what it does.
+            gateway and ``Sessions(Store())``; a client's position then determines what it does. "on-disk"
+            is like "core", with ``OnDiskKvFsm`` as the default state machine.
 
     Raises:
         ConfigError: If a value is invalid.
@@ -353,7 +356,7 @@ def draw_scenario(
         seconds: The virtual seconds to run with faults.
         episodes: The probability that the scenario runs episodes (short, scripted failure sequences) instead
             of other faults. The service workload has no episodes.
-        workload: "core" or "service", as in ``Scenario``.
+        workload: "core", "service" or "on-disk", as in ``Scenario``.
 
     Raises:
         ConfigError: If an argument is invalid.
@@ -411,7 +414,18 @@ def draw_scenario(
     )
     if workload == "service":
         return _with_service(scenario, faults)
-    return _with_episodes(replace(scenario, workload=workload), episodes)
+    scenario = _with_episodes(replace(scenario, workload=workload), episodes)
+    return _with_checkpoints(scenario) if workload == "on-disk" else scenario
+
+
+def _with_checkpoints(scenario: Scenario) -> Scenario:
+    """Return ``scenario``, usually changed so that servers take frequent checkpoints and crash around them."""
+    rng = Random(f"scenario/{scenario.seed}/checkpoints")
+    if rng.random() < 0.3 or any(KIND_OF[fault.kind].goes_alone for fault in scenario.faults):
+        return scenario
+    checkpoints = {"snapshot_interval": 0.1, "snapshot_threshold": 3, "trailing_logs": rng.choice([0, 3, 30])}
+    faults = (*scenario.faults, FaultSpec(CrashAtPoint.name, 1.0, 3.0))
+    return replace(scenario, config={**scenario.config, **checkpoints}, faults=faults)
 
 
 def _with_service(scenario: Scenario, faults: list[Fault]) -> Scenario:
@@ -563,6 +577,8 @@ def run_scenario(
     """
     if fsm is not None and scenario.workload == "service":
         raise ConfigError("the service workload runs Sessions(Store()), so it cannot be combined with fsm")
+    if fsm is None and not scenario.fsm and scenario.workload == "on-disk":
+        fsm = OnDiskKvFsm
     result = _run(scenario, load_fsm(scenario.fsm) if fsm is None else fsm, recorder)
     gc.collect()  # Collect only now that the cluster is unreachable; collecting earlier would scan it twice.
     return result

@@ -1,16 +1,18 @@
-"""The simulator's built-in key-value state machine, with its model and command helpers."""
+"""The simulator's built-in key-value state machines, with their model and command helpers."""
 
 from __future__ import annotations
 
 import hashlib
 import json
+import os
 import random
-from collections.abc import Hashable
+from collections.abc import Hashable, Mapping
 from functools import lru_cache
 from json.encoder import encode_basestring_ascii
+from pathlib import Path
 from typing import Any, BinaryIO
 
-from ..fsm import FSM
+from ..fsm import FSM, OnDiskFSM
 from ..log import Log
 
 
@@ -35,6 +37,14 @@ def _decode_command(command: bytes) -> tuple[str, tuple[str, ...]]:
     return key, tuple(operation)
 
 
+def _apply(data: dict[str, str], log: Log) -> Any:
+    key, operation = _decode_command(bytes(log.data))
+    state, result = _MODEL.step(data.get(key), operation)
+    if state is not None:
+        data[key] = state
+    return result
+
+
 class KvFsm(FSM):
     """A state machine that maps strings to strings, with get, put, append and cas (compare-and-set) commands."""
 
@@ -42,11 +52,7 @@ class KvFsm(FSM):
         self.data: dict[str, str] = {}
 
     def apply(self, log: Log) -> Any:
-        key, operation = _decode_command(bytes(log.data))
-        state, result = _MODEL.step(self.data.get(key), operation)
-        if state is not None:
-            self.data[key] = state
-        return result
+        return _apply(self.data, log)
 
     def snapshot(self) -> bytes:
         return json.dumps(self.data, sort_keys=True).encode()
@@ -57,6 +63,45 @@ class KvFsm(FSM):
     def digest(self) -> bytes:
         """Return a hash of the keys and values."""
         return hashlib.sha256(json.dumps(self.data, sort_keys=True).encode()).digest()
+
+
+class OnDiskKvFsm(KvFsm, OnDiskFSM):
+    """A ``KvFsm`` that keeps its state in a file. Readers of ``data`` see only what is committed."""
+
+    def open(self, directory: str) -> Mapping[bytes, bytes]:
+        self._file = Path(directory, "state.json")
+        stored: Any = json.loads(self._file.read_bytes()) if self._file.exists() else ({}, {})
+        self.data = stored[0]
+        self._uncommitted = dict(self.data)
+        self._metadata: dict[str, str] = stored[1]  # in hexadecimal
+        return {bytes.fromhex(key): bytes.fromhex(value) for key, value in self._metadata.items()}
+
+    def apply(self, log: Log) -> Any:
+        return _apply(self._uncommitted, log)
+
+    def restore(self, source: BinaryIO) -> None:
+        self._uncommitted, self._metadata = json.loads(source.read()), {}
+
+    def commit(self, metadata: Mapping[bytes, bytes | None]) -> None:
+        for key, value in metadata.items():
+            if value is None:
+                self._metadata.pop(key.hex(), None)
+            else:
+                self._metadata[key.hex()] = value.hex()
+        self.data = dict(self._uncommitted)
+        # A simulated crash cannot interrupt this write. Truncating the file would make ext4 flush it, so the
+        # old content is overwritten and padded instead.
+        file = os.open(self._file, os.O_WRONLY | os.O_CREAT, 0o600)
+        try:
+            os.write(file, json.dumps((self.data, self._metadata)).encode().ljust(os.fstat(file).st_size))
+        finally:
+            os.close(file)
+
+    def sync(self) -> None:
+        """Do nothing, because the simulator decides what a power loss keeps."""
+
+    def close(self) -> None:
+        """Do nothing, because only ``commit`` touches the file."""
 
 
 class KvModel:

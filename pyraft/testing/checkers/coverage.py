@@ -45,7 +45,7 @@ from ...messages import (
     RequestVoteRequest,
     RequestVoteResponse,
 )
-from ..sim.disk import Transaction
+from ..sim.disk import CRASH_POINTS, Transaction
 from ..sim.server import SimServer
 from .state import WINDOWS, ClusterView, Observations, ObservedServer, current_crash_window
 
@@ -208,6 +208,10 @@ SITUATIONS: dict[str, str] = {
     "answer after the caller gave up": "a future completed after its caller had stopped waiting",
     "FSM far behind": "a state machine was 100 entries behind the commit index",
     "starvation ended": "starved threads resumed",
+    # On-disk state
+    "checkpoint stored": "a server with an on-disk state stored a checkpoint",
+    "state commits undone": "a power loss took an on-disk state back to an earlier commit",
+    **{f"crashed {point}": f"a server crashed at the crash point '{point}'" for point in CRASH_POINTS},
 }
 """A description of each situation, by coverage name."""
 

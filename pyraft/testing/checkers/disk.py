@@ -7,9 +7,11 @@ coverage keys, which ``SITUATIONS`` in coverage.py explains.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Protocol
 
 from ...core.rules.election import HardState
+from ...core.state.checkpoint import CHECKPOINT_KEY
 from ...core.state.node_state import HARD_STATE_KEY, RaftState
 from ...log import Log, LogType
 from ...snapshots.base import SnapshotMeta
@@ -28,6 +30,7 @@ from .state import (
     SnapshotChecker,
     classify_step,
     snapshot_step,
+    stored_checkpoint,
     stored_hard_state,
 )
 from .timing import TimingChecker
@@ -80,6 +83,8 @@ class DiskChecker:
         for key, _ in transaction.values:
             if key == HARD_STATE_KEY:
                 self._hard_state_saved(server, seen, stored_hard_state(transaction))
+            elif key == CHECKPOINT_KEY and (checkpoint := stored_checkpoint(transaction)) is not None:
+                self._checkpoint_saved(owner, seen, checkpoint)
         if transaction.logs:
             seen.stored_unacked = True
             voter_states = [self._observed.seen(voter.id) for voter in seen.disk.members.voters]
@@ -98,6 +103,35 @@ class DiskChecker:
         else:
             self._checker.snapshots.check_stored(server, stored, self._observed.committed)
         seen.disk.add_snapshot(meta, is_user_restore)
+
+    def _checkpoint_saved(self, server: SimServer, seen: ObservedServer, meta: SnapshotMeta) -> None:
+        """Check that the state is durable up to a checkpoint, which from now on counts as a snapshot."""
+        state = server.disk.state
+        if state is not None and state.synced.index < meta.index:
+            self._on_violation(
+                "I8",
+                f"{server.id} stored a checkpoint at entry {meta.index}, but its state is synced only up to "
+                f"entry {state.synced.index}",
+            )
+        is_user_restore = self._checker.restores.is_user_restore(meta.index, meta.term)
+        if not is_user_restore:
+            self._checker.snapshots.check_checkpoint(server.id, meta, self._observed.committed)
+        seen.disk.checkpoint = meta
+        seen.disk.add_snapshot(meta, is_user_restore)
+        self._checker.coverage_observer.reached("checkpoint stored")
+
+    def check_snapshot_removed(self, server: SimServer) -> None:
+        """Check that the checkpoint or a remaining snapshot still reaches the start of the log."""
+        disk = self._observed.seen(server.id).disk
+        disk.snapshot, disk.covered = None, 0
+        for meta in filter(None, [disk.checkpoint, *(stored.meta for stored in server.disk.snapshots)]):
+            disk.add_snapshot(meta, self._checker.restores.is_user_restore(meta.index, meta.term))
+        if disk.covered < disk.first - 1:
+            self._on_violation(
+                "I8",
+                f"{server.id} removed a snapshot although its log starts at entry {disk.first} and its "
+                f"checkpoint and other snapshots end at entry {disk.covered}",
+            )
 
     def _dropped(self, server: SimServer, seen: ObservedServer, first: int, last: int) -> None:
         """Check a deletion without replacement entries, which a snapshot must normally justify."""
@@ -250,6 +284,10 @@ class DiskChecker:
 
     def _hard_state_saved(self, server: str, seen: ObservedServer, hard_state: HardState) -> None:
         previous = seen.hard_state
+        if hard_state.is_on_disk and not previous.is_on_disk:
+            previous = seen.hard_state = replace(previous, is_on_disk=True)
+            if hard_state == previous:  # The first start only marks the stores.
+                return
         if hard_state.term < previous.term:
             self._on_violation("I7", f"{server} decreased its term from {previous.term} to {hard_state.term}")
         if hard_state.term == previous.term and previous.voted_for not in (None, hard_state.voted_for):

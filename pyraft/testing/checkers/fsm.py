@@ -87,7 +87,9 @@ class FsmChecker:
         seen.results[index] = result
         if len(seen.results) > _MAX_RESULTS:
             del seen.results[next(iter(seen.results))]
-        if index > seen.commit:
+        # At startup, an on-disk state that is behind replays the log up to the checkpoint.
+        replays_up_to = seen.disk.covered if server.raft is None and server.disk.state is not None else 0
+        if index > max(seen.commit, replays_up_to):
             self._on_violation(
                 "I9", f"{server.id} applied entry {index}, but its commit index is {seen.commit}"
             )
@@ -160,21 +162,57 @@ class FsmChecker:
         if seen.applied == server.raft.applied_index:
             self._checker.coverage_observer.reached("backup taken back")
 
+    def state_opened(self, server: SimServer, index: int) -> None:
+        """Check that an on-disk state opens at the commit at which the simulator left it."""
+        seen, state = self._observed.seen(server.id), server.disk.state
+        assert state is not None
+        if index != state.index:
+            self._on_violation(
+                "I5",
+                f"the state of {server.id} opened at entry {index}, but its last commit was at entry "
+                f"{state.index}. Check that commit() stores the metadata and open() returns it",
+            )
+        seen.applied, seen.restore_was_staged = index, False
+        if server.raft is not None:
+            self._checker.coverage_observer.reached("backup taken back")
+
+    def state_committing(self, server: SimServer, index: int) -> None:
+        """Check that a commit is labelled with the position of the state, and precedes ``applied_index``."""
+        seen, state = self._observed.seen(server.id), server.disk.state
+        assert state is not None
+        missing = self._observed.committed[seen.applied + 1 : index + 1]
+        if index < seen.applied or any(log.type is LogType.COMMAND for log in missing):
+            self._on_violation(
+                "I5",
+                f"{server.id} committed its state as of entry {index}, but it has applied the "
+                f"commands up to entry {seen.applied}",
+            )
+        if server.raft is not None and state.index < seen.applied <= server.raft.applied_index:
+            self._on_violation(
+                "I9",
+                f"{server.id} reported entry {seen.applied} as applied before committing it to its state",
+            )
+
 
 class RestoreChecker:
     """Tracks every user restore that became durable on any server."""
 
     def __init__(
-        self, on_violation: Callable[[str, str], None], reserialize: Callable[[bytes], bytes]
+        self,
+        on_violation: Callable[[str, str], None],
+        reserialize: Callable[[bytes], bytes],
+        normalize: Callable[[bytes], bytes] = bytes,
     ) -> None:
         """Initialize the checker.
 
         Args:
             on_violation: Called with the ID of a violated invariant and a message.
             reserialize: Returns the snapshot that an FSM writes after restoring the given bytes.
+            normalize: Maps the contents of a snapshot to bytes that are equal for equal states.
         """
         self._on_violation = on_violation
         self._reserialize = reserialize
+        self._normalize = normalize
         # The log that ends with the restore's placeholder, by (index, term).
         self._logs: dict[tuple[int, int], list[Log]] = {}
         # The equivalent serializations of each restored state.
@@ -218,7 +256,7 @@ class RestoreChecker:
         if stored.data not in serializations and len(serializations) == 1:
             with suppress(Exception):  # The user's FSM failed, so there is no second serialization.
                 serializations.append(self._reserialize(serializations[0]))
-        if stored.data not in serializations:
+        if stored.data not in serializations and self._normalize(stored.data) not in serializations:
             self._on_violation(
                 "I5",
                 f"{server} stored a snapshot at entry {meta.index} that differs from the user restore at "

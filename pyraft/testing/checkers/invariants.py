@@ -144,8 +144,8 @@ class InvariantChecker:
         self.timing = TimingChecker(self, cluster, self.violate)
         self.votes = VoteChecker(self.violate)
         self.candidacies = CandidacyChecker(self.violate)
-        self.snapshots = SnapshotChecker(self.violate)
-        self.restores = RestoreChecker(self.violate, cluster.written_anew)
+        self.snapshots = SnapshotChecker(self.violate, self._normalize)
+        self.restores = RestoreChecker(self.violate, cluster.written_anew, self._normalize)
         self._membership: MembershipChecker | None = None
         self.foreign_logs = ForeignLogChecker(self.violate, self.coverage_observer.reached)
         self.voter_sets = VoterSets(cluster, observed.servers, lambda: self.membership)
@@ -173,6 +173,10 @@ class InvariantChecker:
     def seen(self, server: str) -> ObservedServer:
         """Return the observed state of a server."""
         return self.observed.seen(server)
+
+    def _normalize(self, snapshot: bytes) -> bytes:
+        """Return bytes that are equal for equal states. The snapshots of equal on-disk states may differ."""
+        return self._cluster.written_anew(snapshot) if self._cluster.is_on_disk else snapshot
 
     # -- membership --------------------------------------------------------------------------------
 
@@ -377,6 +381,11 @@ class InvariantChecker:
         self.disks.check_snapshot(server, stored)
 
     @_atomic
+    def snapshot_removed(self, server: SimServer) -> None:
+        """Check that the server did not need the snapshot that it has removed."""
+        self.disks.check_snapshot_removed(server)
+
+    @_atomic
     def applying(self, server: SimServer, log: Log) -> None:
         """Check that ``log`` is not reported as applied before the FSM receives it."""
         self.fsms.applying(server, log)
@@ -400,6 +409,16 @@ class InvariantChecker:
     def restore_staged(self, server: SimServer, meta: SnapshotMeta | None) -> None:
         """Record that the FSM loaded a staged user restore, or rolled it back."""
         self.fsms.restore_staged(server, meta)
+
+    @_atomic
+    def state_opened(self, server: SimServer, index: int) -> None:
+        """Check that an on-disk state opens at its last commit."""
+        self.fsms.state_opened(server, index)
+
+    @_atomic
+    def state_committing(self, server: SimServer, index: int) -> None:
+        """Check that an on-disk state is about to be committed with its true position."""
+        self.fsms.state_committing(server, index)
 
     @_atomic
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:

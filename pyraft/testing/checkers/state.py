@@ -25,6 +25,7 @@ from typing import Any, Protocol
 from ...config import Config
 from ...configuration import Configuration, decode_configuration
 from ...core.rules.election import HardState
+from ...core.state.checkpoint import load_checkpoint
 from ...core.state.node_state import HARD_STATE_KEY, RaftState, load_hard_state
 from ...errors import CorruptStoreError
 from ...log import Log, LogType
@@ -49,10 +50,13 @@ class ClusterView(Protocol):
     @property
     def now(self) -> float: ...
 
+    @property
+    def is_on_disk(self) -> bool: ...
+
     def describe(self) -> str: ...
 
     def written_anew(self, state: bytes) -> bytes:
-        """Return the snapshot that a new FSM writes after restoring the snapshot ``state``."""
+        """Return the snapshot, or the on-disk digest, of a new FSM that has restored the snapshot ``state``."""
 
 
 class Observations(Protocol):
@@ -220,6 +224,11 @@ class ObservedTerm:
         return term == self.term or (index < len(self.terms) and self.terms[index] == term)
 
 
+def stored_checkpoint(transaction: Transaction) -> SnapshotMeta | None:
+    """Return the checkpoint that a transaction stores, if any."""
+    return load_checkpoint(_Values(transaction))
+
+
 def stored_hard_state(transaction: Transaction) -> HardState:
     """Return the hard state that a transaction stores."""
     return load_hard_state(_Values(transaction))
@@ -247,7 +256,8 @@ class DiskLog:
     Attributes:
         logs: The entries by index, including those that a snapshot covers. Index 0 is a placeholder.
         first: The index of the oldest entry that is actually on the disk.
-        snapshot: The newest durable snapshot.
+        snapshot: The newest durable snapshot or checkpoint.
+        checkpoint: The durable checkpoint of an on-disk state machine.
         snapshots: Every snapshot that was ever durable, by index and term.
         covered: The last index of the newest snapshot that matches the log.
     """
@@ -256,6 +266,7 @@ class DiskLog:
         self.logs: list[Log] = [Log()]
         self.first = 1
         self.snapshot: SnapshotMeta | None = None
+        self.checkpoint: SnapshotMeta | None = None
         self.snapshots: dict[tuple[int, int], SnapshotMeta] = {}
         self.covered = 0
         # Whether ``snapshot`` is a user restore, which covers entries only once the log is based on it.
@@ -331,8 +342,15 @@ class DiskLog:
 class SnapshotChecker:
     """Checks that snapshots cover only committed entries and that snapshots at one index are equal."""
 
-    def __init__(self, on_violation: Callable[[str, str], None]) -> None:
+    def __init__(self, on_violation: Callable[[str, str], None], normalize: Callable[[bytes], bytes]) -> None:
+        """Initialize the checker.
+
+        Args:
+            on_violation: Called with the ID of a violated invariant and a message.
+            normalize: Maps the contents of a snapshot to bytes that are equal for equal states.
+        """
         self._on_violation = on_violation
+        self._normalize = normalize
         self._states: dict[int, bytes] = {}
         self._recovered: list[tuple[int, Configuration]] = []
         self._committed: list[tuple[int, Configuration]] = []
@@ -356,18 +374,29 @@ class SnapshotChecker:
     def check_stored(self, server: str, stored: StoredSnapshot, committed: list[Log]) -> None:
         """Check the position, contents and configuration of a snapshot that has become durable."""
         meta = stored.meta
-        if meta.index >= len(committed) or committed[meta.index].term != meta.term:
-            self._on_violation(
-                "I9", f"{server} stored a snapshot at entry {meta.index}, which is not committed"
-            )
+        if not self._check_committed(server, "snapshot", meta, committed):
             return
-        state = blake2b(stored.data, digest_size=8).digest()
+        state = blake2b(self._normalize(stored.data), digest_size=8).digest()
         if self._states.setdefault(meta.index, state) != state:
             self._on_violation(
                 "I5",
                 f"{server} stored a snapshot at entry {meta.index} that differs from an earlier snapshot at "
                 "that index",
             )
+        self._check_configuration(server, "snapshot", meta, committed)
+
+    def check_checkpoint(self, server: str, meta: SnapshotMeta, committed: list[Log]) -> None:
+        """Check the position and configuration of a checkpoint that has become durable."""
+        if self._check_committed(server, "checkpoint", meta, committed):
+            self._check_configuration(server, "checkpoint", meta, committed)
+
+    def _check_committed(self, server: str, kind: str, meta: SnapshotMeta, committed: list[Log]) -> bool:
+        if meta.index < len(committed) and committed[meta.index].term == meta.term:
+            return True
+        self._on_violation("I9", f"{server} stored a {kind} at entry {meta.index}, which is not committed")
+        return False
+
+    def _check_configuration(self, server: str, kind: str, meta: SnapshotMeta, committed: list[Log]) -> None:
         expected = self._configuration_at(meta.index, committed)
         for index, configuration in self._recovered:
             if expected[1] <= index <= meta.index:
@@ -375,7 +404,7 @@ class SnapshotChecker:
         if (meta.configuration, meta.configuration_index) != expected:
             self._on_violation(
                 "I10",
-                f"{server} stored a snapshot at entry {meta.index} with configuration "
+                f"{server} stored a {kind} at entry {meta.index} with configuration "
                 f"{meta.configuration_index}, but configuration {expected[1]} was in effect",
             )
 

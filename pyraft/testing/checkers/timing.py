@@ -250,7 +250,11 @@ class TimingChecker:
     def _check_compaction(self, server: SimServer) -> None:
         """Check that compaction keeps progressing while a snapshot, local or received, covers old entries."""
         first, snapshot = server.disk.first_index, server.raft._state.log.snapshot.index
-        if not first or first > snapshot - self._cluster.config.trailing_logs:
+        # A leader with an on-disk state keeps the entries that a peer needs after a snapshot.
+        is_held_back = server.disk.state is not None and any(
+            peer.acked_index < server.raft.commit_index for peer in list(server.sessions.values())
+        )
+        if not first or is_held_back or first > snapshot - self._cluster.config.trailing_logs:
             self._uncompacted.pop(server.id, None)
             return
         previous_first, since = self._uncompacted.get(server.id, (0, None))

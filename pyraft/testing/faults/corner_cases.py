@@ -13,6 +13,7 @@ from ...messages import AnyRequest, TimeoutNowRequest
 from ..checkers.futures import ApiCallKind
 from ..checkers.state import current_crash_window
 from ..harness.calls import ApiCall, call_api, spawn_sender
+from ..sim.disk import CRASH_POINTS
 from .base import Fault, any_server
 from .membership import Reads
 from .network import links_between
@@ -122,6 +123,42 @@ class CrashBetweenSteps(TargetedFault):
                 if window is not None and (is_eager or window not in checker.coverage):
                     return server
         return None
+
+
+class CrashAtPoint(TargetedFault):
+    """A server crashes just before or after a durable step, preferably at a point not yet covered."""
+
+    name = "crash at point"
+
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        cluster = script.cluster
+        server = rng.choice(list(cluster.servers.values()))
+        missing = [point for point in CRASH_POINTS if f"crashed {point}" not in cluster.checker.coverage]
+        point = rng.choice(missing if missing and rng.random() < 0.7 else CRASH_POINTS)
+        leader = cluster.current_leader()
+        if leader not in (None, server) and point.split(" ", 1)[1] not in (
+            "commit",
+            "checkpoint",
+            "compaction",
+        ):
+            self._fall_behind(script, server)
+        cluster.crash_at(server, point, power_loss=rng.random() < 0.7)
+        script.wait(lambda: not server.is_up, 0.5)
+        self.repair(cluster)
+        script.sleep(rng.choice([0.0, 0.05, 0.3]))
+        script.revive(server)
+        script.sleep(rng.choice([0.05, 0.3]))
+
+    @staticmethod
+    def _fall_behind(script: FaultScript, server: SimServer) -> None:
+        """Make it likely that the server needs a snapshot, which takes it past the other points."""
+        script.cut_off(server)
+        script.sleep(0.3)
+        script.reconnect()
+
+    def repair(self, cluster: SimCluster) -> None:
+        for server in cluster.servers.values():
+            server.disk.at_point = None
 
 
 class LateOrders(LateEntries):

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from ...errors import ConfigError
 from . import disk, election, membership, network, process, replication, restore, snapshot, threads
 from .base import Fault
-from .corner_cases import CORNER_CASES, CrashBetweenSteps, LateOrders
+from .corner_cases import CORNER_CASES, CrashAtPoint, CrashBetweenSteps, LateOrders
 from .episodes import Episodes
 from .foreign_logs import DifferingEntry, OtherClustersDisk
 from .lease import LEASE_FAULTS, DriftingLease
@@ -73,6 +73,7 @@ STANDALONE: tuple[type[Fault], ...] = (
     LateOrders,
     membership.VerifyStates,
     Episodes,
+    CrashAtPoint,
 )
 """Fault classes outside all profiles. The other ``draw_*`` functions add them, or they run alone."""
 

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO, Protocol
 
 from ...core.state.node_state import is_empty
 from ...errors import RaftError
-from ...fsm import FSM, BatchingFSM, check_plain_methods
+from ...fsm import FSM, BatchingFSM, check_plain_methods, disk_state
 from ...log import Log
 from ...raft import Raft, bootstrap_cluster
 from ...runtime.limits import Limits
@@ -21,9 +21,11 @@ from ..checkers.state import ClusterView
 from ..sim.network import SimTransport
 from ..sim.runtime import SimRuntime, UntracedRuntime
 from ..sim.server import SimServer
+from ..sim.state_directory import StateDirectory
 from ..sim.stores import SimSnapshotStore, SimStore, SnapshotReader, StagedSnapshotReader
 from ..sim.tasks import TaskGroup
 from ..sim_kv import CommandRefused
+from .on_disk import WatchedState
 
 
 class BootContext(ClusterView, Protocol):
@@ -56,6 +58,11 @@ def boot(cluster: BootContext, server: SimServer, group: TaskGroup) -> None:
     check_plain_methods(fsm)
     cluster.scheduler.guard_modules(base.__module__ for base in type(fsm).__mro__)
     watch_fsm(cluster, server, fsm, runtime)
+    if server.disk.state is None and disk_state(fsm) is not None:
+        server.disk.state = StateDirectory(server.id, cluster.scheduler.random(f"state:{server.id}"))
+    state = server.disk.state
+    if state is not None:
+        WatchedState(cluster.checker, server, fsm, runtime)
     cluster.checker.starting(server)
     config = replace(cluster.config, local_id=server.id)
     try:
@@ -65,10 +72,23 @@ def boot(cluster: BootContext, server: SimServer, group: TaskGroup) -> None:
         snapshots = SimSnapshotStore(server.disk, runtime)
         needs_discovery = server.asks_first and is_empty(store, store, snapshots)
         discovery_peers = (server.asks or cluster.configuration) if needs_discovery else None
-        raft._set_up(config, fsm, store, store, snapshots, transport, runtime, discovery_peers)
+        raft._set_up(
+            config,
+            fsm,
+            store,
+            store,
+            snapshots,
+            transport,
+            runtime,
+            discovery_peers,
+            state_directory=None if state is None else str(state.path),
+        )
         raft._node.context.is_joining = server.is_joining
     except RaftError as error:
-        server.boot_error = error
+        if not group.dead:  # a crash also surfaces as a failure of an on-disk state machine
+            server.boot_error = error
+            if state is not None and not any(state.path.iterdir()):
+                state.wipe()  # a failed start removes a state that it has created
         return
     server.fsm, server.raft = fsm, raft
     cluster.checker.started(server, raft)

@@ -6,7 +6,6 @@ import gc
 import itertools
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from io import BytesIO
 from math import inf
 from time import perf_counter
 from typing import Any
@@ -21,13 +20,13 @@ from ...runtime.limits import Limits
 from ..checkers.invariants import InvariantChecker
 from ..checkers.linearizability import Operation, Restored
 from ..checkers.shutdown import ErrorLog
-from ..conformance.common import captured_bytes
 from ..sim.arguments import (
     check_callable,
+    check_count,
     check_seconds,
 )
 from ..sim.determinism import guarded
-from ..sim.disk import SimDisk
+from ..sim.disk import CRASH_POINTS, SimDisk
 from ..sim.network import SimNetwork
 from ..sim.policies import Policy
 from ..sim.runtime import SimClock, SimRuntime, SimSignal
@@ -36,8 +35,9 @@ from ..sim.server import SimServer
 from ..sim.tasks import SimTask, SimulationError, TaskGroup
 from ..sim.threads import one_cpu
 from ..sim.violation import Violation
-from ..sim_kv import CommandRefused, KvFsm
+from ..sim_kv import CommandRefused, KvFsm, OnDiskKvFsm
 from .boot import boot, bootstrap
+from .on_disk import comparable_state, restored_copy
 from .trace import Recorder
 
 _POLL_INTERVAL = 0.01  # virtual seconds between two polls of a condition
@@ -69,7 +69,7 @@ class BaseCluster:
         limits: Limits | None,
     ) -> None:
         self.seed = seed
-        may_share_thread = self._has_builtin_fsm or fsm is KvFsm
+        may_share_thread = self._has_builtin_fsm or fsm is KvFsm or fsm is OnDiskKvFsm
         self.scheduler = Scheduler(seed, policy, preempt_lines, may_share_thread=may_share_thread)
         self.checker = InvariantChecker(self)
         self.judge = self.checker  # alias
@@ -158,6 +158,11 @@ class BaseCluster:
 
     # -- inspection ------------------------------------------------------------------------------
 
+    @property
+    def is_on_disk(self) -> bool:
+        """Whether the state machine keeps its state on disk."""
+        return any(server.disk.state is not None for server in self.servers.values())
+
     def current_leader(self) -> SimServer | None:
         """Return the server that reports being the leader in the highest term, or None if there is none."""
         leaders = [
@@ -235,7 +240,8 @@ class BaseCluster:
         """Kill a server's process. Do nothing if the server is already down.
 
         With ``power_loss``, the machine fails too: unsynced writes may be lost, and peers receive no
-        connection reset.
+        connection reset. An on-disk state machine is closed, and after a power loss its directory goes back
+        to a random commit that is no older than its last ``sync``.
         """
         server = self._server(server)
         if not server.is_up:
@@ -249,13 +255,77 @@ class BaseCluster:
         else:
             server.disk.crash()
         self.checker.coverage_observer.crashed(transaction, landed=server.disk.counts["cut"] == lost_before)
-        self.scheduler.kill(server.group)
+        server.disk.at_point = None
+        self._kill(server, power_loss)
         if not power_loss:
             self.network.reset_connections(server.address)
         for caller in list(server.callers):
             caller.set_without_switch()
         server.callers.clear()
         server.raft = None
+
+    def _kill(self, server: SimServer, power_loss: bool) -> None:
+        """Kill the server's threads, and leave its on-disk state as the crash would."""
+        state = server.disk.state
+        # A killed thread still runs its cleanup code, and that of a failed start deletes real files.
+        during_start = state.copy() if state is not None and server.raft is None else None
+        self.scheduler.kill(server.group)
+        if state is None:
+            return
+        state.crash()
+        if during_start is not None:
+            state.write(during_start)
+        index = state.index
+        if power_loss:
+            state.lose_power()
+        if state.index != index:
+            self.scheduler.record("state goes back", server.id, state.index)
+            self.checker.coverage_observer.reached("state commits undone")
+
+    def crash_at(
+        self, server: SimServer | str, point: str | None = None, *, times: int = 1, power_loss: bool = False
+    ) -> None:
+        """Arrange for a server to crash just before or after a durable step. The call does not wait.
+
+        If the server is down, this applies to its next start. Any other crash, another call for the same
+        server and ``stop_faults`` cancel the arrangement.
+
+        Args:
+            server: The server or its ID.
+            point: "before" or "after", followed by a step, such as "after sync". The steps are "commit",
+                "sync", "restore" and "install" (the commit that follows a restore) of an on-disk state
+                machine, "checkpoint", "compaction" (any deletion from the log without replacement),
+                "snapshot" (storing one) and "snapshot removal". None matches every point.
+            times: The server crashes when it has reached the point this many times.
+            power_loss: As in ``crash``.
+
+        Raises:
+            ConfigError: If an argument is invalid.
+        """
+        target, scheduler = self._server(server), self.scheduler
+        if point is not None and point not in CRASH_POINTS:
+            raise ConfigError(f"unknown crash point {point!r}; the points are {', '.join(CRASH_POINTS)}")
+        check_count("times", times, 1)
+        passed = itertools.count(1)
+
+        def crash(group: TaskGroup, reached: str) -> None:
+            scheduler.unhold(group)
+            if not group.dead:
+                self.checker.coverage_observer.reached(f"crashed {reached}")
+                self.crash(target, power_loss)
+
+        def at_point(reached: str) -> None:
+            group = target.group
+            if scheduler.current.group is not group or point not in (None, reached) or next(passed) < times:
+                return
+            # A thread cannot kill its own process, so the process stands still until another thread has.
+            scheduler.record("crash point", reached)
+            scheduler.hold(group, lambda task: task.group is group)
+            scheduler.spawn(f"crash-{target.id}", partial(crash, group, reached))
+            while True:
+                scheduler.park()
+
+        target.disk.at_point = at_point
 
     def add_server(self, id: str | None = None) -> SimServer:
         """Start and return a new server with an empty disk.
@@ -462,13 +532,12 @@ class BaseCluster:
             self.scheduler.record("move", server.id, server.address)
 
     def written_anew(self, state: bytes) -> bytes:
-        """Restore the snapshot ``state`` into a new state machine, and return that state machine's snapshot.
+        """Restore the snapshot ``state`` into a new state machine, and return its ``comparable_state``.
 
-        This method is internal. The checkers use it to verify user restores.
+        This method is internal. The checkers use it to compare snapshots.
         """
-        fsm = self.make_fsm()
-        fsm.restore(BytesIO(state))
-        return captured_bytes(fsm.snapshot())
+        with restored_copy(self.make_fsm(), state) as fsm:
+            return comparable_state(fsm)
 
     def held_for(self) -> float:
         """Return the virtual seconds until all current disk delays and clock-read delays have ended."""

@@ -17,8 +17,8 @@ from ...core.state.node_state import RaftState
 from ...errors import CommandTooLargeError, EnqueueTimeoutError, RaftError
 from ...log import Log
 from ..checkers.futures import ApiCallKind
-from ..conformance.common import captured_bytes
 from ..harness.cluster import BaseCluster
+from ..harness.on_disk import comparable_state
 from ..sim.server import SimServer
 from ..sim.tasks import ServerDownError
 from ..sim.violation import Violation
@@ -92,7 +92,7 @@ class FinalChecks:
         states: dict[bytes, str] = {}
         for server in self._checker.voter_sets.member_servers():
             if server.fsm is not None:
-                states.setdefault(captured_bytes(server.fsm.snapshot()), server.id)
+                states.setdefault(comparable_state(server.fsm), server.id)
         if len(states) > 1:
             raise Violation(
                 "I5", f"the states of {' and '.join(states.values())} differ after applying the same log"

@@ -133,7 +133,7 @@ class SeedBatch:
         self._done_above: list[int] = []  # a heap of the finished seeds above _done_below
         self._done_below = plan.first  # all smaller seeds have finished
         self._reruns: list[int] = []  # seeds waiting for their second run
-        self._digests: dict[int, tuple[int, int]] = {}
+        self._digests: dict[int, tuple[int, ...]] = {}
         self._started_at = self._saved = monotonic()
         self._seeds_started = 0
         if plan.keep is not None:
@@ -223,7 +223,7 @@ class SeedBatch:
         self.totals.add(report)
         every = self._plan.compare_every
         if every and report.seed % every == 0 and report.digest:
-            self._digests[report.seed] = report.earlier_digest, report.digest
+            self._digests[report.seed] = (*report.earlier_digests, report.digest)
             self._reruns.append(report.seed)
         heapq.heappush(self._done_above, report.seed)
         while self._done_above and self._done_above[0] <= self._done_below:
@@ -237,14 +237,12 @@ class SeedBatch:
         self.totals.cpu_seconds += report.cpu_seconds
         self.totals.steps += report.steps
         self.totals.virtual_seconds += report.virtual_seconds
-        earlier_digest, digest = self._digests.pop(report.seed)
-        if (earlier_digest, digest) == (report.earlier_digest, report.digest):
+        before, now = self._digests.pop(report.seed), (*report.earlier_digests, report.digest)
+        if before == now:
             return
-        scenarios = self._options.scenarios(report.seed)
-        if earlier_digest and report.earlier_digest and earlier_digest != report.earlier_digest:
-            scenario, first, second = scenarios[0], earlier_digest, report.earlier_digest
-        else:
-            scenario, first, second = scenarios[-1 if earlier_digest else 0], digest, report.digest
+        # A run that fails early has fewer digests than scenarios.
+        runs = zip(self._options.scenarios(report.seed), (*before, 0), (*now, 0), strict=False)
+        scenario, first, second = next(run for run in runs if run[1] != run[2])
         failure = (
             f"{_NONDETERMINISTIC}: the digest was {first:016x} on the first run "
             f"and {second:016x} on the second"

@@ -45,7 +45,7 @@ class ScenarioOptions:
             ConfigError: If an option is invalid.
         """
         workload = self.workload or "core"
-        has_episodes = self.faults == (Episodes.name,) and workload == "core"
+        has_episodes = self.faults == (Episodes.name,) and workload != "service"
         if self.faults is None:
             drawn = draw_scenario(seed, self.servers, self.seconds, workload=workload)
         else:
@@ -71,13 +71,15 @@ class ScenarioOptions:
     def scenarios(self, seed: int) -> list[Scenario]:
         """Return the scenarios that ``run`` executes for ``seed``.
 
-        By default there is one for each workload. Options whose meaning depends on the workload select the
-        core workload, unless ``workload`` is given.
+        By default these are the core and the service workload, and every fourth seed also runs the on-disk
+        workload. Options whose meaning depends on the workload select the core workload, unless ``workload``
+        is given.
         """
         is_specific = self.fsm or any(value is not None for value in (self.faults, self.clients, self.rate))
         if self.workload or is_specific:
             return [self.scenario(seed)]
-        return [replace(self, workload=workload).scenario(seed) for workload in WORKLOADS]
+        workloads = WORKLOADS if seed % 4 == 3 else ("core", "service")
+        return [replace(self, workload=workload).scenario(seed) for workload in workloads]
 
     def _clients(self, drawn: Scenario) -> tuple[ClientSpec, ...]:
         if self.clients is not None and self.clients < 0:
@@ -106,8 +108,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--workload",
         choices=WORKLOADS,
-        help="core: commands go directly to Raft; service: real clients use keys, locks, queues and watches "
-        "(default: core, and for run without --faults, --clients, --rate and --fsm, both)",
+        help="core: commands go directly to Raft; service: real clients use keys, locks, queues and watches; "
+        "on-disk: like core, with the state on disk (default: core, and for run without --faults, --clients, "
+        "--rate and --fsm, a mix of all three)",
     )
     group.add_argument("--servers", type=int, help="number of servers, all of them voters")
     group.add_argument(

@@ -36,7 +36,7 @@ class SeedReport:
         details: The failure with its traceback and notes.
         scenario: The scenario as JSON, if the seed failed.
         workload: The workload of the last scenario that was run, which is the one that failed, if any did.
-        earlier_digest: The digest of the scenario before that one, or 0.
+        earlier_digests: The digests of the scenarios before that one.
     """
 
     seed: int
@@ -51,7 +51,7 @@ class SeedReport:
     details: str = ""
     scenario: str = ""
     workload: str = "core"
-    earlier_digest: int = 0
+    earlier_digests: tuple[int, ...] = ()
 
 
 def usable_cpus() -> int:
@@ -161,7 +161,7 @@ def _run_workloads(scenarios: list[Scenario]) -> SeedReport:
         report = run_seed(scenario)
         total = replace(
             report,
-            earlier_digest=total.digest,
+            earlier_digests=(*total.earlier_digests, total.digest),
             coverage=dict(Counter(total.coverage) + Counter(report.coverage)),
             **{name: getattr(total, name) + getattr(report, name) for name in _SUMMED},
         )

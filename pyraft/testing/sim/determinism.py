@@ -29,6 +29,8 @@ from threading import get_ident
 from types import FrameType
 from typing import Any, Protocol
 
+from ...fsm import OnDiskFSM
+
 
 class GuardedTask(Protocol):
     """The task that runs on a simulated thread, as seen by the guards."""
@@ -147,10 +149,25 @@ def _check_call(name: str, advice: str, task: GuardedTask, caller: FrameType | N
         caller = caller.f_back
     if caller is None or _is_exempt(caller):
         return
+    if name in ("threading.Lock", "threading.RLock") and _is_in_on_disk_fsm(caller):
+        return
     code = caller.f_code
     location = f"{code.co_filename}:{caller.f_lineno} in {code.co_name}"
     label = f"{name}() was called inside a simulation, at {code.co_filename}"
     task.reject(f"{name}() was called inside a simulation, at {location}: {advice}", label)
+
+
+def _is_in_on_disk_fsm(frame: FrameType | None) -> bool:
+    """Return whether a method of an ``OnDiskFSM`` is on the stack.
+
+    Such a state machine may need locks, because ``sync`` runs on another thread. They are never contended
+    here, because no thread switch happens inside its methods.
+    """
+    while frame is not None:
+        if "self" in frame.f_code.co_varnames and isinstance(frame.f_locals.get("self"), OnDiskFSM):
+            return True
+        frame = frame.f_back
+    return False
 
 
 def _is_exempt(caller: FrameType) -> bool:

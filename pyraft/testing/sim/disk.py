@@ -13,7 +13,7 @@ from __future__ import annotations
 import random
 import struct
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 from functools import lru_cache
@@ -23,10 +23,15 @@ from ...errors import CorruptStoreError, LogNotFoundError
 from ...log import Log, LogType, decode_log
 from ...snapshots.base import SnapshotMeta
 from .scheduler import Scheduler
+from .state_directory import StateDirectory
 
 _MAX_SNAPSHOT_CREATE_DELAY = 0.05  # virtual seconds
 _RECORD = struct.Struct(">QI")  # index, checksum of the entry's bytes
 _DISK_BYTES = 10**12
+
+_STEPS = ("commit", "sync", "checkpoint", "compaction", "snapshot", "restore", "install", "snapshot removal")
+CRASH_POINTS = tuple(f"{side} {step}" for step in _STEPS for side in ("before", "after"))
+"""The points at which ``SimCluster.crash_at`` can crash a server."""
 
 
 class Transaction(NamedTuple):
@@ -119,6 +124,9 @@ class SimDisk:
         counts: Counters of commits and injected faults. "landed" and "cut" count the in-flight transactions
             that did and did not survive a crash.
         max_index_written: The highest entry index ever written to the disk.
+        state: The directory of an on-disk state machine, or None if the state is in memory.
+        on_snapshot_removed: A function that is called after the server has removed a snapshot.
+        at_point: A function that is called with the name of each crash point that the server passes.
     """
 
     def __init__(self, scheduler: Scheduler, server: str, watchers: Sequence[DiskWatcher] = ()) -> None:
@@ -149,6 +157,9 @@ class SimDisk:
         self.snapshots: list[StoredSnapshot] = []  # newest first
         self.closing: list[StoredSnapshot] = []
         self.snapshots_created = 0
+        self.state: StateDirectory | None = None
+        self.on_snapshot_removed: Callable[[], None] = lambda: None
+        self.at_point: Callable[[str], None] | None = None
         self._scheduler = scheduler
         self._random: random.Random = scheduler.random(f"disk:{server}")
         self._entries: dict[int, bytes] = {}
@@ -208,6 +219,11 @@ class SimDisk:
         return log
 
     # -- commits and crashes ---------------------------------------------------------------------
+
+    def pass_point(self, point: str) -> None:
+        """Report that the current thread has reached one of the ``CRASH_POINTS``."""
+        if self.at_point is not None:
+            self.at_point(point)
 
     def commit(self, transaction: Transaction) -> None:
         """Apply ``transaction`` immediately. It is durable unless ``sync`` is weaker than ``FULL``."""
@@ -284,6 +300,8 @@ class SimDisk:
         self.in_flight = None
         self.is_truncated = False
         self._unsynced.clear()
+        if self.state is not None:
+            self.state.wipe()
         for watcher in self.watchers:
             watcher.disk_wiped(self.server)
 

@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import BinaryIO
 
 from ...configuration import Configuration
+from ...core.state.checkpoint import CHECKPOINT_KEY
 from ...errors import (
     ConfigError,
     CorruptStoreError,
@@ -131,11 +132,15 @@ class SimStore(LogStore, StableStore):
     def delete_range(self, first: int, last: int) -> None:
         first, last = max(first, self._disk.first_index), min(last, self._disk.last_index)
         if first <= last:
-            self._commit(Transaction((first, last)))
+            self._commit_step("compaction", Transaction((first, last)))
 
     def set(self, key: bytes, value: bytes) -> None:
         _check_key(key)
-        self._commit(Transaction(values=((bytes(key), bytes(value)),)))
+        transaction = Transaction(values=((bytes(key), bytes(value)),))
+        if key == CHECKPOINT_KEY:
+            self._commit_step("checkpoint", transaction)
+        else:
+            self._commit(transaction)
 
     def get(self, key: bytes) -> bytes | None:
         _check_key(key)
@@ -152,6 +157,16 @@ class SimStore(LogStore, StableStore):
 
     def _staged_value(self) -> tuple[tuple[bytes, bytes], ...]:
         return ((COMMITTED, self._staged.to_bytes(8, "big")),) if self._staged else ()
+
+    def _commit_step(self, step: str, transaction: Transaction) -> None:
+        """Commit ``transaction`` between the two crash points of ``step``."""
+        self._pass_point(f"before {step}")
+        self._commit(transaction)
+        self._pass_point(f"after {step}")
+
+    def _pass_point(self, point: str) -> None:
+        if not self._runtime.group.dead:
+            self._disk.pass_point(point)
 
     def _commit(self, transaction: Transaction) -> None:
         runtime, disk = self._runtime, self._disk
@@ -252,6 +267,15 @@ class SimSnapshotStore(SnapshotStore):
                 return stored.meta, SnapshotReader(stored)
         raise RaftError(f"snapshot {id!r} not found on {self._disk.server}'s disk")
 
+    def remove(self, id: str) -> None:
+        disk = self._disk
+        self._runtime.enter()
+        disk.pass_point("before snapshot removal")
+        disk.snapshots = [stored for stored in disk.snapshots if stored.meta.id != id]
+        self._runtime.scheduler.record("snapshot removed", id)
+        disk.on_snapshot_removed()
+        disk.pass_point("after snapshot removal")
+
 
 class _SimSink(SnapshotSink):
     def __init__(self, disk: SimDisk, runtime: SimRuntime, meta: SnapshotMeta) -> None:
@@ -292,6 +316,7 @@ class _SimSink(SnapshotSink):
         stored = StoredSnapshot(replace(meta, size=len(data), lineage=self.lineage), data)
         if disk.is_full:
             raise StoreFullError(f"no space left for a snapshot on {disk.server}'s disk")
+        disk.pass_point("before snapshot")
         disk.closing.append(stored)
         runtime.scheduler.delay(disk.draw_commit_time())
         if stored not in disk.closing or disk.happens_with(disk.conditions.io_error):
@@ -303,6 +328,7 @@ class _SimSink(SnapshotSink):
         disk.closing.remove(stored)
         disk.keep_snapshot(stored, _RETAIN)
         runtime.scheduler.record("snapshot", meta.id, len(data))
+        disk.pass_point("after snapshot")
         runtime.scheduler.switch()
 
     def cancel(self) -> None:
