@@ -76,8 +76,8 @@ MUTANTS = [
     Mutant(
         "restart-forgets-vote",
         "core/state/node_state.py",
-        "        self.hard_state = load_hard_state(stable_store)\n",
-        "        stored = load_hard_state(stable_store)\n"
+        "        self.hard_state = hard_state or load_hard_state(stable_store)\n",
+        "        stored = hard_state or load_hard_state(stable_store)\n"
         "        self.hard_state = HardState(stored.term, None, stored.catch_up)\n",
         "Figure 2: votedFor is persistent",
     ),

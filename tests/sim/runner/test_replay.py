@@ -6,8 +6,8 @@ import re
 
 import pytest
 
+from pyraft.core import node
 from pyraft.core.rules.election import HardState
-from pyraft.core.state import node_state
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.__main__ import main
 from pyraft.testing.runner.replay import replay_as_diagram
@@ -30,8 +30,8 @@ CRASHES = Scenario(
 @pytest.fixture
 def forgotten_votes(monkeypatch):
     """Make servers forget their vote when they restart."""
-    load = node_state.load_hard_state
-    monkeypatch.setattr(node_state, "load_hard_state", lambda store: HardState(load(store).term))
+    load = node.load_hard_state
+    monkeypatch.setattr(node, "load_hard_state", lambda store: HardState(load(store).term))
 
 
 def test_replaying_twice_prints_the_same_output(capsys):
