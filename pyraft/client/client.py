@@ -374,16 +374,20 @@ class Client:
         context.session.start()
         return future
 
-    def mapping(self, prefix: str, codec: Codec | None = None) -> ReplicatedDict:
+    def mapping(self, prefix: str, codec: Codec | None = None, *, max_age: float = 0.0) -> ReplicatedDict:
         """Return a dict-like view of the keys that start with ``prefix``, backed by a local cache.
 
         Args:
             prefix: The prefix that is added to each key of the mapping.
             codec: The encoding of the values. Defaults to ``Json()``.
+            max_age: The acceptable staleness of the initial contents in seconds, as for ``get``. By default,
+                the first read needs a quorum. With ``math.inf``, a mapping that has not loaded within a second
+                uses a server's local state until there is a quorum again.
         """
         commands.check_key("prefix", prefix)
         self._context.check_usable()
-        return ReplicatedDict(self, self._context, prefix, Json() if codec is None else codec, self._timeout)
+        codec = Json() if codec is None else codec
+        return ReplicatedDict(self, self._context, prefix, codec, self._timeout, checked_max_age(max_age))
 
     # ── Locks and queues ──
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
+from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ...errors import (
@@ -28,6 +29,8 @@ _PAGE_KEYS = 100
 _MISSING = object()
 _MAX_INDEX = 1 << 64
 """An index that no log ever reaches."""
+_STALE_READ_SECONDS = 1.0
+"""Seconds that a mapping with ``max_age`` waits for its watch, and then between two reads of stale keys."""
 
 
 class Codec(Protocol):
@@ -62,7 +65,9 @@ class KeyValueClient(Protocol):
     def get(self, key: str) -> RaftFuture[Entry | None]:
         """Read a key."""
 
-    def list(self, prefix: str, *, after: str = "", limit: int) -> RaftFuture[list[Entry]]:
+    def list(
+        self, prefix: str, *, after: str = "", limit: int | None = None, max_age: float = 0.0
+    ) -> RaftFuture[list[Entry]]:
         """Read the first keys that start with ``prefix``."""
 
     def put(self, key: str, value: bytes, *, expect: int | None) -> RaftFuture[int]:
@@ -95,6 +100,7 @@ class ReplicatedDict(MutableMapping[str, Any]):
         prefix: str,
         codec: Codec,
         call_timeout: float | None = None,
+        max_age: float = 0.0,
     ) -> None:
         """Create a mapping. Use ``Client.mapping`` instead of calling this directly."""
         if not all(callable(getattr(codec, name, None)) for name in ("encode", "decode")):
@@ -105,6 +111,7 @@ class ReplicatedDict(MutableMapping[str, Any]):
         self._timeout = call_timeout or core.timeout
         self._prefix = prefix
         self._codec = codec
+        self._max_age = max_age
         self._is_closed = False
         self._caches = {core: MappingCache(core, prefix)}  # A forked child adds its own.
         self._caches[core].start()
@@ -283,7 +290,11 @@ class ReplicatedDict(MutableMapping[str, Any]):
         """Return the cached entries, waiting for the initial snapshot if necessary."""
         cache = self._cache
         if not cache.is_ready:
-            self._check_can_block()
+            if cache.must_wait:
+                self._check_can_block()
+            if self._max_age:
+                read = partial(self._client.list, self._prefix, max_age=self._max_age)
+                cache.read_stale(read, self._timeout)
         return cache.entries(self._timeout)
 
     def _check_can_block(self) -> None:
@@ -329,7 +340,50 @@ class MappingCache(ChangeStream):
         self._index = 0  # The log index up to which the watch has reported changes.
         self._is_ended = False
         self._error: RaftError | None = None
+        self._stale: dict[str, Entry] | None = None  # Used only until the watch has sent its snapshot.
+        self._stale_read: RaftFuture[list[Entry]] | None = None
+        self._stale_read_at = context.runtime.now()
         context.register_stream(self)
+
+    @property
+    def must_wait(self) -> bool:
+        """Whether neither the watch nor ``read_stale`` has provided entries yet."""
+        return self._stale is None and not self.is_ready  # ``on_changes`` sets these in the opposite order.
+
+    def read_stale(self, read: Callable[[], RaftFuture[list[Entry]]], timeout: float) -> None:
+        """Get entries from ``read`` if the watch is late. Only the first such read is waited for.
+
+        The read is repeated, because a server that has just started may still be replaying its log.
+        """
+        wait = self._stale_read_at + min(_STALE_READ_SECONDS, timeout / 2) - self._runtime.now()
+        if self._stale_read is None:
+            self._ready.wait(max(wait, 0.0))
+        if self._ready.done() or self._is_ended:
+            return
+        future = self._stale_read
+        if future is None or (future.done() and (wait <= 0 or self.must_wait)):
+            future = self._stale_read = read()
+            self._stale_read_at = self._runtime.now()
+            future.add_done_callback(lambda done: self._store_stale(future))
+        if self.must_wait:
+            future.result()
+            self._store_stale(future)  # The callback may not have run yet.
+
+    def _store_stale(self, future: RaftFuture[list[Entry]]) -> None:
+        if future.exception() is None:
+            entries = {entry.key: entry for entry in future.result()}
+            with self._lock:
+                if not self.is_ready and (future is self._stale_read or self._stale is None):
+                    self._stale = entries
+
+    def _current(self) -> Mapping[str, Entry]:
+        """Return the watch's entries, or else the stale ones and this mapping's writes. Requires the lock."""
+        if self.is_ready or self._stale is None:
+            return self._entries
+        if not self._entries and not self._tombstones:
+            return self._stale
+        newest = sorted([*self._stale.values(), *self._entries.values()], key=lambda entry: entry.revision)
+        return {entry.key: entry for entry in newest if entry.revision > self._tombstones.get(entry.key, 0)}
 
     def entries(self, timeout: float) -> Mapping[str, Entry]:
         """Return all entries. The caller must not modify the result.
@@ -338,7 +392,7 @@ class MappingCache(ChangeStream):
             ReadTimeoutError: The initial snapshot did not arrive in time.
             NotAppliedError: The cache is no longer being updated.
         """
-        if not self.is_ready:
+        if self.must_wait:
             try:
                 self._ready.result(timeout)
             except TimeoutError as error:
@@ -350,12 +404,15 @@ class MappingCache(ChangeStream):
             raise NotAppliedError(
                 f"the cached keys may be out of date because {reason}. Create a new mapping"
             )
-        return self._entries
+        if self.is_ready:
+            return self._entries
+        with self._lock:
+            return self._current()
 
     def snapshot(self) -> list[Entry]:
         """Return a consistent snapshot of all entries in key order."""
         with self._lock:
-            entries = [*self._entries.values()]
+            entries = [*self._current().values()]
         return sorted(entries)
 
     def record_puts(self, puts: Mapping[str, bytes], revision: int) -> None:
@@ -376,7 +433,7 @@ class MappingCache(ChangeStream):
             self._tombstones = {
                 key: index for key, index in self._tombstones.items() if index > changes.index
             }
-        self.is_ready = True
+            self.is_ready, self._stale = True, None
         self._ready.finish(None)
 
     def on_reset(self) -> None:
