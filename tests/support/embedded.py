@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
-from tests.support.clusters import eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.ports import free_addresses
 
 ROOT = Path(__file__).parents[2]
 
@@ -74,3 +78,57 @@ def kill_all(directory: Path) -> None:
     for pid in pids(directory, "supervisor") + pids(directory, "member"):
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
+
+
+class Site:
+    """A web server in its own process group, with the application in ``home``."""
+
+    def __init__(self, home: Path, probe: str = "0") -> None:
+        self.probe = probe  # The path that ``wait_for`` requests.
+        self.home, self.directory = home, home / "data"
+        self.address, self.member = free_addresses(2)
+
+    @contextmanager
+    def running(self, source: str, server: str, *options: str, linger: float = 0, **variables: str):
+        """Serve ``source``, which finds ``variables``, MEMBER and LINGER in its environment."""
+        # After USR2, `python -m gunicorn` would run again with gunicorn's own directory on sys.path.
+        (self.home / "run.py").write_text("from gunicorn.app.wsgiapp import run\nrun()\n")
+        command = ["run.py"] if server == "gunicorn" else ["-m", server]
+        (self.home / "web.py").write_text(source)
+        environment = {**os.environ, "PYTHONPATH": str(ROOT), "MEMBER": self.member, "LINGER": str(linger)}
+        environment["HOME"] = environment["XDG_RUNTIME_DIR"] = str(self.home)  # gunicorn's control socket
+        environment |= variables
+        with (self.home / "web.log").open("wb") as log:
+            process = subprocess.Popen(
+                [sys.executable, *command, *options, "web:app"],
+                cwd=self.home,
+                env=environment,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+        try:
+            self.wait_for(lambda page: True, "the site responds")
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+            print((self.home / "web.log").read_text())
+            kill_all(self.directory)
+
+    def get(self, path: object = 0) -> dict:
+        connection = HTTPConnection(self.address, timeout=WAIT_TIMEOUT)
+        try:
+            connection.request("GET", f"/{path}")
+            return json.load(connection.getresponse())
+        finally:
+            connection.close()
+
+    def wait_for(self, condition, what: str) -> dict:
+        def attempt():
+            with suppress(OSError, HTTPException):
+                page = self.get(self.probe)
+                return condition(page) and page
+
+        return eventually(attempt, what)

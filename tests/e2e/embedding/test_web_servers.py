@@ -1,20 +1,14 @@
 """Tests of ``pyraft.embed`` under gunicorn and uvicorn with several workers."""
 
-import json
 import os
 import signal
 import socket
-import subprocess
-import sys
-from contextlib import contextmanager, suppress
-from http.client import HTTPConnection, HTTPException
-from pathlib import Path
+from contextlib import suppress
 
 import pytest
 
 from tests.support.clusters import WAIT_TIMEOUT, eventually
-from tests.support.embedded import ROOT, STATE, kill_all, pid_of, starts, wait_until_gone
-from tests.support.ports import free_addresses
+from tests.support.embedded import STATE, Site, kill_all, pid_of, starts, wait_until_gone
 
 pytestmark = pytest.mark.slow
 
@@ -64,57 +58,6 @@ async def app(scope, receive, send):
 )
 
 
-class Site:
-    """A web server in its own process group, with the application in ``home``."""
-
-    def __init__(self, home: Path) -> None:
-        self.home, self.directory = home, home / "data"
-        self.address, self._member = free_addresses(2)
-
-    @contextmanager
-    def running(self, source: str, server: str, *options: str, linger: float = 0):
-        # After USR2, `python -m gunicorn` would run again with gunicorn's own directory on sys.path.
-        (self.home / "run.py").write_text("from gunicorn.app.wsgiapp import run\nrun()\n")
-        command = ["run.py"] if server == "gunicorn" else ["-m", server]
-        (self.home / "web.py").write_text(EMBED + source)
-        environment = {**os.environ, "PYTHONPATH": str(ROOT), "MEMBER": self._member, "LINGER": str(linger)}
-        environment["HOME"] = environment["XDG_RUNTIME_DIR"] = str(self.home)  # gunicorn's control socket
-        with (self.home / "web.log").open("wb") as log:
-            process = subprocess.Popen(
-                [sys.executable, *command, *options, "web:app"],
-                cwd=self.home,
-                env=environment,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
-        try:
-            self.wait_for(lambda page: True, "the site responds")
-            yield process
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
-            print((self.home / "web.log").read_text())
-            kill_all(self.directory)
-
-    def get(self, amount: int = 0) -> dict:
-        connection = HTTPConnection(self.address, timeout=WAIT_TIMEOUT)
-        try:
-            connection.request("GET", f"/{amount}")
-            return json.load(connection.getresponse())
-        finally:
-            connection.close()
-
-    def wait_for(self, condition, what: str) -> dict:
-        def attempt():
-            with suppress(OSError, HTTPException):
-                page = self.get()
-                return condition(page) and page
-
-        return eventually(attempt, what)
-
-
 @pytest.fixture
 def site(tmp_path):
     return Site(tmp_path)
@@ -124,7 +67,7 @@ def test_gunicorn_workers_share_a_member_across_a_kill_hup_and_usr2(site):
     state = site.home / "state.py"
     state.write_text(STATE.format(version="1"))
     command = ["gunicorn", "--workers", "4", "--timeout", "100", "--bind", site.address]
-    with site.running(COUNTER_APP, *command, linger=600) as master:
+    with site.running(EMBED + COUNTER_APP, *command, linger=600) as master:
         assert site.get(1)["total"] == 1
         member, worker = pid_of(site.directory, "member"), site.get()["pid"]
         os.kill(worker, signal.SIGKILL)
@@ -172,7 +115,7 @@ PATCH = "from gevent import monkey\nmonkey.patch_all()\n"
 )
 def test_gunicorn_worker_uses_a_client_lock_and_mapping_from_import_time(site, options, prelude):
     command = ["gunicorn", "--workers", "2", "--timeout", "100", "--bind", site.address, *options]
-    with site.running(prelude + STORE_APP, *command) as master:
+    with site.running(prelude + EMBED + STORE_APP, *command) as master:
         pages = [site.get(1) for _ in range(5)]
         assert [(page["total"], page["colour"]) for page in pages] == [(n, "red") for n in range(1, 6)]
 
@@ -188,7 +131,7 @@ def test_gunicorn_worker_uses_a_client_lock_and_mapping_from_import_time(site, o
 def test_uvicorn_workers_share_a_member_whose_state_machine_is_in_the_application_module(site):
     host, port = site.address.split(":")
     command = ["uvicorn", "--workers", "3", "--lifespan", "off", "--host", host, "--port", port]
-    with site.running(ASGI_APP, *command) as master:
+    with site.running(EMBED + ASGI_APP, *command) as master:
         assert [site.get(1)["total"] for _ in range(5)] == [1, 2, 3, 4, 5]
 
         master.terminate()
