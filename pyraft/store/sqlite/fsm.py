@@ -266,7 +266,8 @@ class _Files:
                 undo.callback(staged.close)
                 _verify(staged)
             except sqlite3.DatabaseError as error:
-                if error.sqlite_errorcode & 0xFF not in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
+                code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+                if code not in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
                     raise
                 raise ValueError(f"the snapshot is a corrupt SQLite database: {error}") from error
             staged.writer.run(f"DELETE FROM {METADATA} WHERE typeof(key) = 'blob'")

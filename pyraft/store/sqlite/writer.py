@@ -6,10 +6,12 @@ from __future__ import annotations
 
 import re
 import sqlite3
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from copy import copy
 from functools import partial
 from typing import Any, NoReturn, Self, TypeVar
 
@@ -21,6 +23,8 @@ METADATA = "_pyraft_metadata"
 """The table that holds pyraft's metadata."""
 
 _RESERVED = "_pyraft"
+_OWN = " -- pyraft"
+"""The suffix of pyraft's statements. Without it, the application's COMMIT would find an authorized one cached."""
 
 _MACHINE_ERRORS = {
     sqlite3.SQLITE_BUSY: "database is locked",
@@ -105,8 +109,8 @@ class Writer(sqlite3.Connection):
         """A machine-dependent error. It is raised again by every later call, in case the user caught it."""
         self._rollback: Exception | None = None
         """The error with which SQLite rolled the transaction back during the current command."""
-        self._journal: list[tuple[str, Any]] = []
-        """The statements of the open transaction, with their parameters."""
+        self._journal: list[tuple[str, Any, bool]] = []
+        """The statements of the open transaction, each with its parameters and whether it failed."""
         self._cursors: weakref.WeakSet[sqlite3.Cursor] = weakref.WeakSet()
         self._plain: sqlite3.Connection | None = None
         """A connection that still has the built-in date and time functions."""
@@ -126,9 +130,15 @@ class Writer(sqlite3.Connection):
 
     def run(self, sql: str, parameters: Any = ()) -> list[Any]:
         """Run one of pyraft's own statements, and return its rows."""
-        with self.trusted() as cursor:
-            # Cached statements are not authorized again. The comment keeps the user's from matching these.
-            return cursor.execute(sql + " -- pyraft", parameters).fetchall()
+        # This does what trusted() does at a fraction of the cost, because it runs three times per command.
+        self._is_trusted = True
+        try:
+            return sqlite3.Cursor(self).execute(sql + _OWN, parameters).fetchall()
+        except Exception as error:
+            self._failure = self._failure or error
+            raise
+        finally:
+            self._is_trusted = False
 
     def run_command(self, command: Callable[[], T]) -> T:
         """Call ``command``, and undo its changes if it raises."""
@@ -234,16 +244,17 @@ class Writer(sqlite3.Connection):
     def total_changes(self) -> NoReturn:
         self._reject("total_changes", "it differs between members. Use the cursor's rowcount")
 
-    def __setattr__(self, name: str, value: object) -> None:
-        if name in ("isolation_level", "autocommit"):  # Assigning to either may commit.
-            self._reject(f"setting {name}", _NO_TRANSACTIONS)
-        super().__setattr__(name, value)
+    def _reject_transaction_mode(self, _: object) -> None:
+        self._reject("setting isolation_level or autocommit", _NO_TRANSACTIONS)  # Either may commit.
+
+    isolation_level = property(lambda _: None, _reject_transaction_mode)
+    autocommit = property(lambda _: False, _reject_transaction_mode)
 
     # Transactions
 
     def _run_journaled(self, sql: str) -> None:
         self.run(sql)
-        self._journal.append((sql + " -- pyraft", ()))
+        self._journal.append((sql + _OWN, (), False))
 
     def _begin(self) -> None:
         self._check_usable()
@@ -278,12 +289,11 @@ class Writer(sqlite3.Connection):
         """Repeat the earlier statements of the batch, which ``OR ROLLBACK`` or ``RAISE(ROLLBACK)`` undid."""
         self._begin()
         with self.trusted() as cursor:
-            for sql, parameters in self._journal:
+            for sql, parameters, has_failed in self._journal:
                 try:
                     cursor.execute(sql, parameters)
-                except Exception as error:
-                    # The application caught this error the first time. With OR FAIL, it had an effect.
-                    if is_machine_error(error) or isinstance(error, MemoryError) or not self.in_transaction:
+                except sqlite3.Error as error:
+                    if not has_failed or is_machine_error(error) or not self.in_transaction:
                         raise
 
     def _before_statement(self, sql: str) -> None:
@@ -295,7 +305,7 @@ class Writer(sqlite3.Connection):
 
     def _record(self, sql: str, parameters: Any) -> None:
         if self.in_transaction:
-            self._journal.append((sql, _frozen(parameters)))
+            self._journal.append((sql, _frozen(parameters), False))
 
     def _translate(self, error: Exception, start: int) -> Exception:
         """Record the consequences of an error in the application's SQL, and return the error to raise.
@@ -308,7 +318,12 @@ class Writer(sqlite3.Connection):
             return error
         if self._rejection:
             error, self._rejection = sqlite3.NotSupportedError(self._rejection), ""
-            del self._journal[start:]  # The replay is trusted, so it would run the statement.
+        failed = self._journal[start:]
+        del self._journal[start:]
+        # A statement that SQLite has started may have had an effect, as with OR FAIL. One that was rejected,
+        # or blocked by an open cursor, has had none and might succeed in a replay.
+        if getattr(error, "sqlite_errorcode", None) not in (None, sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
+            self._journal += [(sql, parameters, True) for sql, parameters, _ in failed]
         if not self.in_transaction and self._journal:
             if self._in_command:
                 self._rollback = error  # Any further statement would commit by itself.
@@ -392,8 +407,8 @@ class _Cursor(sqlite3.Cursor):
         writer = self.connection
         writer._before_statement(sql)
         start = len(writer._journal)
-        writer._record(sql, parameters)
         try:
+            writer._record(sql, parameters)
             return super().execute(sql, parameters)
         except Exception as error:
             raise writer._translate(error, start) from None
@@ -406,9 +421,10 @@ class _Cursor(sqlite3.Cursor):
         def recorded() -> Iterator[Any]:
             nonlocal start
             for row in parameters:
-                start = len(writer._journal)
+                start = len(writer._journal)  # The generator may have run statements of its own.
                 writer._record(sql, row)
                 yield row
+                start = sys.maxsize  # An error of the generator does not concern this row.
 
         try:
             return super().executemany(sql, recorded())
@@ -448,7 +464,10 @@ class _Cursor(sqlite3.Cursor):
 def _frozen(parameters: Any) -> Any:
     """Return a copy of a statement's parameters that later changes by the application do not affect."""
     if isinstance(parameters, dict):
-        return {name: _frozen_value(value) for name, value in parameters.items()}
+        frozen = copy(parameters)  # This keeps the behavior of a defaultdict.
+        for name, value in parameters.items():
+            frozen[name] = _frozen_value(value)
+        return frozen
     return [_frozen_value(value) for value in parameters]
 
 

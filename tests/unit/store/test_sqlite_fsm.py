@@ -111,7 +111,12 @@ def test_a_rollback_clause_undoes_only_its_own_command(fsm, sql, is_caught):
         row = [1]
         db.execute("INSERT INTO t (v) VALUES (?)", row)
         row[0] = 99
-        db.executemany("INSERT INTO t (v) VALUES (:v)", ({"v": v} for v in (2, 3)))
+        with suppress(ZeroDivisionError):
+            db.executemany("INSERT INTO t (v) VALUES (:v)", ({"v": 6 // n} for n in (3, 2, 0)))
+        with suppress(sqlite3.ProgrammingError):
+            db.execute("INSERT INTO t (v) VALUES (?)", {20})
+        with suppress(sqlite3.OperationalError):
+            _ = [db.execute("DROP TABLE t") for _ in db.execute("SELECT * FROM t")]
         with suppress(sqlite3.IntegrityError):
             db.execute("INSERT OR FAIL INTO t (v) VALUES (4), (1)")
         with suppress(sqlite3.NotSupportedError):
