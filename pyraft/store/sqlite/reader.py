@@ -15,6 +15,31 @@ def read_only_uri(path: Path) -> str:
     return f"{path.as_uri()}?mode=ro"
 
 
+class _Cursor(sqlite3.Cursor):
+    """A cursor that reports an attempt to write as the caller's mistake.
+
+    SQLite's own error is the one that a read-only disk causes, for which a client would try other members.
+    """
+
+    def execute(self, sql: str, parameters: Any = (), /) -> Any:
+        return _reject_write(super().execute, sql, parameters)
+
+    def executemany(self, sql: str, parameters: Any, /) -> Any:
+        return _reject_write(super().executemany, sql, parameters)
+
+    def executescript(self, script: str, /) -> Any:
+        return _reject_write(super().executescript, script)
+
+
+def _reject_write(method: Callable[..., Any], *arguments: Any) -> Any:
+    try:
+        return method(*arguments)
+    except sqlite3.OperationalError as error:
+        if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_READONLY:
+            raise
+        raise sqlite3.OperationalError(f"{error}: reader() cannot write. Send a command instead") from None
+
+
 class Reader(sqlite3.Connection):
     """A read-only connection that forwards new statements once a restore has replaced its database."""
 
@@ -44,7 +69,7 @@ class Reader(sqlite3.Connection):
             if self._is_idle():
                 self.close()
 
-    def cursor(self, factory: Any = sqlite3.Cursor) -> Any:
+    def cursor(self, factory: Any = _Cursor) -> Any:
         with self._lock:
             if not self._is_retired or (not self._is_closed and self.in_transaction):
                 cursor = super().cursor(factory)
@@ -57,6 +82,12 @@ class Reader(sqlite3.Connection):
 
     def execute(self, sql: str, parameters: Any = (), /) -> Any:
         return self.cursor().execute(sql, parameters)
+
+    def executemany(self, sql: str, parameters: Any, /) -> Any:
+        return self.cursor().executemany(sql, parameters)
+
+    def executescript(self, script: str, /) -> Any:
+        return self.cursor().executescript(script)
 
     def __enter__(self) -> Any:
         return self

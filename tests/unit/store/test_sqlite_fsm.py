@@ -372,6 +372,13 @@ def test_an_unfinished_cursor_does_not_make_the_next_read_stale(fsm):
     assert unfinished.fetchone() == (1,)
 
 
+@pytest.mark.parametrize("call", [("execute",), ("executemany", [()]), ("executescript",)])
+def test_a_write_through_a_reader_is_not_taken_for_a_failing_disk(fsm, call):
+    with pytest.raises(sqlite3.OperationalError, match="Send a command") as raised:
+        getattr(fsm.reader(), call[0])("DELETE FROM t", *call[1:])
+    assert not fsm.is_fatal(raised.value)
+
+
 def test_a_reader_cannot_write_and_may_be_closed(fsm):
     with closing(fsm.reader()) as reader, pytest.raises(sqlite3.OperationalError, match="readonly"):
         reader.execute("INSERT INTO t (v) VALUES (1)")
