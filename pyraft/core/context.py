@@ -106,6 +106,7 @@ class NodeContext(NodeServices):
         self._observed_leader: tuple[str, str] | None = None  # The leader last reported to observers.
         self._pending_transfer: _PendingTransfer | None = None
         self._compacting = False
+        self._total_at_step: int | None = None  # the log's size counter at a compaction step that left more
         self.current_event: Any = None  # The event that the current role is handling.
         self._rpc_lock = runtime.lock()
         self._waiting_rpc_bytes = 0
@@ -201,14 +202,20 @@ class NodeContext(NodeServices):
         upto = max(
             log.last.index - self.config.trailing_logs, log.sizes.suffix_start(self.config.trailing_bytes) - 1
         )
+        max_entries = self.runtime.limits.compact_entries
         if self.checkpoints is not None:
             upto = self.checkpoints.limit_compaction(upto)
+            # Deleting more than was appended since the previous step keeps up with any write rate.
+            appended = 0 if self._total_at_step is None else log.sizes.total - self._total_at_step
+            step = log.sizes.count_within(log.first_index, self.runtime.limits.compact_bytes + appended)
+            max_entries = min(max_entries, step or max_entries)
         if leadership is not None:
             # A disk that stalls during compaction must also cause a failover.
             leadership.write_started_at = self.runtime.now()
-        if log.drop_prefix(upto, self.runtime.limits.compact_entries):
+        if log.drop_prefix(upto, max_entries):
             self._compacting = True
             self.inbox.put(CompactionPending())
+        self._total_at_step = log.sizes.total if self._compacting else None
         if leadership is not None:
             leadership.write_started_at = None
 

@@ -15,6 +15,9 @@ class Limits(NamedTuple):
     compact_entries: int = 4096
     """The maximum number of entries that one compaction step deletes, so that RPCs and timers run in between."""
 
+    compact_bytes: int = 2 * 1024 * 1024
+    """The approximate size of one such step if the state is on disk, where nothing else delays a command."""
+
     fsm_read_bytes: int = 1024 * 1024
     """The maximum number of bytes that the FSM thread reads from the log at once when it is far behind."""
 

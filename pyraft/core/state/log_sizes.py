@@ -95,6 +95,14 @@ class LogSizes:
         offset = bisect_right(samples, wanted, key=_by_size)
         return samples[offset - 1].last + 1 if offset else 0
 
+    def count_within(self, first: int, size: int) -> int | None:
+        """Return about how many entries from index ``first`` on make up ``size`` bytes.
+
+        The result is at least 1, or None if all remaining entries fit.
+        """
+        remaining = self.bytes_after(first - 1) - size
+        return max(1, self.suffix_start(remaining) - first) if remaining > 0 else None
+
     def scan_existing(self, size: int, first: int, read: Callable[[int, int, int], Sequence[Log]]) -> None:
         """Sample about ``size`` bytes of the entries that existed at startup, newest first.
 

@@ -22,6 +22,12 @@ def grow(log, index, size):
     log.grow([entry], size)
 
 
+def test_entries_are_counted_up_to_a_size():
+    log = grown(0, *[100 * KB] * 10)
+
+    assert [log.count_within(3, size * KB) for size in (1, 300, 350, 800)] == [1, 3, 3, None]
+
+
 def test_bytes_after_an_index_are_counted():
     log = grown(0, *[100 * KB] * 10)
 
