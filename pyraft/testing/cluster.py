@@ -30,11 +30,12 @@ from ..config import Config
 from ..errors import ConfigError, NotAppliedError, TransportError
 from ..log import Log
 from ..runtime.limits import Limits
+from ..store.sessions import Sessions
 from .checkers.futures import CommandOutcome
 from .checkers.linearizability import check_histories
 from .harness.cluster import _POLL_INTERVAL, BaseCluster, FsmFactory
 from .harness.trace import Recorder
-from .harness.workload import CallTimeouts, CommandClient, KvClient, submit_all
+from .harness.workload import CallTimeouts, CommandClient, KvClient, SessionKvClient, submit_all
 from .liveness.final import FinalChecks
 from .sim.arguments import (
     check_callable,
@@ -49,7 +50,7 @@ from .sim.determinism import guarded
 from .sim.policies import Policy
 from .sim.server import SimServer as SimServer
 from .sim.threads import one_cpu
-from .sim_kv import KvFsm
+from .sim_kv import KvFsm, kv_inside
 
 _SETTLE_SECONDS = 3.0  # virtual seconds for which clients continue after the faults are healed
 
@@ -130,6 +131,9 @@ class SimCluster(BaseCluster):
     ) -> None:
         """Start a client that submits commands until ``stop_clients`` is called.
 
+        If the state machine is a ``KvFsm`` wrapped in ``Sessions``, the first client and every second one
+        after it use a session and retry their commands, unless they submit bursts.
+
         Args:
             rate: The mean number of submissions per second.
             keys: The number of distinct ``KvFsm`` keys that the client uses.
@@ -155,7 +159,9 @@ class SimCluster(BaseCluster):
             draw_command = getattr(self.make_fsm, "draw_command", None)
         if draw_command is not None:
             check_callable("draw_command", draw_command, "a command as bytes, given a random.Random")
-        elif not all(isinstance(server.fsm, KvFsm | None) for server in self.servers.values()):
+        elif not all(
+            server.fsm is None or kv_inside(server.fsm) is not None for server in self.servers.values()
+        ):
             raise ConfigError(
                 "the default client sends KvFsm commands, but this cluster uses another state machine. "
                 "Pass draw_command=, a function that draws a command from a random.Random, or define a "
@@ -164,7 +170,10 @@ class SimCluster(BaseCluster):
         self._check_open()
         name = f"c{len(self.clients) + 1}"
         if draw_command is None:
-            self.clients.append(KvClient(self, name, rate, keys, burst, left_out, haste))
+            has_sessions = any(isinstance(server.fsm, Sessions) for server in self.servers.values())
+            uses_session = has_sessions and burst == 1 and len(self.clients) % 2 == 0
+            kind = SessionKvClient if uses_session else KvClient
+            self.clients.append(kind(self, name, rate, keys, burst, left_out, haste))
         else:
             self.clients.append(CommandClient(self, name, rate, burst, left_out, haste, draw_command))
 

@@ -56,7 +56,7 @@ from .sim.arguments import check_fsm_factory, check_probability
 from .sim.policies import POLICIES, NoPreemptionPolicy, Policy, draw_policy
 from .sim.tasks import SimulationError
 from .sim.violation import Violation
-from .sim_kv import KvFsm, OnDiskKvFsm
+from .sim_kv import KvFsm, on_disk_with_sessions
 
 _T = TypeVar("_T", bound="FaultSpec | ClientSpec | Scenario")
 
@@ -149,7 +149,7 @@ class Scenario:
         note: A free-form description.
         workload: "core" submits commands directly to ``Raft``. "service" runs real clients against the
             gateway and ``Sessions(Store())``; a client's position then determines what it does. "on-disk"
-            is like "core", with ``OnDiskKvFsm`` as the default state machine.
+            is like "core", with ``Sessions(OnDiskKvFsm())`` as the default state machine.
 
     Raises:
         ConfigError: If a value is invalid.
@@ -578,7 +578,7 @@ def run_scenario(
     if fsm is not None and scenario.workload == "service":
         raise ConfigError("the service workload runs Sessions(Store()), so it cannot be combined with fsm")
     if fsm is None and not scenario.fsm and scenario.workload == "on-disk":
-        fsm = OnDiskKvFsm
+        fsm = on_disk_with_sessions
     result = _run(scenario, load_fsm(scenario.fsm) if fsm is None else fsm, recorder)
     gc.collect()  # Collect only now that the cluster is unreachable; collecting earlier would scan it twice.
     return result

@@ -14,6 +14,7 @@ from typing import Any, BinaryIO
 
 from ..fsm import FSM, OnDiskFSM
 from ..log import Log
+from ..store.sessions import Sessions
 
 
 class CommandRefused(Exception):
@@ -102,6 +103,17 @@ class OnDiskKvFsm(KvFsm, OnDiskFSM):
 
     def close(self) -> None:
         """Do nothing, because only ``commit`` touches the file."""
+
+
+def on_disk_with_sessions() -> FSM:
+    """Return the state machine of the on-disk workload."""
+    return Sessions(OnDiskKvFsm())
+
+
+def kv_inside(fsm: FSM | None) -> KvFsm | None:
+    """Return the ``KvFsm`` that ``fsm`` is or wraps, or None."""
+    inner = fsm.fsm if isinstance(fsm, Sessions) else fsm
+    return inner if isinstance(inner, KvFsm) else None
 
 
 class KvModel:

@@ -211,6 +211,7 @@ SITUATIONS: dict[str, str] = {
     # On-disk state
     "checkpoint stored": "a server with an on-disk state stored a checkpoint",
     "state commits undone": "a power loss took an on-disk state back to an earlier commit",
+    "session command repeated": "a session sent a completed command again and received a result",
     **{f"crashed {point}": f"a server crashed at the crash point '{point}'" for point in CRASH_POINTS},
 }
 """A description of each situation, by coverage name."""

@@ -20,7 +20,7 @@ from ..checkers.futures import ApiCallKind
 from ..checkers.linearizability import Operation
 from ..harness.calls import ApiCall, ApiCallResult, call_api
 from ..sim.runtime import SimSignal
-from ..sim_kv import KvFsm
+from ..sim_kv import kv_inside
 from .base import Fault
 from .replication import ThawAtCommit
 from .targeted import FaultScript, _others, _wait_for_leader, leads
@@ -334,10 +334,10 @@ class Reads(RequestFault):
             return
         server = rng.choice(list(cluster.servers.values()))
         seconds = rng.choice([0.1, 1.0, 3.0])
-        fsm, key = server.fsm, rng.choice(["k0", "k1", "k2", "b0", "b1"])
+        fsm, key = kv_inside(server.fsm), rng.choice(["k0", "k1", "k2", "b0", "b1"])
 
         def read_key() -> str | None:
-            return fsm.data.get(key) if isinstance(fsm, KvFsm) else None
+            return None if fsm is None else fsm.data.get(key)
 
         if cluster.scheduler.fresh_random(self.name).random() < 0.3:  # read on the FSM thread
             reply = call_api(
@@ -359,7 +359,7 @@ class Reads(RequestFault):
             )
             if reply.raced_with_restore:
                 return  # The server cannot know when the caller reads. See docs/how-to/read-consistently.md.
-        if reply.error is None and isinstance(fsm, KvFsm):
+        if reply.error is None and fsm is not None:
             cluster.history.append(
                 Operation(name, key, ("get",), reply.observed, reply.called_at, reply.observed_at)
             )

@@ -19,7 +19,7 @@ from ...snapshots.base import SnapshotMeta
 from ..checkers.futures import ApiCallKind
 from ..checkers.linearizability import Restored
 from ..harness.calls import ApiCallResult, call_api
-from ..sim_kv import KvFsm
+from ..sim_kv import kv_inside
 from .membership import RequestFault, _any_target
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ def restore(
 
     reply = call_api(cluster, server, ApiCallKind.RESTORE, call, _RESPONSE_TIMEOUT)  # type: ignore[arg-type]
     if (
-        isinstance(server.fsm, KvFsm)
+        kv_inside(server.fsm) is not None
         and not isinstance(reply.error, _NOT_APPLIED_ERRORS)
         and state.endswith(b"}")
     ):
@@ -79,7 +79,7 @@ def draw_state(cluster: SimCluster, server: SimServer, rng: random.Random, value
     For ``KvFsm``, the state sets some keys to ``value``, which no client writes. For any other state machine,
     it is the contents of an existing snapshot.
     """
-    if isinstance(server.fsm, KvFsm):
+    if kv_inside(server.fsm) is not None:
         keys = [f"{letter}{number}" for letter in "kb" for number in range(3) if rng.random() < 0.5]
         data = json.dumps(dict.fromkeys(keys, value)).encode()
         return data if rng.random() < 0.8 else data[:-1]  # truncated JSON, which the FSM cannot restore

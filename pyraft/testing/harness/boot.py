@@ -128,17 +128,18 @@ def watch_fsm(cluster: BootContext, server: SimServer, fsm: FSM, runtime: SimRun
 
     def restore(source: BinaryIO) -> None:
         runtime.enter()
-        if isinstance(source, SnapshotReader):
-            cluster.checker.restoring(server, source.meta)
+        reader = getattr(source, "_source", source)  # the core wraps the reader of an on-disk state machine
+        if isinstance(reader, SnapshotReader):
+            cluster.checker.restoring(server, reader.meta)
         cluster.checker.seen(server.id).restores += 1
         if server.restore_delay:
             runtime.sleep(server.restore_delay)
         original_restore(source)
-        if isinstance(source, SnapshotReader):
-            cluster.checker.restored(server, source.meta)
+        if isinstance(reader, SnapshotReader):
+            cluster.checker.restored(server, reader.meta)
         else:
             cluster.checker.restore_staged(
-                server, source.meta if isinstance(source, StagedSnapshotReader) else None
+                server, reader.meta if isinstance(reader, StagedSnapshotReader) else None
             )
         runtime.enter()
 

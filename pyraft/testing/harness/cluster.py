@@ -35,7 +35,7 @@ from ..sim.server import SimServer
 from ..sim.tasks import SimTask, SimulationError, TaskGroup
 from ..sim.threads import one_cpu
 from ..sim.violation import Violation
-from ..sim_kv import CommandRefused, KvFsm, OnDiskKvFsm
+from ..sim_kv import CommandRefused, KvFsm, OnDiskKvFsm, on_disk_with_sessions
 from .boot import boot, bootstrap
 from .on_disk import comparable_state, restored_copy
 from .trace import Recorder
@@ -69,7 +69,7 @@ class BaseCluster:
         limits: Limits | None,
     ) -> None:
         self.seed = seed
-        may_share_thread = self._has_builtin_fsm or fsm is KvFsm or fsm is OnDiskKvFsm
+        may_share_thread = self._has_builtin_fsm or fsm in (KvFsm, OnDiskKvFsm, on_disk_with_sessions)
         self.scheduler = Scheduler(seed, policy, preempt_lines, may_share_thread=may_share_thread)
         self.checker = InvariantChecker(self)
         self.judge = self.checker  # alias

@@ -15,20 +15,26 @@ from functools import partial
 from math import inf
 from typing import Any, NamedTuple
 
-from ...errors import NotLeaderError, RaftError
+from ...errors import NotLeaderError, RaftError, SessionEndedError
 from ...futures import ApplyFuture
 from ...log import Log
 from ...raft import Raft
+from ...store.codec import read_answer
+from ...store.extensions import do, open_session
 from ..checkers.futures import CommandOutcome, leader_term
 from ..checkers.linearizability import Operation
 from ..sim.arguments import check_command
 from ..sim.runtime import SimSignal
 from ..sim.server import SimServer
+from ..sim.violation import Violation
 from ..sim_kv import CommandRefused, draw_operation, encode_command
 from .cluster import BaseCluster
 
 _EXTENSIONS_EVERY = 7  # operations; the others keep the fast paths for plain commands busy
 _EXTENSION_BYTES = (1, 16, 127, 128, 500)  # The length prefix takes two bytes from 128.
+_ATTEMPTS = 6  # per command of a session
+_RETRY_DELAY = 0.1  # virtual seconds
+_REPEAT_PROBABILITY = 0.3  # that a session sends a command again although it has the result
 
 
 class CallTimeouts(NamedTuple):
@@ -267,6 +273,87 @@ class KvClient:
                 self._last_values[key] = new if value else None
             case _:
                 self._last_values[key] = value
+
+
+class SessionKvClient(KvClient):
+    """A client that submits ``KvFsm`` operations in a session, one at a time, and retries them.
+
+    All attempts are recorded as one operation, so a command that takes effect twice is not linearizable. The
+    client also repeats some completed commands, and expects the same results.
+    """
+
+    _session = 0
+    _sequence = 1  # the sequence number of the next command
+    _previous: tuple[Log, bytes] | None = None  # the last completed command and its encoded result
+
+    def _run_operations(self, target: str, selected: list[tuple[int, int]], timeouts: CallTimeouts) -> None:
+        ((number, position),) = selected
+        rng = self._stream("session", number)
+        if not self._session:
+            opened = self._send(target, Log(extensions=open_session(3600)), timeouts, rng)[-1]
+            if opened.error is not None:
+                return
+            self._session, self._sequence, self._previous = read_answer(opened.value), 1, None
+        elif self._previous is not None and rng.random() < _REPEAT_PROBABILITY:
+            self._repeat(target, *self._previous, rng)
+            if not self._session:
+                return
+        key, operation = self._draw(number, position)
+        entry = Log(
+            data=encode_command(key, operation), extensions=do(self._session, self._sequence, self._sequence)
+        )
+        attempts = self._send(target, entry, timeouts, rng)
+        last, record = attempts[-1], Operation(self._name, key, operation, None, attempts[0].asked_at)
+        if last.error is None and not self._has_ended(last):
+            value = read_answer(last.value)
+            self._remember(key, operation, value)
+            self._cluster.history.append(replace(record, output=value, returned=last.answered_at))
+            self._sequence, self._previous = self._sequence + 1, (entry, last.value)
+        elif not all(attempt.error is not None and attempt.certain for attempt in attempts):
+            self._session = 0  # The sequence number may or may not be used up.
+            if operation[0] != "get":
+                self._cluster.history.append(record)
+
+    def _send(
+        self, target: str, entry: Log, timeouts: CallTimeouts, rng: random.Random
+    ) -> list[CommandOutcome]:
+        """Submit ``entry`` until there is a result or the client gives up, and return all outcomes."""
+        cluster, attempts = self._cluster, self._submit(self._target or target, [entry], timeouts)
+        while attempts[-1].error is not None and not attempts[-1].has_raised and len(attempts) < _ATTEMPTS:
+            cluster.scheduler.sleep(_RETRY_DELAY)
+            if not self._is_running or cluster.clients_wait:
+                break
+            attempts += self._submit(self._target or rng.choice(list(cluster.servers)), [entry], timeouts)
+        return attempts
+
+    def _repeat(self, target: str, entry: Log, expected: bytes, rng: random.Random) -> None:
+        outcome = self._send(target, entry, CallTimeouts(), rng)[-1]
+        if outcome.error is not None or self._has_ended(outcome):
+            return
+        self._cluster.checker.coverage_observer.reached("session command repeated")
+        if outcome.value != expected:
+            raise Violation(
+                "I5",
+                f"{self._name} repeated {entry.data!r} as entry {outcome.index} and received "
+                f"{outcome.value!r}, but its first result was {expected!r}",
+            )
+
+    def _has_ended(self, outcome: CommandOutcome) -> bool:
+        """Return whether the result says that the session has ended, which only a user restore may cause."""
+        try:
+            read_answer(outcome.value)
+        except RaftError as error:
+            checker = self._cluster.checker
+            since_open = checker.committed[self._session :]
+            if not isinstance(error, SessionEndedError) or not any(
+                checker.restores.is_user_restore(log.index, log.term) for log in since_open
+            ):
+                raise Violation(
+                    "I5", f"the session of {self._name} rejected entry {outcome.index} with {error!r}"
+                ) from error
+            self._session = 0
+            return True
+        return False
 
 
 class CommandClient(KvClient):

@@ -19,7 +19,7 @@ from ...raft import Raft
 from ..checkers.futures import ApiCallKind, leader_term
 from ..harness.cluster import BaseCluster
 from ..sim.server import SimServer
-from ..sim_kv import KvFsm, encode_command
+from ..sim_kv import encode_command, kv_inside
 
 _LATENCY = 0.02  # Virtual seconds for a woken thread to run, even if other threads run first.
 _POLL_INTERVAL = 0.00002
@@ -89,7 +89,7 @@ class LatencyScenarios:
     def check_barrier(self, leader: SimServer) -> None:
         """Check that a barrier completes only after all earlier commands are applied, not merely committed."""
         raft = leader.raft
-        if raft is None or not isinstance(leader.fsm, KvFsm):
+        if raft is None or kv_inside(leader.fsm) is None:
             return
         leader.fsm_delay = 0.002
         earlier = self._submit_commands(leader, raft)
@@ -290,7 +290,7 @@ class LatencyScenarios:
     def check_shutdown_under_load(self, server: SimServer) -> None:
         """Check that a shutdown completes the futures of all queued and partly applied commands."""
         cluster, raft, group = self._cluster, server.raft, server.group
-        if raft is None or not isinstance(server.fsm, KvFsm):
+        if raft is None or kv_inside(server.fsm) is None:
             return
         is_half_applied = cluster.scheduler.random("end at work").random() < 0.5
         cluster.scheduler.hold(self, lambda task: task.group is group and task.name.endswith("-main"))

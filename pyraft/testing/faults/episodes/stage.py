@@ -20,7 +20,7 @@ from ....messages import (
 from ...checkers.futures import ApiCallKind, leader_term
 from ...harness.calls import ApiCall
 from ...liveness.episode import EpisodeChecks
-from ...sim_kv import KvFsm, encode_command
+from ...sim_kv import encode_command, kv_inside
 from ..network import links_between
 
 if TYPE_CHECKING:
@@ -117,7 +117,7 @@ class Stage:
         raft, group = server.raft, server.group
         for number in range(count):
             try:
-                if isinstance(server.fsm, KvFsm):
+                if kv_inside(server.fsm) is not None:
                     command = encode_command(f"{server.id}.{number}", ("get",))
                     term = leader_term(server)
                     self.cluster.checker.command_submitted(
