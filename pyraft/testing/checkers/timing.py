@@ -257,10 +257,15 @@ class TimingChecker:
         if not first or is_held_back or first > snapshot - self._cluster.config.trailing_logs:
             self._uncompacted.pop(server.id, None)
             return
+        timeout = _COMPACTION_TIMEOUT
+        if (
+            server.disk.state is not None
+        ):  # It polls for the peer, and its last check may have come too early.
+            timeout += 2 * self._cluster.config.heartbeat_timeout / _SLOWEST_CLOCK
         previous_first, since = self._uncompacted.get(server.id, (0, None))
         if previous_first != first or since is None:
             self._uncompacted[server.id] = first, self.instant(server.id)
-        elif self._since(server.id, since) > _COMPACTION_TIMEOUT:
+        elif self._since(server.id, since) > timeout:
             self._on_violation(
                 "rest",
                 f"{server.id} has not compacted its log, which starts at entry {first} although its "
