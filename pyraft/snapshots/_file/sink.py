@@ -17,6 +17,10 @@ from ..base import SnapshotMeta, SnapshotSink
 from .meta import META, REMEDY, STATE, encode_meta, open_file, temporary_path
 from .reader import PIECE_BYTES, ExpectedFile, open_checked
 
+_UNBUFFERED_BYTES = 64 * 1024
+"""The size from which a write bypasses the buffer, which would copy it twice."""
+_WRITEBACK_BYTES = 2 * 1024 * 1024
+
 
 class SinkOwner(Protocol):
     """The methods that a sink needs from the store that created it."""
@@ -42,6 +46,7 @@ class FileSink(SnapshotSink):
         self._meta = meta
         self._buffer = bytearray()
         self._size = 0
+        self._written_back = 0
         self._crc = 0
         self._renamed = False
         self._closed = False
@@ -56,6 +61,11 @@ class FileSink(SnapshotSink):
 
     def write(self, data: bytes) -> int:
         self._check_open()
+        if type(data) is bytes and _UNBUFFERED_BYTES <= len(data) <= 2 * PIECE_BYTES:
+            with self._abort_on_error("write"):
+                self._write_buffer()
+                self._write(data)
+            return len(data)
         view = memoryview(data).cast("B")
         if len(self._buffer) + len(view) < PIECE_BYTES:
             self._buffer += view
@@ -129,10 +139,20 @@ class FileSink(SnapshotSink):
     def _write_buffer(self) -> None:
         data = bytes(self._buffer)
         self._buffer.clear()
+        if data:
+            self._write(data)
+
+    def _write(self, data: bytes) -> None:
         assert self._fd is not None
         _write_all(self._fd, data)
         self._crc = crc64(data, self._crc)
         self._size += len(data)
+        if self._size - self._written_back >= _WRITEBACK_BYTES and hasattr(os, "posix_fadvise"):
+            # On dirty pages, this starts the writeback and evicts nothing. Without it, the final fsync would
+            # write gigabytes at once, and the log's fsyncs would wait behind it.
+            with suppress(OSError):
+                os.posix_fadvise(self._fd, self._written_back, 0, os.POSIX_FADV_DONTNEED)
+            self._written_back = self._size
 
     @contextmanager
     def _abort_on_error(self, action: str) -> Iterator[None]:

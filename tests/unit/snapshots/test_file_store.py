@@ -87,6 +87,14 @@ def test_flush_syncs_data_without_publishing_snapshot(store, home, monkeypatch):
     assert store.open(sink.id)[1].read() == b"12345678"
 
 
+def test_small_and_large_writes_keep_their_order(store):
+    chunks = [os.urandom(size) for size in (3, 70_000, 5, PIECE_BYTES, 3 * PIECE_BYTES, 70_000, 2**20, 1)]
+    sink = begin(store, 1)
+    assert [sink.write(chunk) for chunk in chunks] == [len(chunk) for chunk in chunks]
+    sink.close()
+    assert read(store, sink.id) == b"".join(chunks)
+
+
 def test_a_snapshot_is_invisible_until_it_is_closed(store):
     sink = begin(store)
     assert ids(store) == []
