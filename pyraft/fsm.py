@@ -153,6 +153,8 @@ class OnDiskFSM(FSM):
     ``snapshot`` is called only when everything is committed. It captures the state without the metadata, and
     later commits must not change what it has captured. ``restore`` stages a new state with empty metadata:
     the next ``commit`` installs it atomically, whereas ``close`` or a crash leaves the old state intact.
+    Reading its source raises if the server shuts down. A captured snapshot or digest may still be in use
+    during a restore or ``close``. It may then raise, but must never return data of another state.
 
     A subclass may also be a ``BatchingFSM`` or a ``ConfigurationStore``. Any exception from ``open``,
     ``commit`` or ``sync`` stops the server. ``pyraft.store.SqliteFSM`` implements this interface for SQLite.

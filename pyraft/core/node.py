@@ -122,6 +122,7 @@ class Node:
         proposals = ProposalQueue(runtime, channel, config.max_proposals, config.max_proposal_bytes)
         check_stores_available(log_store, stable_store, config.local_id)
         _check_transport_available(transport)
+        replayed = None
         if disk is None:
             hard_state = load_hard_state(stable_store)
             check_not_on_disk(hard_state, fsm)
@@ -130,7 +131,7 @@ class Node:
             check_reaches(snapshot_store, restored, state.log.last, log_store)
             state.check_hard_state()
         else:
-            state, restored = open_disk_state(
+            state, restored, replayed = open_disk_state(
                 runtime, config.local_id, fsm, disk, log_store, stable_store, snapshot_store
             )
         if config.stop_on_divergence:
@@ -158,6 +159,8 @@ class Node:
             notifier=notifier,
             spawn=lambda name, run: self._threads.spawn(name, run),
         )
+        if replayed is not None:
+            self.context.fsm.outcomes = replayed
         self.context.outcome_check.load()
         if config.restore_committed_logs:
             self._restore_committed()

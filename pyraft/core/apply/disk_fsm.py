@@ -5,11 +5,13 @@ See docs/design/on-disk-state.md.
 
 from __future__ import annotations
 
+import io
 import os
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple
+from typing import Any, BinaryIO, NamedTuple, cast
 
 from ...errors import REJOIN, CorruptStoreError, FSMFailedError, RaftShutdownError
 from ...fsm import DiskState
@@ -47,6 +49,7 @@ class DiskFsm:
         self.on_installed: Callable[[SnapshotMeta], None] = lambda meta: None
         self._state = state
         self._is_open = False
+        self._is_staged = False
         self._inode = 0
         self._failure: FSMFailedError | None = None
 
@@ -82,6 +85,14 @@ class DiskFsm:
         """Commit the pending changes as the state after the entry at ``index``."""
         position = _POSITION.pack(_VERSION, index, term) + lineage
         self._call("commit", self._state.commit, {POSITION_KEY: position})
+        self._is_staged = False
+
+    @contextmanager
+    def staging(self) -> Iterator[None]:
+        """Keep ``sync`` away from a restore that the block stages, until it is committed or closed."""
+        with self.exclusive:
+            self._is_staged = True
+            yield
 
     def sync(self) -> None:
         """Make all commits durable. The caller must hold ``exclusive`` once the server's threads run.
@@ -89,11 +100,11 @@ class DiskFsm:
         Raises:
             FSMFailedError: If this or an earlier call failed. After a failed fsync, the next one may succeed
                 although the data is lost.
-            RaftShutdownError: If the state is closed.
+            RaftShutdownError: If the state is closed, or the FSM thread has exited during a restore.
         """
         if self._failure is not None:
             raise self._failure
-        if not self._is_open:
+        if not self._is_open or self._is_staged:
             raise RaftShutdownError()
         self._call("sync", self._sync)
 
@@ -116,7 +127,7 @@ class DiskFsm:
     def close(self) -> None:
         """Close the state if it is open."""
         if self._is_open:
-            self._is_open = False
+            self._is_open = self._is_staged = False
             self._call("close", self._state.close)
 
     def _call(self, name: str, method: Callable[..., Any], *arguments: Any) -> Any:
@@ -131,6 +142,41 @@ class DiskFsm:
                 "the state is corrupt, see docs/operations/replace-a-disk.md"
             )
             raise self._failure from error
+
+
+def stoppable(source: BinaryIO, is_stopping: Callable[[], bool]) -> BinaryIO:
+    """Return a reader of ``source`` that raises RaftShutdownError once ``is_stopping`` returns True.
+
+    A restore may take minutes. Shutdown does not have to wait for it, because closing the state discards it.
+    """
+    return cast(BinaryIO, _StoppableReader(source, is_stopping))
+
+
+class _StoppableReader(io.BufferedIOBase):
+    def __init__(self, source: BinaryIO, is_stopping: Callable[[], bool]) -> None:
+        self._source = source
+        self._is_stopping = is_stopping
+
+    def readable(self) -> bool:
+        return True
+
+    def read(self, size: int | None = -1) -> bytes:
+        return self._checked().read(-1 if size is None else size)
+
+    def read1(self, size: int = -1) -> bytes:
+        return self.read(io.DEFAULT_BUFFER_SIZE if size < 0 else size)
+
+    def readline(self, size: int | None = -1) -> bytes:
+        return self._checked().readline(-1 if size is None else size)
+
+    def close(self) -> None:
+        super().close()
+        self._source.close()
+
+    def _checked(self) -> BinaryIO:
+        if self._is_stopping():
+            raise RaftShutdownError()
+        return self._source
 
 
 def read_to_end(source: BinaryIO) -> bool:

@@ -35,7 +35,7 @@ from ...runtime.threads import Inbox, Runtime
 from ...snapshots.base import SnapshotMeta
 from ..rules.election import LogPosition
 from ..state.node_log import NodeLog
-from .disk_fsm import DiskFsm, read_to_end
+from .disk_fsm import DiskFsm, read_to_end, stoppable
 from .errors import UnreadErrors, fsm_failure, open_state, restore_failure
 from .events import ApplyUpTo, Capture, CapturedState, Committed, IndexWaiters, ReadAt, Restore, StopFsm
 from .outcomes import EXCEPTIONS, RESULTS, OutcomeHistory, exception_outcome, find_hook
@@ -635,8 +635,8 @@ class FsmRunner:
 
     def _restore_on_disk(self, disk: DiskFsm, event: Restore) -> None:
         meta, fsm = event.meta, self._fsm
-        with disk.exclusive:
-            source = open_state(event)
+        with disk.staging():
+            source = stoppable(open_state(event), self._is_stopping)
             self.calling = "restore"
             try:
                 with source:
@@ -646,8 +646,14 @@ class FsmRunner:
             except NodeFailedError:
                 raise
             except BaseException as raised:
+                if self.stopping:
+                    return  # the next startup restores the snapshot
                 raise restore_failure(meta, raised) from raised
-            self._install(disk, meta)
+            if not self.stopping:  # otherwise the FSM may have ignored the reader's error
+                self._install(disk, meta)
+
+    def _is_stopping(self) -> bool:
+        return self.stopping
 
     def _install(self, disk: DiskFsm, meta: SnapshotMeta) -> None:
         """Commit the staged snapshot ``meta`` and make it durable."""
@@ -670,10 +676,10 @@ class FsmRunner:
         disk.on_installed(meta)
 
     def _try_backup_on_disk(self, disk: DiskFsm, restore: StagedRestore) -> None:
-        with disk.exclusive:
+        with disk.staging():
             self.calling = "restore"
             started_at = self._runtime.measured()
-            error = restore.load(self._fsm, is_on_disk=True)
+            error = restore.load_on_disk(self._fsm, self._is_stopping)
             self.calling = None
             self.metrics.restore_seconds.add(self._runtime.measured() - started_at)
             restore.callback(error)
@@ -764,8 +770,10 @@ class FsmRunner:
         if self.disk is not None:
             started_at = self._runtime.measured()
             self._restore_on_disk(self.disk, event)
-            self.metrics.restore_seconds.add(self._runtime.measured() - started_at)
-            _log.info("restored snapshot=%s index=%d bytes=%d", meta.id, meta.index, meta.size)
+            self.calling = None
+            if self.applied_index == meta.index:
+                self.metrics.restore_seconds.add(self._runtime.measured() - started_at)
+                _log.info("restored snapshot=%s index=%d bytes=%d", meta.id, meta.index, meta.size)
             return
         source = open_state(event)
         self.has_changed = True

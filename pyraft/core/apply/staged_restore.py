@@ -18,7 +18,7 @@ from ...errors import FSMFailedError, RaftError, SnapshotFailedError
 from ...fsm import FSM, BackupRewriter, FSMSnapshot
 from ...runtime.threads import Runtime
 from ...snapshots.base import SnapshotMeta, SnapshotSink
-from .disk_fsm import read_to_end
+from .disk_fsm import read_to_end, stoppable
 from .persist import persist, release_state
 
 if TYPE_CHECKING:
@@ -69,21 +69,27 @@ class StagedRestore:
 
     # -- FSM thread --
 
-    def load(self, fsm: FSM, is_on_disk: bool = False) -> SnapshotFailedError | None:
-        """Capture the current state of ``fsm`` and load the new one. Return the error if loading fails.
-
-        An on-disk state is not captured, because it stays intact until the next commit.
-        """
+    def load(self, fsm: FSM) -> SnapshotFailedError | None:
+        """Capture the current state of ``fsm`` and load the new one. Return the error if loading fails."""
         try:
-            previous = b"" if is_on_disk else fsm.snapshot()
+            previous = fsm.snapshot()
             if isinstance(previous, FSMSnapshot | bytes):
                 self._previous = previous
             else:
                 self._rollback_error = f"FSM.snapshot returned {type(previous).__name__}"
         except BaseException as raised:  # not fatal: a broken state may be the reason for the restore
             self._rollback_error = f"FSM.snapshot failed with {raised!r}"
+        return self._restore(fsm, self._staged.read_back)
+
+    def load_on_disk(self, fsm: FSM, is_stopping: Callable[[], bool]) -> SnapshotFailedError | None:
+        """Stage the new state in an on-disk ``fsm``, whose current state stays intact until the next commit."""
+        return self._restore(fsm, lambda: stoppable(self._staged.read_back(), is_stopping), is_on_disk=True)
+
+    def _restore(
+        self, fsm: FSM, open_source: Callable[[], BinaryIO], is_on_disk: bool = False
+    ) -> SnapshotFailedError | None:
         try:
-            with self._staged.read_back() as source:
+            with open_source() as source:
                 if not isinstance(fsm, BackupRewriter):
                     fsm.restore(source)
                 elif fsm.restore_backup(source, self.meta.index):

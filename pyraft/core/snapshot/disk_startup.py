@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 from ...configuration import Configuration, decode_configuration
 from ...errors import (
@@ -22,7 +23,6 @@ from ...errors import (
     FSMFailedError,
     LogNotFoundError,
     RaftError,
-    StorageError,
 )
 from ...fsm import FSM
 from ...log import LogType
@@ -31,17 +31,36 @@ from ...runtime.threads import Runtime
 from ...snapshots.base import SnapshotMeta, SnapshotStore
 from ..apply.disk_fsm import DiskFsm, StatePosition
 from ..apply.fsm_runner import FsmRunner
+from ..apply.outcomes import OutcomeHistory
 from ..rules.election import HardState
 from ..rules.log_checksum import ORIGIN_INDEX, Checkpoint, add_to_checksum, decode_checksums
 from ..state.checkpoint import load_checkpoint
 from ..state.node_log import NodeLog
 from ..state.node_state import NodeState
-from .startup import _is_read_error, _is_superseded, _log_errors, _restore, check_reaches, snapshot_position
+from .startup import (
+    _is_read_error,
+    _is_superseded,
+    _log_errors,
+    _restore,
+    check_reaches,
+    list_snapshots,
+    snapshot_position,
+)
 
 _log = logging.getLogger(__name__)
 
 _READ_BYTES = 1024 * 1024
 _NO_BASE = SnapshotMeta("", 0, 0, Configuration(), 0, 0)
+
+
+class OpenedState(NamedTuple):
+    """The result of ``open_disk_state``."""
+
+    state: NodeState
+    position: SnapshotMeta | None
+    """The position of the state machine, or None if it is new."""
+    replayed: OutcomeHistory | None
+    """The outcomes of the commands that were applied again, if any. They supersede a stored divergence."""
 
 
 def check_not_on_disk(hard_state: HardState, fsm: FSM) -> None:
@@ -97,11 +116,8 @@ def open_disk_state(
     log_store: LogStore,
     stable_store: StableStore,
     snapshot_store: SnapshotStore,
-) -> tuple[NodeState, SnapshotMeta | None]:
+) -> OpenedState:
     """Open the state, and bring it up to the checkpoint from a snapshot or the log if it is behind.
-
-    Returns:
-        The server's Raft state, and the position of the state machine or None if it is new.
 
     Raises:
         CorruptStoreError: If the state does not belong to the log and cannot be rebuilt safely.
@@ -112,7 +128,7 @@ def open_disk_state(
     base = newest or _NO_BASE
     found = position = disk.open()
     _check_origin(disk, found, _checkpoint_in(base.lineage, ORIGIN_INDEX), base.lineage)
-    restored = None
+    restored = replayed = None
     if not found.last_index or not _log_connects(log_store, found.last_index, base):
         restored = _stage_snapshot(server_id, fsm, disk, found, base, log_store, snapshot_store)
     if restored is not None:
@@ -138,7 +154,7 @@ def open_disk_state(
         start = replace(base, index=position.last_index, term=position.term)
         runner = FsmRunner(runtime, server_id, fsm, state.log, lambda: None, lambda *_: None, start, disk)
         runner.apply_up_to(base.index)
-        position = StatePosition(base.index, base.term)
+        position, replayed = StatePosition(base.index, base.term), runner.outcomes
     if position is not found or base.id:
         disk.sync()
     # From here on, the stores are incomplete without the state.
@@ -146,19 +162,13 @@ def open_disk_state(
     if base.id:
         state.save_checkpoint(base)
     if not position.last_index:
-        return state, None
+        return OpenedState(state, None, None)
     state.advance_commit(position.last_index)  # only committed entries are ever applied
-    return state, _with_members(position, base, state)
+    return OpenedState(state, _with_members(position, base, state), replayed)
 
 
 def _snapshots(store: SnapshotStore, log_store: LogStore) -> list[SnapshotMeta]:
-    try:
-        metas = store.list()
-    except RaftError:
-        raise
-    except Exception as error:
-        raise StorageError(f"the snapshot store failed to list its snapshots: {error!r}") from error
-    return [meta for meta in metas if not _is_superseded(meta, log_store)]
+    return [meta for meta in list_snapshots(store) if not _is_superseded(meta, log_store)]
 
 
 def _log_connects(log_store: LogStore, index: int, base: SnapshotMeta) -> bool:

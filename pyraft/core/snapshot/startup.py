@@ -58,12 +58,7 @@ def restore_newest(
         FSMFailedError: If the FSM rejects an intact snapshot, and the log and older snapshots cannot replace
             it.
     """
-    try:
-        metas = store.list()
-    except RaftError:
-        raise
-    except Exception as error:
-        raise StorageError(f"the snapshot store failed to list its snapshots: {error!r}") from error
+    metas = list_snapshots(store)
     reasons = []
     unusable: list[SnapshotMeta] = []
     is_fsm_modified = False  # whether the FSM may have loaded part of a snapshot
@@ -101,6 +96,16 @@ def restore_newest(
             f"{details}{advice}"
         )
     return None
+
+
+def list_snapshots(store: SnapshotStore) -> Sequence[SnapshotMeta]:
+    """Return ``store.list()``, and raise a ``RaftError`` whatever a user-provided store raises."""
+    try:
+        return store.list()
+    except RaftError:
+        raise
+    except Exception as error:
+        raise StorageError(f"the snapshot store failed to list its snapshots: {error!r}") from error
 
 
 def _is_read_error(failure: FSMFailedError) -> bool:

@@ -9,8 +9,9 @@ import logging
 import os
 import shutil
 import threading
+import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -23,20 +24,23 @@ from pyraft import (
     ConfigurationStore,
     CorruptStoreError,
     FSMFailedError,
+    FSMSnapshot,
     OnDiskFSM,
     Raft,
     RaftError,
+    RaftShutdownError,
     Server,
     SnapshotFailedError,
     SnapshotMeta,
     Suffrage,
 )
 from pyraft.configuration import encode_configuration
+from pyraft.core.apply.disk_fsm import DiskFsm
 from pyraft.core.state.checkpoint import load_checkpoint
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore, LMDBStore
 from pyraft.runtime.threads import ThreadRuntime
-from pyraft.snapshots import InmemSnapshotStore
+from pyraft.snapshots import FileSnapshotStore, InmemSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import (
     SINGLE_SERVER_TIMEOUT,
@@ -114,6 +118,34 @@ class DiskRecorder(OnDiskFSM, ConfigurationStore):
         self._enter("restore")
         if b"unreadable" in self._pending:
             raise ValueError("not a snapshot")
+
+
+class Endless(FSMSnapshot):
+    """A snapshot that is written until the sink raises."""
+
+    def __init__(self) -> None:
+        self.started, self.released = threading.Event(), threading.Event()
+
+    def persist(self, sink):
+        self.started.set()
+        for _ in range(int(1.5 * WAIT_TIMEOUT / 0.05)):
+            sink.write(bytes(2**20))
+            time.sleep(0.05)
+
+    def release(self):
+        self.released.set()
+
+
+class SlowRestore(DiskRecorder):
+    """A state machine whose restore reads its source until that raises."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_restoring = threading.Event()
+
+    def restore(self, source):
+        self.is_restoring.set()
+        eventually(lambda: source.read(1) is None, "the source raises")
 
 
 def disk_full() -> None:
@@ -238,6 +270,44 @@ class TestCommits:
         assert fsm.calls[-1] == "close"
         assert state_after_restart(tmp_path).applied == [b"a", b"b"]
 
+    def test_log_is_compacted_only_after_the_sync_and_the_checkpoint(self, tmp_path):
+        fsm, inside, gate = DiskRecorder(), threading.Event(), threading.Event()
+        with leading(tmp_path, fsm, **CHECKPOINTS) as raft:
+            wait_until_compacted(raft)
+            synced = raft.applied_index
+            fsm.hooks["sync"] = lambda: (inside.set(), gate.wait(WAIT_TIMEOUT))
+            write(raft, b"a")
+            assert inside.wait(WAIT_TIMEOUT)
+            write(raft, b"b")  # commands continue during a sync
+            assert raft._state.checkpoint.index == synced and raft._state.log.first_index == synced + 1
+            fsm.hooks["sync"] = disk_full
+            gate.set()
+            assert raft.wait_stopped(WAIT_TIMEOUT)
+        with closing(LMDBStore(str(tmp_path), server_id="n1")) as store:
+            # The first sync may have missed the commit that ran concurrently.
+            assert (load_checkpoint(store).index, store.first_index()) == (synced + 1, synced + 2)
+
+    def test_state_that_is_deleted_while_running_stops_the_compaction(self, tmp_path):
+        fsm = DiskRecorder()
+        with leading(tmp_path, fsm, **CHECKPOINTS) as raft:
+            wait_until_compacted(raft)
+            fsm.hooks["sync"] = lambda: shutil.rmtree(tmp_path / "state")
+            write(raft, b"a")
+            assert raft.wait_stopped(WAIT_TIMEOUT) and "OnDiskFSM.sync failed" in str(raft.failure)
+            assert raft._state.log.first_index == raft.last_index
+
+    def test_restore_that_was_left_staged_is_never_synced(self, tmp_path):
+        fsm = DiskRecorder()
+        disk = DiskFsm(ThreadRuntime(), fsm, str(tmp_path))
+        disk.open()
+        with pytest.raises(ValueError, match="not a snapshot"), disk.staging():
+            fsm.restore(io.BytesIO(b"unreadable"))
+        with pytest.raises(RaftShutdownError):
+            disk.sync()
+        disk.reopen(0)
+        disk.sync()
+        assert fsm.calls == ["open", "restore", "close", "open", "sync"]
+
     def test_failure_to_open_releases_the_directory(self, tmp_path):
         run(tmp_path, b"a")
         with pytest.raises(FSMFailedError, match=r"OnDiskFSM\.open failed"):
@@ -336,6 +406,16 @@ class TestStartup:
                 index - 1,
             )
 
+    def test_migration_falls_back_to_an_older_snapshot(self, tmp_path):
+        with leading(tmp_path, Recorder()) as raft:
+            for command in b"a", b"b":
+                write(raft, command)
+                newest = raft.snapshot().result(WAIT_TIMEOUT)
+            write(raft, b"c")
+        (tmp_path / "snapshots" / newest.id / "state.bin").write_bytes(b"x" * newest.size)
+        fsm = state_after_restart(tmp_path)
+        assert fsm.applied == [b"a", b"b", b"c"] and fsm.calls.count("apply") == 2
+
     def test_directory_of_a_plain_state_machine_migrates_and_cannot_go_back(self, tmp_path):
         with leading(tmp_path, Recorder(), trailing_logs=0) as raft:
             for command in b"a", b"b":
@@ -382,6 +462,35 @@ class TestBackups:
             wait_until_compacted(raft)
             with future.open() as source:
                 assert source.read() == b"a"
+
+    def test_shutdown_aborts_a_snapshot(self, tmp_path):
+        fsm, snapshot = DiskRecorder(), Endless()
+        fsm.snapshot = lambda: snapshot
+        with leading(tmp_path, fsm) as raft:
+            future = raft.backup(tmp_path / "backup")
+            assert snapshot.started.wait(WAIT_TIMEOUT)
+            raft.shutdown().result(WAIT_TIMEOUT)
+        assert isinstance(future.exception(WAIT_TIMEOUT), RaftShutdownError) and not snapshots_in(tmp_path)
+
+    def test_shutdown_aborts_the_trial(self, tmp_path):
+        with leading(tmp_path, fsm := SlowRestore()) as raft:
+            write(raft, b"a")
+            future = raft.restore(*raw_backup(b"x"))
+            assert fsm.is_restoring.wait(WAIT_TIMEOUT)
+            raft.shutdown().result(WAIT_TIMEOUT)
+        assert isinstance(future.exception(WAIT_TIMEOUT), RaftShutdownError) and fsm.calls[-1] == "close"
+        assert state_after_restart(tmp_path).applied == [b"a"]
+
+    def test_snapshot_that_was_received_but_not_installed_is_removed(self, tmp_path):
+        with leading(tmp_path, snapshot_interval=0.01) as raft:
+            write(raft, b"a")
+            members, store = raft._state.configuration, raft._node.snapshot_store
+            assert isinstance(store, FileSnapshotStore)
+            sink = store.create(1, raft.applied_index, raft.term, members, 1, raft._transport)
+            sink.write(b"a")
+            sink.close()
+            eventually(lambda: not snapshots_in(tmp_path), "the snapshot is removed")
+            assert raft._state.checkpoint.index == raft.applied_index
 
     def test_rejected_backup_leaves_the_old_state(self, tmp_path):
         fsm = DiskRecorder()
@@ -434,8 +543,8 @@ def wipe_follower(cluster: Cluster) -> Member:
     return member
 
 
-def start_with(cluster: Cluster, member: Member, **hooks: Callable[[], object]) -> None:
-    cluster._make_fsm = lambda: DiskRecorder(**hooks)
+def start_with(cluster: Cluster, member: Member, fsm: DiskRecorder) -> None:
+    cluster._make_fsm = lambda: fsm
     cluster.start(member.id)
     cluster._make_fsm = DiskRecorder
 
@@ -496,6 +605,77 @@ class TestClusters:
                 wait_until_compacted(cluster.members[id].raft)
                 eventually(lambda id=id: not snapshots_in(cluster.directory(id)), "the snapshot is removed")
 
+    def test_snapshot_is_aborted_when_its_peer_dies(self, cluster, monkeypatch):
+        monkeypatch.setattr("pyraft.core.snapshot.retention._SILENT_TIMEOUTS", 2)
+        member, snapshot = wipe_follower(cluster), Endless()
+        for other in cluster.followers(member):
+            other.fsm.snapshot = lambda: snapshot
+        cluster.start(member.id)
+        assert snapshot.started.wait(WAIT_TIMEOUT)
+        cluster.stop(member.id)
+        assert snapshot.released.wait(WAIT_TIMEOUT)
+        for other in cluster.followers(member):
+            assert not any("is waiting for" in text for text in other.raft.status().problems)
+
+    def test_shutdown_aborts_the_installation_and_the_next_start_repeats_it(self, cluster):
+        member, fsm = wipe_follower(cluster), SlowRestore()
+        start_with(cluster, member, fsm)
+        assert fsm.is_restoring.wait(WAIT_TIMEOUT)
+        cluster.stop(member.id)
+        assert member.raft.failure is None and fsm.calls == ["open", "close"]
+        cluster.start(member.id)
+        cluster.check_nothing_lost()
+
+    def test_member_that_is_wiped_in_an_idle_cluster_is_rebuilt(self, cluster):
+        cluster.check_nothing_lost()
+        member = cluster.followers(cluster.leader())[0]
+        cluster.stop(member.id)
+        cluster.wipe(member.id)
+        for other in cluster.followers(member):
+            wait_until_compacted(other.raft)
+        cluster.start(member.id)
+        eventually(lambda: cluster.acknowledged[-1] in member.fsm.applied, "the member is rebuilt")
+
+    def test_restarts_cause_no_divergence_report(self, cluster):
+        for id in cluster.members:
+            cluster.write(2)
+            cluster.leader().raft.apply(b"invalid").exception(WAIT_TIMEOUT)
+            cluster.stop(id)
+            cluster.start(id)
+            cluster.check_nothing_lost()
+
+        def verified() -> bool:
+            future = cluster.leader().raft.verify_state(WAIT_TIMEOUT)
+            if future.exception(WAIT_TIMEOUT) is not None:
+                return False
+            assert future.result().divergence is None
+            return len(future.result().digests) == 3
+
+        eventually(verified, "all members are compared")
+        assert not any(member.raft.status().divergences for member in cluster.members.values())
+
+    def test_divergence_outlives_a_restart_and_ends_when_the_state_is_rebuilt_from_the_log(self, tmp_path):
+        settings = config(**{**CHECKPOINTS, "trailing_logs": 1000})
+        with Cluster(root=tmp_path, settings=settings, fsm=DiskRecorder).start() as cluster:
+            cluster.check_nothing_lost()
+            member = cluster.followers(cluster.leader())[0]
+            member.fsm.hooks["apply"] = lambda: 1 / 0
+            with suppress(ZeroDivisionError):  # the member may have become the leader
+                cluster.write()
+            for running in cluster.members.values():
+                eventually(lambda raft=running.raft: raft.status().divergences, "the divergence is reported")
+            eventually(lambda: member.raft.status().snapshot_index == member.raft.last_index, "checkpoint")
+            cluster.stop(member.id)
+            cluster.start(member.id)
+            eventually(lambda: member.raft.status().divergences, "the divergence is reported again")
+
+            cluster.stop(member.id)
+            shutil.rmtree(cluster.directory(member.id) / "state")
+            cluster.start(member.id)
+            cluster.check_nothing_lost()
+            for running in cluster.members.values():
+                eventually(lambda raft=running.raft: not raft.status().divergences, "the report ends")
+
     def test_leader_without_room_for_the_snapshot_says_so_and_continues(self, cluster, monkeypatch):
         member = wipe_follower(cluster)
         with monkeypatch.context() as patch:
@@ -516,7 +696,7 @@ class TestClusters:
     def test_member_that_fails_while_installing_a_snapshot_recovers(self, cluster, method, caplog):
         caplog.set_level(logging.CRITICAL)
         member = wipe_follower(cluster)
-        start_with(cluster, member, **{method: disk_full})
+        start_with(cluster, member, DiskRecorder(**{method: disk_full}))
         assert member.raft.wait_stopped(WAIT_TIMEOUT) and isinstance(member.raft.failure, FSMFailedError)
         cluster.start(member.id)
         assert member.fsm.applied[:1] == cluster.leader().fsm.applied[:1]

@@ -1,0 +1,242 @@
+"""The full snapshots of an on-disk state, which exist only as long as a peer or a caller needs them.
+
+See docs/design/on-disk-state.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from typing import BinaryIO
+
+from ...errors import RaftError, StoreFullError
+from ...fsm import FSMSnapshot
+from ...snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
+from ..apply.events import CapturedState
+from ..apply.persist import write_snapshot
+from ..rules.election import LogPosition
+from ..services import NodeServices
+from ..state.leadership import PeerReplication
+from .retention import LogRetention
+from .startup import list_snapshots, snapshot_position
+
+_CLAIM_SECONDS = 60.0
+"""The time for which a requested snapshot is kept at least, so that the caller can open it."""
+_RESERVE_BYTES = 64 * 1024 * 1024
+"""The disk space that a snapshot leaves for the log and the state. On small disks it is a twentieth."""
+_CHECK_INTERVAL_BYTES = 1024 * 1024
+
+
+@dataclass(slots=True)
+class Claim:
+    """A caller's interest in a snapshot. A single-use claim ends when the snapshot is opened."""
+
+    meta: SnapshotMeta
+    until: float
+    is_single_use: bool
+
+
+class FullSnapshots:
+    """The snapshot store of an on-disk server. Snapshot thread only, unless a method says otherwise."""
+
+    def __init__(self, node: NodeServices, store: SnapshotStore, retention: LogRetention) -> None:
+        self._node = node
+        self._store = store
+        self._retention = retention
+        self._fresh: set[str] = set()  # the snapshots that have not been opened yet; accessed from any thread
+        self._written: set[str] = set()  # the snapshots that were made from this server's state
+        self._claims: list[Claim] = []
+        self._removed: set[str] = set()  # a store without remove() keeps listing these
+        self._unreadable = ""  # the latest snapshot that a replicator failed to open
+
+    # -- called from any thread --
+
+    def mark_fresh(self, meta: SnapshotMeta) -> None:
+        """Record that the snapshot ``meta`` has just been stored."""
+        self._fresh.add(meta.id)
+
+    def mark_unreadable(self, meta: SnapshotMeta) -> None:
+        """Keep ``find`` from returning the snapshot ``meta``."""
+        self._unreadable = meta.id
+
+    def open_fresh(self, meta: SnapshotMeta) -> BinaryIO | None:
+        """Open a snapshot for the first time without verifying it in advance, or return None.
+
+        The stream verifies the data, and no reader relies on it before its end. A pass in advance is needed
+        only on a retry, to find out whether the file was the cause.
+        """
+        open_unverified = getattr(self._store, "open_unverified", None)
+        if meta.id not in self._fresh or open_unverified is None:
+            return None
+        self._fresh.discard(meta.id)
+        try:
+            source: BinaryIO = open_unverified(meta.id)[1]
+        except RaftError:
+            return None  # another copy may have displaced it
+        return source
+
+    # -- snapshot thread --
+
+    def find(self, is_suitable: Callable[[SnapshotMeta], bool]) -> SnapshotMeta | None:
+        """Return the newest snapshot that the log continues from and that ``is_suitable`` accepts."""
+        log = self._node.state.log
+        for meta in list_snapshots(self._store):
+            if meta.id != self._unreadable and log.term_at(meta.index) == meta.term and is_suitable(meta):
+                return meta
+        return None
+
+    def is_readable(self, meta: SnapshotMeta) -> bool:
+        try:
+            self._store.open(meta.id)[1].close()
+        except Exception:  # a user-provided store may raise anything
+            return False
+        return True
+
+    def write(self, captured: CapturedState, check: Callable[[], None]) -> SnapshotMeta:
+        """Write ``captured`` to a new snapshot.
+
+        Args:
+            check: Called at intervals. It raises a ``RaftError`` to abort the snapshot.
+
+        Raises:
+            RaftError: If the state machine or the store failed. No snapshot is stored.
+        """
+        node = self._node
+
+        def before_write(size: int) -> None:
+            check()
+            self._check_room(size)
+
+        lineage = node.state.log.checksum.encode_prefix(LogPosition(captured.term, captured.index))
+        captured = replace(captured, state=_GuardedSnapshot(captured.state, before_write))
+        started_at = node.runtime.now()
+        meta = write_snapshot(self._store, captured, node.transport, lineage)
+        elapsed = node.runtime.now() - started_at
+        node.metrics.snapshot_seconds.add(elapsed)
+        node.log.info(
+            "snapshot taken id=%s index=%d bytes=%d took_s=%.3f", meta.id, meta.index, meta.size, elapsed
+        )
+        self.mark_fresh(meta)
+        self._written.add(meta.id)
+        return meta
+
+    def _check_room(self, size: int) -> None:
+        """Abort a snapshot before it fills the disk, which would stop the server."""
+        directory = self._store.directory
+        room = self._node.runtime.disk_room(directory) if isinstance(directory, str) else None
+        if room is not None and room[0] - size < min(_RESERVE_BYTES, room[1] // 20):
+            raise StoreFullError(
+                f"the disk that holds {directory} is too full for a copy of the state. The partial snapshot "
+                "was discarded. Free up disk space"
+            )
+
+    def claim(self, meta: SnapshotMeta, is_single_use: bool) -> Claim:
+        """Keep the snapshot ``meta`` for a caller."""
+        if not is_single_use:
+            for earlier in self._claims:  # only the latest requested snapshot is kept for long
+                if earlier.meta.id != meta.id:
+                    earlier.is_single_use = True
+        claim = Claim(meta, self._node.runtime.now() + _CLAIM_SECONDS, is_single_use)
+        self._claims.append(claim)
+        return claim
+
+    def awaits_checkpoint(self) -> bool:
+        """Return whether a checkpoint would allow a snapshot from elsewhere to be removed.
+
+        This is the case if the server received the snapshot but then got the same entries from the log.
+        """
+        applied = self._node.fsm.applied_index
+        try:
+            listed = list_snapshots(self._store)
+        except RaftError:  # remove_unneeded() logs the error
+            return False
+        return any(meta.index <= applied and not self._is_redundant(meta) for meta in listed)
+
+    def remove_unneeded(self, peers: Iterable[PeerReplication]) -> bool:
+        """Remove the snapshots that nobody needs, and return whether to check again soon.
+
+        Raises:
+            RaftError: If the store cannot list its snapshots.
+        """
+        now, retention = self._node.runtime.now(), self._retention
+        self._claims = [
+            claim
+            for claim in self._claims
+            if now < claim.until or (not claim.is_single_use and retention.can_continue(claim.meta))
+        ]
+        listed = list_snapshots(self._store)
+        ids = {meta.id for meta in listed}
+        self._removed &= ids
+        self._written &= ids
+        acked = [peer.acked_index for peer in peers if retention.is_responding(peer)]
+        is_waiting = False
+        for meta in listed:
+            if meta.id in self._removed or not self._is_redundant(meta):
+                continue
+            claims = [claim for claim in self._claims if claim.meta.id == meta.id]
+            is_wanted_by_peer = any(index < meta.index for index in acked) and retention.can_continue(meta)
+            if claims or is_wanted_by_peer:
+                is_waiting = is_waiting or is_wanted_by_peer or any(now < claim.until for claim in claims)
+            else:
+                self._remove(meta)
+                is_waiting = True  # the store may now list an older one
+        return is_waiting
+
+    def _is_redundant(self, meta: SnapshotMeta) -> bool:
+        """Return whether this server can restart without the snapshot ``meta``.
+
+        Until a checkpoint covers a snapshot from elsewhere, it may be the only durable copy of its state.
+        """
+        checkpoint = self._node.state.checkpoint
+        is_covered = checkpoint is not None and snapshot_position(meta) <= snapshot_position(checkpoint)
+        return is_covered or meta.id in self._written
+
+    def _remove(self, meta: SnapshotMeta) -> None:
+        self._removed.add(meta.id)
+        self._fresh.discard(meta.id)
+        try:
+            self._store.remove(meta.id)
+        except Exception as error:  # a user-provided store may raise anything
+            self._node.log.warning(
+                "failed to remove snapshot %s, which is no longer needed: %s", meta.id, error
+            )
+
+
+class _GuardedSnapshot(FSMSnapshot, SnapshotSink):
+    """A captured state that calls ``check`` with the size of a write at intervals while it is persisted."""
+
+    def __init__(self, state: FSMSnapshot | bytes, check: Callable[[int], None]) -> None:
+        self._state = state
+        self._check = check
+        self._unchecked = _CHECK_INTERVAL_BYTES
+
+    def persist(self, sink: SnapshotSink) -> None:
+        self._sink = sink
+        if isinstance(self._state, bytes):
+            self.write(self._state)
+        else:
+            self._state.persist(self)
+
+    def release(self) -> None:
+        if isinstance(self._state, FSMSnapshot):
+            self._state.release()
+
+    @property
+    def id(self) -> str:
+        return self._sink.id
+
+    def write(self, data: bytes) -> int:
+        self._unchecked += len(data)
+        if self._unchecked >= _CHECK_INTERVAL_BYTES:
+            self._unchecked = 0
+            self._check(len(data))
+        return self._sink.write(data)
+
+    def flush(self) -> None:
+        self._sink.flush()
+
+    def close(self) -> None:
+        self._sink.close()
+
+    def cancel(self) -> None:
+        self._sink.cancel()
