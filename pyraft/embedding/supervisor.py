@@ -49,6 +49,10 @@ _SUPERSEDED = (
     "the settings or the code location passed to embed() have not taken effect: the member in {} runs with "
     "newer ones, which other processes use. It returns to this call's settings after those processes have exited"
 )
+_NOT_RELOADED = (
+    "{} has changed, but the member in {} still runs the old code, because no process has called embed() since. "
+    "With gunicorn's --preload, HUP does not import the application again: use USR2, or restart gunicorn"
+)
 
 
 @dataclass(eq=False)
@@ -154,6 +158,13 @@ class Supervisor:
         since = min([request.get("since", time.monotonic()), *ages])
         self._users[channel] = _User(channel, request, since, is_waiting="since" not in request)
         self._linger = request["linger"]
+        self._warn_if_outdated(self._users[channel])
+
+    def _warn_if_outdated(self, user: _User) -> None:
+        """Warn a forked worker about changed code. It has its parent's code, so the member keeps its own too."""
+        may_restart = any(other.is_waiting for other in self._users.values())
+        if self._member is not None and not may_restart and (source := self._member.changed_source()):
+            self._send([user], {"warnings": [_NOT_RELOADED.format(source, self._directory)]})
 
     def _drop(self, channel: Channel) -> None:
         self._users.pop(channel, None)

@@ -93,6 +93,19 @@ def test_gunicorn_workers_share_a_member_across_a_kill_hup_and_usr2(site):
         pid_of(site.directory, "member")
 
 
+def test_hup_with_preload_says_why_new_code_has_no_effect(site):
+    state = site.home / "state.py"
+    state.write_text(STATE.format(version="1"))
+    command = ["gunicorn", "--preload", "--timeout", "100", "--bind", site.address]
+    with site.running(EMBED + COUNTER_APP, *command) as master:
+        state.write_text(STATE.format(version="22"))
+        master.send_signal(signal.SIGHUP)
+
+        log = site.home / "web.log"
+        page = site.wait_for(lambda page: "state.py has changed, but" in log.read_text(), "a worker warns")
+        assert (page["version"], starts(site.directory)) == ("1", 1)
+
+
 def is_free(address):
     host, port = address.split(":")
     with suppress(OSError), socket.create_server((host, int(port))):
@@ -106,12 +119,11 @@ PATCH = "from gevent import monkey\nmonkey.patch_all()\n"
 @pytest.mark.parametrize(
     ("options", "prelude"),
     [
-        (["--preload"], ""),
         (["-k", "gevent"], ""),
         (["-k", "gevent", "--preload"], ""),
         (["-k", "gevent", "--preload"], PATCH),
     ],
-    ids=["preload", "gevent", "gevent patches after preload", "gevent patches before preload"],
+    ids=["gevent", "gevent patches after preload", "gevent patches before preload"],
 )
 def test_gunicorn_worker_uses_a_client_lock_and_mapping_from_import_time(site, options, prelude):
     command = ["gunicorn", "--workers", "2", "--timeout", "100", "--bind", site.address, *options]
@@ -119,9 +131,8 @@ def test_gunicorn_worker_uses_a_client_lock_and_mapping_from_import_time(site, o
         pages = [site.get(1) for _ in range(5)]
         assert [(page["total"], page["colour"]) for page in pages] == [(n, "red") for n in range(1, 6)]
 
-        if "gevent" in options:
-            kill_all(site.directory)
-            assert site.get(1)["total"] == 6
+        kill_all(site.directory)
+        assert site.get(1)["total"] == 6
 
         os.killpg(master.pid, signal.SIGKILL)
         wait_until_gone(site.directory)
