@@ -30,6 +30,9 @@ nav:
       - how-to/read-consistently.md
       - how-to/handle-leadership.md
       - how-to/use-the-client.md
+      - how-to/run-under-gunicorn.md
+      - how-to/serve-feature-flags.md
+      - how-to/run-a-cron-job-once.md
       - how-to/embed-the-server.md
       - how-to/integrations.md
       - how-to/run-patroni.md
@@ -87,4 +90,5 @@ nav:
       - design/snapshots-and-restore.md
       - design/storage.md
       - design/wire.md
+      - design/embedding.md
       - design/simulator.md

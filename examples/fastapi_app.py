@@ -10,6 +10,9 @@ Then call the application's own routes on any member, or pyraft's HTTP API under
     curl -X POST http://127.0.0.1:8001/visits/home
     curl http://127.0.0.1:8002/visits/home
     curl -X PUT -d red http://127.0.0.1:8003/store/v1/keys/color
+
+Each member runs inside its web process, so this works only with one worker. With several, use pyraft.embed,
+as feature_flags.py does.
 """
 
 import argparse

@@ -3,6 +3,7 @@
 import importlib
 import json
 import os
+import re
 import signal
 import socket
 import stat
@@ -74,6 +75,25 @@ def test_member_in_a_long_path_is_private_and_serves_the_cli_until_its_last_user
     second.close()
     wait_until_gone(directory)
     assert not (directory / "member.sock").exists()
+
+
+def test_program_of_the_how_to_page_exits_while_its_member_lingers(machine, tmp_path):
+    page = (ROOT / "docs" / "how-to" / "run-under-gunicorn.md").read_text(encoding="utf-8")
+    program = re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0]
+    program = program.replace("127.0.0.1:7555", machine.members["n1"])
+    program = program.replace("members=members", "members=members, timeout=40, linger=600")
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    try:
+        # Capturing the output would hang if the supervisor inherited the pipes.
+        done = subprocess.run(
+            [sys.executable, "-c", program], cwd=tmp_path, env=environment, capture_output=True, timeout=100
+        )
+        assert done.returncode == 0, done.stderr
+
+        os.kill(pid_of(machine.directory, "supervisor"), signal.SIGTERM)
+        wait_until_gone(machine.directory)
+    finally:
+        kill_all(machine.directory)
 
 
 def test_member_comes_back_after_every_kill_while_its_user_is_idle(machine, caplog):
