@@ -211,7 +211,8 @@ class FileSnapshotStore(SnapshotStore):
     def open_unverified(self, id: str) -> tuple[SnapshotMeta, BinaryIO]:
         """Open the snapshot like ``open``, but verify the data only as it is read.
 
-        This method is internal. It is for readers that can discard what they have read.
+        This method is internal. It is for readers that can discard what they have read. The snapshot is
+        expected to be read once, so it does not stay in the page cache.
         """
         return self._open(id, verify=False)
 
@@ -240,7 +241,7 @@ class FileSnapshotStore(SnapshotStore):
             expected = ExpectedFile(str(folder / STATE), stored.meta.size, stored.crc, REMEDY)
             if verify:
                 self._check_once(stored, file, expected)
-            return stored.meta, open_checked(file, expected)
+            return stored.meta, open_checked(file, expected, evict=not verify)
         except BaseException:
             file.close()
             raise

@@ -8,7 +8,9 @@ time.
 from __future__ import annotations
 
 import io
+import os
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, BinaryIO
 
 from ...errors import CorruptStoreError
@@ -20,6 +22,7 @@ if TYPE_CHECKING:
 
 PIECE_BYTES = 512 * 1024
 """The chunk size for reading, verifying and writing."""
+_EVICT_BYTES = 4 * 1024 * 1024
 
 
 class ExpectedFile:
@@ -73,17 +76,23 @@ def check(file: io.FileIO, expected: ExpectedFile) -> None:
     file.seek(0)
 
 
-def open_checked(file: io.FileIO, expected: ExpectedFile) -> BinaryIO:
+def open_checked(file: io.FileIO, expected: ExpectedFile, *, evict: bool = False) -> BinaryIO:
     """Return a sequential stream that verifies ``file`` as it is read. Closing the stream closes ``file``.
 
     The stream raises CorruptStoreError instead of returning the last bytes of a corrupt file.
+
+    Args:
+        evict: Whether to drop the data from the page cache once it is read. The copy that the caller makes
+            then reuses those pages, instead of displacing the pages of a state on disk.
     """
-    return io.BufferedReader(_CheckedFile(file, expected), PIECE_BYTES)
+    return io.BufferedReader(_CheckedFile(file, expected, evict), PIECE_BYTES)
 
 
 class _CheckedFile(io.RawIOBase):
-    def __init__(self, file: io.FileIO, expected: ExpectedFile) -> None:
+    def __init__(self, file: io.FileIO, expected: ExpectedFile, evict: bool) -> None:
         self._file = file
+        self._evict = evict and hasattr(os, "posix_fadvise")
+        self._evicted = 0
         self._verify = expected.make_verifier()
         self._path = expected.path
 
@@ -108,4 +117,14 @@ class _CheckedFile(io.RawIOBase):
             chunk = self._file.read(size) or b""
         if size:  # An empty read of size 0 does not mean the end of the file.
             self._verify(chunk)
+        if self._evict:
+            with suppress(OSError):
+                self._evict_behind()
         return chunk
+
+    def _evict_behind(self) -> None:
+        # The range is aligned, because the kernel keeps a large page that it covers only in part.
+        end = self._file.tell() // _EVICT_BYTES * _EVICT_BYTES
+        if end > self._evicted:
+            os.posix_fadvise(self._file.fileno(), self._evicted, end - self._evicted, os.POSIX_FADV_DONTNEED)
+            self._evicted = end

@@ -359,9 +359,8 @@ def _copy(source: BinaryIO, path: Path) -> None:
     with path.open("w+b") as file:
         while chunk := source.read(CHUNK_BYTES):
             file.write(chunk)
-            if hasattr(
-                os, "posix_fadvise"
-            ):  # Start writing to the disk now, so that the final flush is short.
+            # Start writing to the disk now, so that the final flush is short.
+            if hasattr(os, "posix_fadvise"):
                 os.posix_fadvise(file.fileno(), file.tell() - len(chunk), len(chunk), os.POSIX_FADV_DONTNEED)
         size = file.tell()
         file.seek(0)
