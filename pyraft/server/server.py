@@ -250,6 +250,10 @@ class Server:
         )
         if reachable < majority(len(status.configuration.voters)):
             return
+        try:
+            self._runtime.spawn(f"pyraft-{status.id}-probe", lambda: None).join(_TRANSFER_SECONDS)
+        except RuntimeError:  # A transfer needs a new thread, which Python 3.12 cannot start in atexit.
+            return
         transfer = self.raft.leadership_transfer()
         # The core logs a failure. Retrieve it here, or it would also be reported as unhandled.
         transfer.add_done_callback(lambda done: done.exception())
