@@ -1,0 +1,28 @@
+"""Blocking waits for adapters whose host interface is synchronous."""
+
+from __future__ import annotations
+
+from concurrent.futures import wait
+from typing import TYPE_CHECKING, TypeVar, cast
+
+from ..futures import RaftFuture
+
+if TYPE_CHECKING:
+    from ..client.recipes.grants import AcquireFuture, Hold
+
+T = TypeVar("T")
+
+
+def result_of(future: RaftFuture[T]) -> T:
+    """Wait for a client's future and return its result, even on the thread of an event loop.
+
+    ``result`` refuses to block a loop, but ``AsyncIOScheduler`` calls its job stores there. The wait cannot
+    deadlock, because the client's own threads complete the future.
+    """
+    wait([future])
+    return future.result()
+
+
+def withdraw(request: RaftFuture[Hold]) -> None:
+    """Leave a lock's wait queue now, or release the lock if it has been granted."""
+    cast("AcquireFuture[Hold]", request).abandon()
