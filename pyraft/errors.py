@@ -18,6 +18,7 @@
     │   └── SessionEndedError
     ├── ConflictError                 Read the current values and try again.
     ├── StateFullError                Delete something first.
+    │   └── QueueFullError            Retry once consumers have caught up.
     ├── CommandFailedError            The state machine returned an error; see ``kind``.
     ├── LockTimeoutError              Other clients held the lock.
     ├── LockLostError                 Stop working, because another client may hold the lock.
@@ -207,6 +208,26 @@ class StateFullError(RaftError):
 
     def __reduce__(self) -> tuple[type[StateFullError], tuple[str], dict[str, object]]:
         return type(self), (self.what,), self.__dict__
+
+
+class QueueFullError(StateFullError):
+    """A queue already has ``max_size`` items, so the new one was not added. Its ``what`` is ``"queue items"``.
+
+    Attributes:
+        queue: The name of the queue.
+        max_size: The limit that the producer specified.
+    """
+
+    def __init__(self, queue: str, max_size: int) -> None:
+        self.what, self.queue, self.max_size = "queue items", queue, max_size
+        RaftError.__init__(
+            self,
+            f"queue {queue!r:.200} is full (max_size={max_size}), so the item was not added. Retry once "
+            "consumers have caught up",
+        )
+
+    def __reduce__(self) -> Any:
+        return type(self), (self.queue, self.max_size), self.__dict__
 
 
 class CommandFailedError(RaftError):

@@ -68,6 +68,8 @@ EXIT_CODES = {
 }
 """The exit code for each HTTP status."""
 _MAY_BE_APPLIED = ". The request may have been applied"
+_NUMBER_ROUTES = "[?&]add=|^/v1/(queues|dead-letters)"
+"""Matches the writes that respond with a number instead of 204."""
 _RESOURCE_PREFIXES = ("/v1/keys/", "/v1/keys?key=", "/v1/members/")
 """Under these paths, 404 means that the key or member does not exist. Elsewhere it means an unknown route."""
 
@@ -140,7 +142,7 @@ class ClusterClient:
             request = HttpRequest(method, path, body, headers or {}, wants_receipt=is_write)
             response = self._send_with_timeout(endpoint, request, max(remaining, min_timeout))
             if is_write:
-                self._check_origin(endpoint, response, returns_number=bool(re.search("[?&]add=", path)))
+                self._check_origin(endpoint, response, returns_number=bool(re.search(_NUMBER_ROUTES, path)))
             # A web server that is not pyraft responded. Treat it like a server that denies access.
             elif response.status == 200 and _is_html(response):
                 raise StatusError(

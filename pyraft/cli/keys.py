@@ -51,7 +51,7 @@ def put(options: Namespace) -> int:
     from ..store import commands, extensions
     from .session import apply_once
 
-    value = _read_stdin() if options.value == "-" else options.value.encode("utf-8", "surrogateescape")
+    value = read_value(options.value, "VALUE")
     client, key, ttl, revision = ClusterClient(options), _checked_key(options), options.ttl, None
     # The route for keys reports an invalid TTL.
     if ttl is None or _MIN_TTL <= ttl <= extensions.LONGEST_TTL:
@@ -65,10 +65,12 @@ def put(options: Namespace) -> int:
     return SUCCESS
 
 
-def _read_stdin() -> bytes:
-    """Read a value from standard input, rejecting one that no server would accept."""
+def read_value(text: str, argument: str) -> bytes:
+    """Return the bytes of an argument, or standard input if it is ``-`` and a server could accept that much."""
+    if text != "-":
+        return text.encode("utf-8", "surrogateescape")
     if sys.stdin is None:
-        raise ExitError(USAGE, "VALUE is -, but standard input is closed")
+        raise ExitError(USAGE, f"{argument} is -, but standard input is closed")
     value = sys.stdin.buffer.read(MAX_MESSAGE_BYTES + 1)
     if len(value) > MAX_MESSAGE_BYTES:
         raise ExitError(
@@ -168,8 +170,12 @@ def _revision(response: HttpResponse) -> int:
 
 
 def _short_value(entry: dict[str, Any]) -> str:
-    text = str(entry.get("value", entry.get("value_base64", "")))
-    return printable(text if len(text) <= _MAX_VALUE_CHARACTERS else f"{text[:_MAX_VALUE_CHARACTERS]}…")
+    return shorten(str(entry.get("value", entry.get("value_base64", ""))))
+
+
+def shorten(text: str, length: int = _MAX_VALUE_CHARACTERS) -> str:
+    """Return the start of ``text``, escaped for one line of output."""
+    return printable(text if len(text) <= length else f"{text[:length]}…")
 
 
 def _as_json(value: bytes) -> dict[str, str]:

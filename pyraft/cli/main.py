@@ -94,6 +94,7 @@ def make_parser() -> argparse.ArgumentParser:
     _add_verify(commands)
     _add_keys(add)
     _add_lock(add)
+    _add_queues(commands, add)
     _add_members(commands)
     _add_backups(add)
     _add_offline(commands)
@@ -326,7 +327,11 @@ def _add_keys(add: _Add) -> None:
         command.add_argument(
             "prefix", metavar="PREFIX", nargs="?", default="", help="key prefix (default: all keys)"
         )
-    for command in (get, listing):
+    _add_max_age(get, listing)
+
+
+def _add_max_age(*commands: argparse.ArgumentParser) -> None:
+    for command in commands:
         command.add_argument(
             "--max-age",
             type=_age,
@@ -370,6 +375,53 @@ def _add_lock(add: _Add) -> None:
         metavar="SECONDS",
         help="time after which the lock expires if this process dies (default: 15)",
     )
+
+
+def _add_queues(commands: Any, add: _Add) -> None:
+    locks = add("locks", "data.queues:locks", "list the locks that are held, with their holders")
+    queue = commands.add_parser(
+        "queue", help="list, inspect or change work queues", parents=[_client_options()]
+    )
+    queue.set_defaults(run="data.queues:list_queues", prefix="", max_age=0.0)
+    verbs, inherited = queue.add_subparsers(metavar="VERB"), _without_defaults(10.0, "10")
+
+    def add_verb(name: str, help: str) -> argparse.ArgumentParser:
+        verb: argparse.ArgumentParser = verbs.add_parser(
+            name, help=help, description=help, parents=[inherited]
+        )
+        if name != "list":
+            verb.add_argument("name", metavar="NAME", help="name of the queue")
+            verb.set_defaults(run=f"data.queues:{name}")
+        return verb
+
+    listing = add_verb("list", "list the queues that have items or waiting consumers, with their sizes")
+    for command in (locks, listing):
+        command.add_argument(
+            "prefix", metavar="PREFIX", nargs="?", default="", help="name prefix (default: all)"
+        )
+    size = add_verb("size", "show how many items are ready, delayed, in progress and dead")
+    put = add_verb("put", "append an item to a queue")
+    put.add_argument("item", metavar="ITEM", help="item to append, or - to read it from standard input")
+    put.add_argument(
+        "--delay", type=_age, default=0.0, metavar="SECONDS", help="time before a consumer can take the item"
+    )
+    put.add_argument(
+        "--max-attempts",
+        type=_revision,
+        metavar="N",
+        help="failed deliveries after which it becomes a dead letter",
+    )
+    put.add_argument(
+        "--max-size", type=_revision, metavar="N", help="exit with 3 if the queue already has N items"
+    )
+    dead = add_verb("dead", "list the dead letters of a queue, each with its last error")
+    requeue = add_verb("requeue", "return dead letters to their queue")
+    purge = add_verb("purge", "remove the ready and the delayed items of a queue")
+    purge.add_argument("--dead", action="store_true", help="remove the dead letters instead")
+    purge.add_argument("--yes", action="store_true", help="skip the confirmation prompt")
+    for command in (requeue, purge):
+        command.add_argument("--id", type=_revision, help="id of a single dead letter (default: all)")
+    _add_max_age(locks, listing, size, dead)
 
 
 def _add_members(commands: Any) -> None:

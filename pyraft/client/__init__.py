@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from ..store.semaphores import Holder
+    from ..store.semaphores import DeadLetter, Holder, QueueSize
     from .client import Client
     from .recipes.grants import Hold
     from .recipes.lock import BlockingLock, Lock
@@ -20,12 +20,14 @@ __all__ = [
     "BlockingLock",
     "Client",
     "Codec",
+    "DeadLetter",
     "Hold",
     "Holder",
     "Job",
     "Json",
     "Lock",
     "Queue",
+    "QueueSize",
     "ReplicatedDict",
     "Watch",
 ]
@@ -34,12 +36,14 @@ _EXPORT_MODULES = {
     "BlockingLock": ".recipes.lock",
     "Client": ".client",
     "Codec": ".recipes.mapping",
+    "DeadLetter": "..store.semaphores",
     "Hold": ".recipes.grants",
     "Holder": "..store.semaphores",
     "Job": ".recipes.queue",
     "Json": ".recipes.mapping",
     "Lock": ".recipes.lock",
     "Queue": ".recipes.queue",
+    "QueueSize": "..store.semaphores",
     "ReplicatedDict": ".recipes.mapping",
     "Watch": ".recipes.watch",
 }

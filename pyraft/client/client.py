@@ -405,10 +405,21 @@ class Client:
         self._context.check_usable()
         return Lock(self, self._grants, name, slots, note, timeout, self._timeout)
 
-    def queue(self, name: str) -> Queue:
-        """Return the distributed work queue called ``name``. The first ``put`` creates it."""
+    def queue(self, name: str, *, max_attempts: int | None = None, max_size: int | None = None) -> Queue:
+        """Return the distributed work queue called ``name``. The first ``put`` creates it.
+
+        The limits apply to the calls that are made through the returned object.
+
+        Args:
+            name: The name of the queue.
+            max_attempts: The number of failed deliveries after which an item becomes a dead letter. It applies
+                both to the items that are put and to those that are taken. If the producer and the consumer
+                have different limits, the lower one applies.
+            max_size: The number of items at which ``put`` fails with ``QueueFullError``. Dead letters do not
+                count.
+        """
         self._context.check_usable()
-        return Queue(self, self._grants, name, self._timeout)
+        return Queue(self, self._grants, name, self._timeout, max_attempts, max_size)
 
     # ── Custom state machines ──
 

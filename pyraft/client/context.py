@@ -21,6 +21,7 @@ from ..errors import (
     TransportError,
 )
 from ..runtime import ForkGuard, Signal, ThreadRuntime, checked_timeout
+from ..store.commands import MAX_DELAY
 from ..store.extensions import LONGEST_TTL
 from . import exit as exit_hooks
 from .futures import ClientFuture, SerialWorker, Timers, run_safely
@@ -402,11 +403,20 @@ def checked_ttl(ttl: Any, maximum: float = _MAX_SESSION_TTL) -> float:
     return _checked_seconds("ttl", ttl, _MIN_TTL, maximum)
 
 
+def checked_delay(delay: Any) -> float:
+    """Validate the delay of a queue item and return it in seconds.
+
+    Raises:
+        ConfigError: ``delay`` is not a duration in the range that servers accept.
+    """
+    return _checked_seconds("delay", delay, 0, MAX_DELAY)
+
+
 def _checked_seconds(name: str, value: Any, minimum: float, maximum: float) -> float:
     try:
         seconds = checked_timeout(value)
     except RaftError:
         seconds = None
-    if not seconds or not minimum <= seconds <= maximum:
+    if seconds is None or not minimum <= seconds <= maximum:
         raise ConfigError(f"{name} must be between {minimum:g} and {maximum:.10g} seconds, got {value!r:.80}")
     return seconds

@@ -56,6 +56,7 @@ class Command:
         "may_be_applied",
         "number",
         "on_late_result",
+        "preferred",
         "session",
         "span",
         "ttl",
@@ -72,6 +73,7 @@ class Command:
         flush_until: float = -inf,
         any_state_machine: bool = False,
         session: str = "",
+        preferred: bytes = b"",
     ) -> None:
         """Create a command.
 
@@ -86,6 +88,8 @@ class Command:
                 it.
             any_state_machine: Whether the command suits any state machine. Otherwise it requires a ``Store``.
             session: The path of the only session in which the command is valid, or empty for any session.
+            preferred: A more specific form of the command, which the leader applies instead if the cluster
+                version supports it already. Older servers ignore it.
         """
         self.data = data
         self.deadline = deadline
@@ -95,6 +99,7 @@ class Command:
         self.flush_until = flush_until
         self.any_state_machine = any_state_machine
         self.session = session
+        self.preferred = preferred
         self.number = 0
         self.span: SpanContext | None = None
         self.may_be_applied = False  # Whether an earlier attempt may have been applied, or may still be.
@@ -209,10 +214,11 @@ class Outbox:
             for command in self._numbered:
                 if command.is_reported and self._can_replace(command):
                     command.data, command.ttl = _NOOP, 0.0
-            size = sum(len(command.data) for command in self._numbered)
+                    command.preferred = b""
+            size = sum(len(command.data) + len(command.preferred) for command in self._numbered)
             while self._unsent and len(self._numbered) < MAX_BATCH_COMMANDS:
                 command = self._unsent[0]
-                size += len(command.data)
+                size += len(command.data) + len(command.preferred)
                 is_sendable = not command.is_reported and len(command.data) <= max_command_bytes
                 is_sendable = is_sendable and not self._is_from_ended_session(command)
                 is_sendable = is_sendable and (self.has_store or command.any_state_machine)
@@ -225,7 +231,7 @@ class Outbox:
                     self._next_number += 1
                     self._numbered.append(command)
                     continue
-                size -= len(command.data)
+                size -= len(command.data) + len(command.preferred)
                 rejected.append(command)
             batch = list(self._numbered)
         for command in rejected:

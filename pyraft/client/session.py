@@ -245,8 +245,11 @@ class ClientSession:
         number = batch[0].number if batch else self._outbox.next_number
         data = [[command.data, command.ttl] if command.ttl else command.data for command in batch]
         # The fields are the format version, the first sequence number, the lowest number that still
-        # awaits a result, the commands, and the ttl that identifies the session.
-        body = pack([1, number, number, data, self.session_ttl])
+        # awaits a result, the commands, the ttl that identifies the session, and optionally the
+        # preferred forms of commands by sequence number.
+        fields = [1, number, number, data, self.session_ttl]
+        preferred = {command.number: command.preferred for command in batch if command.preferred}
+        body = pack([*fields, preferred] if preferred else fields)
         try:
             response = self._request_traced(
                 batch, f"/v1/sessions/{self.id}", body, lambda: not batch or self._outbox.start_attempt(batch)

@@ -17,6 +17,7 @@ import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from datetime import timedelta
 from math import inf
 from numbers import Real
 from queue import Empty
@@ -39,13 +40,15 @@ _MAX_TIMEOUT = 1e9
 def checked_timeout(timeout: object) -> float | None:
     """Validate a caller's timeout, and return it as a float that is small enough for every clock.
 
-    None, which means no limit, is returned unchanged.
+    A ``timedelta`` is converted to seconds. None, which means no limit, is returned unchanged.
 
     Raises:
         ConfigError: If ``timeout`` is neither None nor a number.
     """
     if timeout is None:
         return None
+    if isinstance(timeout, timedelta):
+        timeout = timeout.total_seconds()
     # List the concrete types first, because the check against Real takes as long as the rest of this
     # function.
     if isinstance(timeout, bool) or not isinstance(timeout, (float, int, Real)) or timeout != timeout:

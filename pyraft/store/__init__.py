@@ -18,7 +18,7 @@ from .domain.context import CommandContext, command_context
 from .domain.values import TypeCodec
 from .extensions import session_of
 from .replicated import Replicated, encode_migration
-from .semaphores import Grant, Holder, SemaphoreInfo
+from .semaphores import DeadLetter, Grant, Holder, QueueSize, SemaphoreInfo
 from .sessions import Sessions
 from .store import Store
 
@@ -43,12 +43,14 @@ Lending = SemaphoreInfo
 __all__ = [
     "Changes",
     "CommandContext",
+    "DeadLetter",
     "Entry",
     "Grant",
     "Holder",
     "Lending",
     "Loan",
     "Page",
+    "QueueSize",
     "Replicated",
     "SemaphoreInfo",
     "Sessions",

@@ -26,6 +26,7 @@ from ..errors import (
     ConflictError,
     NotAppliedError,
     OutcomeUnknownError,
+    QueueFullError,
     RaftError,
     SessionEndedError,
     StateFullError,
@@ -159,6 +160,8 @@ def _error_fields(error: BaseException) -> list[Any]:
             return error._stored
         case ConflictError():
             return ["ConflictError", "", error.found]
+        case QueueFullError():
+            return ["QueueFullError", "", [error.queue, error.max_size]]
         case StateFullError():
             return ["StateFullError", "", error.what]
         case SessionEndedError():
@@ -225,6 +228,8 @@ def _decode_error(kind: str, text: str, value: Any) -> RaftError:
             return ConflictError(value)
         case "SessionEndedError", int():
             return SessionEndedError(value)
+        case "QueueFullError", [str(queue), int(max_size)]:
+            return QueueFullError(queue, max_size)
         case "StateFullError", str():
             return StateFullError(value)
     make_text = _TEXTS.get(kind)

@@ -14,13 +14,14 @@ the servers that reject a command would diverge from those that apply it.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from math import ceil
 from typing import Any
 
 from ..config import MAX_MESSAGE_BYTES
 from ..errors import CommandTooLargeError, ConfigError
 from .codec import pack, unpack
 from .limits import check_limits
-from .versions import INITIAL_VERSION, KEY_LIFETIMES
+from .versions import INITIAL_VERSION, KEY_LIFETIMES, QUEUE_OPTIONS
 
 VERSION = 1
 # The maximum sizes and counts in one command.
@@ -28,12 +29,21 @@ MOST_KEY_BYTES = 1024
 MOST_NOTE_BYTES = 1024
 MOST_KEYS = 10_000
 MOST_SLOTS = 1_000_000
+MAX_ERROR_LENGTH = 2000  # characters
+MAX_DELAY = 366 * 86_400  # seconds
 LARGEST_NUMBER = (1 << 63) - 1
 _SMALL_BYTES = 4096  # Commands up to this size are decoded without a scan; see check_cost.
 
-VERB_VERSIONS = {"replace": KEY_LIFETIMES}
+VERB_VERSIONS = {
+    "replace": KEY_LIFETIMES,
+    **dict.fromkeys(
+        ("put_item", "take_item", "fail", "withdraw", "purge", "requeue_dead", "purge_dead", "elapsed"),
+        QUEUE_OPTIONS,
+    ),
+}
 """The cluster version that each verb requires, if it is above 1."""
 _PREFIX_VERSIONS = {pack(VERSION) + pack(verb): version for verb, version in VERB_VERSIONS.items()}
+_PREFIXES = tuple(_PREFIX_VERSIONS)
 
 
 def write(
@@ -86,12 +96,23 @@ def add(key: str, amount: int = 1) -> bytes:
     return _encode("add", key, amount)
 
 
-def enqueue(shelf: str, item: bytes) -> bytes:
+def enqueue(
+    shelf: str, item: bytes, *, delay: float = 0, max_attempts: int | None = None, max_size: int | None = None
+) -> bytes:
     """Encode a command that appends ``item`` to the queue named ``shelf``.
 
-    The result of the command is its log index, which determines the item's position in the queue.
+    The result of the command is its log index, which determines the item's position in the queue. Each of the
+    options requires cluster version 3.
+
+    Args:
+        delay: Seconds after which the leader appends the item. Until then, no consumer can take it.
+        max_attempts: The number of failed deliveries after which the item becomes a dead letter.
+        max_size: Fail with QueueFullError if the queue already has this many items, not counting dead letters.
     """
-    return _encode("stock", shelf, item)
+    if type(delay) not in (int, float) or not 0 <= delay <= MAX_DELAY:
+        raise ConfigError(f"delay must be between 0 and {MAX_DELAY} seconds, got {_short_repr(delay)}")
+    options = ceil(delay * 1000), _optional("max_attempts", max_attempts), _optional("max_size", max_size)
+    return _encode("put_item", shelf, item, *options) if any(options) else _encode("stock", shelf, item)
 
 
 def acquire(shelf: str, slots: int = 0, note: bytes = b"") -> bytes:
@@ -109,11 +130,22 @@ def acquire(shelf: str, slots: int = 0, note: bytes = b"") -> bytes:
     return _encode("take", shelf, slots, note)
 
 
+def take_item(shelf: str, max_attempts: int | None = None) -> bytes:
+    """Encode a command that requests a queue item, as ``acquire`` does.
+
+    Args:
+        max_attempts: If this delivery fails, and the item has been delivered at least this many times, the item
+            becomes a dead letter. This option requires cluster version 3.
+    """
+    limit = _optional("max_attempts", max_attempts)
+    return _encode("take_item", shelf, limit) if limit else acquire(shelf)
+
+
 def release(shelf: str, ticket: int) -> bytes:
     """Encode a command that releases a lock, requeues an item or cancels a waiting request.
 
     The result of the command is whether the ticket was still valid. Without a session, the command instead ends
-    the backoff of the queue item at the position ``ticket``; the leader uses it for that.
+    the delay of the queue item at the position ``ticket``; the leader uses it for that.
     """
     return _encode("back", shelf, ticket)
 
@@ -124,6 +156,51 @@ def ack(shelf: str, ticket: int) -> bytes:
     The result of the command is whether the ticket was still valid.
     """
     return _encode("done", shelf, ticket)
+
+
+def fail(shelf: str, ticket: int, error: str) -> bytes:
+    """Encode a ``release`` that reports why an attempt failed. It requires cluster version 3.
+
+    If the item becomes a dead letter, it keeps the first 2,000 characters of ``error``.
+    """
+    return _encode("fail", shelf, ticket, error[:MAX_ERROR_LENGTH].encode(errors="replace").decode())
+
+
+def withdraw(shelf: str, ticket: int) -> bytes:
+    """Encode a ``release`` that does not count as an attempt. It requires cluster version 3.
+
+    It cancels a request that may have been granted in the meantime.
+    """
+    return _encode("withdraw", shelf, ticket)
+
+
+def purge(shelf: str) -> bytes:
+    """Encode a command that removes the ready and the delayed items of a queue. It requires cluster version 3.
+
+    The result of the command is the number of items removed.
+    """
+    return _encode("purge", shelf)
+
+
+def requeue_dead(shelf: str, id: int | None = None) -> bytes:
+    """Encode a command that requeues one dead letter, or all of a queue. It requires cluster version 3.
+
+    The result of the command is the number of items requeued.
+    """
+    return _encode("requeue_dead", shelf, _optional("id", id))
+
+
+def purge_dead(shelf: str, id: int | None = None) -> bytes:
+    """Encode a command that removes one dead letter, or all of a queue. It requires cluster version 3.
+
+    The result of the command is the number of dead letters removed.
+    """
+    return _encode("purge_dead", shelf, _optional("id", id))
+
+
+def _report_time(previous: int, milliseconds: int) -> bytes:
+    """Encode the leader's report of how much time has passed since the report at the log index ``previous``."""
+    return _encode("elapsed", previous, milliseconds)
 
 
 stock = enqueue
@@ -148,10 +225,9 @@ def check(data: bytes) -> None:
 
 def required_version(data: bytes) -> int:
     """Return the cluster version that an encoded command requires, without decoding it."""
-    for prefix, version in _PREFIX_VERSIONS.items():
-        if data.startswith(prefix, 1):  # The first byte is the header of the array.
-            return version
-    return INITIAL_VERSION
+    if not data.startswith(_PREFIXES, 1):  # The first byte is the header of the array.
+        return INITIAL_VERSION
+    return next(version for prefix, version in _PREFIX_VERSIONS.items() if data.startswith(prefix, 1))
 
 
 def check_cost(data: bytes) -> None:
@@ -199,6 +275,14 @@ def check_key(name: str, key: Any) -> None:
         raise ConfigError(
             f"{name} must be at most {MOST_KEY_BYTES} bytes of UTF-8, got {length} bytes: {_short_repr(key)}"
         )
+
+
+def _optional(name: str, value: Any) -> int:
+    """Return a positive integer unchanged, and None as 0, which is how a command encodes it."""
+    if value is None:
+        return 0
+    _check_number(name, value, 1)
+    return int(value)
 
 
 def _encode(verb: str, *fields: Any) -> bytes:
@@ -271,6 +355,38 @@ def _check_ticket(command: list[Any]) -> None:
     _check_number("ticket", command[3], 1)
 
 
+def _check_put_item(command: list[Any]) -> None:
+    _expect_fields(command, 7)
+    _check_enqueue(command[:4])
+    _check_number("the delay in milliseconds", command[4], 0, MAX_DELAY * 1000)
+    _check_number("max_attempts", command[5], 0)
+    _check_number("max_size", command[6], 0)
+
+
+def _check_queue_and_number(command: list[Any]) -> None:
+    _expect_fields(command, 4)
+    check_key("shelf", command[2])
+    _check_number(f"the argument of {command[1]}", command[3], 0)
+
+
+def _check_fail(command: list[Any]) -> None:
+    _expect_fields(command, 5)
+    _check_ticket(command[:4])
+    if type(command[4]) is not str or len(command[4]) > MAX_ERROR_LENGTH:
+        raise ConfigError(f"error must be a str of at most {MAX_ERROR_LENGTH} characters")
+
+
+def _check_purge(command: list[Any]) -> None:
+    _expect_fields(command, 3)
+    check_key("shelf", command[2])
+
+
+def _check_report(command: list[Any]) -> None:
+    _expect_fields(command, 4)
+    _check_number("the previous report", command[2], 0)
+    _check_number("the elapsed milliseconds", command[3], 0, MAX_DELAY * 1000)
+
+
 _CHECKS: dict[str, Callable[[list[Any]], None]] = {
     "write": _check_write,
     "add": _check_add,
@@ -279,6 +395,14 @@ _CHECKS: dict[str, Callable[[list[Any]], None]] = {
     "back": _check_ticket,
     "done": _check_ticket,
     "replace": _check_replace,
+    "put_item": _check_put_item,
+    "take_item": _check_queue_and_number,
+    "fail": _check_fail,
+    "withdraw": _check_ticket,
+    "purge": _check_purge,
+    "requeue_dead": _check_queue_and_number,
+    "purge_dead": _check_queue_and_number,
+    "elapsed": _check_report,
 }
 
 

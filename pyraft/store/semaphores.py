@@ -7,14 +7,18 @@ are removed when they are acknowledged. The API calls the name of a semaphore ``
 A queue item that is released without an acknowledgment has failed. After its first failure it keeps its
 position. From cluster version 2 on, each later failure sets it aside until the leader resumes it at the end of
 the queue. At its old position, a few items that fail slowly could occupy every worker despite the delay.
+
+From cluster version 3 on, a producer can delay an item, and an item that has used up its attempts becomes a dead
+letter. A queue has no stored settings: the limit on attempts belongs to an item or to a consumer's request.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
-from heapq import heapify, heappop, heappush
+from heapq import heapify, heappop, heappush, nsmallest
 from itertools import count, islice, takewhile
+from math import ceil
 from typing import Any, NamedTuple
 
 from .changes import OVERHEAD
@@ -26,6 +30,10 @@ MAX_TICKETS = 100_000
 
 FIRST_DELAYED_ATTEMPT = 3
 """The first delivery of a queue item that is preceded by a backoff."""
+
+# The errors of dead letters whose consumer reported none. They are replicated state, so never change them.
+SESSION_ENDED = "the consumer's session ended before it acknowledged the item"
+NO_ERROR = "the consumer requeued the item without reporting an error"
 
 
 class Item(NamedTuple):
@@ -96,6 +104,69 @@ class SemaphoreInfo(NamedTuple):
     line: list[Requester]
 
 
+class QueueSize(NamedTuple):
+    """The number of items in a queue, by state.
+
+    Attributes:
+        ready: The items that a consumer can take now.
+        delayed: The items that wait for the end of their delay, or of their backoff after a failure.
+        in_progress: The items that consumers hold.
+        dead: The dead letters, which have used up their attempts.
+    """
+
+    ready: int = 0
+    delayed: int = 0
+    in_progress: int = 0
+    dead: int = 0
+
+
+class DeadLetter(NamedTuple):
+    """A queue item that has used up its attempts.
+
+    Attributes:
+        id: The number that identifies the dead letter within its queue.
+        item: The bytes that were put into the queue.
+        attempts: The number of deliveries, all of which failed.
+        error: The error of the last attempt.
+    """
+
+    id: int
+    item: bytes
+    attempts: int
+    error: str
+
+
+class DelayClock(NamedTuple):
+    """The time that leaders have reported through the log, so that delays make progress across restarts.
+
+    Both fields are 0 while no item has a delay.
+
+    Attributes:
+        elapsed: The sum of all reports, in milliseconds.
+        report: The log index of the latest report.
+    """
+
+    elapsed: int = 0
+    report: int = 0
+
+
+class Delay(NamedTuple):
+    """The delay that a producer gave to an item.
+
+    Attributes:
+        length: The delay in milliseconds.
+        due: The value of ``DelayClock.elapsed`` at which the delay is over. It is 0 until the next report,
+            because that report includes time from before the item was put.
+    """
+
+    length: int
+    due: int = 0
+
+    def remaining(self, clock: DelayClock) -> int:
+        """Return an upper bound on the milliseconds that are left."""
+        return self.due - clock.elapsed if self.due else self.length
+
+
 class _GrantState(NamedTuple):
     requester: Requester
     item: Item
@@ -112,6 +183,30 @@ class SemaphoreSnapshot(NamedTuple):
     waiters: list[tuple[int, Requester]]
     granted: list[tuple[int, _GrantState]]
     delayed: list[Item]
+    delays: dict[int, Delay]
+    item_limits: dict[int, int]
+    ticket_limits: dict[int, int]
+    dead: list[DeadLetter]
+
+    def extras(self) -> dict[str, list[Any]]:
+        """Return the records that require cluster version 3, sorted, without the kinds that have none."""
+        records: dict[str, list[Any]] = {
+            "delays": [(position, *delay) for position, delay in sorted(self.delays.items())],
+            "item_limits": sorted(self.item_limits.items()),
+            "ticket_limits": sorted(self.ticket_limits.items()),
+            "dead": sorted(self.dead),
+        }
+        return {kind: values for kind, values in records.items() if values}
+
+    def has_items(self) -> bool:
+        """Return whether a queue has any item, in any state."""
+        return bool(self.free or self.granted or self.delayed or self.dead)
+
+    def after_restore(self) -> SemaphoreSnapshot:
+        """Return this state without backoffs, which the cluster's version may not support, or ticket limits."""
+        backing_off = [item for item in self.delayed if item.position not in self.delays]
+        delayed = [item for item in self.delayed if item.position in self.delays]
+        return self._replace(free=self.free + backing_off, delayed=delayed, ticket_limits={})
 
     def sessions(self) -> Iterator[int]:
         """Yield the session of every holder and every waiter."""
@@ -147,6 +242,12 @@ class SemaphoreSnapshot(NamedTuple):
         ]
         return self._replace(waiters=[], granted=granted)
 
+    def delayed_for(self, seconds: float, clock: DelayClock) -> SemaphoreSnapshot:
+        """Return this state with at least ``seconds`` left of every delay."""
+        minimum = ceil(seconds * 1000)
+        short = [position for position, delay in self.delays.items() if delay.remaining(clock) < minimum]
+        return self._replace(delays=self.delays | dict.fromkeys(short, Delay(minimum)))
+
 
 class Semaphore:
     """A lock or queue, with its available items, waiters and grants."""
@@ -157,7 +258,11 @@ class Semaphore:
         self.free: list[Item] = []  # A heap.
         self.waiters: OrderedDict[int, Requester] = OrderedDict()
         self.granted: dict[int, _GrantState] = {}
-        self.delayed: dict[int, Item] = {}  # The queue items that are backing off, by position.
+        self.delayed: dict[int, Item] = {}  # The queue items that are delayed or backing off, by position.
+        self.delays: dict[int, Delay] = {}  # By position. An item that is backing off has none.
+        self.item_limits: dict[int, int] = {}  # The producer's max_attempts, by position.
+        self.ticket_limits: dict[int, int] = {}  # The consumer's max_attempts, by ticket.
+        self.dead: dict[int, DeadLetter] = {}  # By id, which is the item's last position.
 
     def grant_available(self, index: int) -> list[int]:
         """Grant available items in FIFO order, with ``index`` as the fencing token, and return the tickets."""
@@ -173,17 +278,29 @@ class Semaphore:
             tickets.append(ticket)
         return tickets
 
-    def end(self, ticket: int, is_acked: bool, backs_off: bool) -> int:
+    def is_last_attempt(self, ticket: int, item: Item) -> bool:
+        """Return whether a granted item has reached the limit of its producer or that of its consumer."""
+        limits = self.item_limits.get(item.position), self.ticket_limits.get(ticket)
+        return any(limit is not None and item.attempt >= limit for limit in limits)
+
+    def end(self, ticket: int, is_acked: bool, backs_off: bool, error: str | None) -> int:
         """End a valid ticket, and return the number of bytes freed.
 
         A waiter leaves the wait queue. A granted item returns to its original position, unless it is a queue
-        item that was acknowledged or that ``backs_off``.
+        item that was acknowledged, has used up its attempts or ``backs_off``. If ``error`` is None, the
+        consumer never saw the item, and the delivery does not count as an attempt.
         """
         grant = self.granted.pop(ticket, None)
         if grant is None:
             del self.waiters[ticket]
         elif is_acked and not self.slots:
+            self.item_limits.pop(grant.item.position, None)
             return _size(grant.item)
+        elif error is None:
+            heappush(self.free, grant.item)
+        elif not self.slots and self.is_last_attempt(ticket, grant.item):
+            self.dead[grant.item.position] = DeadLetter(*grant.item, error)
+            return -len(error)
         else:
             item = grant.item._replace(attempt=grant.item.attempt + 1)
             if backs_off:
@@ -199,9 +316,15 @@ class Semaphore:
         waiters = list(islice(self.waiters.values(), limit))
         return SemaphoreInfo(name, self.slots, free, len(self.granted), len(self.waiters), holders, waiters)
 
+    def size(self) -> QueueSize:
+        """Return the number of a queue's items in each state."""
+        return QueueSize(len(self.free), len(self.delayed), len(self.granted), len(self.dead))
+
     def is_idle(self) -> bool:
         """Return whether the semaphore has no holders, waiters or queue items, and can therefore be deleted."""
-        return not self.waiters and not self.granted and (self.slots > 0 or not (self.free or self.delayed))
+        if self.waiters or self.granted or self.dead:
+            return False
+        return bool(self.slots > 0 or not (self.free or self.delayed))
 
 
 _Timeline = OrderedDict[tuple[str, int], int]
@@ -222,6 +345,7 @@ class SemaphoreTable:
     Attributes:
         bytes: The approximate size of all queue items.
         tickets: The number of grants plus the number of waiting requests.
+        clock: The time that leaders have reported for the delayed items.
         failing: The name and position of each queue item that would have backed off at a higher cluster
             version. It is not part of the replicated state.
     """
@@ -229,6 +353,9 @@ class SemaphoreTable:
     def __init__(self) -> None:
         self.failing: set[tuple[str, int]] = set()
         self._delayed: _Timeline = OrderedDict()
+        self.clock = DelayClock()
+        self._delay_count = 0  # The number of items that have a ``Delay``.
+        self._new_delays: set[tuple[str, int]] = set()  # Those of them that have no due time yet.
         self.bytes = 0
         self.tickets = 0
         self._semaphores: dict[str, Semaphore] = {}
@@ -240,45 +367,157 @@ class SemaphoreTable:
         semaphore = self._semaphores.get(name)
         return semaphore.slots if semaphore else None
 
-    def enqueue(self, name: str, content: bytes, index: int) -> None:
-        """Append an item to a queue, and grant it if a request is waiting."""
-        semaphore = self._semaphores.setdefault(name, Semaphore(0))
+    def enqueue(self, name: str, content: bytes, index: int, delay: int = 0, max_attempts: int = 0) -> None:
+        """Append an item to a queue, or set it aside for ``delay`` milliseconds. Grant it if possible."""
+        semaphore = self._semaphores.get(name)
+        if semaphore is None:
+            semaphore = self._semaphores[name] = Semaphore(0)
         item = Item(index, content, 1)
-        heappush(semaphore.free, item)
+        if max_attempts:
+            semaphore.item_limits[index] = max_attempts
+        if delay:
+            semaphore.delayed[index] = item
+            self._delayed[name, index] = index
+            self._add_delay(name, index, Delay(delay))
+        else:
+            heappush(semaphore.free, item)
         self.bytes += _size(item)
         self._grant_or_delete(name, index)
 
-    def acquire(self, name: str, slots: int, requester: Requester, index: int) -> None:
+    def acquire(self, name: str, slots: int, requester: Requester, index: int, max_attempts: int = 0) -> None:
         """Add a request with the ticket ``index`` to the wait queue, and grant it if an item is available."""
         semaphore = self._semaphores.get(name)
         if semaphore is None:
             semaphore = self._semaphores[name] = Semaphore(slots)
         semaphore.waiters[index] = requester
+        if max_attempts:
+            semaphore.ticket_limits[index] = max_attempts
         self._tickets_by_session.setdefault(requester.session, set()).add((name, index))
         self.tickets += 1
         self._grant_or_delete(name, index)
 
-    def end(self, name: str, ticket: int, session: int, index: int, is_acked: bool, version: int) -> bool:
-        """Release or acknowledge a ticket. Return False if the session no longer has it."""
+    def end(
+        self,
+        name: str,
+        ticket: int,
+        session: int,
+        index: int,
+        is_acked: bool,
+        version: int,
+        error: str | None,
+    ) -> bool:
+        """End a ticket as ``Semaphore.end`` does. Return False if the session no longer has it."""
         if (name, ticket) not in self._tickets_by_session.get(session, ()):
             return False
-        self._end_ticket(name, ticket, session, index, is_acked, version)
+        self._end_ticket(name, ticket, session, index, is_acked, version, error)
         self._grant_or_delete(name, index)
         return True
 
     def resume(self, name: str, position: int, index: int) -> bool:
-        """Move an item that is backing off to the end of its queue. Return False if there is no such item."""
+        """Move a delayed item to the end of its queue. Return False if there is no such item."""
         if self._delayed.pop((name, position), None) is None:
             return False
         semaphore = self._semaphores[name]
+        self._remove_delay(name, position)
+        if position in semaphore.item_limits:
+            semaphore.item_limits[index] = semaphore.item_limits.pop(position)
         heappush(semaphore.free, semaphore.delayed.pop(position)._replace(position=index))
         self._grant_or_delete(name, index)
         return True
 
     def delayed_items(self, after: int) -> list[tuple[str, Item]]:
-        """Return the items whose current backoff started after the log index ``after``, with their queues."""
+        """Return the items whose delay or backoff started after the log index ``after``, with their queues."""
         keys = _added_after(self._delayed, after)
         return [(name, self._semaphores[name].delayed[position]) for name, position in keys]
+
+    def delay_of(self, name: str, position: int) -> Delay | None:
+        """Return the delay of a delayed item, or None if the item is backing off."""
+        return self._semaphores[name].delays.get(position)
+
+    def is_delayed(self, name: str, position: int) -> bool:
+        """Return whether the item at ``position`` is delayed or backing off."""
+        return (name, position) in self._delayed
+
+    def delayed_counts(self) -> tuple[int, int]:
+        """Return the number of items that are delayed or backing off, and how many of them have a ``Delay``."""
+        return len(self._delayed), self._delay_count
+
+    def report_time(self, previous: int, milliseconds: int, index: int) -> bool:
+        """Add the time since the report at the index ``previous`` to the clock, if that is the latest one."""
+        if previous != self.clock.report or not self._delay_count:
+            return False
+        self.clock = DelayClock(self.clock.elapsed + milliseconds, index)
+        for name, position in self._new_delays:
+            delays = self._semaphores[name].delays
+            delays[position] = delays[position]._replace(due=self.clock.elapsed + delays[position].length)
+        self._new_delays.clear()
+        return True
+
+    def _add_delay(self, name: str, position: int, delay: Delay) -> None:
+        self._semaphores[name].delays[position] = delay
+        self._delay_count += 1
+        if not delay.due:
+            self._new_delays.add((name, position))
+
+    def _remove_delay(self, name: str, position: int) -> None:
+        if self._semaphores[name].delays.pop(position, None) is not None:
+            self._new_delays.discard((name, position))
+            self._delay_count -= 1
+            if not self._delay_count:
+                self.clock = DelayClock()
+
+    def purge(self, name: str, index: int) -> int:
+        """Remove the ready and the delayed items of a queue, and return their number."""
+        semaphore = self._semaphores.get(name)
+        if semaphore is None:
+            return 0
+        items = [*semaphore.free, *semaphore.delayed.values()]
+        for position in semaphore.delayed:
+            del self._delayed[name, position]
+            self._remove_delay(name, position)
+        semaphore.free, semaphore.delayed = [], {}
+        for item in items:
+            semaphore.item_limits.pop(item.position, None)
+            self.bytes -= _size(item)
+        self._grant_or_delete(name, index)
+        return len(items)
+
+    def remove_dead(self, name: str, id: int, requeues: bool, index: int) -> int:
+        """Requeue or discard a dead letter, or all of them if ``id`` is 0, and return their number."""
+        semaphore = self._semaphores.get(name)
+        if semaphore is None:
+            return 0
+        letters = [
+            semaphore.dead.pop(one) for one in ([id] if id else [*semaphore.dead]) if one in semaphore.dead
+        ]
+        for letter in letters:
+            item = Item(letter.id, letter.item, 1)
+            self.bytes -= len(letter.error)
+            if requeues:
+                heappush(semaphore.free, item)
+            else:
+                semaphore.item_limits.pop(letter.id, None)
+                self.bytes -= _size(item)
+        self._grant_or_delete(name, index)
+        return len(letters)
+
+    def queue_size(self, name: str) -> QueueSize:
+        """Return the size of a queue, which is all zeros if the name is not in use."""
+        semaphore = self._semaphores.get(name)
+        return QueueSize() if semaphore is None else semaphore.size()
+
+    def dead_letters(self, name: str, after: int, limit: int) -> list[DeadLetter]:
+        """Return the first dead letters of a queue whose ids are greater than ``after``."""
+        semaphore = self._semaphores.get(name)
+        dead = {} if semaphore is None else semaphore.dead
+        return [dead[id] for id in nsmallest(limit, (id for id in dead if id > after))]
+
+    def has_extras(self) -> bool:
+        """Return whether any queue has state that requires cluster version 3."""
+        return any(
+            queue.delays or queue.item_limits or queue.ticket_limits or queue.dead
+            for queue in self._semaphores.values()
+        )
 
     def end_session(self, session: int, index: int, version: int) -> bool:
         """End all tickets of a session, and return whether it had any.
@@ -287,7 +526,7 @@ class SemaphoreTable:
         """
         tickets = sorted(self._tickets_by_session.get(session, ()))
         for name, ticket in tickets:
-            self._end_ticket(name, ticket, session, index, False, version)
+            self._end_ticket(name, ticket, session, index, False, version, SESSION_ENDED)
         for name in dict.fromkeys(name for name, _ in tickets):
             self._grant_or_delete(name, index)
         return bool(tickets)
@@ -328,19 +567,30 @@ class SemaphoreTable:
         return list(self._semaphores.items())
 
     def _end_ticket(
-        self, name: str, ticket: int, session: int, index: int, is_acked: bool, version: int
+        self,
+        name: str,
+        ticket: int,
+        session: int,
+        index: int,
+        is_acked: bool,
+        version: int,
+        error: str | None,
     ) -> None:
         semaphore, backs_off = self._semaphores[name], False
         grant = None if semaphore.slots else semaphore.granted.get(ticket)
         if grant is not None and grant.item.attempt + 1 >= FIRST_DELAYED_ATTEMPT:
             key = name, grant.item.position
             self.failing.discard(key)
-            backs_off = not is_acked and version >= QUEUE_BACKOFF
+            is_retried = (
+                not is_acked and error is not None and not semaphore.is_last_attempt(ticket, grant.item)
+            )
+            backs_off = is_retried and version >= QUEUE_BACKOFF
             if backs_off:
                 self._delayed[key] = index
-            elif not is_acked:
+            elif is_retried:
                 self.failing.add(key)
-        self.bytes -= semaphore.end(ticket, is_acked, backs_off)
+        self.bytes -= semaphore.end(ticket, is_acked, backs_off, error)
+        semaphore.ticket_limits.pop(ticket, None)
         tickets = self._tickets_by_session[session]
         tickets.remove((name, ticket))
         if session in self._grants_by_session:
@@ -373,6 +623,10 @@ class SemaphoreTable:
                 [*semaphore.waiters.items()],
                 [*semaphore.granted.items()],
                 [*semaphore.delayed.values()],
+                {**semaphore.delays},
+                {**semaphore.item_limits},
+                {**semaphore.ticket_limits},
+                [*semaphore.dead.values()],
             )
             for name, semaphore in self._semaphores.items()
         ]
@@ -381,6 +635,8 @@ class SemaphoreTable:
         """Add a semaphore from its snapshot representation."""
         name, slots, unused, free, waiters, granted, *delayed = fields
         semaphore = self._semaphores[name] = Semaphore(slots)
+        if delayed and isinstance(delayed[-1], dict):
+            self._restore_extras(name, **delayed.pop())
         semaphore.unused = unused
         semaphore.free = [Item(*item) for item in free]
         heapify(semaphore.free)
@@ -401,6 +657,17 @@ class SemaphoreTable:
             held = (grant.item for grant in semaphore.granted.values())
             self.bytes += sum(map(_size, [*semaphore.free, *semaphore.delayed.values(), *held]))
 
+    def _restore_extras(
+        self, name: str, delays: Any = (), item_limits: Any = (), ticket_limits: Any = (), dead: Any = ()
+    ) -> None:
+        semaphore = self._semaphores[name]
+        for position, length, due in delays:
+            self._add_delay(name, position, Delay(length, due))
+        semaphore.item_limits, semaphore.ticket_limits = dict(item_limits), dict(ticket_limits)
+        for id, content, attempts, error in dead:
+            semaphore.dead[id] = DeadLetter(id, content, attempts, error)
+            self.bytes += len(content) + len(error) + OVERHEAD
+
 
 def serialize_semaphore(semaphore: SemaphoreSnapshot) -> list[Any]:
     """Return the snapshot representation of a semaphore, which is the same for equal states."""
@@ -410,7 +677,9 @@ def serialize_semaphore(semaphore: SemaphoreSnapshot) -> list[Any]:
     ]
     # Delayed items follow the six fields of cluster version 1, which never has any.
     free, delayed = sorted(semaphore.free), sorted(semaphore.delayed)
-    return [semaphore.name, semaphore.slots, semaphore.unused, free, waiters, granted, *delayed]
+    fields = [semaphore.name, semaphore.slots, semaphore.unused, free, waiters, granted, *delayed]
+    extras = semaphore.extras()
+    return [*fields, extras] if extras else fields
 
 
 def _size(item: Item) -> int:
@@ -428,6 +697,7 @@ def delay_grants(
     replaced: list[SemaphoreSnapshot],
     replaced_ttls: Mapping[int, float],
     index: int,
+    clock: DelayClock = DelayClock(),  # noqa: B008  (it is immutable)
 ) -> list[SemaphoreSnapshot]:
     """Return the locks and queues after a restore: no waiters, and every grant held by a placeholder session.
 
@@ -444,6 +714,7 @@ def delay_grants(
         replaced: The locks and queues before the restore.
         replaced_ttls: The ttl of each session before the restore.
         index: The log index of the restored state.
+        clock: The backup's clock for delayed items.
     """
     delays: dict[str, float] = {}
     restored_ttls = {id: session.ttl for id, session in table.open.items()}
@@ -463,8 +734,8 @@ def delay_grants(
     ids = (id for id in count(first) if id not in table.open)
     placeholders: dict[float, int] = {}
     result = []
-    # End every backoff, because the cluster may have a version that does not support it.
-    restored = [queue._replace(free=queue.free + queue.delayed, delayed=[]) for queue in restored]
+    # An item that is delayed in the backup may have been granted since, so it waits for the holders too.
+    restored = [queue.after_restore().delayed_for(delays[queue.name], clock) for queue in restored]
     for semaphore in _merge(restored, replaced):
         if semaphore.granted:
             delay = delays[semaphore.name]
@@ -472,7 +743,7 @@ def delay_grants(
                 placeholders[delay] = next(ids)
                 table.add(placeholders[delay], SessionState(delay, 0))
             result.append(semaphore.held_by(placeholders[delay]))
-        elif semaphore.free:
+        elif semaphore.has_items():
             result.append(semaphore._replace(waiters=[]))
     return result
 
@@ -482,12 +753,12 @@ def _merge(restored: list[SemaphoreSnapshot], replaced: list[SemaphoreSnapshot])
     merged = {semaphore.name: semaphore for semaphore in restored}
     for semaphore in replaced:
         in_backup = merged.get(semaphore.name)
-        if in_backup is None or in_backup.slots or not (in_backup.free or in_backup.granted):
+        if in_backup is None or in_backup.slots or not in_backup.has_items():
             if semaphore.slots:
                 merged[semaphore.name] = semaphore
         elif not semaphore.slots:
             merged[semaphore.name] = in_backup.with_grants_of(semaphore)
-        elif not in_backup.granted:
+        elif in_backup.free and not in_backup.granted:
             # The name is a queue in the backup and a held lock now. It could become a lock again as soon as
             # the queue is empty, so hold back the last item. Its release must not count as a failed attempt.
             *free, last = sorted(in_backup.free)

@@ -182,13 +182,16 @@ class Sessions(ConfigurationStore, BackupRewriter):
         items that an earlier holder may still rely on remain held until that holder's TTL has passed.
 
         The cluster keeps its version. The members may not support the backup's version if it is higher, and
-        clients may rely on the current version if the backup's is lower.
+        clients may rely on the current version if the backup's is lower. The exception is state that the
+        current version cannot represent, such as dead letters. It would be lost, so it raises the version.
         """
         store, version = self._store, self.cluster_version
         replaced_ttls = self.open
         replaced = [] if store is None else store._capture_semaphores()
         self.restore(source)
         table = self._table
+        if store is not None:
+            version = max(version, store._state_version())
         has_other_version = table.version != version
         if has_other_version:
             self._switch_version(version)
@@ -202,7 +205,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
         if store is None:
             return has_other_version or bool(clients)
         restored = store._capture_semaphores()
-        semaphores = delay_grants(restored, table, replaced, replaced_ttls, index)
+        semaphores = delay_grants(restored, table, replaced, replaced_ttls, index, store._delay_state().clock)
         store._replace_semaphores(semaphores)
         return has_other_version or bool(clients) or semaphores != restored
 

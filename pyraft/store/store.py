@@ -5,12 +5,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
-from heapq import nlargest
-from itertools import islice
+from heapq import nlargest, nsmallest
+from itertools import accumulate, islice
 from threading import Lock
 from typing import Any, BinaryIO, NamedTuple
 
-from ..errors import CommandTooLargeError, ConfigError, ConflictError, StateFullError
+from ..errors import CommandTooLargeError, ConfigError, ConflictError, QueueFullError, StateFullError
 from ..fsm import BatchingFSM, Digest
 from ..log import Log
 from .changes import OVERHEAD, ChangeHistory, Changes, Entry, Page, Sizes
@@ -22,9 +22,13 @@ from .formats.digests import store_digest
 from .formats.outcomes import comparable_value, comparable_values
 from .semaphores import (
     MAX_TICKETS,
+    NO_ERROR,
+    DeadLetter,
+    DelayClock,
     Grant,
     Holder,
     Item,
+    QueueSize,
     Requester,
     SemaphoreInfo,
     SemaphoreSnapshot,
@@ -33,7 +37,7 @@ from .semaphores import (
 )
 from .session_table import MAX_RESULT_BYTES
 from .table import Cell, KeyTable, PageLimits
-from .versions import INITIAL_VERSION, KEY_LIFETIMES
+from .versions import INITIAL_VERSION, KEY_LIFETIMES, QUEUE_OPTIONS
 
 _log = logging.getLogger(__name__)
 
@@ -53,6 +57,23 @@ class StoreCursor(NamedTuple):
 
     epoch: int = 0
     log_index: int = 0
+
+
+class DelayedItem(NamedTuple):
+    """An item that the leader must resume, with the seconds left of its delay, or None if it is backing off."""
+
+    queue: str
+    item: Item
+    remaining: float | None
+
+
+class DelayState(NamedTuple):
+    """The store's epoch and clock, the number of delayed items, and how many of them a producer has delayed."""
+
+    epoch: int
+    clock: DelayClock
+    items: int
+    delays: int
 
 
 class Store(BatchingFSM):
@@ -123,7 +144,9 @@ class Store(BatchingFSM):
         """Return a point-in-time snapshot. Commands are blocked only while a shallow copy is made."""
         with self._lock:
             header = store_snapshot.Header(self._index, self._max_bytes)
-            return store_snapshot.StoreSnapshot(header, dict(self._table.cells), self._semaphores.capture())
+            return store_snapshot.StoreSnapshot(
+                header, dict(self._table.cells), self._semaphores.capture(), self._extras()
+            )
 
     def restore(self, source: BinaryIO) -> None:
         """Replace the entire state. Watchers receive a full snapshot next."""
@@ -142,7 +165,17 @@ class Store(BatchingFSM):
         with self._lock:
             table, semaphores = self._table, self._semaphores
             counters = [self._index, self._max_bytes, table.bytes, semaphores.bytes, semaphores.tickets]
-            return partial(store_digest, counters, dict(table.cells), semaphores.capture())
+            return partial(store_digest, counters, dict(table.cells), semaphores.capture(), self._extras())
+
+    def _extras(self) -> dict[str, Any]:
+        """Return the state that snapshots and digests have only from cluster version 3 on, and only if in use."""
+        clock = self._semaphores.clock
+        return {"delay_clock": clock} if clock.report else {}
+
+    def _state_version(self) -> int:
+        """Return the lowest cluster version that can represent the state, for ``Sessions.restore_backup``."""
+        with self._lock:
+            return QUEUE_OPTIONS if self._semaphores.has_extras() else INITIAL_VERSION
 
     def _find_digest_method(self) -> Callable[[], Digest]:
         # A subclass may use the name for something else.
@@ -159,6 +192,7 @@ class Store(BatchingFSM):
         for semaphore in captured:
             semaphores.restore_semaphore(serialize_semaphore(semaphore))
         with self._lock:
+            semaphores.clock = self._semaphores.clock
             self._semaphores = semaphores
 
     def _pop_emptied_sessions(self) -> list[int]:
@@ -261,11 +295,25 @@ class Store(BatchingFSM):
             after, cursor = self._advance(cursor)
             return self._semaphores.session_grants(session, after), cursor
 
-    def _new_delayed_items(self, cursor: StoreCursor) -> tuple[list[tuple[str, Item]], StoreCursor]:
-        """Return the queue items that started to back off since ``cursor``, and the next cursor."""
+    def _new_delayed_items(self, cursor: StoreCursor) -> tuple[list[DelayedItem], StoreCursor]:
+        """Return the queue items whose delay or backoff started since ``cursor``, and the next cursor."""
         with self._lock:
             after, cursor = self._advance(cursor)
-            return self._semaphores.delayed_items(after), cursor
+            table, items = self._semaphores, []
+            for name, item in table.delayed_items(after):
+                delay = table.delay_of(name, item.position)
+                items.append(DelayedItem(name, item, delay and delay.remaining(table.clock) / 1000))
+            return items, cursor
+
+    def _delay_state(self) -> DelayState:
+        """Return the state that the timers of delayed items depend on."""
+        with self._lock:
+            return DelayState(self._epoch, self._semaphores.clock, *self._semaphores.delayed_counts())
+
+    def _is_delayed(self, name: str, position: int) -> bool:
+        """Return whether the queue item at ``position`` is delayed or backing off."""
+        with self._lock:
+            return self._semaphores.is_delayed(name, position)
 
     def _has_failing_items(self) -> bool:
         """Return whether a queue item keeps failing and cannot back off at the current cluster version."""
@@ -303,6 +351,57 @@ class Store(BatchingFSM):
                 if not semaphore.is_idle()
             ]
         return sorted(summaries, key=lambda info: (-info.waiting, info.shelf))
+
+    def locks(self, prefix: str = "", after: str = "", limit: int = 1000) -> list[SemaphoreInfo]:
+        """Return the first held locks, by name, whose names start with ``prefix`` and are greater than ``after``.
+
+        Each summary lists at most 10 holders and 10 waiters.
+        """
+        with self._lock:
+            locks = {
+                name: semaphore
+                for name, semaphore in self._semaphores.all()
+                if semaphore.slots and name > after and name.startswith(prefix)
+            }
+            return [locks[name].summarize(name, 10) for name in nsmallest(limit, locks)]
+
+    def queues(self) -> dict[str, QueueSize]:
+        """Return the size of each queue that has items or waiting consumers, by name."""
+        with self._lock:
+            return {
+                name: semaphore.size() for name, semaphore in self._semaphores.all() if not semaphore.slots
+            }
+
+    def queue_size(self, name: str) -> QueueSize:
+        """Return the number of items in a queue, by state.
+
+        Raises:
+            CommandFailedError: The name is in use by a lock.
+        """
+        with self._lock:
+            if error := self._reject_lock(name):
+                raise error
+            return self._semaphores.queue_size(name)
+
+    def dead_letters(
+        self, name: str, after: int = 0, limit: int = 1000, max_bytes: int = 1 << 20
+    ) -> tuple[list[DeadLetter], bool]:
+        """Return the first dead letters of a queue with an id greater than ``after``, and whether more follow.
+
+        Args:
+            limit: The maximum number of dead letters.
+            max_bytes: Their maximum size. The first one is included even if it is larger.
+
+        Raises:
+            CommandFailedError: The name is in use by a lock.
+        """
+        with self._lock:
+            if error := self._reject_lock(name):
+                raise error
+            letters = self._semaphores.dead_letters(name, after, limit + 1)
+        sizes = accumulate(len(letter.item) + len(letter.error) for letter in letters[:limit])
+        count = max(sum(size <= max_bytes for size in sizes), 1)
+        return letters[:count], len(letters) > count
 
     def sizes(self) -> Sizes:
         """Return the number of keys, the size of the state and the number of tickets."""
@@ -387,15 +486,26 @@ class Store(BatchingFSM):
         value = b"%d" % (old + amount)
         return old + amount if self._try_put({key: value}, [], log.index, session) else StateFullError()
 
-    def _enqueue(self, log: Log, name: str, item: bytes) -> Any:
-        if self._semaphores.slots(name):
-            return command_error("WrongShelf", self._semaphores.slots(name))
+    def _reject_lock(self, name: str) -> Exception | None:
+        """Return the error for a queue operation if ``name`` is in use by a lock."""
+        slots = self._semaphores.slots(name)
+        return command_error("WrongShelf", slots) if slots else None
+
+    def _enqueue(
+        self, log: Log, name: str, item: bytes, delay: int = 0, max_attempts: int = 0, max_size: int = 0
+    ) -> Any:
+        if error := self._reject_lock(name):
+            return error
+        if max_size:
+            size = self._semaphores.queue_size(name)
+            if size.ready + size.delayed + size.in_progress >= max_size:
+                return QueueFullError(name, max_size)
         if self._is_full(len(item) + OVERHEAD):
             return StateFullError()
-        self._semaphores.enqueue(name, item, log.index)
+        self._semaphores.enqueue(name, item, log.index, delay, max_attempts)
         return log.index
 
-    def _acquire(self, log: Log, name: str, slots: int, note: bytes) -> Any:
+    def _acquire(self, log: Log, name: str, slots: int, note: bytes, max_attempts: int = 0) -> Any:
         session = session_of(log)
         if not session:
             return command_error("NeedsSession")
@@ -404,7 +514,7 @@ class Store(BatchingFSM):
             return command_error("WrongShelf", existing_slots)
         if self._semaphores.tickets >= MAX_TICKETS:
             return StateFullError("tickets")
-        self._semaphores.acquire(name, slots, Requester(session, note), log.index)
+        self._semaphores.acquire(name, slots, Requester(session, note), log.index, max_attempts)
         grant = self._semaphores.get_grant(name, log.index)
         if grant is None:
             return [log.index, 0, b"", 0]
@@ -413,11 +523,33 @@ class Store(BatchingFSM):
         # its grant. Omit the token and the item instead; the client then finds the grant through ``grants``.
         return [log.index, 0, b"", grant.attempt] if _is_too_large(result, grant.item) else result
 
-    def _end(self, log: Log, name: str, ticket: int, is_acked: bool) -> bool:
-        return self._semaphores.end(name, ticket, session_of(log), log.index, is_acked, self._cluster_version)
+    def _take_item(self, log: Log, name: str, max_attempts: int) -> Any:
+        return self._acquire(log, name, 0, b"", max_attempts)
+
+    def _end(self, log: Log, name: str, ticket: int, is_acked: bool, error: str | None = NO_ERROR) -> bool:
+        session = session_of(log)
+        return self._semaphores.end(name, ticket, session, log.index, is_acked, self._cluster_version, error)
+
+    def _fail(self, log: Log, name: str, ticket: int, error: str) -> bool:
+        return self._end(log, name, ticket, False, error)
+
+    def _withdraw(self, log: Log, name: str, ticket: int) -> bool:
+        return self._end(log, name, ticket, False, None)
+
+    def _purge(self, log: Log, name: str) -> Any:
+        return self._reject_lock(name) or self._semaphores.purge(name, log.index)
+
+    def _requeue_dead(self, log: Log, name: str, id: int) -> Any:
+        return self._reject_lock(name) or self._semaphores.remove_dead(name, id, True, log.index)
+
+    def _purge_dead(self, log: Log, name: str, id: int) -> Any:
+        return self._reject_lock(name) or self._semaphores.remove_dead(name, id, False, log.index)
+
+    def _report_time(self, log: Log, previous: int, milliseconds: int) -> bool:
+        return self._semaphores.report_time(previous, milliseconds, log.index)
 
     def _release(self, log: Log, name: str, ticket: int) -> bool:
-        if not session_of(log):  # The leader ends a backoff, and passes the item's position as the ticket.
+        if not session_of(log):  # The leader ends a delay, and passes the item's position as the ticket.
             return self._semaphores.resume(name, ticket, log.index)
         return self._end(log, name, ticket, False)
 
@@ -467,6 +599,14 @@ _VERBS: dict[str, Callable[..., Any]] = {
     "take": Store._acquire,
     "back": Store._release,
     "done": Store._ack,
+    "put_item": Store._enqueue,
+    "take_item": Store._take_item,
+    "fail": Store._fail,
+    "withdraw": Store._withdraw,
+    "purge": Store._purge,
+    "requeue_dead": Store._requeue_dead,
+    "purge_dead": Store._purge_dead,
+    "elapsed": Store._report_time,
 }
 
 

@@ -22,6 +22,9 @@ QUEUE_BACKOFF = 2
 TYPED_CALLS = 3
 """The version from which a leader accepts ``Replicated`` calls with domain types or a class version."""
 
+QUEUE_OPTIONS = 3
+"""The version that adds delayed queue items, dead letters, size limits and purging."""
+
 MAX_VERSION = TYPED_CALLS
 """The highest cluster version that this code supports."""
 

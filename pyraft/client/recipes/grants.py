@@ -219,7 +219,7 @@ class GrantTracker:
             self._waiting.pop(ticket, None)
         if ticket:
             timeout = min(self.context.timeout, _MIN_ACQUIRE_TIMEOUT)
-            self.send_release(commands.release(request.name, ticket), request.session, done, timeout)
+            self.withdraw(request.name, ticket, request.session, done, timeout)
         elif done is not None:
             done(None, OutcomeUnknownError("no server confirmed that the client's session is still alive"))
         return True
@@ -230,11 +230,17 @@ class GrantTracker:
         return self._session.path
 
     def send_release(
-        self, command: bytes, session: str, done: DoneCallback | None = None, timeout: float | None = None
+        self,
+        command: bytes,
+        session: str,
+        done: DoneCallback | None = None,
+        timeout: float | None = None,
+        preferred: bytes = b"",
     ) -> None:
         """Retry the release or ack ``command`` until a server responds or ``session`` ends.
 
-        ``done`` is called within ``timeout``, by default the client's, even if the retries continue.
+        ``done`` is called within ``timeout``, by default the client's, even if the retries continue. See
+        ``Command`` for ``preferred``.
         """
 
         def on_result(value: Any, error: BaseException | None) -> None:
@@ -251,14 +257,31 @@ class GrantTracker:
             )
             timer = self.context.timers.call_at(until, partial(done, None, timeout_error))
         try:
-            self._session.send(Command(command, inf, on_result, flush_until=until, session=session))
+            self._session.send(
+                Command(command, inf, on_result, flush_until=until, session=session, preferred=preferred)
+            )
         except NotAppliedError as error:  # The client is closed, and closing its session releases the grant.
             on_result(None, SessionEndedError() if self.context.is_closed else error)
+
+    def withdraw(
+        self,
+        name: str,
+        ticket: int,
+        session: str,
+        done: DoneCallback | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Release a ticket whose grant the application has not seen, so that it uses up no attempt."""
+        self.send_release(
+            commands.release(name, ticket), session, done, timeout, commands.withdraw(name, ticket)
+        )
 
     def release_unused(self, hold: Hold) -> None:
         """Release a grant that no caller will use."""
         if not hold.is_gone:
-            hold.release().add_done_callback(lambda done: done.exception())
+            hold._release(commands.withdraw(hold._name, hold._ticket)).add_done_callback(
+                lambda done: done.exception()
+            )
 
     def mark_gone(self, ticket: int) -> bool:
         """Mark the grant for ``ticket`` as no longer held. Return False if it was already marked."""
@@ -304,7 +327,7 @@ class GrantTracker:
             else:
                 is_settled = request.is_settled
         if is_settled:
-            self.send_release(commands.release(request.name, ticket), self.session_path)
+            self.withdraw(request.name, ticket, self.session_path)
             return
         if grant is not None:
             self._grant(request, grant)
@@ -340,7 +363,7 @@ class GrantTracker:
         ``value`` is 0 if the command was never applied.
         """
         if isinstance(value, list):
-            self.send_release(commands.release(name, value[0]), self.session_path)
+            self.withdraw(name, value[0], self.session_path)
 
     def on_grant(self, grant: GrantState) -> None:
         """Handle a notification that a ticket was granted."""
@@ -372,7 +395,7 @@ class GrantTracker:
             self._unconfirmed.append((request, grant))
             return _noop
         if request.is_settled:
-            return partial(self.send_release, commands.release(request.name, grant.ticket), self.session_path)
+            return partial(self.withdraw, request.name, grant.ticket, self.session_path)
         request.is_settled = True
         hold = self._holds[grant.ticket] = request.make_hold(self, request.name, grant)
         return partial(self._deliver, request, hold)
@@ -604,7 +627,10 @@ class Hold:
 
     def release(self) -> RaftFuture[None]:
         """Release the grant, and return a future that completes once other clients can acquire it."""
-        return self._end(commands.release(self._name, self._ticket), lambda _: None)
+        return self._release(b"")
+
+    def _release(self, preferred: bytes) -> ClientFuture[None]:
+        return self._end(commands.release(self._name, self._ticket), lambda _: None, preferred)
 
     def leave(self) -> ClientFuture[bool]:
         """Release the grant like ``release``, and report whether it had been lost unnoticed.
@@ -659,7 +685,7 @@ class Hold:
         if self.lost.done():
             call()
 
-    def _end(self, command: bytes, transform: Callable[[Any], T]) -> ClientFuture[T]:
+    def _end(self, command: bytes, transform: Callable[[Any], T], preferred: bytes = b"") -> ClientFuture[T]:
         # In a forked child, raise: the grant belongs to the parent process, which may still rely on it.
         self._tracker.context.check_process()
         future: ClientFuture[T] = self._tracker.context.new_future("release")
@@ -667,7 +693,9 @@ class Hold:
         if not self.is_gone:
             self._was_released = True
             self.lose()  # Mark it first: no thread may rely on the grant once the command is sent.
-        self._tracker.send_release(command, self._session, future.map_callback(transform))
+        self._tracker.send_release(
+            command, self._session, future.map_callback(transform), preferred=preferred
+        )
         return future
 
 

@@ -315,7 +315,7 @@ class CancelOnLoss:
         return self._has_cancelled and self._task.uncancel() <= self._cancelling
 
 
-def checked_wait(timeout: float | None) -> float | None:
+def checked_wait(timeout: object) -> float | None:
     """Validate a wait timeout and return it in seconds, or None for no limit.
 
     Raises:

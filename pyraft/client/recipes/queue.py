@@ -4,20 +4,27 @@ from __future__ import annotations
 
 from functools import partial
 from types import TracebackType
-from typing import Any, overload
+from typing import TYPE_CHECKING, Any, overload
 
-from ...errors import LockLostError
+from ...errors import ConfigError, LockLostError
 from ...futures import RaftFuture
-from ...store import commands
+from ...store import DeadLetter, QueueSize, commands
+from ..context import checked_delay
+from ..reads import checked_max_age
 from .grants import GrantRequest, GrantState, GrantTracker, Hold
 from .lock import checked_wait
+
+if TYPE_CHECKING:
+    from datetime import timedelta
+
+_PAGE_SIZE = 1000
 
 
 class Job(Hold):
     """A queue item that this client is processing.
 
-    As a context manager, a job is acknowledged when the block succeeds and requeued when it raises. If this
-    client's session ends first, the item is delivered to another consumer.
+    As a context manager, a job is acknowledged when the block succeeds and requeued with the exception when
+    it raises. If this client's session ends first, the item is requeued too.
 
     Attributes:
         item: The bytes that were passed to ``Queue.put``.
@@ -45,14 +52,19 @@ class Job(Hold):
 
         return self._end(commands.ack(self._name, self._ticket), check)
 
-    def requeue(self) -> RaftFuture[None]:
+    def requeue(self, error: str | BaseException | None = None) -> RaftFuture[None]:
         """Return the item to the queue, so that it is delivered again.
 
         After its first delivery, the item returns to its original position immediately. After each later one,
         it returns to the end of the queue after a delay that doubles from 0.5 up to 30 seconds. The delay
-        requires cluster version 2.
+        requires cluster version 2. An item that has used up ``max_attempts`` becomes a dead letter instead.
+
+        Args:
+            error: The reason for the failure. A dead letter keeps its first 2,000 characters.
         """
-        return self.release()
+        if error is None:
+            return self.release()
+        return self._release(commands.fail(self._name, self._ticket, _describe(error)))
 
     def give_back(self) -> RaftFuture[None]:
         """Alias of ``requeue``."""
@@ -68,7 +80,7 @@ class Job(Hold):
         traceback: TracebackType | None,
     ) -> None:
         if not self._was_released:
-            (self.done() if error is None else self.requeue()).result()
+            (self.done() if error is None else self.requeue(error)).result()
 
     async def __aenter__(self) -> Job:
         return self
@@ -80,24 +92,43 @@ class Job(Hold):
         traceback: TracebackType | None,
     ) -> None:
         if not self._was_released:
-            await (self.done() if error is None else self.requeue())
+            await (self.done() if error is None else self.requeue(error))
+
+
+def _describe(error: object) -> str:
+    if isinstance(error, str):
+        return error
+    try:
+        text = str(error)
+    except Exception:  # A broken ``__str__`` must not keep the item from being requeued.
+        text = ""
+    return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
 
 class Queue:
     """A FIFO work queue with at-least-once delivery.
 
     Each item is granted to one consumer at a time, and stays in the queue until a consumer acknowledges it.
+    Delays, limits, ``purge`` and the changes to dead letters require cluster version 3.
     """
 
     def __init__(
-        self, client: object, loans: GrantTracker, name: str, call_timeout: float | None = None
+        self,
+        client: object,
+        loans: GrantTracker,
+        name: str,
+        call_timeout: float | None = None,
+        max_attempts: int | None = None,
+        max_size: int | None = None,
     ) -> None:
         """Create a queue handle. Use ``Client.queue`` instead of calling this directly.
 
         ``loans`` is the tracker of the client's grants. ``call_timeout`` replaces the client's timeout.
         """
         self._make_job = partial(Job, client=client)
-        self._command = commands.acquire(name)
+        self._command = commands.take_item(name, max_attempts)
+        self._enqueue = partial(commands.enqueue, name, max_attempts=max_attempts, max_size=max_size)
+        self._enqueue(b"")  # Report an invalid limit now rather than at the first ``put``.
         self._first_tracker = loans
         self._name = name
         self._call_timeout = call_timeout
@@ -106,20 +137,97 @@ class Queue:
     def _tracker(self) -> GrantTracker:
         return self._first_tracker.for_this_process()
 
-    def put(self, item: bytes) -> RaftFuture[int]:
-        """Append ``item`` to the queue, and return a future of a number that increases with each item."""
-        future = self._tracker.context.new_future("put")
-        deadline = self._tracker.context.deadline(self._call_timeout)
-        self._tracker.context.send(commands.enqueue(self._name, item), future.finish, deadline=deadline)
+    def put(self, item: bytes, *, delay: float | timedelta = 0) -> RaftFuture[int]:
+        """Append ``item`` to the queue, and return a future of a number that increases with each item.
+
+        Args:
+            item: The item.
+            delay: The time, in seconds or as a ``timedelta``, after which the item joins the end of the queue.
+                It may do so later, but never earlier.
+
+        Raises:
+            QueueFullError: Through the future, if the queue already has ``max_size`` items.
+        """
+        return self._send("put", self._enqueue(item, delay=checked_delay(delay)))
+
+    def size(self, *, max_age: float = 0.0) -> RaftFuture[QueueSize]:
+        """Return a future of the number of items that are ready, delayed, in progress and dead.
+
+        Args:
+            max_age: The acceptable staleness in seconds, as for ``Client.get``.
+        """
+        context, max_age = self._tracker.context, checked_max_age(max_age)
+        future = context.new_future("size")
+        done = future.map_callback(lambda counts: QueueSize(*counts[:4]))
+        context.read(["queue", self._name], max_age, done, context.deadline(self._call_timeout))
+        return future
+
+    def purge(self) -> RaftFuture[int]:
+        """Remove the ready and the delayed items, and return a future of their number.
+
+        Items in progress and dead letters remain.
+        """
+        return self._send("purge", commands.purge(self._name))
+
+    def dead_letters(self, *, after: int = 0, limit: int = 1000) -> RaftFuture[list[DeadLetter]]:
+        """Return a future of the items that have used up their attempts, in the order of their ids.
+
+        Args:
+            after: Return only the dead letters with a greater id. To continue a listing, pass its last id.
+            limit: The maximum number of dead letters to return.
+        """
+        for name, value, minimum in ("after", after, 0), ("limit", limit, 1):
+            if type(value) is not int or not minimum <= value <= commands.LARGEST_NUMBER:
+                raise ConfigError(f"{name} must be an integer of at least {minimum}, got {value!r:.80}")
+        context = self._tracker.context
+        future, deadline = context.new_future("dead_letters"), context.deadline(self._call_timeout)
+        letters: list[DeadLetter] = []
+
+        def read_page(after: int) -> None:
+            read = ["dead", self._name, after, min(limit - len(letters), _PAGE_SIZE)]
+            context.read(read, 0.0, future.chain_callback(on_page), deadline)
+
+        def on_page(page: list[Any]) -> None:
+            letters.extend(DeadLetter(*fields[:4]) for fields in page[0])
+            if page[1] and len(letters) < limit:
+                read_page(letters[-1].id)
+            else:
+                future.finish(letters)
+
+        read_page(after)
+        return future
+
+    def requeue_dead(self, id: int | None = None) -> RaftFuture[int]:
+        """Return dead letters to their former positions with no attempts used, and return a future of their number.
+
+        This may take the queue beyond ``max_size``.
+
+        Args:
+            id: The id of one dead letter. By default, all are requeued.
+        """
+        return self._send("requeue_dead", commands.requeue_dead(self._name, id))
+
+    def purge_dead(self, id: int | None = None) -> RaftFuture[int]:
+        """Remove dead letters, and return a future of their number.
+
+        Args:
+            id: The id of one dead letter. By default, all are removed.
+        """
+        return self._send("purge_dead", commands.purge_dead(self._name, id))
+
+    def _send(self, description: str, command: bytes) -> RaftFuture[int]:
+        context = self._tracker.context
+        future = context.new_future(description)
+        context.send(command, future.finish, deadline=context.deadline(self._call_timeout))
         return future
 
     @overload
     def take(self, timeout: None = None) -> RaftFuture[Job]: ...
 
     @overload
-    def take(self, timeout: float | None) -> RaftFuture[Job | None]: ...
+    def take(self, timeout: float | timedelta | None) -> RaftFuture[Job | None]: ...
 
-    def take(self, timeout: float | None = None) -> RaftFuture[Any]:
+    def take(self, timeout: float | timedelta | None = None) -> RaftFuture[Any]:
         """Request the first available item, and return a future of its ``Job``.
 
         Dropping the future withdraws the request.
@@ -127,8 +235,8 @@ class Queue:
         Args:
             timeout: Seconds to wait, after which the result is None. By default the wait is unlimited.
         """
-        timeout = checked_wait(timeout)
+        seconds = checked_wait(timeout)
         future = self._tracker.new_future(f"take from queue {self._name!r:.200}")
         request = GrantRequest(self._tracker, self._name, self._make_job, future, None)
-        self._tracker.acquire(future, request, self._command, timeout, self._call_timeout)
+        self._tracker.acquire(future, request, self._command, seconds, self._call_timeout)
         return future

@@ -1,8 +1,11 @@
-"""Requeue failed queue items once their backoff delay has passed.
+"""Resume queue items once their delay, or their backoff after a failure, has passed.
 
-From an item's second failure on, the state machine withholds the item from consumers. The state machine has no
-clock, so the leader times the delay and then proposes a command that requeues the item. A new leader restarts
-every timer.
+The state machine has no clock, so it withholds such an item until the leader proposes to resume it. Every member
+starts a timer when it sees the item, which is after the item was committed. A timer therefore never ends early,
+whichever term it was started in, and an election does not restart it.
+
+A member that restarts loses its timers. The leader therefore also reports the passing time through the log while
+any item has a delay, and a member starts each timer with only the time that is left according to the reports.
 """
 
 from __future__ import annotations
@@ -16,12 +19,16 @@ from ...futures import RaftFuture
 from ...raft import Raft
 from ...runtime import Runtime
 from ...store import Store, commands
-from ...store.semaphores import FIRST_DELAYED_ATTEMPT
-from ...store.store import StoreCursor
+from ...store.semaphores import FIRST_DELAYED_ATTEMPT, DelayClock
+from ...store.store import DelayState, StoreCursor
 
 _FIRST_DELAY, _MAX_DELAY = 0.5, 30.0
 _MAX_PER_TICK = 200
-"""The maximum number of items requeued in one tick, so that a burst of failures does not crowd out clients."""
+"""The maximum number of items resumed in one tick, so that a burst of them does not crowd out clients."""
+_MIN_REPORT_INTERVAL, _MAX_REPORT_INTERVAL = 1.0, 10.0
+"""Seconds between two reports. A new leader reports more often, because it may not last either."""
+_MAX_LAG = 0.5
+"""Seconds by which a report may be ahead of this member's timers before they are recomputed."""
 
 
 def backoff_seconds(attempt: int) -> float:
@@ -30,41 +37,84 @@ def backoff_seconds(attempt: int) -> float:
 
 
 class QueueBackoff:
-    """The timers of the items that are backing off. Only the session expiry thread calls ``tick``."""
+    """The timers of the items that are delayed or backing off. Only the session expiry thread calls ``tick``."""
 
     def __init__(self, raft: Raft, store: Store, runtime: Runtime) -> None:
         self._raft = raft
         self._store = store
         self._runtime = runtime
-        self._term = 0
         self._cursor = StoreCursor()
         self._timers: list[tuple[float, str, int]] = []  # A heap of (due time, queue name, position).
-        # The items whose proposal failed and is retried in the next tick. Any thread may append.
-        self._failed: deque[tuple[str, int]] = deque()
+        # The timers whose proposal failed and is retried in the next tick. Any thread may append.
+        self._failed: deque[tuple[float, str, int]] = deque()
+        self._clock = DelayClock()
+        self._clock_seen_at = self._following_at = self._reported_at = runtime.now()
 
-    def tick(self) -> None:
-        """Start a timer for each newly delayed item, and propose to requeue the items that are due.
+    def tick(self, is_leader: bool) -> None:
+        """Start a timer for each newly delayed item. On the leader, also resume the items that are due."""
+        state = self._store._delay_state()
+        self._update_timers(state)
+        now = self._runtime.now()
+        if not is_leader:
+            self._following_at = now
+            return
+        try:
+            self._resume_due_items(now)
+            if state.delays:
+                self._report_time(now)
+        except RaftError:  # The server is shut down.
+            pass
 
-        A repeated or late proposal has no effect, because an item gets a new position when it is requeued.
-        """
-        now, term = self._runtime.now(), self._raft.term
-        if term != self._term:
-            self._term, self._cursor, self._timers = term, StoreCursor(), []
-        delayed, self._cursor = self._store._new_delayed_items(self._cursor)
-        for name, item in delayed:
-            heappush(self._timers, (now + backoff_seconds(item.attempt), name, item.position))
+    def _update_timers(self, state: DelayState) -> None:
+        # Read the time after the state, or the time in between would count although the state did not exist.
+        now = self._runtime.now()
+        reported = (state.clock.elapsed - self._clock.elapsed) / 1000
+        is_lagging = reported > now - self._clock_seen_at + _MAX_LAG
+        if state.clock != self._clock or state.epoch != self._cursor.epoch:
+            self._clock, self._clock_seen_at = state.clock, now
+        delayed, cursor = self._store._new_delayed_items(StoreCursor() if is_lagging else self._cursor)
+        now = self._runtime.now()
+        if cursor.epoch != self._cursor.epoch:  # After a restore, a position may belong to another item.
+            self._timers, self._failed, self._clock_seen_at = [], deque(), now
+        self._cursor = cursor
         while self._failed:
-            heappush(self._timers, (now, *self._failed.popleft()))
-        for _ in range(_MAX_PER_TICK):
-            if not self._timers or self._timers[0][0] > now:
-                return
-            _, name, position = heappop(self._timers)
-            try:
-                future = self._raft.apply(commands.release(name, position), 0)
-            except RaftError:  # The server is shut down.
-                return
-            future.add_done_callback(partial(self._on_proposal_done, name, position))
+            heappush(self._timers, self._failed.popleft())
+        for name, item, remaining in delayed:
+            seconds = backoff_seconds(item.attempt) if remaining is None else remaining
+            heappush(self._timers, (now + seconds, name, item.position))
+        if is_lagging or len(self._timers) > 2 * state.items:
+            self._drop_obsolete_timers()
 
-    def _on_proposal_done(self, name: str, position: int, future: RaftFuture[object]) -> None:
-        if future.exception() is not None:
-            self._failed.append((name, position))
+    def _drop_obsolete_timers(self) -> None:
+        """Keep only the earliest timer of each item that is still delayed."""
+        earliest = {timer[1:]: timer for timer in sorted(self._timers, reverse=True)}
+        self._timers = sorted(timer for key, timer in earliest.items() if self._store._is_delayed(*key))
+
+    def _resume_due_items(self, now: float) -> None:
+        """Propose to resume the items that are due.
+
+        A repeated or late proposal has no effect, because an item gets a new position when it is resumed.
+        """
+        proposed = 0
+        while self._timers and self._timers[0][0] <= now and proposed < _MAX_PER_TICK:
+            _, name, position = timer = heappop(self._timers)
+            if self._store._is_delayed(name, position):
+                proposed += 1
+                future = self._raft.apply(commands.release(name, position), 0)
+                future.add_done_callback(partial(_retry_if_failed, self._failed, timer))
+
+    def _report_time(self, now: float) -> None:
+        """Propose the time since this member saw the latest report. Only one report can follow each other one."""
+        interval = min(max((now - self._following_at) / 4, _MIN_REPORT_INTERVAL), _MAX_REPORT_INTERVAL)
+        if now - self._reported_at >= interval:
+            self._reported_at = now
+            seconds = min(now - self._clock_seen_at, commands.MAX_DELAY) if self._clock.report else 0
+            future = self._raft.apply(commands._report_time(self._clock.report, int(seconds * 1000)), 0)
+            future.add_done_callback(lambda done: done.exception())  # The next report covers a failed one.
+
+
+def _retry_if_failed(
+    failed: deque[tuple[float, str, int]], timer: tuple[float, str, int], future: RaftFuture[object]
+) -> None:
+    if future.exception() is not None:
+        failed.append(timer)

@@ -112,6 +112,10 @@ def _read_from_store(store: Store, read: Any) -> Any:
             return [[[entry.key, entry.value, entry.revision] for entry in page.entries], page.more]
         case ["holders", str(semaphore), *_]:
             return [list(holder) for holder in store.holders(semaphore)]
+        case ["queue", str(name), *_]:
+            return store.queue_size(name)
+        case ["dead", str(name), int(after), int(limit), *_] if 0 < limit <= _MAX_PAGE_KEYS:
+            return store.dead_letters(name, after, limit, _PAGE_BYTES)
         case ["loans", int(session), _, list(tickets), *_]:
             wanted = {ticket for ticket in tickets if isinstance(ticket, int)}
             return [list(grant) for grant in store.grants(session) if grant.ticket in wanted]

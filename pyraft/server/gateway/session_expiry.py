@@ -100,8 +100,10 @@ class _Stop:
 class SessionExpiry:
     """The session expiry thread. ``record_activity`` and ``is_alive`` may be called from any thread."""
 
-    def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime, on_tick: Callable[[], None]) -> None:
-        """Start the thread, which also calls ``on_tick`` periodically while this server is the leader."""
+    def __init__(
+        self, raft: Raft, sessions: Sessions, runtime: Runtime, on_tick: Callable[[bool], None]
+    ) -> None:
+        """Start the thread, which also calls ``on_tick`` periodically with whether this server is the leader."""
         self._on_tick = on_tick
         self._raft = raft
         self._sessions = sessions
@@ -180,7 +182,7 @@ class SessionExpiry:
                 self._confirm_state()
             self._sync_sessions()
             self._confirm_leadership(self._pop_timed_out(now))
-            self._on_tick()
+        self._on_tick(self._is_ready)
 
     def _reset(self, term: int) -> None:
         """Discard all tracking, because activity recorded in another term cannot justify an expiry."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -20,6 +20,7 @@ from ...raft import Raft
 from ...runtime import Runtime
 from ...store import Sessions, Store, check_command, extensions, pack_answer, pack_refusal
 from ...store.codec import pack, unpack_request, was_not_admitted
+from ...store.dispatch import required_version
 from .futures import when_all_done
 from .proposals import (
     INVALID_COMMAND,
@@ -86,12 +87,14 @@ class _CommandBatch(NamedTuple):
             ``put(..., ttl=60)``, gets a separate session that owns its ephemeral keys and grants and expires
             after that time.
         session_ttl: The TTL that the client opened its session with, or 0 if the client did not send it.
+        preferred: A form of some commands, by sequence number, to apply if the cluster version supports it.
     """
 
     number: int
     answered_below: int
     commands: list[tuple[bytes, float]]
     session_ttl: float = 0.0
+    preferred: Mapping[int, bytes] | None = None
 
     @property
     def size(self) -> int:
@@ -120,15 +123,16 @@ class SessionHandler:
         self._sessions = sessions
         self.versions = ClusterVersions(raft, sessions, runtime)
         self._backoff = QueueBackoff(raft, sessions.fsm, runtime) if isinstance(sessions.fsm, Store) else None
-        self._expiry = SessionExpiry(raft, sessions, runtime, self._on_leader_tick)
+        self._expiry = SessionExpiry(raft, sessions, runtime, self._on_tick)
         self._index = index
         self._lock = runtime.lock()
         self._in_flight: dict[int, tuple[int, int]] = {}
 
-    def _on_leader_tick(self) -> None:
-        self.versions.upgrade_if_due()
+    def _on_tick(self, is_leader: bool) -> None:
+        if is_leader:
+            self.versions.upgrade_if_due()
         if self._backoff is not None:
-            self._backoff.tick()
+            self._backoff.tick(is_leader)
 
     def stop(self) -> None:
         """Stop the session expiry thread."""
@@ -153,7 +157,7 @@ class SessionHandler:
                 if not request.commands:
                     self._keep_alive(session, request, done)
                 elif self._belongs_to_client(session, request.session_ttl):
-                    return self._apply(session, request, done)
+                    return self._apply(session, self._with_preferred_forms(request), done)
                 else:
                     self._reject(session, request.session_ttl, done)
             case EndSession(session, ttl) if not self._belongs_to_client(session, ttl):
@@ -246,6 +250,22 @@ class SessionHandler:
         confirmed.add_done_callback(on_confirmed)
 
     # -- commands --------------------------------------------------------------------------------
+
+    def _with_preferred_forms(self, request: _CommandBatch) -> _CommandBatch:
+        """Replace each command with its preferred form, unless that needs a higher cluster version.
+
+        A client cannot make this choice, because the version may rise while it holds a queue item.
+        """
+        if not request.preferred:
+            return request
+        max_bytes, commands = self._raft.config.max_command_bytes - EXTENSION_BYTES, []
+        for number, (command, ttl) in enumerate(request.commands, request.number):
+            form = request.preferred.get(number, command)
+            is_usable = (
+                len(form) <= max_bytes and required_version(self._sessions, form) <= self.versions.current
+            )
+            commands.append((form if is_usable else command, ttl))
+        return request._replace(commands=commands)
 
     def _apply(self, session: int, request: _CommandBatch, done: OutcomeCallback) -> list[RaftFuture[bytes]]:
         invalid = self._find_invalid_command(session, request)
@@ -427,6 +447,7 @@ def _decode_batch(body: bytes) -> _CommandBatch:
             0 <= answered_below <= number < 1 << 62
         ):
             ttl = extra[0] if extra and isinstance(extra[0], float) else 0.0
+            preferred = extra[1] if len(extra) > 1 and isinstance(extra[1], dict) else {}
         case _:
             raise ConfigError(
                 "the body must be [1, number, answered_below, [command, ...]] in msgpack, with "
@@ -435,6 +456,10 @@ def _decode_batch(body: bytes) -> _CommandBatch:
     if commands and not answered_below:
         raise ConfigError("commands are numbered from 1, so answered_below must be at least 1")
     request = _CommandBatch(number, answered_below, [_decode_command(command) for command in commands], ttl)
+    if preferred:
+        request = request._replace(
+            preferred={at: form for at, form in preferred.items() if type(form) is bytes}
+        )
     if len(commands) > 1 and (len(commands) > MAX_BATCH_COMMANDS or request.size > MAX_BATCH_BYTES):
         raise CommandTooLargeError(
             f"a batch may contain at most {MAX_BATCH_COMMANDS} commands and {MAX_BATCH_BYTES} bytes, got "

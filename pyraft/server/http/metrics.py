@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from heapq import nsmallest
 from typing import Any
 
 from ...metrics import (
@@ -15,7 +16,7 @@ from ...metrics import (
     collector,
     family,
 )
-from ...store import Sessions
+from ...store import QueueSize, Sessions, Store
 from ..gateway.counters import REQUEST_SECONDS, REQUESTS, WATCHERS, WATCHES_RESTARTED, single_value
 from ..gateway.gateway import Gateway
 from .messages import HttpError, Response
@@ -46,7 +47,15 @@ SESSIONS_ENDED = Metric(
     'Ended sessions by reason: "client" (closed by the client), "silence" (expired), "ttl" (the TTL of a '
     "key elapsed).",
 )
-SERVER_METRICS = (REQUESTS, REQUEST_SECONDS, WATCHERS, WATCHES_RESTARTED, *STATE, SESSIONS_ENDED)
+_MAX_QUEUE_LABELS = 100
+QUEUE_ITEMS = Metric(
+    "queue_items",
+    GAUGE,
+    TIMES,
+    'Queue items by queue and state: "ready", "delayed", "in_progress" or "dead". The '
+    f"{_MAX_QUEUE_LABELS} largest queues are listed by name, and the others are summed under an empty name.",
+)
+SERVER_METRICS = (REQUESTS, REQUEST_SECONDS, WATCHERS, WATCHES_RESTARTED, *STATE, SESSIONS_ENDED, QUEUE_ITEMS)
 """The metrics that ``/metrics`` exports in addition to those of ``pyraft.metrics.collector``."""
 
 
@@ -69,6 +78,21 @@ class _ServerCollector:
             for reason, count in gateway.fsm.ended.items():
                 ended.add_metric([server, reason], count)
             yield ended
+        if gateway.store is not None:
+            yield _queue_items(gateway.store, server)
+
+
+def _queue_items(store: Store, server: str) -> Any:
+    """Return the depth of the queues. Clients choose the names, so the number of label values is bounded."""
+    others = store.queues()
+    largest = nsmallest(_MAX_QUEUE_LABELS, others, key=lambda name: (-sum(others[name]), name))
+    sizes = {name: others.pop(name) for name in sorted(largest)}
+    sizes[""] = QueueSize(*map(sum, zip(*others.values(), strict=True)))
+    items = family(QUEUE_ITEMS, ["server", "queue", "state"])
+    for name, size in sizes.items():
+        for state, count in size._asdict().items():
+            items.add_metric([server, name, state], count)
+    return items
 
 
 def _state_values(gateway: Gateway) -> tuple[int | None, ...]:

@@ -4,13 +4,33 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from math import inf
 from typing import TypeVar
 
 from ...errors import ReadTimeoutError
+from ...store import Store
 from ..gateway.gateway import Gateway
-from .messages import Request
+from ..gateway.reads import NO_STORE
+from .messages import HttpError, Request
 
 T = TypeVar("T")
+
+
+def require_store(gateway: Gateway) -> Store:
+    """Return the key-value store, or raise ``HttpError`` if the server runs another state machine."""
+    if gateway.store is None:
+        raise HttpError(501, NO_STORE)
+    return gateway.store
+
+
+async def read_store(gateway: Gateway, request: Request, read: Callable[[Store], T]) -> T:
+    """Call ``read`` on the key-value store once it is as recent as the request's ``max_age`` requires."""
+    store = require_store(gateway)
+
+    async def read_now() -> T:
+        return read(store)
+
+    return await read_fresh(gateway, request, read_now, request.seconds("max_age", 0.0, inf))
 
 
 async def read_fresh(

@@ -18,11 +18,10 @@ from ...errors import (
     ReadTimeoutError,
     UnsupportedProtocolError,
 )
-from ...store import Store, check_command, commands, extensions
+from ...store import check_command, commands, extensions
 from ...store.codec import command_error
 from ..gateway.gateway import Gateway
 from ..gateway.health import DOWN, assess
-from ..gateway.reads import NO_STORE
 from ..gateway.sessions import MIN_TTL
 from ..gateway.versions import summarize_versions
 from .auth import ADMIN, READ, WRITE
@@ -40,7 +39,8 @@ from .messages import (
     json_response,
 )
 from .metrics import exposition
-from .reads import read_fresh
+from .reads import read_store, require_store
+from .resources import queues
 from .session_routes import apply_batch, end_session, open_session, read
 from .validation import EMPTY_BODIES, check_headers, check_no_body, check_parameters
 from .watch import as_json
@@ -103,10 +103,12 @@ def find_route(request: Request) -> tuple[Route, str]:
         raise HttpError(404, f"unknown path {request.path!r:.200}: API paths start with {API_PREFIX}")
     resource, _, name = path.removeprefix(API_PREFIX).partition("/")
     # Proxies normalize paths but not queries, so a key such as "/a" or "a/../b" can be given as a parameter.
-    if resource == "keys" and "key" in request.query:
-        key = request.query.pop("key")
+    if (parameter := _NAME_PARAMETERS.get(resource)) and parameter in request.query:
+        key = request.query.pop(parameter)
         if name or not key:
-            raise HttpError(400, "give exactly one non-empty key, either in the path or as ?key=")
+            raise HttpError(
+                400, f"give exactly one non-empty {parameter}, either in the path or as ?{parameter}="
+            )
         name = key
     if name and resource in _NAMED_RESOURCES:
         resource = f"{resource}/"
@@ -132,25 +134,9 @@ def _route(methods: dict[str, Route], request: Request) -> Route:
     return route
 
 
-def _store(gateway: Gateway) -> Store:
-    if gateway.store is None:
-        raise HttpError(501, NO_STORE)
-    return gateway.store
-
-
-async def _read_store(gateway: Gateway, request: Request, read: Callable[[Store], T]) -> T:
-    """Call ``read`` on the key-value store once it is as recent as the request's ``max_age`` requires."""
-    store = _store(gateway)
-
-    async def read_now() -> T:
-        return read(store)
-
-    return await read_fresh(gateway, request, read_now, request.seconds("max_age", 0.0, inf))
-
-
 async def _get_key(gateway: Gateway, request: Request, key: str) -> Response:
     condition = Precondition(request)
-    entry = await _read_store(gateway, request, lambda store: store.get(key))
+    entry = await read_store(gateway, request, lambda store: store.get(key))
     if entry is None:
         raise HttpError(404, f"key {key!r:.200} not found")
     headers = {
@@ -166,7 +152,7 @@ async def _get_key(gateway: Gateway, request: Request, key: str) -> Response:
 
 
 async def _put_key(gateway: Gateway, request: Request, key: str) -> Response:
-    _store(gateway)
+    require_store(gateway)
     ttl = request.seconds("ttl", 0.0, extensions.LONGEST_TTL)
     if "ttl" in request.query and ttl < MIN_TTL:
         raise HttpError(400, f"ttl must be at least {MIN_TTL:g} seconds, got {ttl:g}")
@@ -176,7 +162,7 @@ async def _put_key(gateway: Gateway, request: Request, key: str) -> Response:
 
 
 async def _delete_key(gateway: Gateway, request: Request, key: str) -> Response:
-    _store(gateway)
+    require_store(gateway)
     revision = await _write_key(gateway, request, key, None, Precondition(request))
     if not revision:
         raise HttpError(404, f"key {key!r:.200} not found")
@@ -184,7 +170,7 @@ async def _delete_key(gateway: Gateway, request: Request, key: str) -> Response:
 
 
 async def _add_to_key(gateway: Gateway, request: Request, key: str) -> Response:
-    _store(gateway)
+    require_store(gateway)
     limit = commands.LARGEST_NUMBER
     amount = request.number("add", 1, -limit, limit)
     body = await request.body()
@@ -225,7 +211,7 @@ async def _write_key(
         return await write({key: revision}, request.timeout)
     now = asyncio.get_running_loop().time
     deadline = now() + request.timeout
-    entry = await _read_store(gateway, request, lambda store: store.get(key))
+    entry = await read_store(gateway, request, lambda store: store.get(key))
     revision = 0 if entry is None else entry.revision
     while condition.holds(revision):
         if now() >= deadline:
@@ -243,7 +229,7 @@ async def _write_key(
 async def _list_keys(gateway: Gateway, request: Request, name: str) -> Response:
     prefix, after = request.query.get("prefix", ""), request.query.get("after", "")
     limit = request.number("limit", 1000, 1, 10_000)
-    page = await _read_store(gateway, request, lambda store: store.page(prefix, after, limit, 1 << 20))
+    page = await read_store(gateway, request, lambda store: store.page(prefix, after, limit, 1 << 20))
     body: dict[str, Any] = {"keys": [as_json(entry) for entry in page.entries], "index": page.index}
     if page.more:
         body["after"] = page.entries[-1].key
@@ -438,7 +424,8 @@ async def _restore(gateway: Gateway, request: Request, name: str) -> Response:
     return await _backups(gateway).restore(gateway, request)
 
 
-_NAMED_RESOURCES = ("keys", "members", "sessions")
+_NAME_PARAMETERS = {"keys": "key", "queues": "name", "dead-letters": "name"}
+_NAMED_RESOURCES = ("members", "sessions", *_NAME_PARAMETERS)
 _ROUTES: dict[str, dict[str, Route]] = {
     "keys/": {
         "GET": Route(_get_key, READ, ("max_age",), is_conditional=True),
@@ -448,6 +435,18 @@ _ROUTES: dict[str, dict[str, Route]] = {
     },
     "keys": {"GET": Route(_list_keys, READ, ("prefix", "after", "limit", "max_age"))},
     "watch": {"GET": Route(None, READ, ("prefix", "after"))},
+    "queues": {"GET": Route(queues.list_queues, READ, ("prefix", "after", "limit", "max_age"))},
+    "queues/": {
+        "GET": Route(queues.get_size, READ, ("max_age",)),
+        "POST": Route(queues.put_item, WRITE, ("delay", "max_attempts", "max_size"), has_body=True),
+        "DELETE": Route(queues.purge, WRITE),
+    },
+    "dead-letters/": {
+        "GET": Route(queues.list_dead, READ, ("after", "limit", "max_age")),
+        "POST": Route(queues.requeue_dead, WRITE, ("id",)),
+        "DELETE": Route(queues.purge_dead, WRITE, ("id",)),
+    },
+    "locks": {"GET": Route(queues.list_locks, READ, ("prefix", "after", "limit", "max_age"))},
     "apply": {"POST": Route(_apply, WRITE, has_body=True)},
     "sessions": {"POST": Route(open_session, WRITE, ("ttl",))},
     "sessions/": {

@@ -26,19 +26,27 @@ _ERROR_PREFIX = b"\x94\x01"  # [1, kind, text, value]
 _DETAILS_PREFIX = b"\x94" + pack(ERROR_DETAILS)
 
 
-def store_digest(counters: list[int], cells: dict[str, Cell], semaphores: list[SemaphoreSnapshot]) -> bytes:
+def store_digest(
+    counters: list[int], cells: dict[str, Cell], semaphores: list[SemaphoreSnapshot], extras: dict[str, Any]
+) -> bytes:
     """Hash a copy of the state of a ``Store``."""
 
     def records() -> Iterator[Any]:
         yield ["store", *counters, len(cells), len(semaphores)]
         for key in sorted(cells):
             yield [key, *cells[key]]
-        for name, slots, unused, free, waiters, granted, delayed in sorted(semaphores, key=itemgetter(0)):
+        for semaphore in sorted(semaphores, key=itemgetter(0)):
+            name, slots, unused, free, waiters, granted, delayed = semaphore[:7]
             yield [name, slots, unused, len(free), len(waiters), len(granted), len(delayed)]
             yield from sorted(free)
             yield from waiters  # Their order decides who is served next.
             yield from sorted(granted)
             yield from sorted(delayed)
+            for kind, values in semaphore.extras().items():
+                yield [kind, len(values)]
+                yield from values
+        if extras:
+            yield extras
 
     return _hash(records())
 

@@ -1,7 +1,8 @@
 """The snapshot format of ``Store``, which is written while commands continue and read incrementally.
 
 A snapshot starts with the line ``pyraft-store-1``. A series of msgpack values follows: the header with the
-numbers of keys and semaphores, then each key, then each semaphore.
+numbers of keys and semaphores, then each key, then each semaphore. From cluster version 3 on, a map of
+extras may follow. It holds the state that belongs to no key or semaphore, and is omitted if there is none.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import msgpack
 from ...errors import CorruptStoreError
 from ...fsm import FSMSnapshot
 from ...snapshots.base import SnapshotSink
-from ..semaphores import SemaphoreSnapshot, SemaphoreTable, serialize_semaphore
+from ..semaphores import DelayClock, SemaphoreSnapshot, SemaphoreTable, serialize_semaphore
 from ..table import Cell
 
 MAGIC = b"pyraft-store-1\n"
@@ -33,7 +34,14 @@ class Header(NamedTuple):
 class StoreSnapshot(FSMSnapshot):
     """A point-in-time copy of a ``Store``."""
 
-    def __init__(self, header: Header, cells: dict[str, Cell], semaphores: list[SemaphoreSnapshot]) -> None:
+    def __init__(
+        self,
+        header: Header,
+        cells: dict[str, Cell],
+        semaphores: list[SemaphoreSnapshot],
+        extras: dict[str, Any],
+    ) -> None:
+        self._extras = extras
         self._header = header
         self._cells = cells
         self._semaphores = semaphores
@@ -57,6 +65,8 @@ class StoreSnapshot(FSMSnapshot):
             yield [key, *self._cells[key]]
         for semaphore in sorted(self._semaphores, key=lambda semaphore: semaphore.name):
             yield serialize_semaphore(semaphore)
+        if self._extras:
+            yield self._extras
 
     def release(self) -> None:
         """Free the copy."""
@@ -86,7 +96,10 @@ def read(source: BinaryIO) -> tuple[Header, dict[str, Cell], SemaphoreTable]:
         semaphores = SemaphoreTable()
         for _ in range(semaphore_count):
             semaphores.restore_semaphore(next(values))
-        if next(values, None) is not None:
+        extras: Any = next(values, {})
+        if isinstance(extras, dict):
+            semaphores.clock = DelayClock(*extras.pop("delay_clock", ()))
+        if extras != {} or next(values, None) is not None:
             raise ValueError("unexpected data after the last value")
         return Header(*header), cells, semaphores
     except (StopIteration, ValueError, TypeError) as error:

@@ -112,8 +112,8 @@ KEY_VALUE_STORE = Suite(
         (
             "grant-to-ending-session",
             "store/semaphores.py",
-            "self._end_ticket(name, ticket, session, index, False, version)\n        for",
-            "self._end_ticket(name, ticket, session, index, False, version)\n"
+            "self._end_ticket(name, ticket, session, index, False, version, SESSION_ENDED)\n        for",
+            "self._end_ticket(name, ticket, session, index, False, version, SESSION_ENDED)\n"
             "            for granted in self._semaphores[name].grant_available(index):\n"
             "                self._record_grant(name, granted, self._semaphores[name].granted[granted])\n"
             "        for",

@@ -33,7 +33,7 @@ def step(generator):
     fsm = generator.fsm
     before, (delayed, _) = queue_items(fsm), fsm.fsm._new_delayed_items(StoreCursor())
     if delayed and generator.rng.random() < 0.05:
-        name, item = generator.rng.choice(delayed)
+        name, item, _ = generator.rng.choice(delayed)
         log, result = generator.append(commands.release(name, item.position))
         assert result is True
     else:

@@ -1,0 +1,1 @@
+"""The commands that inspect and change stored data other than single keys."""

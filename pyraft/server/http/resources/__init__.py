@@ -1,0 +1,1 @@
+"""The request handlers of resources that have several routes."""
