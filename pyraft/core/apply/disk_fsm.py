@@ -157,6 +157,9 @@ class _StoppableReader(io.BufferedIOBase):
         self._source = source
         self._is_stopping = is_stopping
 
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._source, name)  # such as peek(), which the same source has at startup
+
     def readable(self) -> bool:
         return True
 

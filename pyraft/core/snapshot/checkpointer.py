@@ -25,6 +25,7 @@ from .peer_snapshots import PeerSnapshots
 from .retention import LogRetention
 from .schedule import SnapshotSchedule
 from .snapshotter import Snapshotter, _Grown, _Reconfigured, _Requested, _Result, _Stop
+from .startup import list_snapshots
 
 if TYPE_CHECKING:
     from ..replication.snapshot_sender import SnapshotProvider
@@ -236,7 +237,14 @@ class Checkpointer(Snapshotter):
         """Return a snapshot for peers, which is written only if the log does not continue from any."""
         at = self._position(0)
         meta = self._full.find(lambda meta: meta.index <= at.index and self._retention.can_continue(meta))
-        return meta or self._write(check_wanted)
+        if meta is None:
+            meta = self._write(check_wanted)
+            if meta.id not in [kept.id for kept in list_snapshots(self._store)]:
+                raise StorageError(
+                    f"{type(self._store).__name__} did not keep it. An on-disk state machine needs a snapshot "
+                    "store that keeps snapshots, because its log is compacted without one"
+                )
+        return meta
 
     def _write(self, check_wanted: Callable[[], None] = lambda: None) -> SnapshotMeta:
         """Write a full snapshot of the current state, unless the server stops or ``check_wanted`` raises."""

@@ -7,6 +7,7 @@ import io
 import json
 import logging
 import os
+import pickle
 import shutil
 import threading
 import time
@@ -35,7 +36,7 @@ from pyraft import (
     Suffrage,
 )
 from pyraft.configuration import encode_configuration
-from pyraft.core.apply.disk_fsm import DiskFsm
+from pyraft.core.apply.disk_fsm import DiskFsm, stoppable
 from pyraft.core.state.checkpoint import load_checkpoint
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore, LMDBStore
@@ -307,6 +308,16 @@ class TestCommits:
         disk.reopen(0)
         disk.sync()
         assert fsm.calls == ["open", "restore", "close", "open", "sync"]
+
+    @pytest.mark.parametrize("wrap", [lambda source: source, io.BufferedReader])
+    def test_source_of_a_restore_works_with_the_standard_library(self, wrap):
+        source = stoppable(wrap(io.BytesIO(pickle.dumps(bytes(100_000)) + b"a\nb\nc")), lambda: False)
+        assert hasattr(source, "peek") == (wrap is io.BufferedReader)
+        assert pickle.load(source) == bytes(100_000)  # noqa: S301  (our own)
+        assert next(source) == b"a\n"
+        with io.TextIOWrapper(source) as text:
+            assert list(text) == ["b\n", "c"]
+        assert source.closed
 
     def test_failure_to_open_releases_the_directory(self, tmp_path):
         run(tmp_path, b"a")
@@ -675,6 +686,16 @@ class TestClusters:
             cluster.check_nothing_lost()
             for running in cluster.members.values():
                 eventually(lambda raft=running.raft: not raft.status().divergences, "the report ends")
+
+    def test_leader_whose_store_discards_snapshots_says_so(self, cluster):
+        member = wipe_follower(cluster)
+        for other in cluster.followers(member):
+            other.raft._node.snapshot_store.list = list
+        cluster.start(member.id)
+        eventually(
+            lambda: any("did not keep it" in text for text in cluster.leader().raft.status().problems),
+            "the problem is reported",
+        )
 
     def test_leader_without_room_for_the_snapshot_says_so_and_continues(self, cluster, monkeypatch):
         member = wipe_follower(cluster)
