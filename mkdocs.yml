@@ -88,6 +88,7 @@ nav:
       - design/membership.md
       - design/state-machines.md
       - design/snapshots-and-restore.md
+      - design/on-disk-state.md
       - design/storage.md
       - design/wire.md
       - design/embedding.md
