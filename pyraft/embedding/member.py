@@ -22,11 +22,14 @@ from ..cli.serve import configure_process, exit_code, stored_server_id
 from ..config import Config
 from ..errors import ConfigError, RaftError
 from ..fsm import FSM
+from ..runtime import ThreadRuntime
+from ..runtime.fs import write_durably
 from ..server import Server
+from ..server.verification import PeriodicVerification
 from ..status import RaftState
 from ..transport.tls import Tls
 from . import api
-from .protocol import MEMBER_SOCKET, STOP_SECONDS, Channel, Message, failure, file_hash
+from .protocol import FSM_NAME, MEMBER_SOCKET, STOP_SECONDS, Channel, Message, failure, file_hash
 
 _log = logging.getLogger("pyraft.embedding.member")
 _POLL_INTERVAL = 0.05
@@ -51,7 +54,7 @@ def main(directory: str, channel: Channel, lock: int) -> int:
         channel.send({"sources": _sources()})
         may_open.wait()
         if not stopping.is_set():
-            _serve(directory, arguments, channel, stopping)
+            _serve(directory, arguments, settings["fsm"], channel, stopping)
     except Exception as error:
         _log.error("the member failed: %s", _describe(error)["text"], exc_info=error)
         with suppress(OSError):
@@ -74,6 +77,13 @@ def _load(directory: str, settings: Message) -> dict[str, Any]:
     id, stored_id = settings["server"]["id"], stored_server_id(Path(directory))
     if stored_id and stored_id != id:
         raise ConfigError(f"the directory belongs to member {stored_id!r}, not {id!r}. IDs are permanent")
+    # The store would reject the state machine's commands in the log, and its next snapshot would discard them.
+    if stored_id and settings["fsm"] is None and (marker := Path(directory, FSM_NAME)).exists():
+        raise ConfigError(
+            f"the directory holds the state of fsm={marker.read_text(encoding='utf-8')!r}, which a member "
+            f"without it would lose. Pass that fsm= in every call. To discard that state, delete {marker}"
+        )
+    PeriodicVerification(ThreadRuntime(), settings["server"]["verify_interval"])  # This only validates it.
     tls = settings["tls"]
     if tls is not None and "files" in tls:
         tls = Tls.from_files(*tls["files"])
@@ -122,12 +132,19 @@ def _sources() -> dict[str, str]:
     }
 
 
-def _serve(directory: str, arguments: dict[str, Any], channel: Channel, stopping: threading.Event) -> None:
+def _serve(
+    directory: str,
+    arguments: dict[str, Any],
+    fsm_name: str | None,
+    channel: Channel,
+    stopping: threading.Event,
+) -> None:
     signals: list[int] = []
     # Do not set the event in the handler: the interrupted thread may be holding its lock.
     signal.signal(signal.SIGTERM, lambda number, frame: signals.append(number))
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     with Server(directory, clients=f"unix:{os.path.join(directory, MEMBER_SOCKET)}", **arguments) as server:
+        _record_fsm(Path(directory, FSM_NAME), fsm_name)
         _log.info("%s serves clients at %s pid=%s", arguments["id"], server.clients, os.getpid())
         with suppress(OSError):
             channel.send({"warnings": _ignored_settings(server, arguments["bootstrap"])})
@@ -137,6 +154,13 @@ def _serve(directory: str, arguments: dict[str, Any], channel: Channel, stopping
             pass
         if server.raft.failure is not None:
             raise server.raft.failure
+
+
+def _record_fsm(marker: Path, name: str | None) -> None:
+    if name is None:
+        marker.unlink(missing_ok=True)  # It may remain from data that was deleted.
+    elif not marker.exists() or marker.read_bytes() != name.encode():
+        write_durably(marker, name.encode())
 
 
 def _ignored_settings(server: Server, members: dict[str, str] | None) -> list[str]:

@@ -16,6 +16,8 @@ MEMBER_SOCKET = "member.sock"
 SUPERVISOR_SOCKET = "supervisor.sock"
 SUPERVISOR_LOCK = "supervisor.lock"
 LOG = "member.log"
+FSM_NAME = "member.fsm"
+"""The file that names the custom state machine with which the member last ran."""
 
 STOP_SECONDS = 20
 """Seconds that a member gets to shut down before it is killed."""

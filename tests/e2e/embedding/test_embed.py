@@ -184,6 +184,10 @@ def test_new_code_takes_effect_and_broken_code_leaves_the_member_running(machine
     old = machine.embed(fsm=counter)
     assert old.call(counter.add, 5).result() == 5
 
+    with pytest.raises(ConfigError, match="holds the state of fsm='reloaded_state:Counter'"):
+        machine.embed()
+    with pytest.raises(ConfigError, match="verify_interval must be"):
+        machine.embed(fsm=counter, verify_interval=-1)
     source.write_text("def broken(:\n")
     with pytest.raises(ConfigError, match="SyntaxError"):
         machine.embed(fsm=counter)
