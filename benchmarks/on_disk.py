@@ -25,7 +25,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
-from pyraft import Config, FSMSnapshot, Log, Raft, RaftState
+from pyraft import Config, FSMSnapshot, Log, Raft, RaftError, RaftState
 from pyraft.store import SqliteFSM
 from pyraft.transport import TcpTransport
 
@@ -85,12 +85,15 @@ def _update(row: int) -> bytes:
 class Member:
     """A member in its own process. The driver calls its public methods through a pipe."""
 
-    def __init__(self, path: str, id: str, members: dict[str, str]) -> None:
+    def __init__(self, path: str, id: str, members: dict[str, str], timeout: float) -> None:
         self._fsm = Rows()
         # The short log makes sure that a wiped member needs a snapshot. The long timeouts keep a busy disk from
         # changing the leader while the table is filled.
         config = Config(
-            trailing_logs=64, heartbeat_timeout=3.0, election_timeout=3.0, leader_lease_timeout=3.0
+            trailing_logs=64,
+            heartbeat_timeout=timeout,
+            election_timeout=timeout,
+            leader_lease_timeout=timeout,
         )
         transport = TcpTransport(members[id])  # This is the transport that Server uses.
         self._raft = Raft.open(
@@ -114,6 +117,12 @@ class Member:
             "times": self._fsm.times.copy(),
             **self._fsm.calls,
         }
+
+    def campaign(self) -> None:
+        """Start an election if there is no leader, instead of waiting for the long timeout."""
+        if self._raft.leader_id is None:
+            with suppress(RaftError):
+                self._raft.campaign().result()
 
     def compact(self, is_on: bool) -> None:
         settings = _COMPACTING if is_on else {"snapshot_threshold": 1 << 40}
@@ -155,8 +164,8 @@ class Member:
         return list(self._raft.verify_state(_TIMEOUT).result().digests.values())
 
 
-def _serve(pipe: Connection, path: str, id: str, members: dict[str, str]) -> None:
-    member = Member(path, id, members)
+def _serve(pipe: Connection, *settings: Any) -> None:
+    member = Member(*settings)
     with suppress(EOFError):
         while True:
             name, arguments = pipe.recv()
@@ -166,7 +175,8 @@ def _serve(pipe: Connection, path: str, id: str, members: dict[str, str]) -> Non
 class Cluster:
     """The driver's handle on three member processes."""
 
-    def __init__(self, home: Path, addresses: list[str]) -> None:
+    def __init__(self, home: Path, addresses: list[str], election_timeout: float = 3.0) -> None:
+        self._election_timeout = election_timeout
         self.home = home
         self.members = {f"n{number}": address for number, address in enumerate(addresses, 1)}
         self.peak_memory = 0.0
@@ -175,7 +185,8 @@ class Cluster:
     def start(self, id: str) -> None:
         context = multiprocessing.get_context("spawn")
         ours, theirs = context.Pipe()
-        process = context.Process(target=_serve, args=(theirs, str(self.home / id), id, self.members))
+        arguments = theirs, str(self.home / id), id, self.members, self._election_timeout
+        process = context.Process(target=_serve, args=arguments)
         process.start()
         theirs.close()
         self._running[id] = process, ours
@@ -209,9 +220,13 @@ class Cluster:
         raise TimeoutError(f"a step of the benchmark took more than {_TIMEOUT:g} s")
 
     def leader(self) -> str:
-        return str(
-            self.wait(lambda: next((id for id in self._running if self.call(id, "facts")["leads"]), None))
-        )
+        def find() -> str | None:
+            leaders = [id for id in self._running if self.call(id, "facts")["leads"]]
+            if not leaders:
+                self.call("n1", "campaign")
+            return leaders[0] if leaders else None
+
+        return str(self.wait(find, pause=0.2))
 
     def catch_up(self, id: str, leader: str) -> None:
         """Wait until ``id`` has applied what the leader had applied at the previous poll."""
