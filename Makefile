@@ -19,7 +19,7 @@ VENV_PY_ABS := $(if $(filter /%,$(VENV)),$(VENV_PY),$(CURDIR)/$(VENV_PY))
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-fast test-tcp test-lowest check lint types layers proto-check wheel-check wheel wheel-fast wheel-fast-check simulate-some simulate night mutants planted workloads interop integrations format proto docs bench bench-peers bench-all bench-compare env clean
+.PHONY: help demo test test-fast test-tcp test-lowest check lint types layers proto-check wheel-check wheel wheel-fast wheel-fast-check simulate-some simulate night mutants planted workloads interop integrations format proto docs bench bench-peers bench-all bench-compare bench-on-disk env clean
 .SUFFIXES:
 
 help:
@@ -51,6 +51,7 @@ help:
 	@echo 'make bench        benchmark this library (2 minutes; ARGS is passed to the benchmarks)'
 	@echo 'make bench-peers  compare with other libraries (up to 40 minutes); needs Go for hashicorp/raft'
 	@echo 'make bench-all    run all benchmarks (several hours); resumes if interrupted'
+	@echo 'make bench-on-disk  benchmark a state in SQLite (1 minute; ARGS="--megabytes 5000" sets its size)'
 	@echo 'make bench-compare BASE=<commit>   compare the performance of this checkout with a commit'
 	@echo 'make env          create $(VENV); other targets do this automatically'
 	@echo 'make clean        remove build and test artifacts, but keep $(VENV)'
@@ -198,6 +199,9 @@ bench-peers: $(PLOTS)
 
 bench-all: $(PLOTS)
 	$(VENV_PY) -m benchmarks all $(ARGS)
+
+bench-on-disk: $(STAMP)
+	$(VENV_PY) -m benchmarks.on_disk $(ARGS)
 
 bench-compare: $(STAMP)
 	$(VENV_PY) -m benchmarks compare "$(BASE)" $(ARGS)
