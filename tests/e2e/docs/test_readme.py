@@ -10,11 +10,12 @@ import pytest
 
 from pyraft.server import Server
 from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.embedded import kill_all
 from tests.support.ports import free_addresses, free_ports
 
 PROJECT = Path(__file__).parents[3]
 README = (PROJECT / "README.md").read_text(encoding="utf-8")
-PROGRAM, CLIENT_PROGRAM = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+PROGRAM, CLIENT_PROGRAM, EMBED_PROGRAM = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 TUTORIAL = (PROJECT / "docs" / "tutorial" / "1-replicated-counter.md").read_text(encoding="utf-8")
 QUICKSTART = PROJECT / "examples" / "quickstart.py"
 EXAMPLE = PROJECT / "examples" / "first_cluster.py"
@@ -72,6 +73,17 @@ def test_the_client_example_runs_against_a_server(tmp_path):
 
         assert re.fullmatch(r"fencing token: \d+\n", printed)
         assert server.client().get("colour").result().value == b"blue"
+
+
+@pytest.mark.slow
+def test_the_embed_example_runs_with_one_member(tmp_path):
+    members = {"n1": free_addresses(1)[0]}
+    program = EMBED_PROGRAM.replace("members=members", f"members={members}, timeout={WAIT_TIMEOUT}")
+    assert program != EMBED_PROGRAM
+    try:
+        assert run_program(program, tmp_path) == "visits: 1\n"
+    finally:
+        kill_all(tmp_path / "data")
 
 
 def run_program(program, directory):
