@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+import socket
 import subprocess
 from functools import cache
 from pathlib import Path
@@ -16,6 +17,8 @@ from pyraft.configuration import Configuration, Server, Suffrage
 from pyraft.core.rules.bootstrap import PeerInfo, describe_non_member
 from pyraft.core.rules.membership import Change, MembershipChange
 from pyraft.core.state.problems import describe_peer_error, startup_warnings
+from pyraft.errors import TransportError
+from pyraft.transport._tcp.connection import listen
 from tests.support.nodes import server
 
 KNOWN = Configuration.of_voters({"n1": "a:1", "n2": "b:1", "n3": "c:1"})
@@ -122,7 +125,14 @@ def real_messages():
         describe_peer_error("WRONG_VERSION_NUMBER", "n1", "a:1"),
         str(MembershipChange(Change.DEMOTE_VOTER, "n1")),
         str(MembershipChange(Change.ADD_NONVOTER, "n1", "a:1")),
+        port_in_use_message(),
     ]
+
+
+def port_in_use_message():
+    with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(TransportError) as raised:
+        listen(*taken.getsockname())
+    return str(raised.value)
 
 
 @pytest.mark.parametrize("index", range(len(ADVICE)), ids=[pattern[:30] for pattern, _ in ADVICE])
