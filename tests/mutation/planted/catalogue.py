@@ -16,6 +16,7 @@ from . import (
     dissertation,
     log_store,
     network,
+    on_disk,
     quorum,
     reads,
     recovery,
@@ -39,4 +40,5 @@ SUITES: tuple[Suite, ...] = (
     *client.SUITES,
     *reads.SUITES,
     *quorum.SUITES,
+    *on_disk.SUITES,
 )

@@ -21,6 +21,7 @@ from . import (
     leases,
     log_storage,
     membership,
+    on_disk,
     overtaken_snapshots,
     proposals,
     reads,
@@ -54,4 +55,5 @@ MUTANTS: tuple[Mutant, ...] = (
     *empty_disks.MUTANTS,
     *overtaken_snapshots.MUTANTS,
     *extensions.MUTANTS,
+    *on_disk.MUTANTS,
 )

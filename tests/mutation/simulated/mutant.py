@@ -23,7 +23,7 @@ class Mutant:
         source: The rule, defect or risk that the mutant is based on.
         also: Further edits, for a bug that needs changes in several places.
         threads: Whether the bug appears only under certain thread interleavings.
-        workload: The workload whose seeds must catch the bug: "core" or "service".
+        workload: The workload whose seeds must catch the bug: "core", "service" or "on-disk".
     """
 
     name: str

@@ -1,0 +1,68 @@
+"""Mutants in the order of the durable steps of an on-disk state machine."""
+
+from __future__ import annotations
+
+from .suite import Suite
+
+DURABLE_STEPS = Suite(
+    "after a crash or a power loss at any step, an on-disk state has applied each command exactly once",
+    ("tests/sim/scenarios/test_on_disk.py",),
+    (
+        (
+            "on-disk-checkpoint-without-sync",
+            "core/snapshot/checkpointer.py",
+            "                self._disk.sync()\n",
+            "                pass\n",
+        ),
+        (
+            "on-disk-compaction-without-checkpoint",
+            "core/snapshot/checkpointer.py",
+            "        node.state.save_checkpoint(meta)\n",
+            "",
+        ),
+        (
+            "on-disk-position-of-first-entry",
+            "core/apply/fsm_runner.py",
+            "disk.commit(last.index, last.term, mark)",
+            'disk.commit(logs[start].index, logs[start].term, b"")',
+        ),
+        (
+            "on-disk-applied-before-commit",
+            "core/apply/fsm_runner.py",
+            "            last = logs[end - 1]\n",
+            "            last = logs[end - 1]\n            self.applied_index = last.index\n",
+        ),
+        (
+            "on-disk-install-without-sync",
+            "core/apply/fsm_runner.py",
+            '        self.calling = "sync"\n        disk.sync()\n',
+            "",
+        ),
+        (
+            "on-disk-rejected-backup-not-discarded",
+            "core/apply/fsm_runner.py",
+            "disk.reopen(self.applied_index)",
+            "pass",
+        ),
+        (
+            "on-disk-startup-checkpoint-without-sync",
+            "core/snapshot/disk_startup.py",
+            "    if position is not found or base.id:\n",
+            "    if position is not found:\n",
+        ),
+        (
+            "on-disk-startup-restore-not-committed",
+            "core/snapshot/disk_startup.py",
+            "        disk.commit(*position)\n",
+            "",
+        ),
+        (
+            "on-disk-startup-replays-from-checkpoint",
+            "core/snapshot/disk_startup.py",
+            "_with_members(position, base, state)",
+            "newest",
+        ),
+    ),
+)
+
+SUITES = (DURABLE_STEPS,)
