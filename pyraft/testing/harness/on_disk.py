@@ -129,6 +129,8 @@ class WatchedState:
 
     def _sync(self, original: Callable[[], None]) -> None:
         disk = self._disk
+        if self._is_staged:
+            self._checker.violate("I8", f"{disk.server} called sync() between a restore and its commit")
         disk.pass_point("before sync")
         self._fail_if_full()
         original()

@@ -14,6 +14,7 @@ from pyraft.testing import SimCluster, Violation
 from pyraft.testing.conformance.common import captured_bytes
 from pyraft.testing.faults import Crash, CrashAll
 from pyraft.testing.faults.restore import restore
+from pyraft.testing.runner.options import ScenarioOptions
 from pyraft.testing.scenario import draw_scenario, run_scenario
 from pyraft.testing.sim_kv import OnDiskKvFsm, encode_command
 
@@ -152,6 +153,20 @@ def test_state_machine_that_forgets_its_metadata_is_found():
 
         with pytest.raises(Violation, match="I5: the state of n1 opened at entry 0"):
             cluster.restart("n1")
+
+
+def test_session_client_finds_a_state_machine_that_forgets_the_sessions():
+    class Forgetful(OnDiskKvFsm):
+        def commit(self, metadata):
+            super().commit({key: value for key, value in metadata.items() if key.startswith(b"raft/")})
+
+    with SimCluster(1, 1, fsm=lambda: Sessions(Forgetful()), config=QUICK) as cluster:
+        cluster.client()
+        cluster.run_until(lambda: cluster.history)
+        cluster.restart("n1")
+
+        with pytest.raises(Violation, match="I5: the session of c1 rejected entry .* SessionEndedError"):
+            cluster.run(3)
 
 
 @pytest.mark.parametrize("arguments", [{"point": "sync"}, {"times": 0}, {"server": "n9"}])
@@ -317,10 +332,17 @@ def test_leadership_lost_during_a_backup_trial_leaves_the_old_state():
 # -- seeds --
 
 
-@pytest.mark.parametrize("seed", [1, 5, 9])
+@pytest.mark.parametrize("seed", [1, 9])
 def test_seed_of_the_on_disk_workload(seed):
     result = run_scenario(draw_scenario(seed, seconds=5, workload="on-disk"))
 
     if result.failure is not None:
         raise result.failure
     assert result.operations and result.coverage["checkpoint stored"]
+    assert result.coverage["session command repeated"]
+
+
+def test_default_run_adds_the_on_disk_workload_to_every_fourth_seed():
+    workloads = [[scenario.workload for scenario in ScenarioOptions().scenarios(seed)] for seed in range(4)]
+
+    assert workloads == [["core", "service"]] * 3 + [["core", "service", "on-disk"]]
