@@ -26,7 +26,6 @@ from ..checkers.linearizability import Operation
 from ..sim.arguments import check_command
 from ..sim.runtime import SimSignal
 from ..sim.server import SimServer
-from ..sim.violation import Violation
 from ..sim_kv import CommandRefused, draw_operation, encode_command
 from .cluster import BaseCluster
 
@@ -332,7 +331,7 @@ class SessionKvClient(KvClient):
             return
         self._cluster.checker.coverage_observer.reached("session command repeated")
         if outcome.value != expected:
-            raise Violation(
+            self._cluster.checker.violate(
                 "I5",
                 f"{self._name} repeated {entry.data!r} as entry {outcome.index} and received "
                 f"{outcome.value!r}, but its first result was {expected!r}",
@@ -348,9 +347,9 @@ class SessionKvClient(KvClient):
             if not isinstance(error, SessionEndedError) or not any(
                 checker.restores.is_user_restore(log.index, log.term) for log in since_open
             ):
-                raise Violation(
+                checker.violate(
                     "I5", f"the session of {self._name} rejected entry {outcome.index} with {error!r}"
-                ) from error
+                )
             self._session = 0
             return True
         return False
