@@ -58,7 +58,7 @@ class DiskFsm:
 
         Raises:
             FSMFailedError: If the state machine cannot open the state.
-            StorageError: If the directory cannot be created or the position is corrupt.
+            StorageError: If the directory cannot be created, or the state or its position is corrupt.
         """
         with disk_errors(f"cannot create the state directory {self.directory}"):
             make_directory(Path(self.directory))
@@ -134,7 +134,7 @@ class DiskFsm:
         try:
             return method(*arguments)
         except BaseException as error:  # includes SystemExit: user code must not end the thread silently
-            if name == "open" and isinstance(error, KeyboardInterrupt):
+            if name == "open" and isinstance(error, KeyboardInterrupt | CorruptStoreError):
                 raise
             self._failure = FSMFailedError(
                 f"OnDiskFSM.{name} failed for the state in {self.directory} with {error!r}. Fix the cause, "

@@ -319,6 +319,13 @@ class TestCommits:
             assert list(text) == ["b\n", "c"]
         assert source.closed
 
+    def test_corruption_that_open_reports_keeps_its_type(self, tmp_path):
+        def corrupt() -> None:
+            raise CorruptStoreError("a file is missing")
+
+        with pytest.raises(CorruptStoreError, match=r"^a file is missing$"):
+            open_single(tmp_path, DiskRecorder(open=corrupt))
+
     def test_failure_to_open_releases_the_directory(self, tmp_path):
         run(tmp_path, b"a")
         with pytest.raises(FSMFailedError, match=r"OnDiskFSM\.open failed"):
