@@ -217,11 +217,20 @@ class _Files:
         self._staged: Database | None = None
         self._is_closed = False
         make_directory(directory)
+        is_new = not (directory / _CURRENT).exists()
         name, self._number = self._find_current()
-        self.current = Database(directory / name, fsm.configure)
+        path = directory / name
+        # If the database is lost, the server may reject the directory. A substitute under another name leaves
+        # the remaining files untouched until the first commit.
+        self._is_substitute = not is_new and not (path.exists() and path.stat().st_size)
+        if self._is_substitute:
+            path = self._next_path()
+            _delete(path)
+        self.current = Database(path, fsm.configure)
         try:
             sync_directory(directory)
-            self._remove_unused()
+            if not self._is_substitute:
+                self._remove_unused()
         except BaseException:
             self.current.close()
             raise
@@ -256,8 +265,7 @@ class _Files:
 
     def stage(self, source: BinaryIO, schema: str) -> Database:
         """Copy ``source`` into a new database and verify it."""
-        self._number += 1
-        path = self._directory / f"state-{self._number}.sqlite"
+        path = self._next_path()
         with ExitStack() as undo:
             undo.callback(self._remove_unused)
             try:
@@ -283,15 +291,20 @@ class _Files:
         return staged
 
     def install_staged(self) -> None:
-        """Make the staged database the current one, if there is one."""
+        """Make the staged database, or else a substitute, the one that ``CURRENT`` names."""
         staged = self._staged
         if staged is None:
+            if self._is_substitute:
+                self.current.sync_all()
+                self._is_substitute = False  # From here on, CURRENT may name it, so it must not be deleted.
+                self._point_to(self.current)
+                self._remove_unused()
             return
         staged.sync_all()
         sync_directory(self._directory)
-        self._staged = None  # From here on, CURRENT may name it, so it must not be deleted.
+        self._staged, self._is_substitute = None, False  # As above.
         try:
-            write_durably(self._directory / _CURRENT, f"{staged.path.name}\n".encode())
+            self._point_to(staged)
         except BaseException:
             staged.close()
             raise
@@ -312,6 +325,15 @@ class _Files:
                 self._remove_unused()
         finally:
             self.current.close()
+        if self._is_substitute:
+            _delete(self.current.path)
+
+    def _next_path(self) -> Path:
+        self._number += 1
+        return self._directory / f"state-{self._number}.sqlite"
+
+    def _point_to(self, database: Database) -> None:
+        write_durably(self._directory / _CURRENT, f"{database.path.name}\n".encode())
 
     def _check_open(self) -> None:
         if self._is_closed:
@@ -352,6 +374,11 @@ class _Snapshot(FSMSnapshot):
 
     def release(self) -> None:
         self._view.release()
+
+
+def _delete(database: Path) -> None:
+    for suffix in ("-wal", "-shm", "-journal", ""):
+        Path(f"{database}{suffix}").unlink(missing_ok=True)
 
 
 def _copy(source: BinaryIO, path: Path) -> None:

@@ -11,6 +11,7 @@ import shutil
 import sqlite3
 import threading
 from contextlib import closing, suppress
+from pathlib import Path
 
 import pytest
 
@@ -298,6 +299,24 @@ def test_a_snapshot_outlives_a_restore_and_a_close(opened):
     other.restore(persisted(snapshot))
     other.commit({})
     assert values(other) == [1]
+
+
+@pytest.mark.parametrize("lose", [Path.unlink, lambda path: path.write_bytes(b"")])
+def test_the_remains_of_a_lost_database_stay_until_the_first_commit(opened, tmp_path, lose):
+    write(opened(), "INSERT INTO t (v) VALUES ('old')")
+    directory = shutil.copytree(tmp_path / "a", tmp_path / "lost")
+    lose(directory / "state-1.sqlite")
+    before = {path.name: path.read_bytes() for path in directory.iterdir()}
+    fsm = opened("lost")
+    shutil.copytree(directory, tmp_path / "crashed")
+    fsm.close()
+    assert {path.name: path.read_bytes() for path in directory.iterdir()} == before
+
+    fsm = opened("crashed")
+    write(fsm, "INSERT INTO t (v) VALUES ('new')")
+    fsm.close()
+    assert values(opened("crashed")) == ["new"]
+    assert not list((tmp_path / "crashed").glob("state-1.*"))
 
 
 def test_a_restore_is_staged_until_the_commit(opened, tmp_path):
