@@ -2,6 +2,7 @@
 
 import argparse
 import json
+from contextlib import suppress
 
 from pyraft import Client, Log, query
 from pyraft.server import Server
@@ -42,7 +43,7 @@ def main() -> None:
     if (id := args.action) in members:
         path = f"{args.data}/{id}"
         server = Server(path, id=id, address=members[id], clients=http[id], bootstrap=members, fsm=Orders())
-        with server:
+        with suppress(KeyboardInterrupt), server:
             server.raft.wait_stopped()
         return
     with Client(list(http.values()), timeout=60) as client:  # The client retries, and an order counts once.
