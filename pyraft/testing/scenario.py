@@ -48,7 +48,7 @@ from .faults.profiles import (
     draw_standalone_faults,
 )
 from .harness.trace import Recorder
-from .service.actors import ROLES
+from .service.actors import ROLES, JobUser
 from .service.cluster import ServiceCluster
 from .service.faults import CORE_FAULTS, SERVICE_FAULTS, draw_service_faults
 from .service.limits import TightLimits
@@ -63,6 +63,7 @@ _T = TypeVar("_T", bound="FaultSpec | ClientSpec | Scenario")
 _VERSION = 1
 _MAX_SERVERS = 25
 _EPISODE_PROBABILITY = 0.25  # the probability that a seed runs episodes instead of other faults
+_JOBS_PROBABILITY = 0.3  # of the seeds of the service workload
 _TIGHT_LIMITS_PROBABILITY = 0.25  # of the seeds of the service workload
 _MAX_COMMAND_BYTES = 1000  # bytes; longer than any KvFsm command
 
@@ -440,10 +441,13 @@ def _with_service(scenario: Scenario, faults: list[Fault]) -> Scenario:
         "watcher": [0.5],
         "reader": [6.0],
         "plain": [6.0],
+        "jobs": [4.0, 10.0],
     }
     clients = [
         ClientSpec(rng.choice(rates[kind.role]), keys, rng.choice([1, 4]), haste=0.3) for kind in ROLES
     ]
+    if rng.random() >= _JOBS_PROBABILITY:  # The other seeds cover the lower cluster versions.
+        clients = clients[: ROLES.index(JobUser)]
     faults = draw_service_faults(Random(f"scenario/{scenario.seed}/service faults"), faults)
     scenario = replace(
         scenario,

@@ -19,6 +19,7 @@ from ...client.recipes.grants import Hold
 from ...client.recipes.watch import Watch
 from ...errors import (
     ClusterUnavailableError,
+    CommandFailedError,
     ConfigError,
     LockLostError,
     LockTimeoutError,
@@ -36,7 +37,20 @@ from ..harness.cluster import BaseCluster
 from ..sim.runtime import SimClock, SimRuntime
 from ..sim.tasks import TaskGroup
 from .frontend import CLIENT_PORT, Frontend
-from .history import DENIAL, LOCKS, PREFIX, QUEUE, History, Holding, Keys, Read, SessionPromise, View, Write
+from .history import (
+    DENIAL,
+    JOBS,
+    LOCKS,
+    PREFIX,
+    QUEUE,
+    History,
+    Holding,
+    Keys,
+    Read,
+    SessionPromise,
+    View,
+    Write,
+)
 from .link import Link, SimHttpTransport
 
 EXPECTED_ERRORS = (
@@ -218,14 +232,21 @@ class Actor(ABC):
         put = partial(client.put, key, value, expect=expect, ttl=ttl, bound=is_ephemeral)
         return self._submit(command, put, ttl or 0.0)
 
-    def process_item(self, timeout: float, seconds: float, is_failing: bool) -> None:
+    def process_item(
+        self,
+        timeout: float,
+        seconds: float,
+        is_failing: bool,
+        name: str = QUEUE,
+        max_attempts: int | None = None,
+    ) -> None:
         """Wait up to ``timeout`` for a queue item, work on it for ``seconds``, and acknowledge or requeue it."""
-        job = self._claim(self.client.queue(QUEUE).take(timeout))
+        job = self._claim(self.client.queue(name, max_attempts=max_attempts).take(timeout))
         if job is None:
             return
-        holding = self._rely_on(job, QUEUE, job.item, seconds)
+        holding = self._rely_on(job, name, job.item, seconds)
         if is_failing:
-            job.requeue().result()
+            job.requeue(f"failed at {self._cluster.now}" if name == JOBS else None).result()
             return
         holding.acked = self._cluster.now
         job.done().result()
@@ -371,6 +392,32 @@ class Worker(Actor):
         self.process_item(rng.choice([0.0, 3.0, 3.0]), seconds, is_failing)
 
 
+class JobUser(Actor):
+    """An application that puts and takes items with delays and limits, and manages their dead letters."""
+
+    role = "jobs"
+
+    def operate(self, rng: Random) -> None:
+        try:
+            self._operate(rng)
+        except CommandFailedError as error:
+            if error.kind != "ClusterVersionTooLow":  # The version cannot rise while a member is down.
+                raise
+
+    def _operate(self, rng: Random) -> None:
+        roll = rng.random()
+        queue = self.client.queue(JOBS, max_attempts=rng.choice([1, 2, 4]), max_size=rng.choice([3, 20]))
+        if roll < 0.4:
+            item = b"job %d" % self._unique()
+            queue.put(item, delay=rng.choice([0.0, 0.0, 0.5, 3.0])).result()
+            self._history.jobs.append(item)
+        elif roll < 0.92:
+            timeout, seconds = rng.choice([0.0, 0.5]), rng.choice([0.01, 0.01, 1.0])
+            self.process_item(timeout, seconds, rng.random() < 0.7, JOBS, rng.choice([None, None, 2]))
+        else:
+            rng.choice([queue.requeue_dead, queue.requeue_dead, queue.purge_dead, queue.purge])().result()
+
+
 class Watcher(Actor):
     """An application that maintains a copy of the keys from a watch. Each operation replaces the watch.
 
@@ -426,5 +473,7 @@ ROLES: tuple[type[Actor], ...] = (
     Worker,
     Reader,
     PlainWriter,
+    JobUser,
+    JobUser,
 )
 """The application of each client, by position. The sequence repeats for further clients."""

@@ -145,6 +145,9 @@ def check_grants(run: Evidence) -> None:
         end = _guaranteed_end(run, holding)
         if end <= holding.start:
             continue
+        job = run.timeline.jobs.jobs.get(holding.item or b"")
+        if job is not None and job.was_revived and run.timeline.restores:
+            continue  # A restore does not recognize an item that was requeued as a dead letter.
         earlier = by_resource.setdefault((holding.name, holding.item), [])
         others = [other for other, other_end in earlier if other_end > holding.start]
         if len(others) >= LOCKS.get(holding.name, 1):
@@ -174,6 +177,20 @@ def check_queue(run: Evidence) -> None:
             raise Violation("queue", f"done() succeeded for {job}, but did not remove the item")
 
 
+def check_jobs(run: Evidence) -> None:
+    """Check that no delay ends early, that limits are respected, and that every acknowledged put added its item."""
+    timeline = run.timeline
+    for fault in timeline.jobs.faults:
+        raise Violation("queue", fault)
+    for item in run.history.jobs:
+        if item not in timeline.jobs.jobs:
+            raise Violation("queue", f"the put of {item!r} was acknowledged, but added no item")
+    for item, job in timeline.jobs.jobs.items():
+        start, end = timeline.times[job.put], timeline.times[job.available or job.put]
+        if job.available and end - start + run.clocks.excess(start, end, MAX_RATE) < job.delay / MAX_RATE:
+            raise Violation("queue", f"{item!r} with delay={job.delay:g} was ready after {end - start:.3f} s")
+
+
 def check_waiters(run: Evidence) -> None:
     """Check that no client waits for a lock or a queue item that is available."""
     for index, name in run.timeline.stalled:
@@ -188,6 +205,7 @@ CHECKS: tuple[Callable[[Evidence], None], ...] = (
     check_sessions,
     check_grants,
     check_queue,
+    check_jobs,
     check_waiters,
 )
 """The checks that run at the end of every run."""

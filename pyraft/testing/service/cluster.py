@@ -19,7 +19,7 @@ from ..sim.violation import Violation
 from .actors import EXPECTED_ERRORS, ROLES, Actor, Watcher, as_keys
 from .checkers import CHECKS, Evidence
 from .frontend import Frontend, new_state_machine
-from .history import LOCKS, PREFIX, QUEUE, History
+from .history import JOBS, LOCKS, PREFIX, QUEUE, History
 from .limits import lift_limits
 from .restored_state import check_restored_states
 from .timeline import ClockLog, Timeline, queue_items
@@ -131,7 +131,10 @@ class ServiceCluster(SimCluster):
         self._expect_of_store(
             "a lock or a queue item is still held although no client uses it",
             timeout,
-            lambda store: not any(store.holders(name) for name in (*LOCKS, QUEUE)),
+            lambda store: not any(store.holders(name) for name in (*LOCKS, QUEUE, JOBS)),
+        )
+        self._expect_of_store(
+            "a delay did not end", timeout, lambda store: not store.queue_size(JOBS).delayed
         )
         self._on_clients("the queue does not deliver its items", timeout, self._drain_queue)
         self._on_clients("a client did not close", timeout, lambda actor: actor.close())

@@ -11,6 +11,8 @@ PREFIX = "k/"
 LOCKS = {"lock": 1, "semaphore": 2, "quiet lock": 1}
 """The number of slots of each lock."""
 QUEUE = "queue"
+JOBS = "jobs"
+"""The queue whose items have delays and limits. Using it raises the cluster version to 3."""
 DENIAL = "a fault revoked the client's access"
 """The text of an injected denial of access, which a client reports as a ``ConfigError``."""
 
@@ -116,6 +118,7 @@ class History:
     views: list[View] = field(default_factory=list)
     holdings: list[Holding] = field(default_factory=list)
     promises: list[SessionPromise] = field(default_factory=list)
+    jobs: list[bytes] = field(default_factory=list)  # The items whose put into ``JOBS`` was acknowledged.
 
     def __len__(self) -> int:
         return len(self.writes) + len(self.reads) + len(self.views) + len(self.holdings)

@@ -17,7 +17,8 @@ from ...log import Log, LogType
 from ...store import Sessions, Store, commands, extensions
 from ...store.changes import OVERHEAD
 from ..harness.cluster import BaseCluster
-from .history import LOCKS, QUEUE, Keys
+from .history import JOBS, LOCKS, QUEUE, Keys
+from .jobs import JobModel
 
 _SAMPLE_INTERVAL = 0.05  # virtual seconds
 
@@ -80,7 +81,8 @@ class Timeline:
         revoked: The index at which a grant ended, by (name, fencing token).
         timed_out: The index at which the leader expired a session, by the session's ID and TTL.
         stalled: An (index, name) pair whenever a lock or queue has both a waiter and something to grant.
-        removed: An (index, item) pair for each item that left the queue other than by a restore.
+        removed: An (index, item) pair for each item that left a queue other than by a restore or a purge.
+        jobs: The model of the queue with delays and limits.
     """
 
     def __init__(self, cluster: BaseCluster) -> None:
@@ -93,6 +95,7 @@ class Timeline:
         self.timed_out: dict[tuple[int, float], int] = {}
         self.stalled: list[tuple[int, str]] = []
         self.removed: list[tuple[int, bytes]] = []
+        self.jobs = JobModel()
         self._store = _RecordingStore()
         self._sessions = Sessions(self._store)
         self._cells: dict[str, tuple[bytes, int, int]] = {}  # The value, the revision and the owning session.
@@ -119,6 +122,7 @@ class Timeline:
         )
         self._cells = dict(self._store._table.cells)
         self._items = queue_items(self._store)
+        self.jobs.restore(self._store, index)
 
     def _apply(self, log: Log) -> None:
         grants = self._grants()
@@ -130,6 +134,8 @@ class Timeline:
         for semaphore in self._store._capture_semaphores():
             if semaphore.waiters and (semaphore.free or len(semaphore.granted) < semaphore.slots):
                 self.stalled.append((log.index, semaphore.name))
+        command = commands.decode(log.data)[1:] if self._store.received else []
+        self.removed += [(log.index, item) for item in self.jobs.apply(self._store, log, command)]
         if self._store.received:
             self._store.received.clear()
             self.applied.setdefault(log.data, []).append(Applied(log.index, self._execute(log)))
@@ -147,7 +153,9 @@ class Timeline:
             self.revoked.setdefault(grant, index)  # A restore can bring back a grant that has ended.
 
     def _grants(self) -> set[tuple[str, int]]:
-        return {(name, holder.token) for name in (*LOCKS, QUEUE) for holder in self._store.holders(name)}
+        return {
+            (name, holder.token) for name in (*LOCKS, QUEUE, JOBS) for holder in self._store.holders(name)
+        }
 
     def _execute(self, log: Log) -> Any:
         """Apply a command to the model and return its result. Undo it if it grows the state beyond the limit."""
@@ -160,7 +168,7 @@ class Timeline:
 
     def _size(self) -> int:
         sizes = [len(key) + len(value) for key, (value, _, _) in self._cells.items()]
-        return sum(size + OVERHEAD for size in (*sizes, *map(len, self._items)))
+        return self.jobs.size + sum(size + OVERHEAD for size in (*sizes, *map(len, self._items)))
 
     def _execute_without_limit(self, log: Log) -> Any:
         cells = self._cells

@@ -31,7 +31,7 @@ from . import (
     wakeups,
 )
 from .mutant import Mutant
-from .service import attempts, decisions, durations, restored
+from .service import attempts, decisions, durations, queues, restored
 
 MUTANTS: tuple[Mutant, ...] = (
     *elections.MUTANTS,
@@ -49,6 +49,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *decisions.MUTANTS,
     *attempts.MUTANTS,
     *durations.MUTANTS,
+    *queues.MUTANTS,
     *service_restores.MUTANTS,
     *restored.MUTANTS,
     *lease_timing.MUTANTS,

@@ -21,6 +21,7 @@ from pyraft.testing.service import checkers
 from pyraft.testing.service.actors import ROLES
 from pyraft.testing.service.cluster import ServiceCluster
 from pyraft.testing.service.faults import BadClientLinks, CutClients
+from pyraft.testing.service.jobs import Job
 from pyraft.testing.service.timeline import Timeline
 
 QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
@@ -111,6 +112,14 @@ def remove_an_unacknowledged_item(run):
     run.timeline.removed.append((1, b"item"))
 
 
+def end_a_delay_early(run):
+    run.timeline.jobs.jobs[b"item"] = Job(put=1, delay=100.0, max_attempts=0, available=2)
+
+
+def lose_an_acknowledged_job(run):
+    run.history.jobs.append(b"item")
+
+
 @pytest.mark.parametrize(
     ("tamper", "invariant"),
     [
@@ -125,11 +134,14 @@ def remove_an_unacknowledged_item(run):
         (hold_a_lock_twice, "exclusion"),
         (reuse_a_token, "fencing"),
         (remove_an_unacknowledged_item, "queue"),
+        (end_a_delay_early, "queue"),
+        (lose_an_acknowledged_job, "queue"),
     ],
 )
 def test_checkers_report_a_falsified_run(finished, tamper, invariant):
     timeline = copy.copy(finished.timeline)
     timeline.applied, timeline.removed = copy.deepcopy((timeline.applied, timeline.removed))
+    timeline.jobs = copy.deepcopy(timeline.jobs)
     run = finished._replace(history=copy.deepcopy(finished.history), timeline=timeline)
     tamper(run)
 
