@@ -204,6 +204,12 @@ def _add_serving(commands: Any) -> None:
         "working directory or the Python path, and CLASS is called without arguments",
     )
     serve.add_argument(
+        "--store",
+        action="store_true",
+        help="with --fsm, also serve keys, locks and queues; they are enabled, permanently, once every member "
+        "has this flag",
+    )
+    serve.add_argument(
         "--tokens",
         type=_path,
         metavar="FILE",

@@ -16,7 +16,7 @@ from ..log import LogType
 from ..logstore import LMDBStore
 from ..recovery import read_config_json, recover_cluster, recover_members
 from ..snapshots import FileSnapshotStore
-from ..store import Sessions, Store, commands
+from ..store import Sessions, Store, commands, extensions
 from ..store.formats import session_snapshot, store_snapshot
 from ..transport import InmemNetwork, InmemTransport
 from .entries import format_members
@@ -80,6 +80,8 @@ def _uses_store(stopped: StoppedServer) -> bool:
     while index and index <= last:
         logs = store.get_logs(index, last, _READ_BYTES)
         for log in logs:
+            if log.extensions == extensions.enable_store():
+                return False
             if log.type is LogType.COMMAND and log.data:
                 try:
                     commands.check(log.data)

@@ -217,6 +217,7 @@ def _open(options: Namespace) -> Server:
         bootstrap=None if options.join else members or {options.id: advertised},
         join=options.join,
         fsm=None if options.fsm is None else _create_fsm(options.fsm),
+        store=options.store,
         tls=_tls(options),
         rights=Rights.load(options.tokens) if options.tokens else None,
         insecure=options.insecure,

@@ -52,7 +52,7 @@ def apply_once(client: ClusterClient, encode: Callable[[], bytes], ttl: float | 
     # distinguishes this session from another client's session with the same ID.
     session_ttl = _SESSION_SECONDS + random.SystemRandom().random()
     try:
-        id, max_bytes = client.post_idempotent(
+        id, max_bytes, is_side_store = client.post_idempotent(
             f"/v1/sessions?ttl={session_ttl!r}", b"", _decode_session, is_write=False
         )
     except RejectedError:
@@ -61,7 +61,8 @@ def apply_once(client: ClusterClient, encode: Callable[[], bytes], ttl: float | 
         if len(command) > max_bytes:
             return None
         # The fields are the protocol version, the sequence number, answered_below, the commands and the TTL.
-        body = pack([1, 1, 1, [[command, ttl] if ttl else command], session_ttl])
+        field = [command, ttl or 0.0, "store"] if is_side_store else [command, ttl] if ttl else command
+        body = pack([1, 1, 1, [field], session_ttl])
         result, failure = client.post_idempotent(f"/v1/sessions/{id}", body, _decode_outcome, is_write=True)
     finally:
         client.try_once("DELETE", f"/v1/sessions/{id}?ttl={session_ttl!r}")
@@ -70,11 +71,13 @@ def apply_once(client: ClusterClient, encode: Callable[[], bytes], ttl: float | 
     return int(result)
 
 
-def _decode_session(endpoint: Endpoint, response: HttpResponse) -> tuple[int, int]:
-    """Return the session's id and the maximum size of a key-value store command in it."""
+def _decode_session(endpoint: Endpoint, response: HttpResponse) -> tuple[int, int, bool]:
+    """Return the session's id, the maximum size of a key-value store command, and whether to mark one."""
     _, id, max_bytes, *_ = decode_fields(endpoint, response, 3)
     # A custom state machine must never receive a key-value store command. A limit of 0 prevents sending it.
-    return id, 0 if response.headers.get("pyraft-state") == "other" else max_bytes
+    is_side_store = response.headers.get("pyraft-store") == "on"
+    has_store = is_side_store or response.headers.get("pyraft-state") != "other"
+    return id, max_bytes if has_store else 0, is_side_store
 
 
 def _decode_outcome(endpoint: Endpoint, response: HttpResponse) -> tuple[Any, Exception | None]:

@@ -114,6 +114,9 @@ class Outbox:
     def __init__(self, runtime: Runtime, timers: Timers) -> None:
         self.last_error = ""  # The last error since a successful response, for error messages.
         self.has_store = True  # Whether the cluster's state machine is a ``Store``.
+        # For any other state machine: whether the cluster has enabled a ``Store`` beside it ("on" or "off"), or
+        # None if the servers are too old to tell that store's commands apart.
+        self.side_store: str | None = None
         self.session = ""  # The path of the open session.
         self._runtime = runtime
         self._timers = timers
@@ -213,7 +216,7 @@ class Outbox:
         with self._lock:
             for command in self._numbered:
                 if command.is_reported and self._can_replace(command):
-                    command.data, command.ttl = _NOOP, 0.0
+                    command.data, command.ttl, command.any_state_machine = _NOOP, 0.0, False
                     command.preferred = b""
             size = sum(len(command.data) + len(command.preferred) for command in self._numbered)
             while self._unsent and len(self._numbered) < MAX_BATCH_COMMANDS:
@@ -221,7 +224,7 @@ class Outbox:
                 size += len(command.data) + len(command.preferred)
                 is_sendable = not command.is_reported and len(command.data) <= max_command_bytes
                 is_sendable = is_sendable and not self._is_from_ended_session(command)
-                is_sendable = is_sendable and (self.has_store or command.any_state_machine)
+                is_sendable = is_sendable and self._is_supported(command)
                 if is_sendable and self._numbered and size > MAX_BATCH_BYTES:
                     break
                 self._unsent.popleft()
@@ -238,7 +241,7 @@ class Outbox:
             error: RaftError
             if self._is_from_ended_session(command):
                 error = SessionEndedError()
-            elif not self.has_store and not command.any_state_machine:
+            elif not self._is_supported(command):
                 error = UnsupportedProtocolError(
                     "the cluster runs a custom state machine without keys, locks or queues; use call() or "
                     "apply()"
@@ -251,6 +254,15 @@ class Outbox:
                 error = CommandTooLargeError(f"{text}; split it into smaller commands")
             self.report(command, None, error)
         return batch
+
+    def _is_supported(self, command: Command) -> bool:
+        return self.has_store or command.any_state_machine or self.side_store is not None
+
+    def encode(self, command: Command) -> bytes | list[Any]:
+        """Return the form in which a batch contains ``command``."""
+        if not self.has_store and not command.any_state_machine:
+            return [command.data, command.ttl, "store"]
+        return [command.data, command.ttl] if command.ttl else command.data
 
     def start_attempt(self, batch: Sequence[Command]) -> bool:
         """Mark ``batch`` as in flight and return True, or return False if it must no longer be sent."""
@@ -345,7 +357,7 @@ class Outbox:
 
     def _can_replace(self, command: Command) -> bool:
         """Return whether a no-op can be sent under the command's sequence number."""
-        return self.has_store and _is_store_command(command.data)
+        return _is_store_command(command.data) if self.has_store else self.side_store == "on"
 
     # ── Completion ──
 

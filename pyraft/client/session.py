@@ -232,6 +232,7 @@ class ClientSession:
             return
         self._max_command_bytes = max_command_bytes
         self._outbox.has_store = response.headers.get("pyraft-state") != "other"
+        self._outbox.side_store = response.headers.get("pyraft-store")
         self.session_ttl = ttl
         # Set the path before the id: a thread that sees the id goes on to read the path.
         self.path = f"/v1/sessions/{session}?ttl={ttl!r}"
@@ -243,7 +244,7 @@ class ClientSession:
         """Send a batch of commands. An empty batch is a keepalive."""
         sent_at, endpoint = self._runtime.through_sleep(), self._retry.endpoint
         number = batch[0].number if batch else self._outbox.next_number
-        data = [[command.data, command.ttl] if command.ttl else command.data for command in batch]
+        data = [self._outbox.encode(command) for command in batch]
         # The fields are the format version, the first sequence number, the lowest number that still
         # awaits a result, the commands, the ttl that identifies the session, and optionally the
         # preferred forms of commands by sequence number.
@@ -268,6 +269,8 @@ class ClientSession:
             self._fail_over(error)
             return
         self._endpoints.record_response(endpoint, index)
+        if self._outbox.side_store != "on":  # It is never disabled again, but a member may lag.
+            self._outbox.side_store = response.headers.get("pyraft-store", self._outbox.side_store)
         self._record_alive(sent_at)
         self._outbox.complete(batch, results)
         # The outcome of commands without a result is unknown.

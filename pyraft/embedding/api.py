@@ -35,6 +35,7 @@ def embed(
     id: str,
     members: Mapping[str, str] | None = None,
     fsm: str | Callable[[], FSM] | None = None,
+    store: bool = True,
     address: str | None = None,
     advertise: str | None = None,
     join: str | None = None,
@@ -62,6 +63,7 @@ def embed(
         fsm: The state machine as "module:Class", or the class itself. The member imports it with the caller's
             ``sys.path``, working directory and environment, and calls it without arguments. Defaults to the
             key-value store.
+        store: Whether to serve keys, locks and queues beside ``fsm``, as for ``pyraft.server.Server``.
         address: The "host:port" to listen on for other members. Defaults to this member's in ``members``.
         advertise: The address at which other members reach this one. Defaults to this member's in ``members``.
         join: The "host:port" of a member of a running cluster to join, instead of bootstrapping one.
@@ -78,10 +80,12 @@ def embed(
         NodeFailedError: The member died while starting, or did not start in time.
     """
     check_directory_path(directory)
+    if type(store) is not bool:
+        raise ConfigError(f"store must be True or False, got {store!r:.80}")
     path = os.path.realpath(directory)
     server = _member_addresses(id, members, address, advertise, join)
     settings = {
-        "server": {"id": id, "verify_interval": verify_interval, **server},
+        "server": {"id": id, "verify_interval": verify_interval, "store": store, **server},
         "fsm": _fsm_name(fsm),
         "tls": _encode_tls(tls),
         "config": _encode_config(config),

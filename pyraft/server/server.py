@@ -83,6 +83,7 @@ class Server:
         bootstrap: Mapping[str, str] | None = None,
         join: str | None = None,
         fsm: FSM | None = None,
+        store: bool = False,
         tls: Tls | None = None,
         rights: AccessList | None = None,
         config: Config | None = None,
@@ -103,6 +104,8 @@ class Server:
             join: The "host:port" of any member of an existing cluster that this server should join. Either
                 the member port or the client port works.
             fsm: A custom state machine. Defaults to a new ``Store``.
+            store: Whether to serve keys, locks and queues beside a custom ``fsm``. The leader enables them once
+                every member has this option. From then on, a member without it stops with an error.
             tls: Certificates for both ports. If clients have certificates, issue them from a separate CA and
                 pass it as ``Tls.client_ca``: a certificate signed by ``Tls.ca`` can act as a member.
             rights: The access list that grants rights to bearer tokens and client certificates.
@@ -131,7 +134,9 @@ class Server:
                     "cluster to join"
                 )
         inner = Store() if fsm is None else fsm
-        self.fsm: FSM = inner if isinstance(inner, Sessions) else Sessions(inner)
+        if store and isinstance(inner, Sessions) and inner.store is None:
+            raise ConfigError("fsm is already wrapped in Sessions, so pass store=True to Sessions instead")
+        self.fsm: FSM = inner if isinstance(inner, Sessions) else Sessions(inner, store=store)
         self._join = join
         self._bootstrap = bootstrap
         self._exposure: str | None = None

@@ -103,5 +103,15 @@ def answer_query(fsm: FSM, question: bytes) -> bytes:
     return pack_refusal(command_error("UnknownQuery"))
 
 
+def store_of(fsm: FSM) -> Store | None:
+    """Return the ``Store`` that ``fsm`` is, wraps or runs beside, or None."""
+    return fsm.store if isinstance(fsm, Sessions) else fsm if isinstance(fsm, Store) else None
+
+
+def is_store(fsm: FSM) -> bool:
+    """Return whether the state machine itself is a ``Store``, so that its commands need no marker."""
+    return isinstance(_unwrap(fsm), Store)
+
+
 def _unwrap(fsm: FSM) -> FSM:
     return fsm.fsm if isinstance(fsm, Sessions) else fsm

@@ -36,6 +36,16 @@ class Do(NamedTuple):
     """If positive, the command gets a session of its own, which expires after this many seconds."""
 
 
+class StoreDo(Do):
+    """Like ``Do``, but the data is a command of the ``Store`` beside the state machine."""
+
+    __slots__ = ()
+
+
+class EnableStore(NamedTuple):
+    """A request to enable the ``Store`` beside the state machine."""
+
+
 class End(NamedTuple):
     """A request to end a session."""
 
@@ -54,7 +64,7 @@ class SetLimit(NamedTuple):
     value: int
 
 
-Extension = Open | Do | End | SetLimit
+Extension = Open | Do | End | SetLimit | EnableStore
 
 
 def open_session(ttl: float) -> bytes:
@@ -74,6 +84,20 @@ def do(session: int = 0, number: int = 0, answered_below: int = 0, ttl: float = 
             alive and expires after this many seconds.
     """
     return _encode("do", session, number, answered_below, _seconds(ttl))
+
+
+def do_in_store(session: int = 0, number: int = 0, answered_below: int = 0, ttl: float = 0.0) -> bytes:
+    """Like ``do``, but apply the data to the ``Store`` of ``Sessions(fsm, store=True)`` instead of to ``fsm``."""
+    return _encode("store", session, number, answered_below, _seconds(ttl))
+
+
+def enable_store() -> bytes:
+    """Encode an extension that enables the ``Store`` of ``Sessions(fsm, store=True)`` permanently.
+
+    It requires cluster version 3. A server without that option stops at the entry. A ``Server`` appends the
+    entry by itself once every member has the option.
+    """
+    return _encode("enable_store")
 
 
 def end_session(session: int, term: int = 0) -> bytes:
@@ -136,14 +160,14 @@ def _encode(*fields: Any) -> bytes:
 
 def _checked(fields: list[Any]) -> Extension:
     # Fast path for nearly every entry: the match statement below is slower.
-    if len(fields) == 6 and fields[1] == "do":
-        _, _, session, number, below, ttl = fields
+    if len(fields) == 6 and fields[1] in ("do", "store"):
+        _, kind, session, number, below, ttl = fields
         if (
             (_is_count(session) and _is_count(number) and _is_count(below))
             and (number > 0) == (session > 0)
             and (type(ttl) is float and 0 <= ttl <= LONGEST_TTL)
         ):
-            return Do(session, number, below, ttl)
+            return (Do if kind == "do" else StoreDo)(session, number, below, ttl)
     match fields[1:]:
         case ["open", float(ttl)] if 0 < ttl <= LONGEST_TTL:
             return Open(ttl)
@@ -151,6 +175,8 @@ def _checked(fields: list[Any]) -> Extension:
             return End(session, term)
         case ["set", str(name), value] if _is_count(value) and 0 < len(name) <= 100:
             return SetLimit(name, value)
+        case ["enable_store"]:
+            return EnableStore()
     raise ConfigError(
         f"invalid session arguments: ttl must be at most {LONGEST_TTL:.10g} seconds, numbers must be "
         "non-negative integers, and the sequence number must be at least 1 with a session and 0 without one"

@@ -133,6 +133,7 @@ class SessionTable:
         max_sessions: The limit on client sessions. The limit on sessions without a client is ten times as
             high.
         version: The cluster version.
+        has_side_store: Whether the cluster has enabled a ``Store`` beside its state machine.
         open: The sessions. Modify it only through ``add`` and ``remove``.
         changes: The number of additions and removals.
         repeated: The number of deduplicated retries, for metrics.
@@ -142,6 +143,7 @@ class SessionTable:
     def __init__(self, max_sessions: int = DEFAULT_MAX_SESSIONS, version: int = INITIAL_VERSION) -> None:
         self.max_sessions = max_sessions
         self.version = version
+        self.has_side_store = False
         self.open: dict[int, SessionState] = {}
         self.changes = 0
         self.repeated = 0

@@ -24,15 +24,36 @@ from ..fsm import (
 )
 from ..log import Log
 from .codec import applying, command_error, pack_answer, pack_refusal
-from .extensions import _NO_SESSION, MARK, Do, End, Extension, Open, SetLimit, read_extension
-from .formats.digests import capture_sessions
+from .extensions import (
+    _NO_SESSION,
+    MARK,
+    Do,
+    EnableStore,
+    End,
+    Extension,
+    Open,
+    SetLimit,
+    StoreDo,
+    read_extension,
+)
+from .formats import side_store
+from .formats.digests import capture_both, capture_sessions
 from .formats.outcomes import are_scalar_answers, comparable_answer
 from .formats.session_metadata import PREFIX, StoredSessionTable
 from .formats.session_snapshot import InnerSnapshot, read, wrap_snapshot
 from .semaphores import delay_grants
 from .session_table import CLIENT, MAX_RESULT_BYTES, SILENCE, ResultSlot, SessionState, SessionTable
 from .store import Store
-from .versions import INITIAL_VERSION, KEY_LIFETIMES, LIMIT_NAME, MAX_VERSION, QUEUE_BACKOFF, NewerFormatError
+from .versions import (
+    INITIAL_VERSION,
+    KEY_LIFETIMES,
+    LIMIT_NAME,
+    MAX_VERSION,
+    QUEUE_BACKOFF,
+    SIDE_STORE,
+    NewerFormatError,
+    StoreRequiredError,
+)
 
 _Admitted = tuple[int, Log, bool, ResultSlot | None]
 """A command that is ready for the inner state machine, and the destination of its result.
@@ -56,30 +77,56 @@ class Sessions(ConfigurationStore, BackupRewriter):
     If the inner state machine is an ``OnDiskFSM``, each of its commits includes the sessions and results that
     have changed, so a retry receives the first result even after a crash. The sessions also stay in memory.
 
+    With ``store=True``, a ``Store`` runs beside the inner state machine and shares its sessions, snapshots and
+    commits. It receives the entries built with ``extensions.do_in_store``, once ``extensions.enable_store`` has
+    been applied. Until then, the wrapper behaves exactly like one without the option.
+
     Attributes:
         fsm: The inner state machine.
+        store: The inner state machine if that is a ``Store``, or else the ``Store`` beside it, or None.
     """
 
     fsm: FSM
 
-    def __new__(cls, fsm: FSM) -> Sessions:
+    def __new__(cls, fsm: FSM, *, store: bool = False) -> Sessions:
         """Create a wrapper that is a ``BatchingFSM`` if ``fsm`` is one."""
         if cls is Sessions and isinstance(fsm, BatchingFSM):
             cls = _BatchingSessions
         return super().__new__(cls)
 
-    def __init__(self, fsm: FSM) -> None:
+    def __init__(self, fsm: FSM, *, store: bool = False) -> None:
         """Wrap ``fsm``.
+
+        Args:
+            store: Whether to run a ``Store`` beside ``fsm``. It has no effect if ``fsm`` is one.
 
         Raises:
             ConfigError: ``fsm`` is not a state machine, or is already a ``Sessions`` wrapper.
         """
         _check_inner(fsm)
+        if type(store) is not bool:
+            raise ConfigError(f"store must be True or False, got {store!r:.80}")
         self.fsm = fsm
         self._is_batching = isinstance(fsm, BatchingFSM)
         self._store = fsm if isinstance(fsm, Store) else None
         self._table = SessionTable() if disk_state(fsm) is None else StoredSessionTable()
         self._epoch = 0
+        self._side = Store() if store and self._store is None else None
+        self.store: Store | None = self._store if self._side is None else self._side
+        self._journal = self._new_journal()
+
+    def _new_journal(self) -> side_store.StoreJournal | None:
+        is_on_disk = isinstance(self._table, StoredSessionTable)
+        return side_store.StoreJournal(self._side) if self._side is not None and is_on_disk else None
+
+    @property
+    def is_store_enabled(self) -> bool:
+        """Whether ``store`` accepts commands at the last applied entry. Thread-safe."""
+        return self._store is not None or self._table.has_side_store
+
+    @property
+    def _enabled_side(self) -> Store | None:
+        return self._side if self._table.has_side_store else None
 
     @property
     def cluster_version(self) -> int:
@@ -157,20 +204,33 @@ class Sessions(ConfigurationStore, BackupRewriter):
         captured = self.fsm.snapshot()
         if not isinstance(captured, bytes | FSMSnapshot):
             return captured  # The server reports the invalid type.
+        return self._wrap(captured)
+
+    def _wrap(self, captured: FSMSnapshot | bytes) -> FSMSnapshot | bytes:
+        if (side := self._enabled_side) is not None:
+            captured = side_store.CombinedSnapshot(side.snapshot(), captured)
         return wrap_snapshot(self._table, captured, is_store=self._store is not None)
 
     def restore(self, source: BinaryIO) -> None:
         """Replace the sessions and the inner state. A snapshot taken without sessions leaves none open."""
         self._epoch += 1
-        table, rest = read(source, is_store=self._store is not None, table_type=type(self._table))
+        table, rest = read(source, self._store is not None, type(self._table), self._restore_side_store)
         self.fsm.restore(rest)
         self._replace_table(table)
+        self._journal = self._new_journal()  # A restore leaves the metadata empty.
+
+    def _restore_side_store(self, source: BinaryIO) -> None:
+        if self._side is None:
+            raise StoreRequiredError("the snapshot")
+        self._side.restore(source)
 
     def _replace_table(self, table: SessionTable) -> None:
         table.inherit_counters(self._table)
         self._table = table
-        if self._store is not None:
-            self._store._cluster_version = table.version
+        if self._side is not None and not table.has_side_store:
+            side_store.clear(self._side)
+        if self.store is not None:
+            self.store._cluster_version = table.version
 
     def restore_backup(self, source: BinaryIO, index: int) -> bool:
         """Restore a backup, close its client sessions, and return whether that changed the restored state.
@@ -185,14 +245,18 @@ class Sessions(ConfigurationStore, BackupRewriter):
         clients may rely on the current version if the backup's is lower. The exception is state that the
         current version cannot represent, such as dead letters. It would be lost, so it raises the version.
         """
-        store, version = self._store, self.cluster_version
+        store, version, had_side_store = self.store, self.cluster_version, self._table.has_side_store
         replaced_ttls = self.open
         replaced = [] if store is None else store._capture_semaphores()
         self.restore(source)
         table = self._table
         if store is not None:
             version = max(version, store._state_version())
-        has_other_version = table.version != version
+        # Clients may rely on a store beside the state machine, and the backup's keys must not be lost.
+        if table.has_side_store:
+            version = max(version, SIDE_STORE)
+        has_other_version = table.version != version or had_side_store > table.has_side_store
+        table.has_side_store |= had_side_store
         if has_other_version:
             self._switch_version(version)
         clients = {id: session.ttl for id, session in table.open.items() if session.next}
@@ -213,8 +277,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
         """Return the snapshot to store in place of the backup. This method is internal."""
         if disk_state(self.fsm) is None:
             return self.snapshot()
-        is_store = self._store is not None
-        return wrap_snapshot(self._table, InnerSnapshot(open_backup, is_store), is_store)
+        return self._wrap(InnerSnapshot(open_backup, is_store=self._store is not None))
 
     def _disk_state(self) -> DiskState | None:
         inner = disk_state(self.fsm)
@@ -226,7 +289,10 @@ class Sessions(ConfigurationStore, BackupRewriter):
         Raises:
             ConfigError: The inner state machine has no digest.
         """
-        return capture_sessions(self._table, capture_digest(self.fsm))
+        inner = capture_digest(self.fsm)
+        if (side := self._enabled_side) is not None:
+            inner = capture_both(inner, capture_digest(side))
+        return capture_sessions(self._table, inner)
 
     def _find_digest_method(self) -> Callable[[], Digest] | None:
         return super()._find_digest_method() if has_digest(self.fsm) else None
@@ -237,9 +303,10 @@ class Sessions(ConfigurationStore, BackupRewriter):
     def is_fatal(self, error: Exception) -> bool:
         """Return whether ``error`` must stop the server.
 
-        A cluster version that is too new is fatal. The inner state machine decides about all other errors.
+        A cluster version that is too new and a missing ``store`` option are fatal. The inner state machine
+        decides about all other errors.
         """
-        return isinstance(error, NewerFormatError) or self.fsm.is_fatal(error)
+        return isinstance(error, NewerFormatError | StoreRequiredError) or self.fsm.is_fatal(error)
 
     def store_configuration(self, index: int, configuration: Configuration) -> None:
         """Forward the configuration to the inner state machine, if it is a ``ConfigurationStore``."""
@@ -275,7 +342,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
                 pending.append((position, log, False, None))
                 continue
             extension = _read(log)
-            if isinstance(extension, Do) and not extension.ttl:
+            if type(extension) is Do and not extension.ttl:
                 admitted = self._admit(extension)
                 if admitted is None:
                     self._apply_pending(pending, results)
@@ -294,7 +361,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
         return self._table.admit(do) if do.session else _NO_SLOT
 
     def _apply_unbatched(self, log: Log, extension: Extension | None) -> Any:
-        """Apply an entry that cannot be batched: open, end, set a limit, or a command with its own TTL."""
+        """Apply an entry that cannot be batched: anything but a command of the inner state without a TTL."""
         match extension:
             case Open(ttl):
                 return self._open(log.index, ttl)
@@ -302,9 +369,41 @@ class Sessions(ConfigurationStore, BackupRewriter):
                 return self._end(session, term, log, SILENCE if term else CLIENT)
             case SetLimit(name, value):
                 return self._set_limit(name, value)
+            case EnableStore() if self._table.version >= SIDE_STORE:
+                if self._side is None:
+                    return StoreRequiredError("the log")
+                self._table.has_side_store = True
+                return pack_answer(True)
+            case StoreDo():
+                if (side := self._enabled_side) is not None:
+                    return self._apply_to_side_store(side, log, extension)
             case Do():
                 return self._apply_with_ttl(log, extension)
         return pack_refusal(command_error("BadCommand"))
+
+    def _apply_to_side_store(self, store: Store, log: Log, do: Do) -> Any:
+        admitted = self._admit(do)
+        if isinstance(admitted, bytes):
+            return admitted
+        slot = admitted if do.session else None
+        if do.ttl:
+            if self._table.is_full(for_client=False):
+                return _store_result(slot, pack_refusal(StateFullError("sessions")))
+            self._table.add(log.index, SessionState(do.ttl, 0))
+        if self._journal is not None:
+            self._journal.record_command(log)
+        result = store.apply(log)
+        encoded = _store_result(
+            slot, pack_refusal(result) if isinstance(result, Exception) else pack_answer(result)
+        )
+        # Unlike ``_remove_unused``, this notifies the inner state machine, which may also know the session.
+        for id in [*store._pop_emptied_sessions(), *([log.index] if do.ttl else [])]:
+            session = self._table.open.get(id)
+            if session is not None and not session.next and store._is_unused(id):
+                ended = self._end(id, 0, log)
+                if isinstance(ended, Exception):
+                    return ended
+        return encoded
 
     def _apply_with_ttl(self, log: Log, do: Do) -> Any:
         admitted = self._admit(do)
@@ -336,6 +435,10 @@ class Sessions(ConfigurationStore, BackupRewriter):
         """
         if (term and term != log.term) or not self._table.remove(session, reason):
             return pack_answer(False)
+        if (side := self._enabled_side) is not None:
+            if self._journal is not None:
+                self._journal.record_session_end(session, log)
+            side.session_ended(session, log)
         notify = getattr(self.fsm, "session_ended", None)
         if notify is not None:
             try:
@@ -354,13 +457,17 @@ class Sessions(ConfigurationStore, BackupRewriter):
         if name == "sessions":
             self._table.max_sessions = value
             return pack_answer(True)
+        if (side := self._enabled_side) is not None and side.set_limit(name, value):
+            if self._journal is not None:
+                self._journal.record_limit(name, value)
+            return pack_answer(True)
         set_limit = getattr(self.fsm, "set_limit", None)
         return pack_answer(bool(set_limit and set_limit(name, value)))
 
     def _switch_version(self, version: int) -> None:
         self._table.version = version
-        if self._store is not None:
-            self._store._cluster_version = version
+        if self.store is not None:
+            self.store._cluster_version = version
         self._remove_unused(list(self._table.open))
 
     def _remove_unused(self, ids: Iterable[int]) -> None:
@@ -445,16 +552,27 @@ class _SessionsOnDisk:
         if not isinstance(metadata, Mapping):
             return metadata  # The server reports the invalid type.
         try:
-            self._sessions._replace_table(StoredSessionTable.load(metadata))
+            self._load(metadata)
         except BaseException:
             self._inner.close()  # The server does not close a state that it failed to open.
             raise
         return {key: value for key, value in metadata.items() if not key.startswith(PREFIX)}
 
+    def _load(self, metadata: Mapping[bytes, bytes]) -> None:
+        sessions, table = self._sessions, StoredSessionTable.load(metadata)
+        if not table.has_side_store:
+            sessions._journal = sessions._new_journal()
+        elif sessions._side is None:
+            raise StoreRequiredError("the state on disk")
+        else:
+            sessions._journal = side_store.StoreJournal.load(sessions._side, metadata)
+        sessions._replace_table(table)
+
     def commit(self, metadata: Mapping[bytes, bytes | None]) -> None:
-        table = self._sessions._table
+        table, journal = self._sessions._table, self._sessions._journal
         assert isinstance(table, StoredSessionTable)
-        self._inner.commit({**table.pop_changes(), **metadata})
+        store_changes = journal.pop_changes() if journal is not None and table.has_side_store else {}
+        self._inner.commit({**table.pop_changes(), **store_changes, **metadata})
 
     def sync(self) -> None:
         self._inner.sync()

@@ -25,6 +25,9 @@ TYPED_CALLS = 3
 QUEUE_OPTIONS = 3
 """The version that adds delayed queue items, dead letters, size limits and purging."""
 
+SIDE_STORE = 3
+"""The version from which a ``Store`` can be enabled beside another state machine."""
+
 MAX_VERSION = TYPED_CALLS
 """The highest cluster version that this code supports."""
 
@@ -42,6 +45,16 @@ class NewerFormatError(Exception):
         super().__init__(
             f"{source} has cluster version {version}, but this release of pyraft supports only versions up "
             f"to {MAX_VERSION}. Upgrade this server"
+        )
+
+
+class StoreRequiredError(Exception):
+    """The cluster runs a ``Store`` beside its state machine, but this server does not."""
+
+    def __init__(self, source: str) -> None:
+        super().__init__(
+            f"{source} has keys, locks and queues beside a custom state machine, but this server does not. Start "
+            "it with that state machine and store=True (pyraft serve --store)"
         )
 
 

@@ -21,7 +21,14 @@ from ...raft import Raft
 from ...runtime import Runtime, ThreadRuntime
 from ...store import Sessions, Store, commands, extensions
 from ...store.codec import pack, read_answer, unpack
-from ...store.dispatch import check_command_limits, class_versions, required_class_version, required_version
+from ...store.dispatch import (
+    check_command_limits,
+    class_versions,
+    is_store,
+    required_class_version,
+    required_version,
+    store_of,
+)
 from ...store.versions import INITIAL_VERSION, MAX_VERSION, TYPED_CALLS
 from .counters import RequestCounters
 from .forwarder import Forwarder
@@ -41,6 +48,7 @@ from .proposals import (
     Proposal,
     ProposalOutcome,
     SessionBatch,
+    StoreCommand,
     WireProposal,
     classify_error,
     decode_proposal,
@@ -69,8 +77,8 @@ class Gateway:
     Attributes:
         raft: The Raft server.
         fsm: The server's state machine.
-        store: The key-value store, if the state machine is a ``Store`` or wraps one in ``Sessions``;
-            otherwise None.
+        store: The key-value store, if the state machine is a ``Store``, or ``Sessions`` wraps one or runs one
+            beside it; otherwise None.
         transfers: The backup uploads and downloads over HTTP. Set by the first ``App`` that serves this
             gateway, and None until then.
         upload_directory: The ``directory`` argument.
@@ -105,8 +113,8 @@ class Gateway:
         """
         self.raft = raft
         self.fsm = fsm
-        inner = fsm.fsm if isinstance(fsm, Sessions) else fsm
-        self.store: Store | None = inner if isinstance(inner, Store) else None
+        self.store: Store | None = store_of(fsm)
+        self._sole_store = self.store if is_store(fsm) else None  # Its index covers every command.
         self.transfers: Any = None
         self.upload_directory = directory
         self._about = about
@@ -164,11 +172,22 @@ class Gateway:
         if ttl:
             self._check_sessions()
             return self._propose_checked(ApplyCommand(command, float(ttl)), timeout)
-        if self.store is not None and self._sessions is not None and self.tracing is None:
+        if self._sole_store is not None and self._sessions is not None and self.tracing is None:
             future = self._apply_as_leader(command, timeout)
             if future is not None:
                 return future
         return self._propose_checked(ApplyCommand(command), timeout)
+
+    def apply_to_store(self, command: bytes, timeout: float = 10.0, ttl: float = 0.0) -> RaftFuture[Any]:
+        """Like ``apply``, but submit a command to ``store``, even if that runs beside another state machine.
+
+        Raises:
+            UnsupportedProtocolError: Through the future, if not every member has a store.
+        """
+        if self._sole_store is not None:
+            return self.apply(command, timeout, ttl)
+        self._check_sessions()
+        return self._propose(StoreCommand(command, float(ttl)), timeout)
 
     def _propose_checked(self, proposal: ApplyCommand, timeout: float) -> RaftFuture[Any]:
         """Propose a command. A leader of an older release would append a typed call unchecked, and stop at it."""
@@ -349,7 +368,7 @@ class Gateway:
 
     def index(self) -> int:
         """Return an upper bound on the log index of every result that this member has returned."""
-        return self.raft.commit_index if self.store is None else self.store.index
+        return self.raft.commit_index if self._sole_store is None else self._sole_store.index
 
     @property
     def epoch(self) -> int:
@@ -376,7 +395,7 @@ class Gateway:
         """
         future: RaftFuture[None]
         now = self._runtime.through_sleep()  # The other members keep writing while this machine is suspended.
-        local_index = self.raft.applied_index if self.store is None else self.store.index
+        local_index = self.raft.applied_index if self._sole_store is None else self._sole_store.index
         epoch = self.epoch
         if seen <= local_index and (max_age == inf or self._last_read_index_at >= (epoch, now - max_age)):
             future = RaftFuture(self._runtime)
@@ -527,6 +546,7 @@ class Gateway:
             else INITIAL_VERSION,
             "max_cluster_version": INITIAL_VERSION if self.versions is None else MAX_VERSION,
             **dict(zip(("class_version", "max_class_version"), class_versions(self.fsm), strict=True)),
+            "has_store": self.store is not None,
             "problems": [to_cli_advice(text) for text in (*status.problems, *about.get("problems", ()))],
             "diverged": sorted({id for report in status.divergences for id in report.members}),
             "unreachable": {id: to_cli_advice(text) for id, text in unreachable.items()},

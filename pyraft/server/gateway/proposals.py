@@ -21,6 +21,7 @@ from ...errors import (
     RaftError,
     RaftShutdownError,
     TransferFailedError,
+    UnsupportedProtocolError,
 )
 from ...futures import ApplyFuture, RaftFuture
 from ...store.codec import pack, pack_answer, pack_refusal, read_answer
@@ -30,6 +31,8 @@ MAX_RESPONSE_BYTES = 15 << 20
 """Limit on the total size of the outcomes in one response. The limit of ``Raft.ask`` is slightly higher."""
 
 UNKNOWN_PROPOSAL = "this member does not recognize the proposal; it may be running an older version"
+STORE_DISABLED = "the cluster runs a custom state machine without keys, locks or queues"
+"""The start of an error message. It is part of the protocol: the forwarding member responds with 501."""
 
 OK, NOT_LEADER, NOT_APPLIED, UNKNOWN, INVALID, FAILED, TOO_LARGE, INVALID_COMMAND, TRANSFER_FAILED = range(9)
 """The kinds of outcome. The numbers are part of the wire format:
@@ -51,6 +54,13 @@ class ApplyCommand(NamedTuple):
 
     command: bytes
     ttl: float | None = None
+
+
+class StoreCommand(NamedTuple):
+    """Like ``ApplyCommand``, but for the ``Store`` beside the state machine. A ``ttl`` of 0 means none."""
+
+    command: bytes
+    ttl: float
 
 
 class OpenSession(NamedTuple):
@@ -82,13 +92,14 @@ class ChangeMembers(NamedTuple):
 
 
 SessionProposal = OpenSession | SessionBatch | EndSession
-Proposal = ApplyCommand | SessionProposal | ChangeMembers
+Proposal = ApplyCommand | StoreCommand | SessionProposal | ChangeMembers
 
 WireProposal = list[Any]
 """A proposal as it is sent: a tag, the proposal's fields, and a ``traceparent`` if it is traced."""
 
 _TAGS: dict[type, str] = {
     ApplyCommand: "keep",
+    StoreCommand: "store",
     OpenSession: "open",
     SessionBatch: "do",
     EndSession: "end",
@@ -114,6 +125,8 @@ def decode_proposal(fields: object) -> Proposal:
             return ApplyCommand(command)
         case ["keep", bytes(command), float(ttl), *_]:
             return ApplyCommand(command, ttl)
+        case ["store", bytes(command), float(ttl), *_]:
+            return StoreCommand(command, ttl)
         case ["open", float(ttl), *_]:
             return OpenSession(ttl)
         case ["do", int(session), bytes(body), *_]:
@@ -137,10 +150,13 @@ class InvalidCommandError(ConfigError):
     Attributes:
         number: The command's sequence number in the session.
         is_too_large: True if the command is too large, False if the state machine considers it invalid.
+        lacks_store: Whether it is a ``Store`` command, and the cluster has no ``Store``.
     """
 
     def __init__(self, number: int, is_too_large: bool, text: str) -> None:
-        super().__init__(f"command {number} can never be applied, so its entire batch was rejected: {text}")
+        self.lacks_store = str(text).startswith(STORE_DISABLED)
+        reason = f"command {number} can never be applied, so its entire batch was rejected: {text}"
+        super().__init__(text if self.lacks_store else reason)
         self.number = number
         self.is_too_large = is_too_large
 
@@ -163,6 +179,8 @@ class ProposalOutcome(NamedTuple):
         error = _ERRORS.get(self.kind, RaftError)
         if self.kind == INVALID and str(self.data).startswith(_NO_MEMBER):
             error = NotFoundError
+        if self.kind == INVALID and str(self.data).startswith(STORE_DISABLED):
+            error = UnsupportedProtocolError
         raise error(str(self.data))
 
 

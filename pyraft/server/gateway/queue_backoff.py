@@ -16,6 +16,7 @@ from heapq import heappop, heappush
 
 from ...errors import RaftError
 from ...futures import RaftFuture
+from ...log import Log
 from ...raft import Raft
 from ...runtime import Runtime
 from ...store import Store, commands
@@ -39,7 +40,9 @@ def backoff_seconds(attempt: int) -> float:
 class QueueBackoff:
     """The timers of the items that are delayed or backing off. Only the session expiry thread calls ``tick``."""
 
-    def __init__(self, raft: Raft, store: Store, runtime: Runtime) -> None:
+    def __init__(self, raft: Raft, store: Store, runtime: Runtime, extension: bytes = b"") -> None:
+        """Create the timers. ``extension`` directs an entry to ``store``, if that runs beside a state machine."""
+        self._extension = extension
         self._raft = raft
         self._store = store
         self._runtime = runtime
@@ -100,7 +103,7 @@ class QueueBackoff:
             _, name, position = timer = heappop(self._timers)
             if self._store._is_delayed(name, position):
                 proposed += 1
-                future = self._raft.apply(commands.release(name, position), 0)
+                future = self._propose(commands.release(name, position))
                 future.add_done_callback(partial(_retry_if_failed, self._failed, timer))
 
     def _report_time(self, now: float) -> None:
@@ -109,8 +112,11 @@ class QueueBackoff:
         if now - self._reported_at >= interval:
             self._reported_at = now
             seconds = min(now - self._clock_seen_at, commands.MAX_DELAY) if self._clock.report else 0
-            future = self._raft.apply(commands._report_time(self._clock.report, int(seconds * 1000)), 0)
+            future = self._propose(commands._report_time(self._clock.report, int(seconds * 1000)))
             future.add_done_callback(lambda done: done.exception())  # The next report covers a failed one.
+
+    def _propose(self, command: bytes) -> RaftFuture[object]:
+        return self._raft.apply_log(Log(data=command, extensions=self._extension), 0)
 
 
 def _retry_if_failed(

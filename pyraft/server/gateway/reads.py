@@ -11,10 +11,11 @@ from ...fsm import FSM
 from ...futures import RaftFuture
 from ...runtime.threads import Runtime
 from ...store import Sessions, Store, answer_query, pack_answer, pack_refusal
+from ...store.dispatch import store_of
 
 NO_STORE = (
     "the cluster runs a custom state machine, so it has no keys, locks or queues: use Client.call(), "
-    "Client.apply() or POST /v1/apply"
+    "Client.apply() or POST /v1/apply, or start every member with store=True (pyraft serve --store)"
 )
 MAX_READS = 1024
 _MAX_RESPONSE_BYTES = 4 << 20
@@ -74,15 +75,15 @@ def is_query(read: Any) -> bool:
 
 
 def _run_read(fsm: FSM, read: Any) -> bytes:
-    inner = fsm.fsm if isinstance(fsm, Sessions) else fsm
+    store = store_of(fsm)
     try:
         if is_query(read):
             return answer_query(fsm, read[1])
-        if not isinstance(inner, Store):
+        if store is None:
             raise ConfigError(NO_STORE)
         if isinstance(fsm, Sessions) and _targets_foreign_session(fsm, read):
             return pack_answer([])
-        return pack_answer(_read_from_store(inner, read))
+        return pack_answer(_read_from_store(store, read))
     except ReadTimeoutError:  # Fail the entire request, so that the client retries on another member.
         raise
     except Exception as error:

@@ -18,11 +18,13 @@ from ...futures import RaftFuture
 from ...log import Log
 from ...raft import Raft
 from ...runtime import Runtime
-from ...store import Sessions, Store, check_command, extensions, pack_answer, pack_refusal
+from ...store import Sessions, check_command, extensions, pack_answer, pack_refusal
 from ...store.codec import pack, unpack_request, was_not_admitted
-from ...store.dispatch import required_version
+from ...store.commands import check as check_store_command
+from ...store.dispatch import is_store, required_version
 from .futures import when_all_done
 from .proposals import (
+    INVALID,
     INVALID_COMMAND,
     NOT_APPLIED,
     NOT_LEADER,
@@ -33,6 +35,7 @@ from .proposals import (
     ProposalOutcome,
     SessionBatch,
     SessionProposal,
+    StoreCommand,
     classify_error,
     to_outcome,
 )
@@ -88,6 +91,7 @@ class _CommandBatch(NamedTuple):
             after that time.
         session_ttl: The TTL that the client opened its session with, or 0 if the client did not send it.
         preferred: A form of some commands, by sequence number, to apply if the cluster version supports it.
+        for_store: The sequence numbers of the commands for the ``Store`` beside the state machine.
     """
 
     number: int
@@ -95,6 +99,12 @@ class _CommandBatch(NamedTuple):
     commands: list[tuple[bytes, float]]
     session_ttl: float = 0.0
     preferred: Mapping[int, bytes] | None = None
+    for_store: frozenset[int] = frozenset()
+
+    def inner_commands(self) -> list[bytes]:
+        """Return the commands for the state machine itself."""
+        numbered = enumerate(self.commands, self.number)
+        return [command for number, (command, _) in numbered if number not in self.for_store]
 
     @property
     def size(self) -> int:
@@ -122,7 +132,9 @@ class SessionHandler:
         self._raft = raft
         self._sessions = sessions
         self.versions = ClusterVersions(raft, sessions, runtime)
-        self._backoff = QueueBackoff(raft, sessions.fsm, runtime) if isinstance(sessions.fsm, Store) else None
+        extension = b"" if is_store(sessions) else extensions.do_in_store()
+        store = sessions.store
+        self._backoff = None if store is None else QueueBackoff(raft, store, runtime, extension)
         self._expiry = SessionExpiry(raft, sessions, runtime, self._on_tick)
         self._index = index
         self._lock = runtime.lock()
@@ -138,7 +150,9 @@ class SessionHandler:
         """Stop the session expiry thread."""
         self._expiry.stop()
 
-    def execute(self, proposal: SessionProposal, done: OutcomeCallback) -> list[RaftFuture[bytes]]:
+    def execute(
+        self, proposal: SessionProposal | StoreCommand, done: OutcomeCallback
+    ) -> list[RaftFuture[bytes]]:
         """Execute a session proposal, and call ``done`` exactly once with its outcome.
 
         Returns:
@@ -148,6 +162,8 @@ class SessionHandler:
             RaftError: If nothing was submitted. ``done`` is not called in that case.
         """
         match proposal:
+            case StoreCommand(command, ttl):
+                return self._apply_to_side_store(command, ttl, done)
             case OpenSession(ttl):
                 self._open(ttl, done)
             case SessionBatch(session, b""):
@@ -166,6 +182,47 @@ class SessionHandler:
                 self._close(session, done)
         return []
 
+    def _apply_to_side_store(
+        self, command: bytes, ttl: float, done: OutcomeCallback
+    ) -> list[RaftFuture[bytes]]:
+        self._check_side_store_command(command)
+
+        def submit() -> list[RaftFuture[bytes]]:
+            return [self._propose(extensions.do_in_store(ttl=ttl), done, command)]
+
+        return self._with_side_store(submit, lambda reason: done(ProposalOutcome(INVALID, reason)), done)
+
+    def _check_side_store_command(self, command: bytes) -> None:
+        if is_store(self._sessions):
+            raise ConfigError("the state machine is itself a Store, so its commands must not be marked")
+        check_store_command(command)
+
+    def _with_side_store(
+        self,
+        submit: Callable[[], list[RaftFuture[bytes]]],
+        reject: Callable[[str], None],
+        done: OutcomeCallback,
+    ) -> list[RaftFuture[bytes]]:
+        """Call ``submit`` once the store beside the state machine is enabled, or ``reject`` if it cannot be."""
+        if self._sessions.is_store_enabled:
+            return submit()
+        attempt = self.versions.enable_store()
+
+        def resume(_: object) -> None:
+            error = attempt.exception()
+            try:
+                if error is None:
+                    submit()
+                elif isinstance(error, UnsupportedProtocolError):
+                    reject(str(error))
+                else:  # The commands were not submitted, so a retry is safe.
+                    done(ProposalOutcome(NOT_LEADER, str(error)))
+            except RaftError as failure:
+                done(ProposalOutcome(classify_error(failure), str(failure)))
+
+        attempt.add_done_callback(resume)
+        return []
+
     def _open(self, ttl: float, done: OutcomeCallback) -> None:
         if not MIN_TTL <= ttl <= MAX_TTL:
             raise ConfigError(f"ttl must be between {MIN_TTL:g} and {MAX_TTL:g} seconds, got {ttl!r}")
@@ -178,9 +235,10 @@ class SessionHandler:
 
         self._propose(extensions.end_session(session), on_outcome)
 
-    def _propose(self, extension: bytes, done: OutcomeCallback) -> None:
-        future = self._raft.apply_log(Log(extensions=extension), 0)
+    def _propose(self, extension: bytes, done: OutcomeCallback, data: bytes = b"") -> RaftFuture[bytes]:
+        future = self._raft.apply_log(Log(data=data, extensions=extension), 0)
         future.add_done_callback(lambda _: done(to_outcome(future, is_encoded=True)))
+        return future
 
     # -- keepalives ------------------------------------------------------------------------------
 
@@ -272,7 +330,19 @@ class SessionHandler:
         if invalid is not None:
             self._reject_invalid(session, request, invalid, done)
             return []
-        attempt = self.versions.prepare([command for command, _ in request.commands])
+        if not request.for_store:
+            return self._prepare_and_submit(session, request, done)
+
+        def reject(reason: str) -> None:
+            outcome = ProposalOutcome(INVALID_COMMAND, [min(request.for_store), False, reason])
+            self._reject_invalid(session, request, outcome, done)
+
+        return self._with_side_store(lambda: self._prepare_and_submit(session, request, done), reject, done)
+
+    def _prepare_and_submit(
+        self, session: int, request: _CommandBatch, done: OutcomeCallback
+    ) -> list[RaftFuture[bytes]]:
+        attempt = self.versions.prepare(request.inner_commands())
         if attempt is None or attempt.done():
             return self._submit(session, request, done, attempt)
         self._expiry.record_activity(session)
@@ -296,11 +366,14 @@ class SessionHandler:
         """Append the commands. ``attempt`` is the completed attempt to reach the version that they require."""
         if attempt is not None and attempt.exception() is not None:
             if not isinstance(attempt.exception(), UnsupportedProtocolError) and not all(
-                self.versions.harmless(command) for command, _ in request.commands
+                map(self.versions.harmless, request.inner_commands())
             ):
                 done(ProposalOutcome(NOT_LEADER, str(attempt.exception())))  # The next attempt may succeed.
                 return []
-            commands = [(self.versions.harmless(command), ttl) for command, ttl in request.commands]
+            commands = [
+                (command if number in request.for_store else self.versions.harmless(command), ttl)
+                for number, (command, ttl) in enumerate(request.commands, request.number)
+            ]
             request = request._replace(commands=commands)
         self._reserve(session, request)
         # Record the activity first: an expiry that was decided earlier then precedes these commands in the
@@ -309,7 +382,8 @@ class SessionHandler:
         futures: list[RaftFuture[bytes]] = []
         try:
             for number, (command, ttl) in enumerate(request.commands, request.number):
-                extension = extensions.do(session, number, request.answered_below, ttl)
+                encode = extensions.do_in_store if number in request.for_store else extensions.do
+                extension = encode(session, number, request.answered_below, ttl)
                 futures.append(self._raft.apply_log(Log(data=command, extensions=extension), 0))
         except RaftError:  # The server is shut down.
             if not futures:
@@ -355,7 +429,10 @@ class SessionHandler:
                     raise CommandTooLargeError(
                         f"a command may have at most {max_bytes} bytes, got {len(command)}"
                     )
-                check_command(self._sessions, command)
+                if number in request.for_store:
+                    self._check_side_store_command(command)
+                else:
+                    check_command(self._sessions, command)
             except (ConfigError, CommandTooLargeError) as error:
                 if self._has_stored_result(session, number, command):
                     continue  # A retry of a command that an older leader admitted: it gets its stored result.
@@ -455,7 +532,9 @@ def _decode_batch(body: bytes) -> _CommandBatch:
             )
     if commands and not answered_below:
         raise ConfigError("commands are numbered from 1, so answered_below must be at least 1")
-    request = _CommandBatch(number, answered_below, [_decode_command(command) for command in commands], ttl)
+    decoded = [_decode_command(command) for command in commands]
+    for_store = frozenset(n for n, field in enumerate(commands, number) if type(field) is list and field[2:])
+    request = _CommandBatch(number, answered_below, decoded, ttl, for_store=for_store)
     if preferred:
         request = request._replace(
             preferred={at: form for at, form in preferred.items() if type(form) is bytes}
@@ -474,6 +553,10 @@ def _decode_command(field: Any) -> tuple[bytes, float]:
             return field, 0.0
         case [bytes(data), float() | int() as ttl] if (
             not isinstance(ttl, bool) and 0 < ttl <= extensions.LONGEST_TTL
+        ):
+            return data, float(ttl)
+        case [bytes(data), float() | int() as ttl, "store"] if (
+            not isinstance(ttl, bool) and 0 <= ttl <= extensions.LONGEST_TTL
         ):
             return data, float(ttl)
     raise ConfigError(

@@ -9,6 +9,7 @@ Safety does not depend on this module: a member that is too old stops by itself 
 The checks here protect availability, by not raising the version while such a member exists.
 
 The class version of a ``Replicated`` state machine is raised in the same way, but only when a call needs it.
+A ``Store`` beside the state machine is enabled as soon as every member has one.
 """
 
 from __future__ import annotations
@@ -31,12 +32,13 @@ from ...store.dispatch import (
     class_versions,
     expected_version,
     harmless_form,
+    is_store,
     required_class_version,
     required_version,
 )
-from ...store.versions import INITIAL_VERSION, MAX_VERSION, raise_version
+from ...store.versions import INITIAL_VERSION, MAX_VERSION, SIDE_STORE, raise_version
 from .futures import start_after, when_all_done
-from .proposals import VERSION
+from .proposals import STORE_DISABLED, VERSION
 
 _log = logging.getLogger(__name__)
 
@@ -44,6 +46,8 @@ _PROBE_TIMEOUT = 1.0
 _RETRY_SECONDS = 1.0
 _ROLLBACK_SECONDS = 3600.0
 _POLL_SECONDS = 60.0
+_FIRST_LEADER_ENTRY = 2
+"""The index of the entry that follows the initial configuration."""
 _UNKNOWN_COMMAND = pack_refusal(command_error("BadCommand"))
 
 
@@ -64,6 +68,8 @@ class ClusterVersions:
         self._id = raft.status().id
         self._lock = runtime.lock()
         self._attempts: dict[int, RaftFuture[Any]] = {}  # The latest attempt to reach each version.
+        self._store_attempt: RaftFuture[Any] | None = None
+        self._responded: set[str] = set()  # The members whose gateway has responded to a probe.
         self._retry_at = -inf
         self._logged_error = ""
         self._poll_at = runtime.now() + _POLL_SECONDS
@@ -108,7 +114,9 @@ class ClusterVersions:
             None if they need only the initial versions, and otherwise a future like that of ``require``. If it
             fails, pass each command through ``harmless`` before appending it.
         """
-        version = max(required_version(self._sessions, command) for command in commands)
+        version = max(
+            (required_version(self._sessions, command) for command in commands), default=INITIAL_VERSION
+        )
         if version == INITIAL_VERSION:
             return None
         attempt = self.require(version)
@@ -120,6 +128,77 @@ class ClusterVersions:
             [attempt], lambda: attempt if attempt.exception() else self._migrate(class_version), future
         )
         return future
+
+    def enable_store(self) -> RaftFuture[Any]:
+        """Like ``require``, but enable the ``Store`` beside the state machine if every member has one."""
+        future: RaftFuture[Any] = RaftFuture(self._runtime)
+        with self._lock:
+            if self._store_attempt is not None and not self._store_attempt.done():
+                return self._store_attempt
+            self._store_attempt = future
+        try:
+            members = self._raft.status().configuration.servers
+            probes = self._probe_all(members)
+            # Until this is applied, the server may not know that an earlier leader has enabled the store.
+            caught_up = self._raft.read_index(_PROBE_TIMEOUT)
+        except RaftError as error:  # The server is shut down.
+            future.try_set_exception(error)
+            return future
+
+        def propose() -> RaftFuture[Any]:
+            if self._sessions.is_store_enabled:  # A new leader has applied the entry in the meantime.
+                return self.require(SIDE_STORE)
+            caught_up.result()
+            self._check_stores(members, probes)
+            _log.info("enabling keys, locks and queues beside the state machine, which every member supports")
+            raised = self._raft.apply_log(Log(extensions=raise_version(SIDE_STORE)), 0)
+            enabled: RaftFuture[Any] = RaftFuture(self._runtime)
+            entry = Log(extensions=extensions.enable_store())
+            start_after(
+                [raised], lambda: raised if raised.exception() else self._raft.apply_log(entry, 0), enabled
+            )
+            return enabled
+
+        start_after([*probes.values(), caught_up], propose, future)
+        return future
+
+    def _check_stores(self, members: Sequence[Server], probes: Mapping[str, RaftFuture[bytes]]) -> None:
+        """Raise an error unless this server leads ``members``, and all of them have a store."""
+        status = self._raft.status()
+        if status.leader_id != self._id or members != status.configuration.servers:
+            raise NotAppliedError("the leader or the membership changed while the store was being enabled")
+        descriptions = {id: _description(probe) for id, probe in self._without_absentees(probes).items()}
+        lacking = [self._id] if self._sessions.store is None else []
+        lacking += [
+            id for id, about in descriptions.items() if about is not None and not about.get("has_store")
+        ]
+        unreachable = [id for id, about in descriptions.items() if about is None]
+        advice = (
+            [f"restart {', '.join(sorted(lacking))} with store=True (pyraft serve --store)"]
+            if lacking
+            else []
+        )
+        advice += [f"restart or remove {', '.join(unreachable)} (no response)"] if unreachable else []
+        if advice:
+            raise UnsupportedProtocolError(
+                f"{STORE_DISABLED}; use call() or apply(), or enable them: {'; '.join(advice)}"
+            )
+
+    def _without_absentees(self, probes: Mapping[str, RaftFuture[bytes]]) -> Mapping[str, RaftFuture[bytes]]:
+        """Leave out the members of a new cluster that have not started yet, if the application needs version 3.
+
+        Otherwise such an application could not work with a mere quorum until every member had run once. A new
+        cluster has no older deployment to protect.
+        """
+        self._responded.update(id for id, probe in probes.items() if probe.exception() is None)
+        is_needed = self._has_side_store or expected_version(self._sessions) > INITIAL_VERSION
+        if not is_needed or self._raft._state.log.term_at(_FIRST_LEADER_ENTRY) != self._raft.term:
+            return probes
+        return {id: probe for id, probe in probes.items() if id in self._responded}
+
+    @property
+    def _has_side_store(self) -> bool:
+        return self._sessions.store is not None and not is_store(self._sessions)
 
     def harmless(self, command: bytes) -> bytes:
         """Return a form of ``command`` that no member stops at. It is empty if the command must be rejected."""
@@ -134,7 +213,8 @@ class ClusterVersions:
             if members != self._raft.status().configuration.servers:
                 raise NotAppliedError("the membership changed while the state was being migrated")
             current, supported = class_versions(self._sessions)
-            reports = {id: _reported_version(probe, "max_class_version") for id, probe in probes.items()}
+            present = self._without_absentees(probes)
+            reports = {id: _reported_version(probe, "max_class_version") for id, probe in present.items()}
             advice = _advise_on_members(version, {self._id: supported, **reports}, "the application")
             if advice and current < version:
                 raise _ClassVersionError(
@@ -158,9 +238,10 @@ class ClusterVersions:
         if self.current < MAX_VERSION and now >= self._poll_at:
             self._poll_at = now + _POLL_SECONDS
             self._poll_support(now)
-        if wanted > self.current and now >= self._retry_at:
+        wants_store = self._has_side_store and not self._sessions.is_store_enabled
+        if (wanted > self.current or wants_store) and now >= self._retry_at:
             self._retry_at = now + _RETRY_SECONDS
-            attempt = self.require(wanted)
+            attempt = self.enable_store() if wants_store else self.require(wanted)
             attempt.add_done_callback(lambda _: self._log_failure(attempt.exception()))
 
     def add_if_supported(self, id: str, address: str, add: Callable[[], RaftFuture[Any]]) -> RaftFuture[Any]:
@@ -182,6 +263,17 @@ class ClusterVersions:
                 raise ConfigError(
                     f"cannot add {id!r}: the cluster version is {version}, but the server at {address!r} "
                     f"supports only version {supported}. Upgrade pyraft on that server"
+                )
+            about = _description(probe)
+            if (
+                self._has_side_store
+                and self._sessions.is_store_enabled
+                and about
+                and not about.get("has_store")
+            ):
+                raise ConfigError(
+                    f"cannot add {id!r}: the cluster has keys, locks and queues beside its state machine. Start "
+                    f"the server at {address!r} with store=True (pyraft serve --store)"
                 )
             return add()
 
@@ -219,7 +311,7 @@ class ClusterVersions:
         def propose() -> RaftFuture[Any]:
             if self._raft.status().configuration.servers != members:
                 raise NotAppliedError("the membership changed while the cluster version was being raised")
-            reports = {id: _reported_version(probe) for id, probe in probes.items()}
+            reports = {id: _reported_version(probe) for id, probe in self._without_absentees(probes).items()}
             if advice := _advise_on_members(version, reports):
                 raise UnsupportedProtocolError(
                     f"cluster version {version} is required, but the cluster is at version "
@@ -233,7 +325,10 @@ class ClusterVersions:
     def _log_failure(self, error: BaseException | None) -> None:
         if isinstance(error, UnsupportedProtocolError) and str(error) != self._logged_error:
             self._logged_error = str(error)
-            _log.warning("failed to raise the cluster version: %s; retrying", error)
+            action = (
+                "enable the store" if str(error).startswith(STORE_DISABLED) else "raise the cluster version"
+            )
+            _log.warning("failed to %s: %s; retrying", action, error)
 
 
 def explain_rejection(result: bytes, attempt: RaftFuture[Any]) -> bytes:
@@ -280,13 +375,19 @@ def summarize_versions(members: Iterable[Mapping[str, Any]]) -> dict[str, int | 
 
 def _reported_version(probe: RaftFuture[bytes], field: str = "max_cluster_version") -> int | None:
     """Return the version in the response to a completed probe, or None if there was no response."""
+    description = _description(probe)
+    return None if description is None else supported_version(description, field)
+
+
+def _description(probe: RaftFuture[bytes]) -> Mapping[str, Any] | None:
+    """Return the response to a completed probe, or None if there was none."""
     try:
         description = unpack(probe.result())
     except (UnsupportedProtocolError, ConfigError):  # The server runs, but has no gateway.
-        return INITIAL_VERSION
+        return {}
     except RaftError:
         return None
-    return supported_version(description, field) if isinstance(description, dict) else INITIAL_VERSION
+    return description if isinstance(description, dict) else {}
 
 
 def _advise_on_members(version: int, reports: Mapping[str, int | None], software: str = "pyraft") -> str:

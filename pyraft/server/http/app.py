@@ -237,7 +237,8 @@ def _error_response(error: Exception, query: bytes = b"") -> Response:
     error.__traceback__ = None
     fields: dict[str, Any] = {"found": error.found} if isinstance(error, ConflictError) else {}
     if isinstance(error, InvalidCommandError):
-        status, fields = 413 if error.is_too_large else 400, {"number": error.number}
+        status = 413 if error.is_too_large else 501 if error.lacks_store else 400
+        fields = {"number": error.number}
     headers = {"retry-after": "1"} if status == 503 else {}
     # These errors contain the client's keys or the state machine's own text, which must not be rewritten.
     is_user_text = isinstance(error, ConflictError | CommandFailedError)

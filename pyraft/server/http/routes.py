@@ -178,7 +178,7 @@ async def _add_to_key(gateway: Gateway, request: Request, key: str) -> Response:
         raise HttpError(
             400, "POST increments a counter (for example, ?add=5) and takes no body: use PUT to set a value"
         )
-    number = await await_result(gateway.apply(commands.add(key, amount), request.timeout), request)
+    number = await await_result(gateway.apply_to_store(commands.add(key, amount), request.timeout), request)
     return Response(200, b"%d\n" % number, {"content-type": "text/plain"})
 
 
@@ -203,7 +203,7 @@ async def _write_key(
     def write(expect: dict[str, int], timeout: float) -> Awaitable[int]:
         puts, deletes = ({}, [key]) if value is None else ({key: value}, [])
         command = commands.write(puts, deletes, expect, bound=ttl > 0)
-        return await_result(gateway.apply(command, timeout, ttl), request, timeout)
+        return await_result(gateway.apply_to_store(command, timeout, ttl), request, timeout)
 
     if condition.is_empty:
         return await write({}, request.timeout)

@@ -16,6 +16,7 @@ from ...errors import ConfigError, ReadTimeoutError, SessionEndedError
 from ...status import RaftState
 from ...store import Grant, Sessions, Store
 from ...store.codec import pack, unpack_request
+from ...store.dispatch import is_store
 from ...store.store import StoreCursor
 from ..gateway.gateway import Gateway
 from ..gateway.reads import check_reads, is_query
@@ -35,15 +36,26 @@ async def open_session(gateway: Gateway, request: Request, name: str) -> Respons
     ttl = request.seconds("ttl", 10.0, MAX_TTL)
     opened = await await_result(gateway.open_session(ttl, request.timeout), request)
     max_bytes = min(opened.most_command_bytes, MAX_BODY_BYTES - _ENVELOPE_BYTES)
-    # This header tells the client not to send key-value store commands.
-    state_header = {} if gateway.store is not None else {"pyraft-state": "other"}
-    return Response(200, pack([VERSION, opened.id, max_bytes]), _MSGPACK | state_header)
+    return Response(200, pack([VERSION, opened.id, max_bytes]), _MSGPACK | _state_headers(gateway))
+
+
+def _state_headers(gateway: Gateway) -> dict[str, str]:
+    """Return the headers that describe a custom state machine.
+
+    ``pyraft-state`` tells a client not to send unmarked key-value store commands, which that state machine would
+    receive. ``pyraft-store`` tells it that it may send marked ones, and whether they are enabled.
+    """
+    if is_store(gateway.fsm):
+        return {}
+    is_enabled = isinstance(gateway.fsm, Sessions) and gateway.fsm.is_store_enabled
+    return {"pyraft-state": "other", "pyraft-store": "on" if is_enabled else "off"}
 
 
 async def apply_batch(gateway: Gateway, request: Request, name: str) -> Response:
     session = session_id(name)
     body = await request.body()
-    return _packed(await await_result(gateway.do_packed(session, body, request.timeout), request))
+    results = await await_result(gateway.do_packed(session, body, request.timeout), request)
+    return _packed(results, _state_headers(gateway))
 
 
 async def end_session(gateway: Gateway, request: Request, name: str) -> Response:
@@ -68,7 +80,7 @@ async def read(gateway: Gateway, request: Request, name: str) -> Response:
             raise ReadTimeoutError("this member stopped during the query; retry on another member")
         return results
 
-    return _packed(await read_fresh(gateway, request, run_reads, max_age, seen))
+    return _packed(await read_fresh(gateway, request, run_reads, max_age, seen), {})
 
 
 def session_id(text: str) -> int:
@@ -87,9 +99,9 @@ def session_ttl(request: Request) -> float:
     return request.seconds("ttl", 0.0, MAX_TTL)
 
 
-def _packed(results: EncodedResults) -> Response:
+def _packed(results: EncodedResults, headers: dict[str, str]) -> Response:
     # Copy the headers, because the caller adds to them.
-    return Response(200, pack([VERSION, results.index, results.answers]), {**_MSGPACK})
+    return Response(200, pack([VERSION, results.index, results.answers]), _MSGPACK | headers)
 
 
 async def serve_grants(

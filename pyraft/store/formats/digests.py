@@ -68,6 +68,11 @@ def capture_sessions(table: SessionTable, inner: Callable[[], bytes]) -> Callabl
     return lambda: _hash(records())
 
 
+def capture_both(inner: Callable[[], bytes], store: Callable[[], bytes]) -> Callable[[], bytes]:
+    """Return a function that combines the digests of a state machine and of the ``Store`` beside it."""
+    return lambda: _hash(["side store", inner(), store()])
+
+
 def replicated_digest(packed: bytes) -> bytes:
     """Hash the serialized attributes of a ``Replicated`` object."""
     digest = sha256(b"replicated")

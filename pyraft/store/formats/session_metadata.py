@@ -9,7 +9,8 @@ key                                     value
 ======================================= ===========================================
 
 Numbers in keys are 8 bytes, big-endian, and lists are msgpack. The settings are absent while they have their
-defaults. Each result has its own key, so the cost of a commit does not depend on how many results are stored.
+defaults, and have a third field, True, once a ``Store`` is enabled beside the state machine (``side_store.py``).
+Each result has its own key, so the cost of a commit does not depend on how many results are stored.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class StoredSessionTable(SessionTable):
 
     def __init__(self, max_sessions: int = DEFAULT_MAX_SESSIONS, version: int = INITIAL_VERSION) -> None:
         super().__init__(max_sessions, version)
-        self._committed_settings = _DEFAULTS
+        self._committed_settings: tuple[int, ...] = _DEFAULTS
         # For each session that may have changed, the sequence numbers of its committed results, or None if
         # the session itself is not committed.
         self._touched: dict[int, range | None] = {}
@@ -48,10 +49,11 @@ class StoredSessionTable(SessionTable):
             NewerFormatError: The state has a cluster version that this code does not support.
         """
         try:
-            max_sessions, version, *_ = unpack(metadata[_SETTINGS]) if _SETTINGS in metadata else _DEFAULTS
+            max_sessions, version, *rest = unpack(metadata[_SETTINGS]) if _SETTINGS in metadata else _DEFAULTS
             if version > MAX_VERSION:
                 raise NewerFormatError("the state on disk", version)
             table = cls(int(max_sessions), version)
+            table.has_side_store = rest[:1] == [True]
             for key in sorted(key for key in metadata if key.startswith(_SESSION)):
                 id = int.from_bytes(key[len(_SESSION) :])
                 ttl, next, count = unpack(metadata[key])
@@ -62,7 +64,7 @@ class StoredSessionTable(SessionTable):
                 f"the session table in the state machine's metadata is incomplete or corrupt: {error!r}. "
                 f"Check that commit() stores every key and that open() returns them all. {REJOIN}"
             ) from error
-        table._committed_settings = max_sessions, version
+        table._committed_settings = table._settings()
         table._touched.clear()
         return table
 
@@ -78,6 +80,9 @@ class StoredSessionTable(SessionTable):
         self._touch(do.session)
         return super().admit(do)
 
+    def _settings(self) -> tuple[int, ...]:
+        return self.max_sessions, self.version, *([True] if self.has_side_store else [])
+
     def _touch(self, id: int) -> None:
         if id not in self._touched:
             session = self.open.get(id)
@@ -86,7 +91,7 @@ class StoredSessionTable(SessionTable):
     def pop_changes(self) -> dict[bytes, bytes | None]:
         """Return the metadata that has changed since the previous call. None marks a key to delete."""
         changes: dict[bytes, bytes | None] = {}
-        settings = self.max_sessions, self.version
+        settings = self._settings()
         if settings != self._committed_settings:
             changes[_SETTINGS] = pack(settings)
             self._committed_settings = settings

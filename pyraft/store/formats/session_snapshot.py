@@ -8,6 +8,9 @@ A cluster version above 1 is the third field of the first value. Releases withou
 such a table, which keeps them from diverging. A different first line would not: they would pass the entire
 snapshot to the inner state machine, which may accept anything. A ``Store`` does not, and quotes the first bytes
 in its error, so its snapshots additionally start with the line ``upgrade-pyraft``.
+
+The fourth field is True if a ``Store`` is enabled beside the inner state machine. Its state then comes between
+the sessions and the inner snapshot (``side_store.py``).
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from ...snapshots.base import SnapshotSink
 from ..codec import pack, unpack
 from ..session_table import SessionState, SessionTable
 from ..versions import INITIAL_VERSION, MAX_VERSION, NewerFormatError
+from .side_store import ChunkReader
 
 MAGIC = b"pyraft-sessions-1\n"
 _UPGRADE_NOTICE = b"upgrade-pyraft\n"
@@ -41,6 +45,8 @@ def wrap_snapshot(table: SessionTable, captured: FSMSnapshot | bytes, is_store: 
     header = [table.max_sessions, len(sessions)]
     if table.version > INITIAL_VERSION:
         header.append(table.version)
+    if table.has_side_store:
+        header.append(True)
     notice = _UPGRADE_NOTICE if is_store and table.version > INITIAL_VERSION else b""
     return SessionsSnapshot(notice + MAGIC, header, sessions, table.is_pristine(), captured)
 
@@ -145,13 +151,18 @@ class _DisambiguatingSink(SnapshotSink):
 
 
 def read(
-    source: BinaryIO, is_store: bool = True, table_type: type[SessionTable] = SessionTable
+    source: BinaryIO,
+    is_store: bool = True,
+    table_type: type[SessionTable] = SessionTable,
+    read_side_store: Callable[[BinaryIO], None] | None = None,
 ) -> tuple[SessionTable, BinaryIO]:
     """Read the session table, and return it with a stream of the inner snapshot.
 
     Args:
         is_store: Whether the inner state machine is a ``Store``. Other snapshots may start with any bytes.
         table_type: The class of the table to return.
+        read_side_store: Called with the snapshot of the ``Store`` beside the inner state machine, if there is
+            one. By default, that snapshot is skipped.
 
     Raises:
         CorruptStoreError: The session table is truncated or corrupt.
@@ -168,6 +179,7 @@ def read(
         if version > MAX_VERSION:
             raise NewerFormatError("the snapshot", version)
         table = table_type(max_sessions, version)
+        table.has_side_store = rest[1:2] == [True]
         for _ in range(count):
             id, ttl, next, results = _read_value(source)
             table.add(id, SessionState(ttl, next, results))
@@ -175,6 +187,12 @@ def read(
         raise CorruptStoreError(
             f"the session table in the snapshot is truncated or corrupt: {error}"
         ) from error
+    if table.has_side_store:
+        chunks = BufferedReader(ChunkReader(source))
+        if read_side_store is not None:
+            read_side_store(cast(BinaryIO, chunks))
+        while chunks.read(_CHUNK_BYTES):
+            pass
     return table, source
 
 

@@ -20,10 +20,12 @@ from tests.support.shop import CAVIAR, TEA, CompatibleShopV2, Shop, ShopV2, TooE
 class Deployment(Scenario):
     """A simulated cluster whose servers start with the class in ``code``."""
 
-    def __init__(self):
+    def __init__(self, store=False):
         super().__init__(3, 7, QUICK)
-        self.code = Shop
-        self.cluster = SimCluster(servers=3, seed=7, config=QUICK, fsm=lambda: Sessions(self.code()))
+        self.code, self.store = Shop, store
+        self.cluster = SimCluster(
+            servers=3, seed=7, config=QUICK, fsm=lambda: Sessions(self.code(), store=self.store)
+        )
         self.number = 0
 
     def upgrade(self, server, code):

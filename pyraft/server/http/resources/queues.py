@@ -85,7 +85,7 @@ def _describe_lock(lock: SemaphoreInfo) -> dict[str, Any]:
 
 async def _apply(gateway: Gateway, request: Request, command: bytes) -> Response:
     require_store(gateway)
-    number = await await_result(gateway.apply(command, request.timeout), request)
+    number = await await_result(gateway.apply_to_store(command, request.timeout), request)
     return Response(200, b"%d\n" % number, {"content-type": "text/plain"})
 
 

@@ -131,7 +131,7 @@ MUTANTS = [
     Mutant(
         "restored-store-keeps-its-version",
         "store/sessions.py",
-        "        if self._store is not None:\n            self._store._cluster_version = table.version\n",
+        "        if self.store is not None:\n            self.store._cluster_version = table.version\n",
         "",
         "a member that skips the entry that raised the cluster version learns it from the snapshot",
         workload="service",

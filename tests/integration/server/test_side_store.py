@@ -1,0 +1,151 @@
+"""Keys, locks and queues beside a custom state machine, through the gateway, the client and the CLI."""
+
+import io
+
+import pytest
+
+from pyraft import Client, ConfigError, Sessions, UnsupportedProtocolError
+from pyraft.cli.main import main
+from pyraft.server import Server
+from pyraft.store import commands, encode_call
+from pyraft.testing import Violation
+from tests.integration.server.test_cluster_version import followers
+from tests.integration.server.test_domain_models import Deployment
+from tests.support.clusters import WAIT_TIMEOUT, config, eventually
+from tests.support.http_clusters import running, send_http
+from tests.support.orders import Orders
+from tests.support.ports import free_addresses
+from tests.support.shop import TEA, Shop
+
+PUT = commands.write({"a": b"1"})
+
+
+def restart(sim, server, store):
+    sim.store = store
+    sim.upgrade(server, Shop)
+
+
+def test_existing_cluster_enables_the_store_once_every_member_has_it():
+    sim = Deployment()
+    with sim.cluster as cluster:
+        cluster.leader()
+        sim.open_all()
+        sim.session = sim.open_session(600)
+        for server in cluster.servers.values():
+            sim.call(Shop.place, TEA)
+            for gateway in sim.gateway(), sim.gateway(followers(sim)[0]):
+                with pytest.raises(
+                    UnsupportedProtocolError, match=f"restart .*{server.id}.* with store=True"
+                ):
+                    sim.wait(gateway.apply_to_store(PUT))
+            sim.assert_members_agree()
+            restart(sim, server, store=True)
+
+        cluster.run_until(lambda: all(server.fsm.is_store_enabled for server in cluster.servers.values()))
+        sim.wait(sim.gateway(followers(sim)[0]).apply_to_store(PUT))
+        sim.assert_members_agree()
+        assert [len(server.fsm.fsm.orders) for server in cluster.servers.values()] == [3, 3, 3]
+
+
+def test_new_cluster_needs_only_a_quorum():
+    sim = Deployment(store=True)
+    with sim.cluster as cluster:
+        absent = cluster.servers["n3"]
+        cluster.crash(absent)
+        cluster.leader()
+        sim.open_all()
+
+        sim.wait(sim.gateway().apply(encode_call(Shop.place, TEA)))
+        sim.wait(sim.gateway().apply_to_store(PUT))
+
+        cluster.restart(absent)
+        cluster.run_until(lambda: absent.is_serving and absent.fsm.store.get("a") is not None)
+
+
+def test_established_cluster_waits_for_a_member_that_is_down():
+    sim = Deployment()
+    with sim.cluster as cluster:
+        absent = cluster.leader()
+        cluster.run(1)
+        cluster.crash(absent)
+        for server in cluster.servers.values():
+            if server is not absent:
+                restart(sim, server, store=True)
+        with pytest.raises(UnsupportedProtocolError, match=f"restart or remove {absent.id}"):
+            sim.wait(sim.gateway().apply_to_store(PUT))
+
+
+def test_divergence_of_the_store_is_detected():
+    sim = Deployment(store=True)
+    with pytest.raises(Violation, match="diverged from the majority"), sim.cluster as cluster:
+        cluster.leader()
+        sim.open_all()
+        revision = sim.wait(sim.gateway().apply_to_store(PUT))
+        cluster.run(1)
+        odd = followers(sim)[0]
+        odd.fsm.store._table.put({"a": b"2"}, revision, 0)
+
+        sim.wait(cluster.leader().raft.verify_state(timeout=10))
+
+
+def test_option_must_reach_a_wrapper_that_the_application_made(tmp_path):
+    with pytest.raises(ConfigError, match="pass store=True to Sessions"):
+        Server(
+            tmp_path, id="n1", address="127.0.0.1:0", clients="127.0.0.1:0", fsm=Sessions(Shop()), store=True
+        )
+
+
+@pytest.mark.slow
+def test_client_uses_both_parts_on_every_member(tmp_path, capsys):
+    with (
+        running(tmp_path, each=lambda id: {"fsm": Orders()}, store=True) as servers,
+        Client([server.clients for server in servers], timeout=WAIT_TIMEOUT) as client,
+    ):
+        eventually(lambda: all(server.fsm.is_store_enabled for server in servers), "the store is enabled")
+        flags = client.mapping("flags/")
+        with client.lock("lock"):
+            futures = [client.apply(b"tea"), client.put("flags/a", b'"x"', ttl=600), client.apply(b"cake")]
+            assert [future.result() for future in futures][::2] == [1, 2]
+        eventually(lambda: dict(flags) == {"a": "x"}, "the watch delivers the key")
+
+        queue = client.queue("jobs")
+        queue.put(b"job", delay=0.1).result()  # The leader ends the delay with a command of its own.
+        queue.take().result().requeue("failed").result()
+        assert queue.take().result().attempt == 2
+
+        for server in servers:
+            assert main(["put", "--servers", server.clients, "--timeout", "60", "cli", server.clients]) == 0
+            assert client.get("cli").result().value == server.clients.encode()
+        assert client.call(Orders.items).result() == ["tea", "cake"]
+
+
+@pytest.mark.slow
+def test_sqlite_cluster_switches_the_store_on_and_keeps_it_across_restarts_and_a_restore(tmp_path):
+    address, clients = free_addresses(2)
+
+    def serve(store):
+        options = {"bootstrap": {"n1": address}, "config": config(0.2), "fsm": Orders(), "store": store}
+        return Server(tmp_path, id="n1", address=address, clients=clients, **options)
+
+    with Client(clients, timeout=WAIT_TIMEOUT, ttl=600) as client:
+        with serve(store=False):
+            client.apply(b"tea").result()
+            with pytest.raises(UnsupportedProtocolError, match="restart n1 with store=True"):
+                client.put("a", b"0").result()
+        with serve(store=True) as server:
+            client.put("a", b"1").result()
+            assert send_http(server, "POST", "/v1/keys/n?add=2").body == b"2\n"
+            snapshot = server.raft.snapshot()
+            meta = snapshot.result(WAIT_TIMEOUT)
+            with snapshot.open() as reader:
+                backup = reader.read()
+            client.put("a", b"2").result()
+            client.apply(b"cake").result()
+        with pytest.raises(Exception, match="the state on disk has keys.*store=True"), serve(store=False):
+            pass
+        with serve(store=True) as server:
+            assert client.get("a").result().value == b"2"
+            server.raft.restore(meta, io.BytesIO(backup)).result(WAIT_TIMEOUT)
+        with serve(store=True):
+            assert (client.get("a").result().value, client.call(Orders.items).result()) == (b"1", ["tea"])
+            client.close()
