@@ -112,8 +112,35 @@ def _describe_store_command(command: list[Any]) -> str:
             return f"acquire {'lock' if slots else 'an item of queue'} {abbreviate(name)}{suffix}"
         case ["back", name, ticket]:
             return f"release ticket {ticket} of {abbreviate(name)}"
-        case [_, name, ticket]:
+        case ["done", name, ticket]:
             return f"ack ticket {ticket} of {abbreviate(name)}"
+    return _describe_queue_command(command)
+
+
+def _describe_queue_command(command: list[Any]) -> str:
+    match command[1:]:
+        case ["put_item", name, item, delay, max_attempts, max_size]:
+            options = {
+                "delay": delay and f"{delay / 1000:.10g} s",
+                "max_attempts": max_attempts,
+                "max_size": max_size,
+            }
+            suffix = "".join(f", {option} {value}" for option, value in options.items() if value)
+            return f"enqueue in {abbreviate(name)}: {abbreviate(item)}{suffix}"
+        case ["take_item", name, max_attempts]:
+            return f"acquire an item of queue {abbreviate(name)}, max_attempts {max_attempts}"
+        case ["fail", name, ticket, error]:
+            return f"release ticket {ticket} of {abbreviate(name)}, error {abbreviate(error)}"
+        case ["withdraw", name, ticket]:
+            return f"withdraw ticket {ticket} of {abbreviate(name)}"
+        case ["purge", name]:
+            return f"purge queue {abbreviate(name)}"
+        case ["requeue_dead" | "purge_dead" as verb, name, id]:
+            letters = f"dead letter {id}" if id else "all dead letters"
+            return f"{verb.removesuffix('_dead')} {letters} of {abbreviate(name)}"
+        case ["elapsed", previous, milliseconds]:
+            since = f": {milliseconds / 1000:.10g} s since entry {previous}" if previous else ""
+            return f"report the time for delayed items{since}"
     return abbreviate(command)
 
 
