@@ -454,10 +454,13 @@ class Client:
 
         def migrate_or_finish(value: Any, error: BaseException | None) -> None:
             if isinstance(error, CommandFailedError) and error.kind == MIGRATION_PENDING:
-                retry = future.chain_callback(lambda _: context.read(["query", data], 0.0, finish, deadline))
+                retry = future.chain_callback(
+                    lambda _: self._context.read(["query", data], 0.0, finish, deadline)
+                )
                 migration = pack_migration(spec.schema.version)
+                # Refer to ``self``, or a client that nothing else refers to would be closed before this step.
                 future.run_step(
-                    lambda: context.send(migration, retry, deadline=deadline, any_state_machine=True)
+                    lambda: self._context.send(migration, retry, deadline=deadline, any_state_machine=True)
                 )
             else:
                 finish(value, error)
