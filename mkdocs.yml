@@ -27,6 +27,7 @@ nav:
       - tutorial/4-testing-with-faults.md
   - How-to guides:
       - how-to/write-a-state-machine.md
+      - how-to/replicate-a-domain-model.md
       - how-to/keep-state-in-sqlite.md
       - how-to/read-consistently.md
       - how-to/handle-leadership.md

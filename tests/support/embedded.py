@@ -89,7 +89,9 @@ class Site:
         self.address, self.member = free_addresses(2)
 
     @contextmanager
-    def running(self, source: str, server: str, *options: str, linger: float = 0, **variables: str):
+    def running(
+        self, source: str, server: str, *options: str, linger: float = 0, wait: bool = True, **variables: str
+    ):
         """Serve ``source``, which finds ``variables``, MEMBER and LINGER in its environment."""
         # After USR2, `python -m gunicorn` would run again with gunicorn's own directory on sys.path.
         (self.home / "run.py").write_text("from gunicorn.app.wsgiapp import run\nrun()\n")
@@ -108,7 +110,8 @@ class Site:
                 start_new_session=True,
             )
         try:
-            self.wait_for(lambda page: True, "the site responds")
+            if wait:
+                self.wait_for(lambda page: True, "the site responds")
             yield process
         finally:
             with suppress(ProcessLookupError):
