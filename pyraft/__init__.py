@@ -30,7 +30,7 @@ if TYPE_CHECKING:
         Watch,
     )
     from .config import Config, ReloadableConfig
-    from .configuration import Configuration, Server, Suffrage
+    from .configuration import Configuration, MembershipStep, Server, Suffrage
     from .embedding.api import embed
     from .errors import (
         AbortedByRestoreError,
@@ -125,6 +125,7 @@ __all__ = [
     "Config",
     "ConfigError",
     "Configuration",
+    "MembershipStep",
     "ConfigurationFuture",
     "ConfigurationStore",
     "ConflictError",
@@ -220,7 +221,7 @@ _NAMES_BY_MODULE = {
         "Watch",
     ],
     "config": ["Config", "ReloadableConfig"],
-    "configuration": ["Configuration", "Server", "Suffrage"],
+    "configuration": ["Configuration", "MembershipStep", "Server", "Suffrage"],
     "embedding.api": ["embed"],
     "fsm": ["FSM", "BatchingFSM", "ConfigurationStore", "FSMSnapshot", "OnDiskFSM"],
     "futures": ["ApplyFuture", "ConfigurationFuture", "IndexFuture", "RaftFuture", "SnapshotFuture"],

@@ -166,6 +166,21 @@ class Config:
     stopped, it refuses to start until it has been rebuilt or this setting is disabled.
     """
 
+    leader_priority: int = 0
+    """How strongly this server is preferred as the leader.
+
+    The leader transfers leadership to a voter with a higher priority than its own, once that voter has kept up
+    for its ``leader_priority_delay``. Elections ignore priorities, and so does a leader that runs
+    hashicorp/raft or an older pyraft.
+    """
+
+    leader_priority_delay: float = 10.0
+    """How long this server must keep up with the leader before its ``leader_priority`` takes effect.
+
+    The delay doubles, up to 64 times this value, after each transfer to this server that fails or does not
+    last. A transfer that is requested on this server suspends the priorities for 30 times this value.
+    """
+
     shutdown_grace: float = 10.0
     """How long ``shutdown()`` waits by default for application code, such as the state machine, to return."""
 
@@ -215,13 +230,20 @@ class ReloadableConfig:
 
 
 _FLAGS = ("lease_reads", "pre_vote", "restore_committed_logs", "shutdown_on_remove", "stop_on_divergence")
-_COUNTS_FROM_ZERO = ("catch_up_rounds", "snapshot_threshold", "trailing_logs", "trailing_bytes")
+_COUNTS_FROM_ZERO = (
+    "catch_up_rounds",
+    "leader_priority",
+    "snapshot_threshold",
+    "trailing_logs",
+    "trailing_bytes",
+)
 _SECONDS = (
     "heartbeat_timeout",
     "election_timeout",
     "leader_lease_timeout",
     "commit_timeout",
     "snapshot_interval",
+    "leader_priority_delay",
     "shutdown_grace",
 )
 _COUNTS = (

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any
+from typing import Any, Literal
 
 from ._addresses import display_name
 from .errors import ConfigError, CorruptStoreError
@@ -84,6 +84,38 @@ class Configuration:
     def of_voters(cls, addresses: Mapping[str, str]) -> Configuration:
         """Create a configuration of voters from a mapping of server IDs to addresses."""
         return cls(tuple(Server(id, address) for id, address in addresses.items()))
+
+
+StepAction = Literal["add", "move", "catch_up", "promote", "transfer", "remove"]
+"""The kinds of ``MembershipStep``."""
+
+_STEP_TEXTS = {
+    "add": "add {id} at {address} as a non-voter",
+    "move": "move {id} to {address}",
+    "catch_up": "wait for {id} to catch up",
+    "promote": "promote {id} to voter",
+    "transfer": "transfer leadership to {id}",
+    "remove": "remove {id}",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class MembershipStep:
+    """One step of ``Raft.change_members``. ``str()`` describes it.
+
+    Attributes:
+        action: ``add`` (as a non-voter), ``move`` (to a new address), ``catch_up``, ``promote``, ``transfer``
+            (leadership to this server) or ``remove``.
+        id: The ID of the server concerned.
+        address: The server's address, which is the new one if it moves.
+    """
+
+    action: StepAction
+    id: str
+    address: str
+
+    def __str__(self) -> str:
+        return _STEP_TEXTS[self.action].format(id=display_name(self.id), address=display_name(self.address))
 
 
 def check_configuration(configuration: Configuration) -> None:

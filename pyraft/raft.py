@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar, overload
 
 from ._addresses import check_new_id, display_name
 from .config import Config, ReloadableConfig
-from .configuration import Configuration, Server, check_configuration, encode_configuration
+from .configuration import Configuration, MembershipStep, Server, check_configuration, encode_configuration
 from .core.app_rpc import MAX_APP_RPC_BYTES
 from .core.apply.disk_fsm import DiskFsm
 from .core.leader.availability import failure_tolerance
@@ -580,6 +580,50 @@ class Raft:
             MembershipChange(Change.REMOVE_SERVER, id, "", prev_index, force), timeout
         )
 
+    def change_members(
+        self, voters: Mapping[str, str], timeout: float = 300.0, *, dry_run: bool = False
+    ) -> RaftFuture[list[MembershipStep]]:
+        """Take the cluster from its current voters to ``voters``, one server at a time.
+
+        New servers are added as non-voters, catch up and are promoted. The other voters are then removed, and
+        a leader among them transfers leadership first. Non-voters that are not listed remain members. No step
+        lowers the failure tolerance below the smaller of its values at the start and for ``voters``.
+
+        This method works on any member, and continues across elections and this server's own removal. Each
+        step is planned from the current configuration, so after any failure the same call continues the
+        change. Start new servers without ``bootstrap`` first, and shut down the removed ones afterward.
+
+        Args:
+            voters: The address of each future voter, by ID. A member is moved if its address differs.
+            timeout: Seconds for the whole change. None is not allowed. The change gives up earlier if it
+                fails for ten election timeouts in a row.
+            dry_run: Whether to return the plan without changing anything. New servers need not run yet.
+
+        Returns:
+            A future that resolves to the steps that were taken or, with ``dry_run``, planned. A step whose
+            confirmation was lost with a leader is omitted.
+
+        Raises:
+            ConfigError: If an argument is invalid or, through the future, if an address cannot be used.
+            QuorumLossError: Through the future, if too many voters are unavailable. Nothing was changed.
+            NotAppliedError: Through the future, if there is no leader or a new server is unreachable. Nothing
+                was changed.
+            UnsupportedProtocolError: Through the future, if the leader runs hashicorp/raft or an older
+                pyraft. Transfer leadership to another member first.
+            OutcomeUnknownError: Through the future, if the change stopped for any of these reasons after it
+                may have taken a step. The message gives the reason and the steps.
+        """
+        if not isinstance(voters, Mapping):
+            raise ConfigError(f"voters must map each ID to its address, got {voters!r:.200}")
+        check_configuration(Configuration.of_voters(voters))
+        seconds = checked_timeout(timeout)
+        if seconds is None or seconds <= 0:
+            raise ConfigError(f"timeout must be a positive number of seconds, got {timeout!r}")
+        if not isinstance(dry_run, bool):
+            raise ConfigError(f"dry_run must be True or False, got {dry_run!r}")
+        self._check_usable()
+        return self._node.coordinator.reconfigurations.start(voters, seconds, dry_run)
+
     def _change_membership(self, change: MembershipChange, timeout: float | None) -> IndexFuture[None]:
         _check_change(change)
         self._check_usable()
@@ -605,7 +649,7 @@ class Raft:
 
         Call this method on the leader. The target has one election timeout to catch up and another to win the
         election. Commands fail with LeadershipTransferInProgressError during the transfer. See section 3.10
-        of the Raft dissertation.
+        of the Raft dissertation. A successful transfer suspends ``Config.leader_priority`` for a while.
 
         Args:
             id: The ID of the target. If both ``id`` and ``address`` are None, the leader chooses the most
@@ -623,6 +667,7 @@ class Raft:
         """
         self._check_usable()
         future: RaftFuture[None] = RaftFuture(self._runtime)
+        self._node.coordinator.priority.respect(future, has_target=id is not None or address is not None)
         self._submit_to_leader(TransferRequested(future, id, address))
         return future
 

@@ -191,6 +191,8 @@ class ClusterClient:
                     raise RejectedError(USAGE, str(error)) from error
                 may_be_applied = is_write
                 raise TransportError(_explain(error).removesuffix(_MAY_BE_APPLIED)) from error
+            if response.has_receipt and response.details.get("stopped"):  # The server has already retried.
+                raise RejectedError(exit_code_for(response.status), error_text(response))
             may_be_applied |= is_write and exit_code_for(response.status) == UNKNOWN
             if response.status == 410:
                 raise ExitError(NOT_APPLIED, "the session has expired, or a backup was restored")

@@ -198,6 +198,11 @@ def _add_serving(commands: Any) -> None:
         "--join", metavar="HOST:PORT", help="join a running cluster through the member at this address"
     )
     serve.add_argument(
+        "--standby",
+        action="store_true",
+        help="neither create nor join a cluster, but wait for `pyraft members set` or `add` to add this server",
+    )
+    serve.add_argument(
         "--fsm",
         metavar="MODULE:CLASS",
         help="run your own state machine instead of the key-value store; the module is imported from the "
@@ -229,6 +234,14 @@ def _add_serving(commands: Any) -> None:
         help="allow unauthenticated access for anyone who can reach --clients",
     )
     serve.add_argument(
+        "--leader-priority",
+        type=_revision,
+        default=0,
+        metavar="N",
+        help="take over leadership from a member with a lower priority after keeping up with it for 10 seconds "
+        "(default: 0)",
+    )
+    lease_reads = serve.add_argument(
         "--lease-reads",
         action="store_true",
         help="let the leader serve reads under a lease, without contacting a quorum; set this on all "
@@ -242,11 +255,15 @@ def _add_serving(commands: Any) -> None:
         help="time between two comparisons of the members' states while this server leads; 0 disables them "
         "(default: 300)",
     )
-    serve.add_argument(
+    stop_on_divergence = serve.add_argument(
         "--stop-on-divergence",
         action="store_true",
         help="exit with 5 if this server's state differs from the majority's and the cluster keeps its "
         "quorum without it",
+    )
+    # These abbreviations predate --leader-priority and --standby.
+    serve._option_string_actions.update(
+        {"--le": lease_reads, "--lea": lease_reads, "--st": stop_on_divergence}
     )
     serve.add_argument(
         "--set",
@@ -459,6 +476,13 @@ def _add_members(commands: Any) -> None:
                 help="add it as a non-voter, which replicates the log but does not vote",
             )
         verb.set_defaults(run=f"members:{name}")
+    help = "replace the voters with the given ones, one safe step at a time; repeat it after an interruption"
+    verb = verbs.add_parser("set", help=help, description=help, parents=[_without_defaults(None, "60")])
+    verb.add_argument(
+        "voters", nargs="+", metavar="ID=HOST:PORT", help="each future voter, separated by spaces or commas"
+    )
+    verb.add_argument("--dry-run", action="store_true", help="print the plan without changing anything")
+    verb.set_defaults(run="members:set_voters")
 
 
 def _add_backups(add: _Add) -> None:

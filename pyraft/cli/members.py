@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from argparse import Namespace
 from typing import Any
@@ -18,6 +19,8 @@ _CATCH_UP_SECONDS = 30.0
 It is long enough for the leader to give up on an unreachable server (ten election timeouts) and report the
 reason.
 """
+_SET_SECONDS = 60.0
+"""The default timeout for ``members set``."""
 
 
 def status(options: Namespace) -> int:
@@ -183,6 +186,49 @@ def add(options: Namespace) -> int:
     return _change_member(
         options, "PUT", "" if options.vote else "?vote=false", options.address, _CATCH_UP_SECONDS
     )
+
+
+def set_voters(options: Namespace) -> int:
+    """Take the cluster to the given voters, or only print the plan."""
+    from .serve import parse_members  # Import late: the other commands do not need the server's modules.
+
+    voters = parse_members(checked_text("the voters", ",".join(options.voters)), "the voters")
+    if not voters:
+        raise ExitError(USAGE, "the list of voters is empty; check for an unset variable")
+    try:
+        steps = ClusterClient(options).post_idempotent(
+            "/v1/members?dry_run=true" if options.dry_run else "/v1/members",
+            json.dumps(voters).encode(),
+            _decode_steps,
+            is_write=not options.dry_run,
+            min_timeout=options.timeout or (0.0 if options.dry_run else _SET_SECONDS),
+        )
+    except ExitError as error:
+        if error.code == USAGE and "method POST is not allowed" in str(error):
+            raise ExitError(
+                USAGE, "the server runs an older version; list an upgraded one in --servers"
+            ) from error
+        if error.code != UNKNOWN or "Repeat the request" in str(error):
+            raise
+        raise ExitError(UNKNOWN, f"{error}. Repeat the command to continue") from error
+    if options.json:
+        print_json({"steps": steps, "done": not options.dry_run})
+        return SUCCESS
+    for number, step in enumerate(steps, 1):
+        print_out(printable(f"{number}. {step['text']}"))
+    names = printable(", ".join(voters))
+    if not steps:
+        print_out(f"nothing to do: the voters are {names}")
+    else:
+        print_out("dry run: nothing was changed" if options.dry_run else f"done: the voters are {names}")
+    return SUCCESS
+
+
+def _decode_steps(endpoint: Endpoint, response: HttpResponse) -> list[dict[str, str]]:
+    if "steps" not in response.details:
+        raise ExitError(USAGE, f"{endpoint} sent an unexpected response; check that it is a pyraft server")
+    steps: list[dict[str, str]] = response.details["steps"]
+    return steps
 
 
 def move(options: Namespace) -> int:

@@ -58,7 +58,7 @@ _FLAGS = {"true": True, "false": False}
 _KINDS = {bool: "true or false", int: "an integer", float: "a number of seconds"}
 
 
-def parse_members(text: str) -> dict[str, str]:
+def parse_members(text: str, name: str = "--members") -> dict[str, str]:
     """Parse ``n1=host:port,n2=...`` into a mapping from id to address.
 
     Raises:
@@ -73,7 +73,7 @@ def parse_members(text: str) -> dict[str, str]:
         if not equals or not id or not address or id in members:
             raise ExitError(
                 USAGE,
-                "--members must list ID=HOST:PORT with each id once, as in n1=10.0.0.1:7000,n2=..., got "
+                f"{name} must list ID=HOST:PORT with each id once, as in n1=10.0.0.1:7000,n2=..., got "
                 f"{part!r}",
             )
         members[id] = address
@@ -173,7 +173,8 @@ def _warn_if_root(directory: str) -> None:
 def _warn_if_join_missing(options: Namespace, members: Configuration) -> None:
     """Warn if this command line would bootstrap a new, empty cluster after the loss of the disk."""
     other = next((server for server in members.servers if server.id != options.id), None)
-    if other is not None and not options.join and len(parse_members(options.members or "")) < 2:
+    is_joining = options.join or options.standby
+    if other is not None and not is_joining and len(parse_members(options.members or "")) < 2:
         _log.warning(
             "%r was bootstrapped alone, but the cluster now has other members. Add --join %s to its "
             "command line. Otherwise, after losing its disk, it would bootstrap a separate cluster and "
@@ -193,6 +194,8 @@ def _open(options: Namespace) -> Server:
             "--members and --join cannot be combined: --members bootstraps a cluster, and --join joins a "
             "running one",
         )
+    if options.standby and (options.members is not None or options.join):
+        raise ExitError(USAGE, "--standby cannot be combined with --members or --join")
     if options.members is not None and not members and not options.join:
         raise ExitError(
             USAGE,
@@ -205,7 +208,7 @@ def _open(options: Namespace) -> Server:
             USAGE,
             f"--members lists {', '.join(map(repr, members))} but not this server; add {options.id!r}",
         )
-    if not options.join and len(members) < 2:
+    if not (options.join or options.standby) and len(members) < 2:
         _check_misplaced_data(options.directory, options.id)
     address = options.address or listed_address or "127.0.0.1:7000"
     advertised = options.advertise or listed_address or address
@@ -214,8 +217,9 @@ def _open(options: Namespace) -> Server:
         id=options.id,
         address=address,
         clients=options.clients,
-        bootstrap=None if options.join else members or {options.id: advertised},
+        bootstrap=None if options.join or options.standby else members or {options.id: advertised},
         join=options.join,
+        standby=options.standby,
         fsm=None if options.fsm is None else _create_fsm(options.fsm),
         store=options.store,
         tls=_tls(options),
@@ -225,7 +229,10 @@ def _open(options: Namespace) -> Server:
         verify_interval=options.verify_interval,
         advertise=advertised if advertised != address else None,
         config=parse_config(
-            options.set, lease_reads=options.lease_reads, stop_on_divergence=options.stop_on_divergence
+            options.set,
+            lease_reads=options.lease_reads,
+            stop_on_divergence=options.stop_on_divergence,
+            leader_priority=options.leader_priority,
         ),
     )
 

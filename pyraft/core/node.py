@@ -43,6 +43,8 @@ from .app_rpc import AppRpc
 from .apply.disk_fsm import DiskFsm
 from .apply.fsm_runner import FsmRunner
 from .context import NodeContext
+from .coordination.channel import CHANNEL
+from .coordination.coordinator import Coordinator
 from .disk_monitor import DirectoryMonitor, SnapshotMonitor, file_checks
 from .divergence_monitor import DivergenceMonitor, check_previous_stop, record_stop
 from .install_snapshot import receive_snapshot
@@ -166,6 +168,7 @@ class Node:
             self._restore_committed()
         self.app_rpc = AppRpc(self.context)
         self.verifier = Verifier(self.context, fsm)
+        self.coordinator = Coordinator(self.context)
         self.reader = ReadIndexThread(self.context)
         self.context.fsm.retry_reads = self.reader.resubmit
         if disk is not None:
@@ -271,6 +274,9 @@ class Node:
         if isinstance(request, AskRequest) and request.to.startswith(VERIFY_CHANNEL):
             self.verifier.rpc.receive(rpc, request)
             return
+        if isinstance(request, AskRequest) and request.to.startswith(CHANNEL):
+            self.coordinator.channel.rpc.receive(rpc, request)
+            return
         if context.divergences.is_stopping and isinstance(request, StandingRequest):
             rpc.respond(TransportError(f"{context.id} has diverged and may be about to stop"))
             return
@@ -362,6 +368,8 @@ class Node:
         context = self.context
         finish_catch_up(context)
         context.compact()  # The previous run may have stopped between a snapshot and its compaction.
+        if context.config.leader_priority:
+            context.spawn("priority", self.coordinator.priority.run)
         transition = Transition(RoleName.FOLLOWER)
         if self._discovery is not None:
             transition = Discovery(context, self._discovery).run()
@@ -398,6 +406,7 @@ class Node:
             self._reject_pending()
             stuck = self._threads.join(self._grace)
             self.verifier.join()
+            self.coordinator.join()
             if stuck is not None:
                 problem = ShutdownTimeoutError(stuck)
         # After any error, the stores must still be released and waiters woken.
@@ -434,6 +443,7 @@ class Node:
             context.log.exception("failed to close the transport")
         self.app_rpc.stop()
         self.verifier.stop()
+        self.coordinator.stop()
         context.fsm.stop(drain=self._drain)
 
     def _finish(self, problem: RaftError | None) -> None:

@@ -91,6 +91,7 @@ class Server:
         hosts: Iterable[str] = (),
         advertise: str | None = None,
         verify_interval: float = 300.0,
+        standby: bool = False,
     ) -> None:
         """Bind both ports and open the data directory. Nothing runs until ``start`` is called.
 
@@ -113,6 +114,8 @@ class Server:
             hosts: Additional host names to accept in the ``Host`` header. IP addresses are always accepted.
             verify_interval: Seconds between two runs of ``Raft.verify_state`` while this server is the leader,
                 or 0 for none. Each run appends one small entry to the log.
+            standby: Whether the server waits to be added by ``Raft.change_members`` or ``add_voter``, instead
+                of using ``bootstrap`` or ``join``. It has the effect of ``joining`` in ``Raft.open``.
 
         Raises:
             ConfigError: If an argument is invalid or the ``server`` extra is not installed.
@@ -125,6 +128,8 @@ class Server:
         self._socket_path = unix_path(clients, "clients")
         host, port = ("localhost", 0) if self._socket_path else split_address(clients, "clients")
         _check_access_control(host, clients, None if self._socket_path else tls, rights, insecure)
+        if standby and (bootstrap is not None or join is not None):
+            raise ConfigError("standby cannot be combined with bootstrap or join")
         if join is not None:
             split_address(join, "join")
             check_dialable(join)
@@ -170,7 +175,9 @@ class Server:
                 None,
                 _member_transport,
             )
-            self.raft = Raft._from_components(components, self.fsm, join is not None, owns_transport=True)
+            self.raft = Raft._from_components(
+                components, self.fsm, standby or join is not None, owns_transport=True
+            )
         except BaseException:
             self._socket.close()
             raise

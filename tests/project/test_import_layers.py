@@ -53,6 +53,7 @@ ORDERS = {
         "install_snapshot",
         "roles",
         "leader",
+        "coordination",
         "supervisor",
         "node",
     ],

@@ -6,13 +6,14 @@ The gateway takes requests and returns futures. It opens no sockets and gets its
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from math import inf
 from typing import Any, TypeVar
 
 from ..._advice import to_cli_advice
 from ...client.tracing import find_tracer
+from ...configuration import MembershipStep
 from ...errors import ConfigError, OutcomeUnknownError, RaftError, ReadTimeoutError, UnsupportedProtocolError
 from ...fsm import FSM
 from ...futures import RaftFuture
@@ -335,6 +336,15 @@ class Gateway:
             self._resolve_removal(future, id, self._runtime.now() + timeout) if verb == "remove" else future
         )
 
+    def set_voters(
+        self, voters: Mapping[str, str], timeout: float = 300.0, dry_run: bool = False
+    ) -> RaftFuture[list[MembershipStep]]:
+        """Call ``Raft.change_members``, unless a new server is too old for the cluster version."""
+        members = self.raft.status().configuration
+        newcomers = {id: address for id, address in voters.items() if members.find(id) is None}
+        start = partial(self.raft.change_members, voters, timeout, dry_run=dry_run)
+        return start() if self.versions is None else self.versions.add_if_supported(newcomers, start)
+
     def _resolve_removal(self, removal: RaftFuture[Any], id: str, deadline: float) -> RaftFuture[Any]:
         """Return the outcome of a removal, resolving an unknown outcome from the committed configuration.
 
@@ -536,6 +546,7 @@ class Gateway:
             "commit_index": status.commit_index,
             "applied_index": status.applied_index,
             "failure_tolerance": status.failure_tolerance,
+            "leader_priority": self.raft.config.leader_priority,
             "heard": None if status.last_contact is None else round(status.last_contact, 3),
             "failure": None if status.failure is None else str(status.failure),
             "write": round(metrics["log_write_latest_seconds"], 6),
@@ -607,7 +618,7 @@ class Gateway:
         start = partial(change_members, self.raft, self._join_handler, change)
         if self.versions is None or change.verb not in ("add", "add-nonvoter", "join") or not change.address:
             return start()
-        return self.versions.add_if_supported(change.id, change.address, start)
+        return self.versions.add_if_supported({change.id: change.address}, start)
 
     def _await_version(
         self, fields: WireProposal, proposal: ApplyCommand, done: Callable[[ProposalOutcome], None]

@@ -244,41 +244,45 @@ class ClusterVersions:
             attempt = self.enable_store() if wants_store else self.require(wanted)
             attempt.add_done_callback(lambda _: self._log_failure(attempt.exception()))
 
-    def add_if_supported(self, id: str, address: str, add: Callable[[], RaftFuture[Any]]) -> RaftFuture[Any]:
-        """Call ``add`` and return its outcome, unless the server at ``address`` is too old for the cluster.
+    def add_if_supported(
+        self, addresses: Mapping[str, str], add: Callable[[], RaftFuture[Any]]
+    ) -> RaftFuture[Any]:
+        """Call ``add`` and return its outcome, unless a server in ``addresses`` is too old for the cluster.
 
         A server that does not respond is added, because it may be started later.
 
         Raises:
-            ConfigError: Through the future, if the server reports a version that is too low.
+            ConfigError: Through the future, if a server reports a version that is too low.
         """
-        version = self.current
-        if version == INITIAL_VERSION or id == self._id:
+        version, others = self.current, [id for id in addresses if id != self._id]
+        if version == INITIAL_VERSION or not others:
             return add()
-        probe = self._probe(id, address)
+        probes = {id: self._probe(id, addresses[id]) for id in others}
 
         def check_and_add() -> RaftFuture[Any]:
-            supported = _reported_version(probe)
-            if supported is not None and supported < version:
-                raise ConfigError(
-                    f"cannot add {id!r}: the cluster version is {version}, but the server at {address!r} "
-                    f"supports only version {supported}. Upgrade pyraft on that server"
-                )
-            about = _description(probe)
-            if (
-                self._has_side_store
-                and self._sessions.is_store_enabled
-                and about
-                and not about.get("has_store")
-            ):
-                raise ConfigError(
-                    f"cannot add {id!r}: the cluster has keys, locks and queues beside its state machine. Start "
-                    f"the server at {address!r} with store=True (pyraft serve --store)"
-                )
+            for id, probe in probes.items():
+                address = addresses[id]
+                supported = _reported_version(probe)
+                if supported is not None and supported < version:
+                    raise ConfigError(
+                        f"cannot add {id!r}: the cluster version is {version}, but the server at {address!r} "
+                        f"supports only version {supported}. Upgrade pyraft on that server"
+                    )
+                about = _description(probe)
+                if (
+                    self._has_side_store
+                    and self._sessions.is_store_enabled
+                    and about
+                    and not about.get("has_store")
+                ):
+                    raise ConfigError(
+                        f"cannot add {id!r}: the cluster has keys, locks and queues beside its state machine. Start "
+                        f"the server at {address!r} with store=True (pyraft serve --store)"
+                    )
             return add()
 
         outcome: RaftFuture[Any] = RaftFuture(self._runtime)
-        start_after([probe], check_and_add, outcome)
+        start_after(list(probes.values()), check_and_add, outcome)
         return outcome
 
     def _probe(self, id: str, address: str | None = None) -> RaftFuture[bytes]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -10,10 +11,14 @@ from dataclasses import asdict
 from math import inf
 from typing import Any, NamedTuple, TypeVar
 
+from ..._advice import to_cli_advice
+from ...configuration import Configuration, check_configuration
 from ...errors import (
     ConflictError,
+    EnqueueTimeoutError,
     NotAppliedError,
     OutcomeUnknownError,
+    QuorumLossError,
     RaftError,
     ReadTimeoutError,
     UnsupportedProtocolError,
@@ -331,6 +336,32 @@ async def _put_member(gateway: Gateway, request: Request, id: str) -> Response:
     return await _change_member("add" if vote == "true" else "add-nonvoter", gateway, request, id, address)
 
 
+async def _set_voters(gateway: Gateway, request: Request, name: str) -> Response:
+    dry_run = request.query.get("dry_run", "false")
+    if dry_run not in ("", "true", "false"):
+        raise HttpError(400, f"dry_run must be true, false or empty, got {dry_run!r:.80}")
+    voters = _parse_voters(await request.body())
+    seconds = request.seconds("timeout", 60.0, 600.0)
+    try:
+        # The change enforces the timeout itself, and then reports how far it has come.
+        steps = await gateway.set_voters(voters, seconds, dry_run != "false")
+    except (QuorumLossError, EnqueueTimeoutError, OutcomeUnknownError) as error:
+        status = 504 if isinstance(error, OutcomeUnknownError) else 503
+        raise HttpError(status, to_cli_advice(str(error)), stopped=True) from error
+    return json_response(200, {"steps": [{**asdict(step), "text": str(step)} for step in steps]})
+
+
+def _parse_voters(body: bytes) -> dict[str, str]:
+    try:
+        pairs = json.loads(body, object_pairs_hook=tuple)
+    except (ValueError, RecursionError):
+        pairs = None
+    if not isinstance(pairs, tuple) or len(dict(pairs)) < len(pairs):
+        raise HttpError(400, 'the body must be a JSON object with each voter once, as in {"n1": "host:port"}')
+    check_configuration(Configuration.of_voters(dict(pairs)))
+    return dict(pairs)
+
+
 async def _join(gateway: Gateway, request: Request, id: str) -> Response:
     """Handle the join request of a server with an empty data directory."""
     address = (await request.body()).decode(errors="replace").strip()
@@ -455,7 +486,10 @@ _ROUTES: dict[str, dict[str, Route]] = {
     },
     "sessions//news": {"GET": Route(None, WRITE, ("ttl",))},
     "read": {"POST": Route(read, READ, has_body=True)},
-    "members": {"GET": Route(_members, READ)},
+    "members": {
+        "GET": Route(_members, READ),
+        "POST": Route(_set_voters, ADMIN, ("dry_run",), has_body=True),
+    },
     "members/": {
         "PUT": Route(_put_member, ADMIN, ("vote",), has_body=True),
         "POST": Route(_put_member, ADMIN, ("vote",), has_body=True),

@@ -64,7 +64,7 @@ def boot(cluster: BootContext, server: SimServer, group: TaskGroup) -> None:
     if state is not None:
         WatchedState(cluster.checker, server, fsm, runtime)
     cluster.checker.starting(server)
-    config = replace(cluster.config, local_id=server.id)
+    config = replace(cluster.config, local_id=server.id, **server.settings)
     try:
         store = SimStore(server.disk, runtime, used_by_server=True)
         transport = SimTransport(cluster.network, runtime, server.address)

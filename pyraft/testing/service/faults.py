@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from random import Random
 
+from ...configuration import MembershipStep
+from ...errors import RaftShutdownError
+from ...futures import RaftFuture
 from ..checkers.futures import ApiCallKind
 from ..cluster import Fault, SimCluster
 from ..faults.episodes import Episodes
 from ..faults.foreign_logs import OtherClustersDisk
-from ..faults.membership import ChangeAtThaw
+from ..faults.membership import ChangeAtThaw, Churn
 from ..faults.process import RaisingFsm
 from ..faults.profiles import _CHANGE_MEMBERS, _LOSE_DISKS
 from ..faults.recovering import LostMajority
 from ..faults.restore import Restores, restore
 from ..harness.calls import call_api
+from ..sim.violation import Violation
 from .actors import Actor
 from .cluster import ServiceCluster
 from .history import LOCKS, QUEUE
@@ -146,10 +151,64 @@ class RecentBackups(Fault):
         self._is_over = True
 
 
+class ReplaceVoters(Churn):
+    """An operator sets new voters through any server's gateway, and repeats the request until it succeeds."""
+
+    name = "replace voters"
+    max_threads = 1
+
+    def begin(self, cluster: SimCluster, rng: Random) -> None:
+        super().begin(cluster, rng)
+        self._ids: list[str] = []  # The voters of the unfinished change.
+        for (
+            server
+        ) in cluster.servers.values():  # Priorities take effect when another fault restarts a server.
+            server.settings = {"leader_priority": rng.randrange(3), "leader_priority_delay": 0.5}
+
+    def send_request(self, cluster: SimCluster, name: str, rng: Random) -> None:
+        assert isinstance(cluster, ServiceCluster)
+        if not self._ids:
+            if len(cluster.servers) < self._max_servers:
+                cluster.add_server()
+            self._ids = rng.sample(list(cluster.servers), min(rng.choice([1, 3, 3, 4]), len(cluster.servers)))
+        target = {id: cluster.servers[id].address for id in self._ids}
+        frontend = cluster.resolve(rng.choice(cluster.checker.members.servers).id)
+        if frontend is None or frontend.app is None:
+            return
+        gateway = frontend.app.gateway
+        changes: list[RaftFuture[list[MembershipStep]]] = []
+        was_committed = False
+
+        def start() -> None:
+            with suppress(RaftShutdownError):
+                changes.append(gateway.set_voters(target, _REPLACE_SECONDS))
+
+        def is_done() -> bool:
+            nonlocal was_committed
+            was_committed |= {voter.id: voter.address for voter in cluster.checker.members.voters} == target
+            return bool(changes) and changes[0].done()
+
+        cluster.scheduler.spawn(f"user-{name}", start, frontend.group)
+        cluster.scheduler.wait_until(is_done, cluster.now + _REPLACE_SECONDS + 1.0)
+        if is_done() and changes[0].exception() is None:
+            if not was_committed:
+                raise Violation(
+                    "membership", f"the change to the voters {target} succeeded, but was not committed"
+                )
+            self._ids = []
+
+
+_REPLACE_SECONDS = 5.0  # virtual seconds
 _MAX_BACKUP_AGE = 1.0  # virtual seconds
 
 CLIENT_FAULTS: tuple[type[Fault], ...] = (BadClientLinks, SlowClientLinks, CutClients, PausedClient)
-SERVICE_FAULTS: tuple[type[Fault], ...] = (*CLIENT_FAULTS, *TARGETED_FAULTS, RecentBackups, TightLimits)
+SERVICE_FAULTS: tuple[type[Fault], ...] = (
+    *CLIENT_FAULTS,
+    *TARGETED_FAULTS,
+    RecentBackups,
+    TightLimits,
+    ReplaceVoters,
+)
 """The fault classes that only the service workload supports."""
 
 CORE_FAULTS: tuple[type[Fault], ...] = (RaisingFsm, Episodes)
@@ -170,9 +229,16 @@ _PRECLUDE_RESTORES: tuple[type[Fault], ...] = (
 )
 
 
+def _or_replace_voters(fault: Fault) -> Fault:
+    """Turn every other ``Churn`` into ``ReplaceVoters``, which is compatible with the same faults."""
+    is_replaced = isinstance(fault, Churn) and Random(fault.every).random() < 0.5
+    return ReplaceVoters(fault.every, fault.lasting) if is_replaced else fault
+
+
 def draw_service_faults(rng: Random, drawn: list[Fault]) -> list[Fault]:
     """Return the faults in ``drawn`` that the service workload supports, and additional ones for clients."""
     faults = [fault for fault in drawn if not isinstance(fault, CORE_FAULTS)]
+    faults = [_or_replace_voters(fault) for fault in faults]
     if rng.random() < 0.25:  # A stable cluster lets sessions expire, which each new leader postpones.
         faults = []
     if rng.random() < 0.3:

@@ -49,6 +49,7 @@ class SimServer:
         self.frozen_clock = 0.0  # the server's clock reading at frozen_at
         # Set after a disk wipe: the server runs discovery at each start until it has stored state.
         self.asks_first = False
+        self.settings: dict[str, Any] = {}  # The ``Config`` fields to override from the next start on.
         # The peers to contact for discovery. None means the initial configuration.
         self.asks: Configuration | None = None
         self.is_joining = False  # see Raft.open(joining=True)

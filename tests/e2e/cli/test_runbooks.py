@@ -23,7 +23,7 @@ PROJECT = Path(__file__).parents[3]
 PAGES = {
     "backup-and-restore.md": {},
     "change-membership.md": {
-        "pyraft members remove n2": ["n1"],
+        "pyraft members lead n4": ["n1"],
         "pyraft get colour --servers 127.0.0.1:7103": ["n2", "n3"],
     },
     "recover-from-quorum-loss.md": {

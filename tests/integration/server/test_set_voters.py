@@ -1,0 +1,57 @@
+"""Invalid and failing requests to ``POST /v1/members`` and ``pyraft members set``."""
+
+from __future__ import annotations
+
+import pytest
+
+from pyraft import ConfigError
+from pyraft.cli import main
+from pyraft.server import Server
+from tests.support.clusters import eventually
+from tests.support.http_clusters import running, send_http
+from tests.support.ports import free_ports
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with running(tmp_path_factory.mktemp("server"), size=1) as (server,):
+        eventually(lambda: send_http(server, "GET", "/v1/ready").status == 200, "the server is ready")
+        yield server
+
+
+@pytest.mark.parametrize(
+    ("query", "body", "text"),
+    [
+        ("", b"", "JSON object"),
+        ("", b'[["n1", "a:1"]]', "JSON object"),
+        ("", b'{"n1": "a:1", "n1": "b:1"}', "each voter once"),
+        ("", b"{}", "no voter"),
+        ("", b'{"n1": {}}', "str ID and address"),
+        ("", b'{"n1": "a:1", "n2": "a:1"}', "same address"),
+        ("", b'{"n2": "no port"}', "n2"),
+        ("?dry_run=maybe", b'{"n1": "a:1"}', "dry_run must be"),
+        ("?dryrun", b'{"n1": "a:1"}', "did you mean 'dry_run'"),
+    ],
+)
+def test_an_invalid_request_changes_nothing(server, query, body, text):
+    response = send_http(server, "POST", f"/v1/members{query}", body)
+    assert (response.status, text in response.json["error"]) == (400, True), response.json
+    assert len(server.raft.status().configuration.servers) == 1
+
+
+@pytest.mark.parametrize("voters", ["", "n1", "n1=a:1,n1=b:1"])
+def test_a_malformed_list_is_a_usage_error(server, voters):
+    assert main(["members", "set", voters, "--servers", server.clients]) == 2
+
+
+def test_an_unreachable_server_is_named(server, capsys):
+    (port,) = free_ports(1)
+    assert (
+        main(["members", "set", f"n2=127.0.0.1:{port}", "--servers", server.clients, "--timeout", "1"]) == 3
+    )
+    assert f"n2 (127.0.0.1:{port}) is unreachable" in capsys.readouterr().err
+
+
+def test_standby_excludes_the_other_ways_to_start(tmp_path):
+    with pytest.raises(ConfigError, match="standby cannot be combined"):
+        Server(tmp_path, id="n1", standby=True, bootstrap={"n1": "127.0.0.1:1"})
