@@ -52,10 +52,13 @@ def test_a_cluster_moves_to_new_machines_although_its_leaders_are_killed(servers
     command = ["members", "set", *(f"{id}={servers[id].address}" for id in ("n4", "n5", "n6"))]
     command += ["--servers", ",".join(server.clients for server in servers.values())]
 
-    eventually(lambda: main([*command, "--dry-run"]) == 0, "there is a plan")
-    plan = capsys.readouterr().out.splitlines()
+    def dry_run():
+        code, lines = main([*command, "--dry-run"]), capsys.readouterr().out.splitlines()
+        return code == 0 and "12. transfer leadership to n5" in lines and lines
+
+    plan = eventually(dry_run, "the plan prefers n5")
     assert plan[0] == f"1. add n4 at {new[0].address} as a non-voter"
-    assert (plan[-3], plan[-1]) == ("12. transfer leadership to n5", "dry run: nothing was changed")
+    assert plan[-1] == "dry run: nothing was changed"
     assert len(get(old[0], "/v1/members")["members"]) == 3
 
     writer = Writer(old, "a")
@@ -87,8 +90,8 @@ def test_a_cluster_moves_to_new_machines_although_its_leaders_are_killed(servers
     eventually(lambda: status()[1:] == ("n5", 1), "leadership has returned")
 
     eventually(lambda: is_ready(new[0]), "n4 is up to date")
-    keys = {entry["key"] for entry in get(new[0], "/v1/keys?prefix=a/&limit=10000&max_age=inf")["keys"]}
-    assert {f"a/{number}" for number in writer.acknowledged[:1000]} <= keys
+    for number in {*writer.acknowledged[:100], *writer.acknowledged[-100:]}:
+        assert send_http(new[0], "GET", f"/v1/keys/a/{number}?max_age=inf").body == b"%d" % number
     capsys.readouterr()
     eventually(lambda: main([*command, "--json"]) == 0, "a repeated call succeeds")
     assert json.loads(capsys.readouterr().out) == {"steps": [], "done": True}

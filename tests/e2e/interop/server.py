@@ -157,8 +157,11 @@ class Operations:
     def add_nonvoter(self, id: str, address: str) -> int:
         return _index(self._raft.add_nonvoter(id, address, timeout=TIMEOUT))
 
-    def change_members(self, voters: dict[str, str]) -> list[str]:
-        return [f"{step.action} {step.id}" for step in self._raft.change_members(voters, TIMEOUT).result()]
+    def change_members(self, voters: dict[str, str], dry_run: bool) -> list[str]:
+        return [
+            f"{step.action} {step.id}"
+            for step in self._raft.change_members(voters, TIMEOUT, dry_run=dry_run).result()
+        ]
 
     def demote(self, id: str) -> int:
         return _index(self._raft.demote_voter(id, timeout=TIMEOUT))

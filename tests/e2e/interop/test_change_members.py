@@ -22,7 +22,7 @@ def test_a_python_leader_hands_the_cluster_over_to_go_servers(go_server, tmp_pat
         def outcome(leader):
             cluster.lead(leader, [python, go] if leader is go else None)
             try:
-                return python.request("change_members", voters=voters)[-1]
+                return python.request("change_members", voters=voters, dry_run=leader is go)[-1]
             except OperationError as error:  # Under load, leadership may move.
                 return str(error)
 
