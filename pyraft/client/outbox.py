@@ -37,6 +37,7 @@ MAX_BATCH_BYTES = 1 << 20
 _MAX_PENDING = 100_000
 _MAX_PENDING_BYTES = 256 << 20
 _NOOP = commands.write()
+NO_STORE = "the cluster runs a custom state machine without keys, locks or queues; use call() or apply()"
 
 DoneCallback = Callable[[Any, BaseException | None], None]
 
@@ -242,10 +243,7 @@ class Outbox:
             if self._is_from_ended_session(command):
                 error = SessionEndedError()
             elif not self._is_supported(command):
-                error = UnsupportedProtocolError(
-                    "the cluster runs a custom state machine without keys, locks or queues; use call() or "
-                    "apply()"
-                )
+                error = UnsupportedProtocolError(NO_STORE)
             else:
                 text = (
                     f"the command has {len(command.data)} bytes, but the servers accept at most "
@@ -258,9 +256,13 @@ class Outbox:
     def _is_supported(self, command: Command) -> bool:
         return self.has_store or command.any_state_machine or self.side_store is not None
 
+    def is_for_side_store(self, command: Command) -> bool:
+        """Return whether ``command`` is for a ``Store`` beside the cluster's state machine."""
+        return not self.has_store and not command.any_state_machine
+
     def encode(self, command: Command) -> bytes | list[Any]:
         """Return the form in which a batch contains ``command``."""
-        if not self.has_store and not command.any_state_machine:
+        if self.is_for_side_store(command):
             return [command.data, command.ttl, "store"]
         return [command.data, command.ttl] if command.ttl else command.data
 

@@ -1,12 +1,14 @@
 """Keys, locks and queues beside a custom state machine, through the gateway, the client and the CLI."""
 
 import io
+import threading
 
 import pytest
 
-from pyraft import Client, ConfigError, Sessions, UnsupportedProtocolError
+from pyraft import Client, ConfigError, OutcomeUnknownError, Sessions, UnsupportedProtocolError
 from pyraft.cli.main import main
 from pyraft.server import Server
+from pyraft.server.gateway import sessions
 from pyraft.store import commands, encode_call
 from pyraft.testing import Violation
 from tests.integration.server.test_cluster_version import followers
@@ -149,3 +151,42 @@ def test_sqlite_cluster_switches_the_store_on_and_keeps_it_across_restarts_and_a
         with serve(store=True):
             assert (client.get("a").result().value, client.call(Orders.items).result()) == (b"1", ["tea"])
             client.close()
+
+
+@pytest.mark.slow
+def test_leader_of_an_earlier_release_fails_only_the_store_commands(tmp_path, monkeypatch):
+    decode = sessions._decode_command
+    monkeypatch.setattr(
+        sessions, "_decode_command", lambda field: decode(field if type(field) is bytes else [])
+    )
+    with (
+        running(tmp_path, size=1, fsm=Orders()) as (server,),
+        Client(server.clients, timeout=WAIT_TIMEOUT) as client,
+    ):
+        first, put, last = client.apply(b"tea"), client.put("a", b"1"), client.apply(b"cake")
+        with pytest.raises(UnsupportedProtocolError, match="without keys, locks or queues"):
+            put.result()
+        assert (first.result(), last.result()) == (1, 2)
+
+
+@pytest.mark.slow
+def test_command_that_times_out_does_not_cost_the_client_its_lock(tmp_path):
+    proceed = threading.Event()
+
+    class SlowOrders(Orders):
+        def execute(self, log):
+            proceed.wait(WAIT_TIMEOUT)
+            return super().execute(log)
+
+    with (
+        running(tmp_path, size=1, fsm=SlowOrders(), store=True) as (server,),
+        Client(server.clients, timeout=WAIT_TIMEOUT, ttl=600) as client,
+    ):
+        with client.lock("lock"):
+            error = client.with_timeout(0.5).apply(b"tea").exception()
+            proceed.set()
+            client.apply(b"cake").result()
+            assert len(server.fsm.store.holders("lock")) == 1
+        allowed = [["cake"], ["tea", "cake"]] if isinstance(error, OutcomeUnknownError) else [["cake"]]
+        assert error is not None
+        assert client.call(Orders.items).result() in allowed
