@@ -51,17 +51,20 @@ def annotated_names(kind: type) -> set[str]:
 
 
 def referenced_classes(members: Iterable[object]) -> Iterator[type]:
-    """Yield the classes that the code of ``members`` names, as in ``Order``, ``models.Order`` or ``Order.Line``."""
+    """Yield the classes among the ``referenced_objects``."""
+    return (item for item in referenced_objects(members) if isinstance(item, type))
+
+
+def referenced_objects(members: Iterable[object]) -> Iterator[object]:
+    """Yield the objects that the code of ``members`` names, as in ``Order``, ``models.Order`` or ``Order.Line``."""
     for item, scope in _reachable(members):
-        if isinstance(item, type):
-            yield item
-        elif isinstance(item, CodeType):
+        yield item
+        if isinstance(item, CodeType):
             found = {id(value): value for name in item.co_names if (value := scope.get(name)) is not None}
             pending = list(found.values())
             while pending:
                 value = pending.pop()
-                if isinstance(value, type):
-                    yield value
+                yield value
                 if isinstance(value, type | ModuleType):
                     inner = {id(child): child for child in map(vars(value).get, item.co_names)}
                     pending += [child for key, child in inner.items() if key not in found]

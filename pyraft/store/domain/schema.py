@@ -18,7 +18,8 @@ from types import ModuleType
 from typing import Any
 
 from ...errors import ConfigError
-from ...runtime.introspection import annotations_of, referenced_classes, signature
+from ...runtime.introspection import annotations_of, referenced_classes, referenced_objects, signature
+from .context import command_context
 from .values import TypeCodec, TypeTable, field_names, is_model_type, is_pydantic, is_standard_type
 
 Types = Iterable[type | TypeCodec[Any]] | Mapping[str, type | TypeCodec[Any]]
@@ -123,8 +124,11 @@ class Schema:
     def is_typed(self) -> bool:
         """Whether all calls use the typed encoding: the class declares or annotates a domain type.
 
-        An enum that is also a ``str`` or ``int`` does not count, because the plain encoding accepts it.
+        An enum that is also a ``str`` or ``int`` does not count, because the plain encoding accepts it. The use
+        of ``command_context`` counts, because it returns domain types.
         """
+        if any(item is command_context for item in referenced_objects(self.commands)):
+            return True
         annotated = [kind for method in self.commands for kind in self._signature_types(method)]
         return self.is_declared or any(
             _is_domain_type(kind) and not issubclass(kind, str | int)

@@ -415,3 +415,12 @@ def test_client_without_the_class_gets_the_nearest_base_and_digests_ignore_the_m
         return capture_digest(sessions)()
 
     assert digest() == digest()
+
+
+def test_class_without_annotations_can_return_the_values_of_the_context():
+    class Ids(Replicated):
+        @command
+        def new(self):
+            return command_context().uuid4()
+
+    assert isinstance(remotely(Ids(), Ids.new)[0], UUID)
