@@ -15,7 +15,7 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from ...errors import StorageError
+from ...errors import ConfigError, StorageError
 from ...runtime.fs import sync_file
 from .reader import read_only_uri
 from .writer import METADATA, Writer
@@ -66,6 +66,7 @@ class Database:
                 raise StorageError(f"SQLite cannot use a write-ahead log for {path}. Use a local file system")
             writer.run("PRAGMA foreign_keys = ON")
             configure(writer)
+            _check_configured(writer)
             writer.run("PRAGMA synchronous = NORMAL")
             writer.run("PRAGMA wal_autocheckpoint = 0")
             writer.run(f"PRAGMA journal_size_limit = {_WAL_BYTES_AT_REST}")
@@ -153,13 +154,18 @@ class View:
 
     _is_open = False
 
-    def __init__(self, database: Database) -> None:
+    def __init__(
+        self, database: Database, configure: Callable[[sqlite3.Connection], None] | None = None
+    ) -> None:
         self._database = database
         with ExitStack() as undo:
             self.connection = sqlite3.connect(read_only_uri(database.path), uri=True, check_same_thread=False)
             undo.enter_context(closing(self.connection))
-            self.connection.execute("BEGIN")
-            [(self._pages,)] = self.connection.execute("PRAGMA page_count").fetchall()
+            if configure is not None:  # Some pragmas fail inside a transaction.
+                configure(self.connection)
+            cursor = sqlite3.Cursor(self.connection)  # This one ignores the application's row_factory.
+            cursor.execute("BEGIN")
+            [(self._pages,)] = cursor.execute("PRAGMA page_count").fetchall()
             # Read this after the transaction has started. If some frames are not yet copied, the transaction
             # uses the WAL, and SQLite does not overwrite it. Otherwise, the database file has every page.
             index = database._wal_index()
@@ -223,6 +229,23 @@ class View:
     def __del__(self) -> None:
         # The function that digest() returns may never be called.
         self.release(catch_up=False)
+
+
+def _check_configured(writer: Writer) -> None:
+    """Raise ConfigError if the application's ``configure`` has done more than prepare the connection."""
+    if writer.in_transaction:
+        raise ConfigError(
+            "SqliteFSM.configure() must not change the database, because it runs for every connection and is "
+            "not replicated. Move the statement to the schema or to a command"
+        )
+    if not writer.run(
+        "SELECT 1 FROM pragma_journal_mode, pragma_locking_mode "
+        "WHERE journal_mode = 'wal' AND locking_mode = 'normal'"
+    ):
+        raise ConfigError(
+            "SqliteFSM.configure() must not change journal_mode or locking_mode, because readers and "
+            "snapshots need a shared write-ahead log. Remove the PRAGMA"
+        )
 
 
 def _open(files: ExitStack, path: str) -> int:

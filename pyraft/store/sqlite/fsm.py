@@ -157,12 +157,11 @@ class SqliteFSM(OnDiskFSM):
         if database.writer.in_transaction:  # Other connections cannot see these changes.
             with database.writer.trusted() as cursor:
                 return hash_contents(cursor)
-        view = View(database)
+        view = View(database, self.configure)  # An index may need the application's collation.
 
         @cache
         def compute() -> bytes:
             try:
-                self.configure(view.connection)  # An index may need the application's collation.
                 return hash_contents(sqlite3.Cursor(view.connection))
             finally:
                 view.release()

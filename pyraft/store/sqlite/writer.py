@@ -47,8 +47,8 @@ _SCHEMA_PRAGMAS = frozenset(
     {"foreign_key_check", "foreign_key_list", "index_info", "index_list", "index_xinfo", "table_info"}
     | {"table_xinfo", "user_version"}
 )
-_MODULE_PRAGMAS = frozenset({"data_version", "page_size"})
-"""The pragmas that the full-text and R-tree modules run internally."""
+_MODULE_PRAGMAS = frozenset({"data_version", "page_size", "quick_check"})
+"""The pragmas that the full-text and R-tree modules and ``ALTER TABLE`` run internally."""
 _TUNING_PRAGMAS = frozenset({"busy_timeout", "cache_size", "max_page_count", "mmap_size", "page_count"})
 _LAYOUT_TABLES = frozenset({"dbstat", "sqlite_dbpage", "sqlite_stmt"})
 _CREATE = frozenset(
@@ -102,7 +102,9 @@ class Writer(sqlite3.Connection):
         super().__init__(path, timeout=5.0, isolation_level=None, check_same_thread=False)
         self._is_trusted = False
         self._in_command = False
-        self._command_thread = 0
+        self._opening_thread = threading.get_ident()
+        self._fsm_thread: int | None = None
+        """None until a command, or a commit on another thread than the opening one, identifies the thread."""
         self._sql = ""
         self._rejection = ""
         self._failure: Exception | None = None
@@ -147,7 +149,7 @@ class Writer(sqlite3.Connection):
         self._run_journaled("SAVEPOINT _pyraft_command")
         # Otherwise, lastrowid and changes() would show what this connection did before the command.
         self._run_journaled("REPLACE INTO _pyraft._pyraft_reset (rowid) VALUES (0)")
-        self._command_thread = threading.get_ident()
+        self._fsm_thread = threading.get_ident()
         self._in_command = True
         try:
             result = command()
@@ -163,10 +165,12 @@ class Writer(sqlite3.Connection):
 
     def is_called_by_command(self) -> bool:
         """Return whether the calling thread is running a command. Thread-safe."""
-        return self._in_command and self._command_thread == threading.get_ident()
+        return self._in_command and self._fsm_thread == threading.get_ident()
 
     def finish(self, metadata: Mapping[Any, Any]) -> None:
         """Commit the transaction together with ``metadata``, in which None deletes a key."""
+        if (thread := threading.get_ident()) != self._opening_thread:
+            self._fsm_thread = thread
         self._close_cursors()
         self._begin()
         for key, value in metadata.items():
@@ -301,6 +305,8 @@ class Writer(sqlite3.Connection):
         if self._in_command:
             self._check_usable()
         elif not _READS_ONLY.match(sql):  # As in a session_ended() hook, which joins the batch.
+            if self._fsm_thread not in (None, threading.get_ident()):
+                self._reject("a write outside a command", "it would not be replicated. Send a command")
             self._begin()
 
     def _record(self, sql: str, parameters: Any) -> None:
@@ -322,7 +328,8 @@ class Writer(sqlite3.Connection):
         del self._journal[start:]
         # A statement that SQLite has started may have had an effect, as with OR FAIL. One that was rejected,
         # or blocked by an open cursor, has had none and might succeed in a replay.
-        if getattr(error, "sqlite_errorcode", None) not in (None, sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
+        code = getattr(error, "sqlite_errorcode", None)
+        if code is not None and code & 0xFF not in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
             self._journal += [(sql, parameters, True) for sql, parameters, _ in failed]
         if not self.in_transaction and self._journal:
             if self._in_command:

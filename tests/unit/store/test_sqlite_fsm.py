@@ -10,6 +10,7 @@ import random
 import shutil
 import sqlite3
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -488,3 +489,64 @@ def test_a_database_without_its_pointer_file_is_not_deleted(opened, tmp_path):
     with pytest.raises(CorruptStoreError, match="CURRENT is missing"):
         opened()
     assert (tmp_path / "a/state-1.sqlite").exists()
+
+
+def test_a_statement_that_an_open_cursor_blocked_is_not_repeated_after_a_rollback(fsm):
+    def blocked(db):
+        with closing(db.execute("SELECT * FROM r")), pytest.raises(sqlite3.OperationalError, match="locked"):
+            db.execute("INSERT INTO r VALUES (2, 0, 1)")
+
+    write(fsm, "CREATE VIRTUAL TABLE r USING rtree (id, low, high) ;; INSERT INTO r VALUES (1, 0, 1)")
+    run(fsm, blocked)
+    with pytest.raises(sqlite3.IntegrityError):
+        run(fsm, "INSERT INTO t (v) VALUES (13)")
+    assert run(fsm, "SELECT id FROM r") == [(1,)]
+
+
+def test_a_column_with_a_check_constraint_can_be_added(fsm):
+    write(fsm, "INSERT INTO t (v) VALUES (1)")
+    write(fsm, "ALTER TABLE t ADD COLUMN units INTEGER DEFAULT 0 CHECK (units >= 0)")
+    with pytest.raises(sqlite3.IntegrityError):
+        run(fsm, "UPDATE t SET units = -1")
+    with pytest.raises(sqlite3.NotSupportedError):
+        run(fsm, "PRAGMA quick_check")
+
+
+def test_the_digest_works_with_a_pragma_that_no_transaction_allows(opened):
+    class Tuned(Script):
+        def configure(self, connection):
+            connection.execute("PRAGMA synchronous = NORMAL")
+
+    assert digest(opened("tuned", Tuned)) == digest(opened("plain"))
+
+
+@pytest.mark.parametrize(
+    "sql",
+    ["PRAGMA journal_mode = DELETE", "PRAGMA locking_mode = EXCLUSIVE", "CREATE TABLE IF NOT EXISTS x (a)"],
+)
+def test_configure_cannot_write_or_change_the_journal(opened, sql):
+    class Meddling(Script):
+        def configure(self, connection):
+            connection.execute(sql)
+
+    with pytest.raises(ConfigError, match=r"configure\(\) must not"):
+        opened(kind=Meddling)
+    assert values(opened()) == []
+
+
+@pytest.mark.parametrize("step", [lambda fsm: write(fsm, "SELECT 1"), lambda fsm: fsm.commit({})])
+def test_a_write_from_outside_the_fsm_thread_does_not_join_the_next_batch(fsm, step):
+    with ThreadPoolExecutor(1) as fsm_thread:
+        fsm_thread.submit(step, fsm).result()
+        with pytest.raises(sqlite3.NotSupportedError, match="Send a command"):
+            fsm.db.execute("INSERT INTO t (v) VALUES (1)")
+        fsm_thread.submit(fsm.db.execute, "INSERT INTO t (v) VALUES (2)").result()
+        fsm_thread.submit(fsm.commit, {}).result()
+    assert values(fsm) == [2]
+
+
+def test_a_hook_may_write_before_the_first_command_after_a_start(fsm):
+    with ThreadPoolExecutor(1) as fsm_thread:
+        fsm_thread.submit(fsm.db.execute, "INSERT INTO t (v) VALUES (1)").result()
+        fsm_thread.submit(fsm.commit, {}).result()
+    assert values(fsm) == [1]
