@@ -182,6 +182,12 @@ class SqliteFSM(OnDiskFSM):
         """Create the tables of a new database, or warn if it was created from another schema."""
         writer = self.__opened().current.writer
         if not stored:
+            if writer.run("SELECT 1 FROM sqlite_master WHERE name != ?", (METADATA,)):
+                raise CorruptStoreError(
+                    f"{self.__opened().current.path} has tables but no pyraft metadata, so the other members "
+                    "may not have its rows. Move the directory away. To import an existing database, start "
+                    "the cluster without it and pass the file to Raft.restore(meta, reader)"
+                )
             try:
                 writer.executescript(self.schema)
             except sqlite3.Error as error:

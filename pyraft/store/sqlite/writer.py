@@ -10,7 +10,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import copy
 from functools import partial
 from typing import Any, NoReturn, Self, TypeVar
@@ -107,6 +107,7 @@ class Writer(sqlite3.Connection):
         """None until a command, or a commit on another thread than the opening one, identifies the thread."""
         self._sql = ""
         self._rejection = ""
+        self._has_new_virtual_table = False
         self._failure: Exception | None = None
         """A machine-dependent error. It is raised again by every later call, in case the user caught it."""
         self._rollback: Exception | None = None
@@ -301,6 +302,8 @@ class Writer(sqlite3.Connection):
                         raise
 
     def _before_statement(self, sql: str) -> None:
+        if self._has_new_virtual_table and self._in_command:
+            self._announce_savepoints()
         self._sql, self._rejection = sql, ""
         if self._in_command:
             self._check_usable()
@@ -308,6 +311,17 @@ class Writer(sqlite3.Connection):
             if self._fsm_thread not in (None, threading.get_ident()):
                 self._reject("a write outside a command", "it would not be replicated. Send a command")
             self._begin()
+
+    def _announce_savepoints(self) -> None:
+        """Make SQLite report later rollbacks to a new virtual table, which it does only after a savepoint.
+
+        A full-text index that was rolled back would otherwise keep its buffered rows, and fail the commit on
+        every member.
+        """
+        self._has_new_virtual_table = False
+        with suppress(sqlite3.OperationalError):  # An unfinished RETURNING statement prevents a savepoint.
+            self.execute("SAVEPOINT new_virtual_table")
+            self.execute("RELEASE new_virtual_table")
 
     def _record(self, sql: str, parameters: Any) -> None:
         if self.in_transaction:
@@ -351,6 +365,7 @@ class Writer(sqlite3.Connection):
             return sqlite3.SQLITE_OK
         objection = self._objection(action, (first or "").lower(), (second or "").lower(), db)
         if not objection:
+            self._has_new_virtual_table |= action == sqlite3.SQLITE_CREATE_VTABLE
             return sqlite3.SQLITE_OK
         self._rejection = f"SqliteFSM does not allow {objection}"
         return sqlite3.SQLITE_DENY

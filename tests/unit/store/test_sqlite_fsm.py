@@ -550,3 +550,30 @@ def test_a_hook_may_write_before_the_first_command_after_a_start(fsm):
         fsm_thread.submit(fsm.db.execute, "INSERT INTO t (v) VALUES (1)").result()
         fsm_thread.submit(fsm.commit, {}).result()
     assert values(fsm) == [1]
+
+
+@pytest.mark.parametrize("module", ["fts4", "fts5"])
+def test_a_failed_command_that_created_and_filled_a_full_text_index_is_undone(fsm, module):
+    run(fsm, "INSERT INTO t (v) VALUES (1)")
+    with pytest.raises(sqlite3.OperationalError, match="typo"):
+        run(fsm, f"CREATE VIRTUAL TABLE f USING {module} (x) ;; INSERT INTO f VALUES ('tea') ;; SELECT typo")
+    write(fsm, "INSERT INTO t (v) VALUES (2)")
+    assert values(fsm) == [1, 2]
+
+
+def test_a_command_can_roll_back_a_full_text_index_that_it_created_and_filled(fsm):
+    create = "CREATE VIRTUAL TABLE f USING fts5 (x) ;; INSERT INTO f VALUES ('tea')"
+    write(fsm, f"SAVEPOINT s ;; {create} ;; ROLLBACK TO s ;; INSERT INTO t (v) VALUES (1)")
+    assert values(fsm) == [1]
+
+
+def test_a_database_that_was_copied_into_the_state_directory_is_rejected(opened, tmp_path):
+    class Tolerant(Script):
+        schema = "CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY, v)"
+
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a" / "CURRENT").write_text("state-1.sqlite")
+    with closing(sqlite3.connect(tmp_path / "a" / "state-1.sqlite")) as db:
+        db.executescript(f"{Tolerant.schema}; INSERT INTO t (v) VALUES (1)")
+    with pytest.raises(CorruptStoreError, match="has tables but no pyraft metadata"):
+        opened(kind=Tolerant)
