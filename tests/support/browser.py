@@ -8,6 +8,9 @@ import shutil
 import subprocess
 import sys
 from base64 import b64decode
+from contextlib import closing
+
+import pytest
 
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 
@@ -38,6 +41,13 @@ def find_browser():
     return next(filter(None, map(shutil.which, NAMES)), None)
 
 
+def running_browser(home):
+    """Return a ``Browser`` as a context manager, or skip the test if Chromium is not installed."""
+    if find_browser() is None:
+        pytest.skip("Chromium is not installed: apt-get install chromium")
+    return closing(Browser(home))
+
+
 class Browser:
     """A headless browser with a single page."""
 
@@ -58,11 +68,14 @@ class Browser:
         self._number = 0
         self._session = None
         self.complaints = []
-        pages = self._do("Target.getTargets")["targetInfos"]
-        page = next(one["targetId"] for one in pages if one["type"] == "page")
+        page = eventually(self._find_page, "the browser has opened its page")
         self._session = self._do("Target.attachToTarget", targetId=page, flatten=True)["sessionId"]
         for name in ("Page", "Runtime", "Log"):
             self._do(f"{name}.enable")
+
+    def _find_page(self):
+        targets = self._do("Target.getTargets")["targetInfos"]
+        return next((target["targetId"] for target in targets if target["type"] == "page"), None)
 
     def _do(self, method, **parameters):
         self._number += 1
@@ -86,6 +99,9 @@ class Browser:
         return json.loads(text)
 
     def open(self, address):
+        """Load a page from scratch, even if its address differs from the current one only in the fragment."""
+        self._do("Page.navigate", url="about:blank")
+        self.complaints.clear()
         self._do("Page.navigate", url=address)
 
     def look(self, program):
@@ -100,6 +116,9 @@ class Browser:
 
     def wait_for(self, text):
         eventually(lambda: text in self.text(), f"the page shows {text!r}")
+
+    def wait_for_texts(self, selector, texts):
+        eventually(lambda: self.texts(selector) == texts, f"{selector} shows {texts!r:.200}")
 
     def set_width(self, width, is_dark=False, height=900):
         self._do(
@@ -121,6 +140,23 @@ class Browser:
 
     def type(self, text):
         self._do("Input.insertText", text=text)
+
+    def click(self, selector):
+        """Click the middle of the first element that matches a CSS selector."""
+        x, y = self.look(
+            f"""(element => {{
+                element.scrollIntoView({{block: "center"}});
+                const box = element.getBoundingClientRect();
+                return [box.x + box.width / 2, box.y + box.height / 2];
+            }})(document.querySelector({json.dumps(selector)}))"""
+        )
+        for kind in ("mousePressed", "mouseReleased"):
+            self._do("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1)
+
+    def texts(self, selector):
+        """Return the text of each visible element that matches a CSS selector."""
+        elements = f"[...document.querySelectorAll({json.dumps(selector)})]"
+        return self.look(f"{elements}.filter(item => item.checkVisibility()).map(item => item.innerText)")
 
     def picture(self, path):
         data = self._do("Page.captureScreenshot", captureBeyondViewport=True)["data"]

@@ -16,6 +16,7 @@ from itertools import islice
 from math import inf
 from typing import Any, NamedTuple, Protocol
 
+from ... import __version__
 from ..._addresses import client_address
 from ...errors import ConfigError, RaftError, UnsupportedProtocolError
 from ...fsm import FSM
@@ -26,6 +27,7 @@ from ...raft import Raft
 from ...runtime import Runtime
 from ...store import Sessions, Store
 from ...store.codec import pack, unpack
+from ...store.semaphores import QueueSize
 from .health import assess
 from .proposals import VERSION
 
@@ -219,6 +221,7 @@ class Overview:
                 member.pop(name, None)
         return {
             "asked": self._id,
+            "version": __version__,
             "member": any(member["id"] == self._id for member in members),
             **health.as_dict(),
             "leaders": history[:_MAX_LIST_ITEMS],
@@ -234,7 +237,7 @@ class Overview:
         if isinstance(fsm, Sessions):
             state["sessions"] = _sessions(fsm, store)
         if store is not None:
-            sizes = store.sizes()
+            sizes, queues = store.sizes(), store.queues()
             state["keys"] = {"count": sizes.keys, "bytes": sizes.bytes}
             # In the JSON, "lent" is the number of grants and "line" is the wait queue.
             semaphores = [
@@ -244,6 +247,7 @@ class Overview:
                     "free": semaphore.free,
                     "lent": semaphore.lent,
                     "waiting": semaphore.waiting,
+                    **queues.get(semaphore.shelf, QueueSize())._asdict(),
                     "holders": [
                         {"session": holder.session, "note": display_text(holder.note)}
                         for holder in semaphore.holders

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 from base64 import b64encode
+from codecs import getincrementaldecoder
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import asdict
 from math import inf
+from sys import maxsize
 from typing import Any, NamedTuple, TypeVar
 
 from ..._advice import to_cli_advice
@@ -23,7 +25,7 @@ from ...errors import (
     ReadTimeoutError,
     UnsupportedProtocolError,
 )
-from ...store import check_command, commands, extensions
+from ...store import Entry, check_command, commands, extensions
 from ...store.codec import command_error
 from ..gateway.gateway import Gateway
 from ..gateway.health import DOWN, assess
@@ -52,6 +54,7 @@ from .watch import as_json
 
 T = TypeVar("T")
 
+_PAGE_BYTES = 1 << 20
 _READY_SECONDS = 5.0
 _MIN_VERIFY_SECONDS, _VERIFY_SECONDS = 0.1, 30.0
 _MEMBERS_SECONDS = 2.0
@@ -234,11 +237,26 @@ async def _write_key(
 async def _list_keys(gateway: Gateway, request: Request, name: str) -> Response:
     prefix, after = request.query.get("prefix", ""), request.query.get("after", "")
     limit = request.number("limit", 1000, 1, 10_000)
-    page = await read_store(gateway, request, lambda store: store.page(prefix, after, limit, 1 << 20))
-    body: dict[str, Any] = {"keys": [as_json(entry) for entry in page.entries], "index": page.index}
+    truncate, max_bytes = None, _PAGE_BYTES
+    if "truncate" in request.query:
+        truncate = request.number("truncate", 0, 0, _PAGE_BYTES)
+        # The page only refers to the stored values, so their full size need not limit it.
+        limit, max_bytes = min(limit, _PAGE_BYTES // (commands.MOST_KEY_BYTES + truncate) or 1), maxsize
+    page = await read_store(gateway, request, lambda store: store.page(prefix, after, limit, max_bytes))
+    keys = [as_json(entry) if truncate is None else _truncated(entry, truncate) for entry in page.entries]
+    body: dict[str, Any] = {"keys": keys, "index": page.index}
     if page.more:
         body["after"] = page.entries[-1].key
     return json_response(200, body)
+
+
+def _truncated(entry: Entry, max_bytes: int) -> dict[str, Any]:
+    """Return an entry as a JSON object with the ``size`` of its value, and at most ``max_bytes`` of it."""
+    value = entry.value[:max_bytes]
+    if len(entry.value) > max_bytes:
+        with suppress(UnicodeDecodeError):  # Text that is cut inside a character would be sent as binary.
+            value = getincrementaldecoder("utf-8")().decode(value).encode()
+    return {**as_json(entry._replace(value=value)), "size": len(entry.value)}
 
 
 async def _apply(gateway: Gateway, request: Request, name: str) -> Response:
@@ -464,7 +482,7 @@ _ROUTES: dict[str, dict[str, Route]] = {
         "DELETE": Route(_delete_key, WRITE, is_conditional=True),
         "POST": Route(_add_to_key, WRITE, ("add",), has_body=True),
     },
-    "keys": {"GET": Route(_list_keys, READ, ("prefix", "after", "limit", "max_age"))},
+    "keys": {"GET": Route(_list_keys, READ, ("prefix", "after", "limit", "truncate", "max_age"))},
     "watch": {"GET": Route(None, READ, ("prefix", "after"))},
     "queues": {"GET": Route(queues.list_queues, READ, ("prefix", "after", "limit", "max_age"))},
     "queues/": {

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from pyraft import Divergence
+from pyraft import Divergence, __version__
 from pyraft.cli import main
 from pyraft.errors import UnsupportedProtocolError
 from pyraft.futures import RaftFuture
@@ -20,7 +20,7 @@ from pyraft.log import Log
 from pyraft.server import Rights
 from pyraft.server.gateway.health import assess
 from pyraft.store import commands, extensions, read_answer
-from tests.support.browser import Browser, find_browser
+from tests.support.browser import running_browser
 from tests.support.clusters import WAIT_TIMEOUT, Recorder, eventually
 from tests.support.http_clusters import running, send_http
 
@@ -67,11 +67,8 @@ def servers(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def browser(tmp_path_factory):
-    if find_browser() is None:
-        pytest.skip("Chromium is not installed: apt-get install chromium")
-    browser = Browser(tmp_path_factory.mktemp("browser"))
-    yield browser
-    browser.close()
+    with running_browser(tmp_path_factory.mktemp("browser")) as browser:
+        yield browser
 
 
 @contextmanager
@@ -342,6 +339,29 @@ def test_dashboard_accepts_a_token_from_the_keyboard_alone(protected, browser):
     assert browser.look("localStorage.length + sessionStorage.length + document.cookie.length") == 0
 
 
+def test_overview_shows_the_version_the_addresses_the_tolerance_and_labelled_charts(servers, browser):
+    browser.set_width(1200)
+    browser.open(f"http://{servers[0].clients}/")
+    browser.wait_for("1 more voter may fail")
+    eventually(lambda: all(server.clients in browser.text() for server in servers), "all members respond")
+
+    assert browser.texts("header div") == [f"pyraft {__version__}"]
+    assert [cells.split("\t")[2:5] for cells in browser.texts("#members tbody tr")] == [
+        [server.raft.status().address, server.clients, __version__] for server in servers
+    ]
+    assert browser.texts(".chart h2") == ["Throughput", "Commit latency", "Replication lag"]
+    for text, unit in zip(browser.texts(".chart"), ("per second", "milliseconds", "entries"), strict=True):
+        assert re.search(rf"{unit}.*\s+[\d,]+\n[\d,]+\n0\n60 s ago\n30 s ago\nnow", text)
+
+
+def test_queue_table_does_not_count_delayed_items_as_ready(tmp_path, browser):
+    with running(tmp_path, 1) as (server,):
+        for query in ("", "", "?delay=86400"):
+            assert send_http(server, "POST", f"/v1/queues/jobs{query}", b"item").status == 200
+        browser.open(f"http://{server.clients}/")
+        browser.wait_for("2 ready\n1 delayed")
+
+
 def test_browser_event_source_receives_watch_events(servers, browser):
     browser.open(f"http://{servers[0].clients}/")
     browser.look(
@@ -404,15 +424,18 @@ def test_a_browser_shows_a_slow_follower_until_it_has_caught_up(servers, browser
         futures[-1].result(WAIT_TIMEOUT)  # the other two members form a quorum
         browser.wait_for(f"{id} is 1,2")
         browser.wait_for("behind: its disk is slow (the latest write took")
+        (row,) = (text for text in browser.texts("#members tbody tr") if id in text)
+        assert re.search(r"1,2\d\d entries behind", row)
+        assert browser.texts(".chart .y span:first-child")[2] == "2,000"
 
     browser.wait_for("all 3 members are healthy")
+    eventually(lambda: browser.text().count("up to date") == 3, "no member lags")
     assert "behind" not in browser.text()
 
 
 def test_browser_escapes_markup_and_shows_member_failures_live(servers, browser):
     leader = leader_of(servers)
     server, third = (one for one in servers if one is not leader)
-    browser.complaints.clear()
     browser.set_width(360, is_dark=True)
     browser.open(f"http://{server.clients}/")
     browser.wait_for("all 3 members are healthy")
