@@ -21,7 +21,7 @@ from urllib.parse import quote, urlencode
 from .._addresses import client_address, split_address
 from .._advice import shell_word
 from ..client.http.connection import ClosedWithoutResponseError, LivenessCheck, ResponseStream
-from ..client.http.endpoints import EndpointPool, parse_endpoints
+from ..client.http.endpoints import EndpointPool, needs_tls, parse_endpoints
 from ..client.http.retry import AttemptTimeout, RetryPolicy, error_text, is_retryable
 from ..client.http.transport import (
     CONNECT_SECONDS,
@@ -645,18 +645,28 @@ def tls_contexts(options: Namespace) -> Callable[[], ssl.SSLContext] | None:
     Raises:
         ExitError: The TLS options or files are invalid.
     """
+    try:
+        is_https = needs_tls(strip_quotes(options.servers), "--ca" if options.ca else None)
+    except ConfigError as error:
+        raise ExitError(USAGE, str(error)) from error
     if not options.ca:
         if options.certificate or options.private_key:
             raise ExitError(
                 USAGE,
                 "--certificate and --key need --ca; without it, the connection would not be encrypted",
             )
-        return None
+        if not is_https:
+            return None
     # Import late: commands without TLS do not need these.
+    from ssl import create_default_context
+
     from ..client.http.tls import TlsContexts
     from ..transport.tls import Tls, certificate_blocks
     from .process import ensure_temp_dir
 
+    if not options.ca:
+        context = create_default_context()
+        return lambda: context
     if not certificate_blocks(_read_pem("--ca", options.ca)):
         raise ExitError(
             USAGE, f"--ca {options.ca!r} contains no certificate; expected the CA certificate in PEM format"

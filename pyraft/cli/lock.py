@@ -27,12 +27,20 @@ from ..errors import (
 )
 from .cluster import read_token, tls_contexts
 from .exit_codes import NEGATIVE, NOT_APPLIED, UNKNOWN, USAGE, ExitError
-from .output import print_safely
+from .output import print_safely, strip_quotes
 
 _TERMINATE_FRACTION, _KILL_FRACTION = 0.4, 0.1
 """The fractions of the ttl that remain when the program receives SIGTERM and SIGKILL, respectively."""
 _POLL_INTERVAL = 0.02
 _FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+
+
+def open_client(options: Namespace, ttl: float) -> Client:
+    """Return a client for the connection options, or raise ``ConfigError`` if the servers are invalid."""
+    runtime = ClientRuntime()
+    new_transport = partial(SocketTransport, runtime, read_token(options), tls_contexts(options))
+    servers = strip_quotes(options.servers)
+    return Client.over(new_transport, runtime, servers=servers, ttl=ttl, timeout=options.timeout, follow=True)
 
 
 def lock(options: Namespace) -> int:
@@ -41,18 +49,8 @@ def lock(options: Namespace) -> int:
     Exit with 1 if other clients hold the lock for the whole wait, with 3 if the wait ends because the cluster is
     unavailable, or with 4 if the lock is lost or the program was stopped.
     """
-    runtime = ClientRuntime()
-    new_transport = partial(SocketTransport, runtime, read_token(options), tls_contexts(options))
     try:
-        client = Client.over(
-            new_transport,
-            runtime,
-            servers=options.servers,
-            ttl=options.ttl,
-            timeout=options.timeout,
-            follow=True,
-        )
-        with client:
+        with open_client(options, options.ttl) as client:
             note = options.note.encode("utf-8", "surrogateescape")
             cluster_lock = client.lock(options.name, slots=options.slots, note=note, timeout=options.wait)
             with cluster_lock as hold:

@@ -11,6 +11,7 @@ from math import isfinite
 from typing import Any
 
 from .. import __version__
+from ..runtime.durations import EXAMPLES, parse_seconds
 from .cluster import DEFAULT_SERVERS
 from .exit_codes import UNKNOWN, ExitError
 from .output import discard_output, ensure_standard_streams, print_safely, printable
@@ -57,7 +58,8 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     """
     first = arguments.index("--") + 1 if "--" in arguments else len(arguments)
     escaped = [_DASHES_PLACEHOLDER if argument == "--" else argument for argument in arguments[first:]]
-    options = make_parser().parse_args([*arguments[:first], *escaped])
+    parser = make_parser()
+    options = parser.parse_args([*_with_command_first(parser, arguments[:first]), *escaped])
     for name, value in vars(options).items():
         if isinstance(value, list):
             setattr(
@@ -68,10 +70,33 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     return options
 
 
+def _with_command_first(parser: argparse.ArgumentParser, arguments: Sequence[str]) -> list[str]:
+    """Move the connection options that precede the command behind it, where a later value overrides them."""
+    known = _client_options()._option_string_actions
+    names, position = [], 0
+    while position < len(arguments) and (name := arguments[position].partition("=")[0]) in known:
+        names.append(name)
+        position += 1 if known[name].nargs == 0 or "=" in arguments[position] else 2
+    leading, rest = arguments[:position], arguments[position:]
+    commands = next(action for action in parser._actions if isinstance(action, argparse._SubParsersAction))
+    if not rest or rest[0] not in commands.choices:
+        return [*rest]  # The parser prints the help or the version, or reports the missing command.
+    # Compare destinations too: the --servers of `dev` is a count, and `serve` would take --token for --tokens.
+    accepted = commands.choices[rest[0]]._option_string_actions
+    for name in names:
+        if name not in accepted or accepted[name].dest != known[name].dest:
+            parser.error(f"{name} before the command does not apply to `pyraft {rest[0]}`")
+    return [rest[0], *leading, *rest[1:]]
+
+
 def make_parser() -> argparse.ArgumentParser:
     """Build the parser for all commands and options."""
     parser = argparse.ArgumentParser(
-        "pyraft", description="Run and manage a replicated key-value store.", epilog=_EXIT_CODES_HELP
+        "pyraft",
+        description="Run and manage a replicated key-value store. The options --servers, --timeout, --token, "
+        "--ca, --certificate, --key and --json may precede the command. SECONDS may have units, "
+        f"{EXAMPLES}.",
+        epilog=_EXIT_CODES_HELP,
     )
     parser.add_argument("--version", action="version", version=f"pyraft {__version__}")
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
@@ -93,6 +118,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     _add_verify(commands)
     _add_keys(add)
+    _add_export(add)
     _add_lock(add)
     _add_queues(commands, add)
     _add_members(commands)
@@ -117,8 +143,8 @@ def _client_options(
         "--servers",
         default=os.environ.get("PYRAFT_SERVERS", DEFAULT_SERVERS),
         metavar="HOST:PORT,...",
-        help="client addresses of one or more members, or unix:PATH (default: $PYRAFT_SERVERS, or the "
-        "addresses of pyraft dev)",
+        help="client addresses of one or more members, http:// or https:// URLs, or unix:PATH (default: "
+        "$PYRAFT_SERVERS, or the addresses of pyraft dev)",
     )
     options.add_argument(
         "--json", action="store_true", help="print JSON; lists and streams have one object per line"
@@ -353,7 +379,40 @@ def _add_keys(add: _Add) -> None:
     _add_max_age(get, listing)
 
 
-def _add_max_age(*commands: argparse.ArgumentParser) -> None:
+def _add_export(add: _Add) -> None:
+    export = add(
+        "export",
+        "data.export:export",
+        "print the keys that start with PREFIX as JSON Lines, from one log index",
+    )
+    export.add_argument(
+        "prefix", metavar="PREFIX", nargs="?", default="", help="key prefix (default: all keys)"
+    )
+    source = export.add_mutually_exclusive_group()
+    source.add_argument(
+        "--backup",
+        type=_path,
+        metavar="FILE",
+        help="read a file written by pyraft backup instead of a cluster",
+    )
+    _add_max_age(source)
+    load = add(
+        "import", "data.import_keys:import_keys", "validate the output of pyraft export, then write its keys"
+    )
+    load.add_argument(
+        "file",
+        type=_path,
+        metavar="FILE",
+        nargs="?",
+        default="-",
+        help="JSON Lines (default: standard input)",
+    )
+    load.add_argument(
+        "--skip-existing", action="store_true", help="leave existing keys unchanged instead of replacing them"
+    )
+
+
+def _add_max_age(*commands: argparse._ActionsContainer) -> None:
     for command in commands:
         command.add_argument(
             "--max-age",
@@ -569,9 +628,11 @@ def _path(text: str) -> str:
 
 def _number(text: str) -> float:
     try:
-        return float(text)
+        return parse_seconds(text)
     except ValueError as error:
-        raise argparse.ArgumentTypeError(f"must be a number of seconds, got {text!r}") from error
+        raise argparse.ArgumentTypeError(
+            f"must be a number of seconds or a duration {EXAMPLES}, got {text!r}"
+        ) from error
 
 
 def _seconds(text: str) -> float:

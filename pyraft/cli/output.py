@@ -10,7 +10,8 @@ import os
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from math import inf
 from types import TracebackType
 from typing import Any, BinaryIO, TextIO, cast
 
@@ -18,6 +19,7 @@ from ..runtime.fs import occupy_standard_streams
 from .exit_codes import NEGATIVE, USAGE, ExitError
 
 _PROGRESS_INTERVAL = 0.2
+_LOG_INTERVAL = 2.0
 _CLEAR = "\r\033[K"
 
 
@@ -134,10 +136,19 @@ def print_safely(text: str, stream: TextIO, end: str = "\n") -> None:
 
 
 class ProgressLine:
-    """A byte counter that shows a progress line on standard error if that is a terminal."""
+    """A counter that shows a progress line on standard error if that is a terminal."""
 
-    def __init__(self, label: str, total: int) -> None:
-        """Start at 0 of ``total`` bytes."""
+    def __init__(
+        self, label: str, total: int, describe: Callable[[int], str] | None = None, logs: bool = False
+    ) -> None:
+        """Start at 0 of ``total``, which is 0 if it is unknown.
+
+        Args:
+            describe: Formats an amount. By default, the amounts are bytes.
+            logs: Whether to print a line every few seconds if standard error is not a terminal.
+        """
+        self._describe = describe or format_size
+        self._log_at = time.monotonic() + _LOG_INTERVAL if logs else inf
         self._label = label
         self._total = total
         self._done = 0
@@ -156,14 +167,20 @@ class ProgressLine:
             print(end=_CLEAR, file=sys.stderr, flush=True)
 
     def add(self, count: int) -> None:
-        """Record ``count`` more bytes."""
+        """Record ``count`` more bytes or items."""
         self._done += count
         now = time.monotonic()
         if now - self._printed_at >= _PROGRESS_INTERVAL and sys.stderr.isatty():
             self._printed_at = now
-            percent = 100 * self._done // max(self._total, 1)
-            text = f"{_CLEAR}{self._label}: {percent} % of {format_size(self._total)}"
-            print(text, end="", file=sys.stderr, flush=True)
+            print(_CLEAR + self._text(), end="", file=sys.stderr, flush=True)
+        elif now >= self._log_at and not self._printed_at:
+            self._log_at = now + _LOG_INTERVAL
+            print_safely(self._text(), sys.stderr)
+
+    def _text(self) -> str:
+        if not self._total:
+            return f"{self._label}: {self._describe(self._done)}"
+        return f"{self._label}: {100 * self._done // self._total} % of {self._describe(self._total)}"
 
     def wrap(self, file: BinaryIO) -> BinaryIO:
         """Wrap ``file`` so that reading from it advances the progress."""

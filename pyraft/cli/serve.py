@@ -30,6 +30,7 @@ from ..errors import (
 )
 from ..fsm import FSM
 from ..logstore._lmdb.directory import IDENTITY
+from ..runtime.durations import parse_seconds
 from .exit_codes import CORRUPT, NEGATIVE, SUCCESS, USAGE, ExitError
 from .output import print_out, printable, strip_quotes
 from .process import STARTUP_LINE, ensure_temp_dir, on_hangup
@@ -353,6 +354,6 @@ def parse_config(texts: Iterable[str], **values: Any) -> Config:
 def _parse_setting(name: str, text: str) -> Any:
     kind = type(_DEFAULTS[name])
     try:
-        return _FLAGS[text.lower()] if kind is bool else kind(text)
+        return _FLAGS[text.lower()] if kind is bool else parse_seconds(text) if kind is float else kind(text)
     except (KeyError, ValueError) as error:
         raise ExitError(USAGE, f"--set {name} must be {_KINDS[kind]}, got {text!r:.80}") from error

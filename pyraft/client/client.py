@@ -11,14 +11,16 @@ from weakref import finalize
 
 from ..errors import CommandFailedError, ConfigError, ConflictError, NotAppliedError
 from ..futures import RaftFuture
+from ..runtime.durations import Duration
 from ..store import commands
 from ..store.calls import MARK, MIGRATION_PENDING, MethodSpec, encode_call, pack_migration
 from ..store.changes import Entry
 from ..store.extensions import LONGEST_TTL
 from .context import ClientContext, ClientRuntime, checked_ttl
-from .http.endpoints import parse_endpoints
+from .http.endpoints import needs_tls, parse_endpoints, split_servers
 from .http.transport import HttpTransport, SocketTransport
 from .reads import checked_max_age
+from .recipes.expiry import ExpiryListener
 from .recipes.grants import GrantTracker
 from .recipes.lock import Lock
 from .recipes.mapping import Codec, Json, ReplicatedDict
@@ -46,6 +48,8 @@ class Client:
     out fails with ``NotAppliedError`` if it is safe to retry, and with ``OutcomeUnknownError`` if it may have
     been applied.
 
+    A duration is a number of seconds, a ``timedelta``, or text such as "500ms", "10s" or "1h30m".
+
     The client connects on first use and is thread-safe. Close it with ``close``, ``with`` or ``async with``.
     If it is still open when the interpreter exits, it waits up to ``timeout`` for its pending writes, releases
     its locks, and reports any failure on stderr.
@@ -60,8 +64,8 @@ class Client:
         self,
         servers: str | Iterable[str],
         *,
-        ttl: float = 10.0,
-        timeout: float = 10.0,
+        ttl: Duration = 10.0,
+        timeout: Duration = 10.0,
         follow: bool = True,
         tls: Tls | ssl.SSLContext | None = None,
         token: str | None = None,
@@ -71,7 +75,8 @@ class Client:
         Args:
             servers: The client addresses of one or more members, as ``"host:port,host:port"`` or a list. One
                 is enough, but a second lets the client start while the first is down. ``"unix:PATH"`` is a
-                Unix socket.
+                Unix socket. ``"http://host:port"`` is also accepted, and ``"https://host:port"`` enables TLS,
+                with the system's CAs unless ``tls`` is given.
             ttl: Seconds without a keepalive after which the cluster expires this client's session and
                 releases its locks.
             timeout: Seconds after which a read or write fails if it has not completed.
@@ -84,7 +89,12 @@ class Client:
         Raises:
             ConfigError: An argument is invalid.
         """
-        addresses = [*map(str, parse_endpoints(servers))]  # An iterator could be read only once.
+        servers = split_servers(servers)  # An iterator could be read only once.
+        addresses = [*map(str, parse_endpoints(servers))]
+        if needs_tls(servers, None if tls is None else "tls=") and tls is None:
+            import ssl
+
+            tls = ssl.create_default_context()
 
         def new_context() -> ClientContext:
             runtime = ClientRuntime()
@@ -123,7 +133,7 @@ class Client:
     def _context(self) -> ClientContext:
         return self._first_tracker.for_this_process().context
 
-    def with_timeout(self, seconds: float) -> Client:
+    def with_timeout(self, seconds: Duration) -> Client:
         """Return a view of this client whose calls fail after ``seconds`` instead of the client's timeout.
 
         ``future.result(seconds)`` only ends the wait, and the client goes on retrying. When a call of the view
@@ -134,7 +144,7 @@ class Client:
         to wait in a lock's queue is a separate argument, and a release is retried until it succeeds.
 
         Raises:
-            ConfigError: ``seconds`` is not a positive number.
+            ConfigError: ``seconds`` is not a positive duration.
         """
         return _TimeoutView(self, self._context.allow_timeout(seconds))
 
@@ -143,7 +153,7 @@ class Client:
 
     # ── Reads ──
 
-    def get(self, key: str, *, max_age: float = 0.0) -> RaftFuture[Entry | None]:
+    def get(self, key: str, *, max_age: Duration = 0.0) -> RaftFuture[Entry | None]:
         """Read a key, and return a future of its entry, or of None if the key does not exist.
 
         Args:
@@ -162,7 +172,7 @@ class Client:
         return future
 
     def list(
-        self, prefix: str = "", *, after: str = "", limit: int | None = None, max_age: float = 0.0
+        self, prefix: str = "", *, after: str = "", limit: int | None = None, max_age: Duration = 0.0
     ) -> RaftFuture[list[Entry]]:
         """Read the keys that start with ``prefix``, and return a future of their entries in key order.
 
@@ -240,7 +250,7 @@ class Client:
         value: bytes,
         *,
         expect: int | None = None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         bound: bool = False,
     ) -> RaftFuture[int]:
         """Set a key, and return a future of its new revision.
@@ -374,7 +384,7 @@ class Client:
         context.session.start()
         return future
 
-    def mapping(self, prefix: str, codec: Codec | None = None, *, max_age: float = 0.0) -> ReplicatedDict:
+    def mapping(self, prefix: str, codec: Codec | None = None, *, max_age: Duration = 0.0) -> ReplicatedDict:
         """Return a dict-like view of the keys that start with ``prefix``, backed by a local cache.
 
         Args:
@@ -389,9 +399,25 @@ class Client:
         codec = Json() if codec is None else codec
         return ReplicatedDict(self, self._context, prefix, codec, self._timeout, checked_max_age(max_age))
 
+    def on_session_expired(self, callback: Callable[[], object]) -> Callable[[], None]:
+        """Call ``callback`` each time this client's session is lost. Return a function that unsubscribes it.
+
+        The session's ephemeral keys and locks are gone by then, and the next write opens a new session, so the
+        callback can write the keys again. An idle client learns of the loss from its next keepalive that reaches
+        the cluster. Closing the client does not call the callback, and a forked child does not inherit it.
+
+        Args:
+            callback: A function without arguments. It runs on its own thread and may wait for the client's
+                futures. A coroutine runs on the event loop from which it was subscribed, if any. If the callback,
+                or a future that it returns, fails because the cluster is unavailable or full, the client calls it
+                again after a second. Other exceptions are logged.
+        """
+        self._context.check_usable()
+        return ExpiryListener(self._context, callback).close
+
     # ── Locks and queues ──
 
-    def lock(self, name: str, *, slots: int = 1, note: bytes = b"", timeout: float | None = None) -> Lock:
+    def lock(self, name: str, *, slots: int = 1, note: bytes = b"", timeout: Duration | None = None) -> Lock:
         """Return a distributed lock for use with ``with`` or ``async with``. This call does not acquire it.
 
         Args:

@@ -21,6 +21,7 @@ from ..errors import (
     TransportError,
 )
 from ..runtime import ForkGuard, Signal, ThreadRuntime, checked_timeout
+from ..runtime.durations import EXAMPLES, Duration
 from ..store.commands import MAX_DELAY
 from ..store.extensions import LONGEST_TTL
 from . import exit as exit_hooks
@@ -94,8 +95,8 @@ class ClientContext:
         runtime: Runtime,
         new_transport: Callable[[], HttpTransport],
         *,
-        ttl: float,
-        timeout: float,
+        ttl: Duration,
+        timeout: Duration,
         follow: bool,
     ) -> None:
         """Validate the settings without contacting a server.
@@ -169,7 +170,7 @@ class ClientContext:
         """Return the deadline of a call that starts now."""
         return self.runtime.now() + (self.timeout if timeout is None else timeout)
 
-    def allow_timeout(self, timeout: float) -> float:
+    def allow_timeout(self, timeout: Duration) -> float:
         """Validate a timeout that replaces the default for some calls, and return it in seconds."""
         seconds = _checked_seconds("timeout", timeout, 0.001, LONGEST_TTL)
         self._longest_timeout = max(self._longest_timeout, seconds)
@@ -363,7 +364,7 @@ class ClientContext:
             run_safely(callback)  # An exception would kill the session thread.
 
     def _on_session_end(self, session: int) -> None:
-        for callback in self.on_end:
+        for callback in [*self.on_end]:  # Another thread may remove a listener.
             run_safely(partial(callback, session))
 
     def _start_discovery(self, endpoint: Endpoint) -> None:
@@ -418,5 +419,8 @@ def _checked_seconds(name: str, value: Any, minimum: float, maximum: float) -> f
     except RaftError:
         seconds = None
     if seconds is None or not minimum <= seconds <= maximum:
-        raise ConfigError(f"{name} must be between {minimum:g} and {maximum:.10g} seconds, got {value!r:.80}")
+        hint = f". Text needs a unit, {EXAMPLES}" if seconds is None and isinstance(value, str) else ""
+        raise ConfigError(
+            f"{name} must be between {minimum:g} and {maximum:.10g} seconds, got {value!r:.80}{hint}"
+        )
     return seconds

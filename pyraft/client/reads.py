@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ..errors import ConfigError, NotAppliedError, ReadTimeoutError, TransportError
 from ..runtime import NotifyChannel
+from ..runtime.durations import to_seconds
 from ..store.codec import pack
 from .http.codec import decode_fields, decode_result
 from .http.endpoints import EndpointPool
@@ -247,8 +248,9 @@ def checked_max_age(max_age: Any) -> float:
     """Validate ``max_age`` and return it in seconds.
 
     Raises:
-        ConfigError: ``max_age`` is not a non-negative number.
+        ConfigError: ``max_age`` is not a non-negative duration.
     """
+    max_age = to_seconds(max_age)
     if isinstance(max_age, bool) or not isinstance(max_age, int | float) or not max_age >= 0:
         raise ConfigError(
             f"max_age must be a non-negative number of seconds or math.inf, got {max_age!r:.80}"

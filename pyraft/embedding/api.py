@@ -17,6 +17,7 @@ from ..client import Client
 from ..config import Config
 from ..errors import ConfigError
 from ..runtime import checked_timeout
+from ..runtime.durations import Duration, to_seconds
 from ..runtime.fs import check_directory_path
 from .attachment import MemberAttachment
 from .protocol import MEMBER_SOCKET, Message, Request
@@ -42,10 +43,10 @@ def embed(
     tls: Tls | None = None,
     config: Config | None = None,
     verify_interval: float = 300.0,
-    ttl: float = 10.0,
-    timeout: float = 10.0,
-    linger: float = 10.0,
-    start_timeout: float = 60.0,
+    ttl: Duration = 10.0,
+    timeout: Duration = 10.0,
+    linger: Duration = 10.0,
+    start_timeout: Duration = 60.0,
 ) -> Client:
     """Start this machine's member unless it is running, and return a client that is connected to it.
 
@@ -103,6 +104,7 @@ def embed(
 
 
 def _checked_seconds(name: str, value: object) -> float:
+    value = to_seconds(value)
     if isinstance(value, bool) or not isinstance(value, int | float) or not value >= 0:
         raise ConfigError(f"{name} must be a non-negative number of seconds, got {value!r:.80}")
     return checked_timeout(value) or 0.0

@@ -17,13 +17,13 @@ import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from datetime import timedelta
 from math import inf
 from numbers import Real
 from queue import Empty
 from typing import Any
 
 from ..errors import ConfigError
+from .durations import to_seconds
 from .limits import Limits
 from .process import ForkGuard
 from .wakeups import WakeupChain
@@ -40,15 +40,16 @@ _MAX_TIMEOUT = 1e9
 def checked_timeout(timeout: object) -> float | None:
     """Validate a caller's timeout, and return it as a float that is small enough for every clock.
 
-    A ``timedelta`` is converted to seconds. None, which means no limit, is returned unchanged.
+    A ``timedelta`` or text such as "10s" is converted to seconds. None, which means no limit, is returned
+    unchanged.
 
     Raises:
-        ConfigError: If ``timeout`` is neither None nor a number.
+        ConfigError: If ``timeout`` is neither None nor a duration.
     """
     if timeout is None:
         return None
-    if isinstance(timeout, timedelta):
-        timeout = timeout.total_seconds()
+    if type(timeout) is not float:
+        timeout = to_seconds(timeout)
     # List the concrete types first, because the check against Real takes as long as the rest of this
     # function.
     if isinstance(timeout, bool) or not isinstance(timeout, (float, int, Real)) or timeout != timeout:

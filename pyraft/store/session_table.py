@@ -217,6 +217,10 @@ class SessionTable:
         session.discard_acknowledged(do.answered_below)
         return session.admit() or pack_refusal(command_error(TOO_MANY_UNACKNOWLEDGED))
 
+    def key_ttls(self) -> dict[int, float]:
+        """Return the TTL of each session that has no client, and thus holds keys with a TTL. Thread-safe."""
+        return {id: session.ttl for id, session in self.open.copy().items() if not session.next}
+
     def is_pristine(self) -> bool:
         """Return whether the table is in its initial state, so that a snapshot can omit it."""
         return not self.open and self.max_sessions == DEFAULT_MAX_SESSIONS and self.version == INITIAL_VERSION

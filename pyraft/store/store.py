@@ -229,6 +229,11 @@ class Store(BatchingFSM):
         with self._lock:
             return self._table.cells.get(key)
 
+    def _capture_cells(self, prefix: str) -> tuple[int, list[tuple[str, Cell]]]:
+        """Return the log index and the sorted keys under ``prefix`` with their cells, for an export."""
+        with self._lock:
+            return self._index, list(self._table.all(prefix))
+
     def page(self, prefix: str = "", after: str = "", limit: int = 1000, most_bytes: int = 4 << 20) -> Page:
         """Return the first keys, in sorted order, that start with ``prefix`` and are greater than ``after``.
 

@@ -441,6 +441,7 @@ def _with_service(scenario: Scenario, faults: list[Fault]) -> Scenario:
         "watcher": [0.5],
         "reader": [6.0],
         "plain": [6.0],
+        "registrant": [0.3, 2.0],
         "jobs": [4.0, 10.0],
     }
     clients = [

@@ -113,7 +113,7 @@ NOT_SIMULATED = [
 # External modules, and the modules that may import each at run time.
 CONFINED = {
     **dict.fromkeys(["threading", "_thread", "queue", "time", "random", "secrets", "uuid"], NOT_SIMULATED),
-    "datetime": [*NOT_SIMULATED, "logstore._lmdb.directory"],
+    "datetime": [*NOT_SIMULATED, "runtime.durations", "logstore._lmdb.directory"],
     "grpc": [
         "transport.grpc_transport",
         "transport._grpc.client",

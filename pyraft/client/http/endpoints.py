@@ -191,22 +191,16 @@ class EndpointPool:
 def parse_endpoints(addresses: Any, name: str = "servers") -> list[Endpoint]:
     """Parse ``"host:port,host:port"`` or a list of addresses. ``name`` identifies the setting in errors.
 
-    An address may also be ``unix:PATH``.
+    An address may also be ``unix:PATH``, or a URL without a path. See ``needs_tls`` for its scheme.
 
     Raises:
-        ConfigError: No address is given, or an address is not ``host:port``.
+        ConfigError: No address is given, or an address is invalid.
     """
-    if isinstance(addresses, str):
-        addresses = re.findall(r"unix:(?![0-9]+\b)[^,\n]*|[^\s,;]+", addresses)  # A path may contain spaces.
-    if isinstance(addresses, bytes) or not isinstance(addresses, Iterable):
-        raise ConfigError(
-            f"servers must be 'host:port,host:port' or a list of addresses, got {addresses!r:.200}"
-        )
-    texts = [text.strip() if isinstance(text, str) else text for text in addresses]
     endpoints = [
-        Endpoint(path, 0) if (path := unix_path(text, name)) else Endpoint(*split_address(text, name))
-        for text in texts
-        if text != ""
+        Endpoint(path, 0)
+        if (path := unix_path(text, name))
+        else Endpoint(*split_address(_host_and_port(text, name), name))
+        for text in split_servers(addresses)
     ]
     if not endpoints:
         raise ConfigError(f"{name} is empty: specify the host:port of at least one member")
@@ -214,6 +208,57 @@ def parse_endpoints(addresses: Any, name: str = "servers") -> list[Endpoint]:
         if not endpoint.is_unix and not (endpoint.host and endpoint.port):
             raise ConfigError(f"{name}: an address needs a host and a port, got {str(endpoint)!r}")
     return list(dict.fromkeys(endpoints))
+
+
+def split_servers(addresses: Any) -> list[Any]:
+    """Return the items of a list of servers, which may be one string, without validating them."""
+    if isinstance(addresses, str):
+        addresses = re.findall(r"unix:(?![0-9]+\b)[^,\n]*|[^\s,;]+", addresses)  # A path may contain spaces.
+    if isinstance(addresses, bytes) or not isinstance(addresses, Iterable):
+        raise ConfigError(
+            f"servers must be 'host:port,host:port' or a list of addresses, got {addresses!r:.200}"
+        )
+    texts = [text.strip() if isinstance(text, str) else text for text in addresses]
+    return [text for text in texts if text != ""]
+
+
+def needs_tls(addresses: Any, tls_option: str | None) -> bool:
+    """Return whether a server is given as an ``https://`` URL.
+
+    Args:
+        tls_option: The name of the option with which the caller has enabled TLS, if it has.
+
+    Raises:
+        ConfigError: An ``http://`` URL contradicts that option or another URL. All connections of a client
+            share one setting, and guessing could send a token unencrypted.
+    """
+    schemes = {url[1].lower() for text in split_servers(addresses) if (url := _match_url(text))}
+    if "http" in schemes and (tls_option or "https" in schemes):
+        raise ConfigError(
+            f"a server starts with http://, but {tls_option or 'an https:// server'} enables TLS for all "
+            "connections. Use https:// or host:port for every server"
+        )
+    return "https" in schemes
+
+
+def _match_url(text: Any) -> re.Match[str] | None:
+    """Split an HTTP or HTTPS URL into its scheme, its authority and the rest."""
+    return re.fullmatch(r"(?is)(https?)://([^/?#]*)(.*)", text) if isinstance(text, str) else None
+
+
+def _host_and_port(text: Any, name: str) -> Any:
+    """Remove the scheme and a trailing slash from an address."""
+    url = _match_url(text)
+    if url is None:
+        return text.removesuffix("/") if isinstance(text, str) else text
+    scheme, authority, rest = url.groups()
+    if "@" in text:  # The message omits the URL, because it may contain a password.
+        raise ConfigError(f"{name}: a URL must not contain a user name or a password. Use a bearer token")
+    if rest.strip("/"):
+        raise ConfigError(f"{name}: a URL must not have a path or a query. Use {scheme}://{authority:.200}")
+    if ":" in authority.rpartition("]")[2]:
+        return authority
+    return f"{authority}:{443 if scheme.lower() == 'https' else 80}"
 
 
 def parse_advertised(address: Any) -> Endpoint | None:

@@ -19,6 +19,7 @@ from ...errors import (
 )
 from ...futures import RaftFuture
 from ...runtime import checked_timeout
+from ...runtime.durations import Duration
 from ...store import commands
 from ...store.semaphores import Holder
 from ..reads import checked_max_age
@@ -59,7 +60,7 @@ class Lock:
         name: str,
         slots: int,
         note: bytes,
-        timeout: float | None,
+        timeout: Duration | None,
         call_timeout: float | None = None,
     ) -> None:
         """Create a lock handle. Use ``Client.lock`` instead of calling this directly.
@@ -81,7 +82,7 @@ class Lock:
     def _tracker(self) -> GrantTracker:
         return self._first_tracker.for_this_process()
 
-    def acquire(self, timeout: float | None = None) -> RaftFuture[Hold]:
+    def acquire(self, timeout: Duration | None = None) -> RaftFuture[Hold]:
         """Request the lock, and return a future that resolves once it is granted.
 
         This call does not block: wait for the ``Hold`` with ``result()`` or ``await``. Dropping the future
@@ -100,7 +101,7 @@ class Lock:
         """Return a view of this lock with the blocking interface of ``threading.Lock``."""
         return BlockingLock(self)
 
-    def holders(self, *, max_age: float = 0.0) -> RaftFuture[list[Holder]]:
+    def holders(self, *, max_age: Duration = 0.0) -> RaftFuture[list[Holder]]:
         """Return a future of the current holders and their notes.
 
         Args:
@@ -225,7 +226,7 @@ class BlockingLock:
         """Wrap ``lock``. Use ``Lock.blocking`` instead of calling this directly."""
         self._lock = lock
 
-    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
+    def acquire(self, blocking: bool = True, timeout: Duration = -1) -> bool:
         """Wait for the lock, and return True if it was acquired or False if other holders kept it.
 
         Args:

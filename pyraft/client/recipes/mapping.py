@@ -1,4 +1,4 @@
-"""A dict-like view of the key-value store, with local reads and blocking writes."""
+"""A dict-like view of the key-value store, with reads from a local cache."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from ...errors import (
     ConfigError,
@@ -16,13 +16,16 @@ from ...errors import (
     ReadTimeoutError,
     WouldDeadlockError,
 )
+from ...store import commands
 from ...store.changes import Changes, Entry
 from .watch import ChangeStream
 
 if TYPE_CHECKING:
     from ...futures import RaftFuture
     from ..context import ClientContext
+    from ..outbox import DoneCallback
 
+T = TypeVar("T", int, bool)
 
 _PAGE_KEYS = 100
 """The number of keys that ``popitem`` and ``clear`` read at a time."""
@@ -78,6 +81,9 @@ class KeyValueClient(Protocol):
     ) -> RaftFuture[int]:
         """Set and delete several keys atomically."""
 
+    def _send(self, description: str, data: bytes, transform: Callable[[Any], Any]) -> RaftFuture[Any]:
+        """Send a command, and return a future of its transformed result."""
+
 
 class ReplicatedDict(MutableMapping[str, Any]):
     """A dict that is shared by all clients of a cluster.
@@ -85,6 +91,9 @@ class ReplicatedDict(MutableMapping[str, Any]):
     Reads use a local cache, which reflects this mapping's own writes immediately and other clients' writes
     shortly afterward. Writes block until they are committed. Each read decodes a new object, so assign a
     modified value back to store it.
+
+    A coroutine must not block, so it awaits ``load`` before the first read, and writes with ``put``, ``delete``
+    and ``write``.
 
     If the codec cannot decode a value, reading that value raises the codec's error, which names the key. The
     key can still be tested with ``in``, assigned and deleted.
@@ -150,10 +159,8 @@ class ReplicatedDict(MutableMapping[str, Any]):
 
     def __delitem__(self, key: str) -> None:
         self._check_can_block()
-        revision = self._client.write({}, [self._full_key(key)]).result()
-        if not revision:
+        if not self.delete(key).result():
             raise KeyError(key)
-        self._cache.record_delete(self._full_key(key), revision)
 
     def __repr__(self) -> str:
         return f"<ReplicatedDict {self._prefix!r:.200}>"
@@ -161,11 +168,49 @@ class ReplicatedDict(MutableMapping[str, Any]):
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Set several keys atomically."""
         self._check_can_block()
-        puts = {
-            self._full_key(key): self._codec.encode(value) for key, value in {**dict(other), **more}.items()
-        }
-        if puts:
+        if puts := self._encode({**dict(other), **more}):
             self._cache.record_puts(puts, self._client.write(puts).result())
+
+    def load(self) -> RaftFuture[ReplicatedDict]:
+        """Return a future that resolves to this mapping once its reads no longer block.
+
+        Raises:
+            ReadTimeoutError: Through the future, if the keys did not arrive within the client's timeout.
+        """
+        cache, context = self._cache, self._client._context
+        context.check_usable()
+        future = context.new_future("load")
+        cache.when_loaded(future.map_callback(lambda _: self), self._timeout, self._stale_reader())
+        return future
+
+    def put(self, key: str, value: Any) -> RaftFuture[int]:
+        """Set a key without blocking, and return a future of its new revision."""
+        return self.write({key: value})
+
+    def delete(self, key: str) -> RaftFuture[bool]:
+        """Delete a key without blocking, and return a future of whether it existed."""
+        return self._write({}, [key], bool)
+
+    def write(self, puts: Mapping[str, Any], deletes: Iterable[str] = ()) -> RaftFuture[int]:
+        """Set and delete several keys atomically without blocking, and return a future of the revision.
+
+        This mapping's reads reflect the change by the time the future is done.
+        """
+        if not isinstance(puts, Mapping):
+            raise ConfigError(f"puts must be a dict, got {type(puts).__name__}")
+        if isinstance(deletes, str | bytes) or not isinstance(deletes, Iterable):
+            raise ConfigError(f"deletes must be a list of keys, got {deletes!r:.80}")
+        return self._write(puts, deletes, int)
+
+    def _write(self, puts: Mapping[str, Any], deletes: Iterable[str], kind: type[T]) -> RaftFuture[T]:
+        encoded, deleted, cache = self._encode(puts), [*map(self._full_key, deletes)], self._cache
+
+        def record(revision: int) -> object:
+            if revision:
+                cache.record_write(encoded, deleted, revision)
+            return kind(revision)
+
+        return self._client._send("write", commands.write(encoded, deleted), record)
 
     def setdefault(self, key: str, default: Any = None) -> Any:
         """Return the value of ``key``, setting it to ``default`` if it is missing.
@@ -261,6 +306,9 @@ class ReplicatedDict(MutableMapping[str, Any]):
         prefix_length = len(self._prefix)
         return [(entry.key[prefix_length:], self._decode(entry)) for entry in self._cache.snapshot()]
 
+    def _encode(self, values: Mapping[str, Any]) -> dict[str, bytes]:
+        return {self._full_key(key): self._codec.encode(value) for key, value in values.items()}
+
     def _decode(self, entry: Entry) -> Any:
         """Decode the value of ``entry``. An error keeps its class, which callers may catch, and names the key."""
         try:
@@ -292,10 +340,12 @@ class ReplicatedDict(MutableMapping[str, Any]):
         if not cache.is_ready:
             if cache.must_wait:
                 self._check_can_block()
-            if self._max_age:
-                read = partial(self._client.list, self._prefix, max_age=self._max_age)
+            if read := self._stale_reader():
                 cache.read_stale(read, self._timeout)
         return cache.entries(self._timeout)
+
+    def _stale_reader(self) -> Callable[[], RaftFuture[list[Entry]]] | None:
+        return partial(self._client.list, self._prefix, max_age=self._max_age) if self._max_age else None
 
     def _check_can_block(self) -> None:
         context = self._client._context
@@ -303,8 +353,8 @@ class ReplicatedDict(MutableMapping[str, Any]):
         reason = context.runtime.must_not_wait()
         if reason is not None:
             raise WouldDeadlockError(
-                f"waiting for the servers here could deadlock, because {reason}; await the client's methods "
-                "instead"
+                f"waiting for the servers here could deadlock, because {reason}; await the mapping's load(), "
+                "put(), delete() or write() instead"
             )
 
 
@@ -343,6 +393,8 @@ class MappingCache(ChangeStream):
         self._stale: dict[str, Entry] | None = None  # Used only until the watch has sent its snapshot.
         self._stale_read: RaftFuture[list[Entry]] | None = None
         self._stale_read_at = context.runtime.now()
+        self._timers = context.timers
+        self._waiters: list[DoneCallback] = []
         context.register_stream(self)
 
     @property
@@ -350,21 +402,68 @@ class MappingCache(ChangeStream):
         """Whether neither the watch nor ``read_stale`` has provided entries yet."""
         return self._stale is None and not self.is_ready  # ``on_changes`` sets these in the opposite order.
 
+    def when_loaded(
+        self, done: DoneCallback, timeout: float, read: Callable[[], RaftFuture[list[Entry]]] | None
+    ) -> None:
+        """Call ``done`` once ``entries`` no longer blocks, or with an error. ``read`` is as for ``read_stale``."""
+        with self._lock:
+            self._waiters.append(done)
+        if not self.must_wait or self._is_ended:
+            self._wake_waiters()
+            return
+        self._timers.call_at(self._runtime.now() + timeout, partial(self._time_out, done, timeout))
+        if read is not None:
+            self._timers.call_at(self._stale_read_due(timeout), partial(self._start_first_stale_read, read))
+
+    def _wake_waiters(self) -> None:
+        with self._lock:
+            waiters, self._waiters = self._waiters, []
+        for done in waiters:
+            done(None, self._ended_error() if self._is_ended else None)
+
+    def _time_out(self, done: DoneCallback, timeout: float) -> None:
+        with self._lock:
+            if done not in self._waiters:
+                return
+            self._waiters.remove(done)
+        done(None, self._timeout_error(timeout))
+
+    def _timeout_error(self, timeout: float) -> ReadTimeoutError:
+        return ReadTimeoutError(
+            f"failed to load the mapping: no server sent its keys within {timeout:g} s. {self.last_error}"
+        )
+
+    def _ended_error(self) -> NotAppliedError:
+        reason = "the mapping is closed" if self._error is None else f"its watch failed: {self._error}"
+        return NotAppliedError(f"the cached keys may be out of date because {reason}. Create a new mapping")
+
+    def _stale_read_due(self, timeout: float) -> float:
+        return self._stale_read_at + min(_STALE_READ_SECONDS, timeout / 2)
+
+    def _start_first_stale_read(self, read: Callable[[], RaftFuture[list[Entry]]]) -> None:
+        if self.must_wait and not self._is_ended:
+            with suppress(NotAppliedError):  # The client is closing, which ends the watch and the wait.
+                self._start_stale_read(read)
+
+    def _start_stale_read(self, read: Callable[[], RaftFuture[list[Entry]]]) -> RaftFuture[list[Entry]]:
+        future = self._stale_read = read()
+        self._stale_read_at = self._runtime.now()
+        future.add_done_callback(lambda done: self._store_stale(future))
+        return future
+
     def read_stale(self, read: Callable[[], RaftFuture[list[Entry]]], timeout: float) -> None:
         """Get entries from ``read`` if the watch is late. Only the first such read is waited for.
 
         The read is repeated, because a server that has just started may still be replaying its log.
         """
-        wait = self._stale_read_at + min(_STALE_READ_SECONDS, timeout / 2) - self._runtime.now()
+        wait = self._stale_read_due(timeout) - self._runtime.now()
         if self._stale_read is None:
             self._ready.wait(max(wait, 0.0))
         if self._ready.done() or self._is_ended:
             return
         future = self._stale_read
         if future is None or (future.done() and (wait <= 0 or self.must_wait)):
-            future = self._stale_read = read()
-            self._stale_read_at = self._runtime.now()
-            future.add_done_callback(lambda done: self._store_stale(future))
+            future = self._start_stale_read(read)
         if self.must_wait:
             future.result()
             self._store_stale(future)  # The callback may not have run yet.
@@ -375,6 +474,7 @@ class MappingCache(ChangeStream):
             with self._lock:
                 if not self.is_ready and (future is self._stale_read or self._stale is None):
                     self._stale = entries
+            self._wake_waiters()
 
     def _current(self) -> Mapping[str, Entry]:
         """Return the watch's entries, or else the stale ones and this mapping's writes. Requires the lock."""
@@ -396,14 +496,9 @@ class MappingCache(ChangeStream):
             try:
                 self._ready.result(timeout)
             except TimeoutError as error:
-                raise ReadTimeoutError(
-                    f"failed to load the mapping: no server sent its keys within {timeout:g} s. {self.last_error}"
-                ) from error
+                raise self._timeout_error(timeout) from error
         if self._is_ended:
-            reason = "the mapping is closed" if self._error is None else f"its watch failed: {self._error}"
-            raise NotAppliedError(
-                f"the cached keys may be out of date because {reason}. Create a new mapping"
-            )
+            raise self._ended_error()
         if self.is_ready:
             return self._entries
         with self._lock:
@@ -416,8 +511,12 @@ class MappingCache(ChangeStream):
         return sorted(entries)
 
     def record_puts(self, puts: Mapping[str, bytes], revision: int) -> None:
+        """Record committed puts by this mapping."""
+        self.record_write(puts, [], revision)
+
+    def record_write(self, puts: Mapping[str, bytes], deletes: list[str], revision: int) -> None:
         """Record a committed write by this mapping."""
-        self._merge({key: Entry(key, value, revision) for key, value in puts.items()}, [], 0)
+        self._merge({key: Entry(key, value, revision) for key, value in puts.items()}, deletes, revision)
 
     def record_delete(self, key: str, revision: int) -> None:
         """Record a committed deletion by this mapping."""
@@ -435,6 +534,7 @@ class MappingCache(ChangeStream):
             }
             self.is_ready, self._stale = True, None
         self._ready.finish(None)
+        self._wake_waiters()
 
     def on_reset(self) -> None:
         with self._lock:
@@ -444,6 +544,7 @@ class MappingCache(ChangeStream):
         self._error = self._error or error
         self._is_ended = True
         self._ready.finish(None, error)
+        self._wake_waiters()
 
     def _load_snapshot(self, changes: Changes) -> None:
         """Replace the cache with a full snapshot, keeping this mapping's more recent writes.

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, overload
+from typing import Any, overload
 
 from ...errors import ConfigError, LockLostError
 from ...futures import RaftFuture
+from ...runtime.durations import Duration
 from ...store import DeadLetter, QueueSize, commands
 from ..context import checked_delay
 from ..reads import checked_max_age
 from .grants import GrantRequest, GrantState, GrantTracker, Hold
 from .lock import checked_wait
-
-if TYPE_CHECKING:
-    from datetime import timedelta
 
 _PAGE_SIZE = 1000
 
@@ -137,12 +135,12 @@ class Queue:
     def _tracker(self) -> GrantTracker:
         return self._first_tracker.for_this_process()
 
-    def put(self, item: bytes, *, delay: float | timedelta = 0) -> RaftFuture[int]:
+    def put(self, item: bytes, *, delay: Duration = 0) -> RaftFuture[int]:
         """Append ``item`` to the queue, and return a future of a number that increases with each item.
 
         Args:
             item: The item.
-            delay: The time, in seconds or as a ``timedelta``, after which the item joins the end of the queue.
+            delay: The time after which the item joins the end of the queue.
                 It may do so later, but never earlier.
 
         Raises:
@@ -150,7 +148,7 @@ class Queue:
         """
         return self._send("put", self._enqueue(item, delay=checked_delay(delay)))
 
-    def size(self, *, max_age: float = 0.0) -> RaftFuture[QueueSize]:
+    def size(self, *, max_age: Duration = 0.0) -> RaftFuture[QueueSize]:
         """Return a future of the number of items that are ready, delayed, in progress and dead.
 
         Args:
@@ -225,9 +223,9 @@ class Queue:
     def take(self, timeout: None = None) -> RaftFuture[Job]: ...
 
     @overload
-    def take(self, timeout: float | timedelta | None) -> RaftFuture[Job | None]: ...
+    def take(self, timeout: Duration | None) -> RaftFuture[Job | None]: ...
 
-    def take(self, timeout: float | timedelta | None = None) -> RaftFuture[Any]:
+    def take(self, timeout: Duration | None = None) -> RaftFuture[Any]:
         """Request the first available item, and return a future of its ``Job``.
 
         Dropping the future withdraws the request.

@@ -31,6 +31,7 @@ class RequestCounters:
     Attributes:
         total: The number of completed requests.
         watchers: The number of open event streams.
+        exports: The number of exports that are being sent.
         watches_restarted: The number of times that a watch was reset with a full snapshot.
     """
 
@@ -38,6 +39,7 @@ class RequestCounters:
         self._lock = lock
         self.total = 0
         self.watchers = 0
+        self.exports = 0
         self.watches_restarted = 0
         self._counts: Counter[tuple[str, int]] = Counter()
         self._seconds: dict[str, Histogram] = {}

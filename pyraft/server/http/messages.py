@@ -14,6 +14,7 @@ from urllib.parse import parse_qsl, unquote_to_bytes
 
 from ...errors import OutcomeUnknownError
 from ...futures import RaftFuture
+from ...runtime.durations import parse_seconds
 from .deadlines import wait_for
 from .digests import DIGEST_HEADERS, BodyDigests
 
@@ -171,12 +172,12 @@ class Request:
         return None if value is None else value.decode("latin-1")
 
     def seconds(self, name: str, default: float, maximum: float) -> float:
-        """Return a query parameter as a number of seconds, or raise ``HttpError`` if it is invalid."""
+        """Return a query parameter in seconds, such as ``90`` or ``1m30s``, or raise ``HttpError`` if it is invalid."""
         text = self.query.get(name)
         if text is None:
             return default
         try:
-            value = float(text)
+            value = parse_seconds(text)
         except ValueError:
             value = -1.0
         if isnan(value) or not 0 <= value <= maximum:

@@ -47,7 +47,7 @@ from .messages import (
 )
 from .metrics import exposition
 from .reads import read_store, require_store
-from .resources import queues
+from .resources import export, queues
 from .session_routes import apply_batch, end_session, open_session, read
 from .validation import EMPTY_BODIES, check_headers, check_no_body, check_parameters
 from .watch import as_json
@@ -455,7 +455,7 @@ def _backups(gateway: Gateway) -> BackupStreams:
 
 
 async def _snapshot(gateway: Gateway, request: Request, name: str) -> Response:
-    timeout = float(request.query["timeout"]) if "timeout" in request.query else None
+    timeout = request.seconds("timeout", 0.0, inf) if "timeout" in request.query else None
     try:
         async with asyncio.timeout(timeout) as scope:
             return await _backups(gateway).snapshot(gateway, request)
@@ -483,6 +483,7 @@ _ROUTES: dict[str, dict[str, Route]] = {
         "POST": Route(_add_to_key, WRITE, ("add",), has_body=True),
     },
     "keys": {"GET": Route(_list_keys, READ, ("prefix", "after", "limit", "truncate", "max_age"))},
+    "export": {"GET": Route(export.export_keys, READ, ("prefix", "max_age"))},
     "watch": {"GET": Route(None, READ, ("prefix", "after"))},
     "queues": {"GET": Route(queues.list_queues, READ, ("prefix", "after", "limit", "max_age"))},
     "queues/": {

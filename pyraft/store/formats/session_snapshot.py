@@ -19,12 +19,13 @@ from collections.abc import Callable, Iterator
 from io import BufferedReader, RawIOBase
 from typing import Any, BinaryIO, cast
 
-from ...errors import ConfigError, CorruptStoreError
+from ...errors import ConfigError, CorruptStoreError, UnsupportedProtocolError
 from ...fsm import FSMSnapshot
 from ...snapshots.base import SnapshotSink
 from ..codec import pack, unpack
 from ..session_table import SessionState, SessionTable
 from ..versions import INITIAL_VERSION, MAX_VERSION, NewerFormatError
+from . import store_snapshot
 from .side_store import ChunkReader
 
 MAGIC = b"pyraft-sessions-1\n"
@@ -168,11 +169,39 @@ def read(
         CorruptStoreError: The session table is truncated or corrupt.
         NewerFormatError: The snapshot has a cluster version that this code does not support.
     """
+    table, source = _read_table(source, is_store, table_type)
+    if table.has_side_store:
+        chunks = BufferedReader(ChunkReader(source))
+        if read_side_store is not None:
+            read_side_store(cast(BinaryIO, chunks))
+        while chunks.read(_CHUNK_BYTES):
+            pass
+    return table, source
+
+
+def read_store(source: BinaryIO) -> tuple[SessionTable, BinaryIO]:
+    """Return the session table and a stream of the ``Store``, whether or not it runs beside another state machine.
+
+    Raises:
+        UnsupportedProtocolError: The snapshot has no ``Store``. See ``read`` for the other errors.
+    """
+    table, rest = _read_table(source, True, SessionTable)
+    if table.has_side_store:
+        return table, cast(BinaryIO, BufferedReader(ChunkReader(rest)))
+    first = _read_up_to(rest, len(store_snapshot.MAGIC))
+    if not first.startswith(b"pyraft-store-"):
+        raise UnsupportedProtocolError("the state belongs to a custom state machine, and has no keys")
+    return table, cast(BinaryIO, BufferedReader(PrefixedReader(first, rest)))
+
+
+def _read_table(
+    source: BinaryIO, is_store: bool, table_type: type[SessionTable]
+) -> tuple[SessionTable, BinaryIO]:
     first = _read_up_to(source, len(MAGIC))
     if is_store and first.startswith(_UPGRADE_NOTICE):
         first = first.removeprefix(_UPGRADE_NOTICE) + _read_up_to(source, len(_UPGRADE_NOTICE))
     if first != MAGIC:
-        return table_type(), cast(BinaryIO, BufferedReader(_PrefixedReader(first, source)))
+        return table_type(), cast(BinaryIO, BufferedReader(PrefixedReader(first, source)))
     try:
         max_sessions, count, *rest = _read_value(source)
         version = rest[0] if rest else INITIAL_VERSION
@@ -187,12 +216,6 @@ def read(
         raise CorruptStoreError(
             f"the session table in the snapshot is truncated or corrupt: {error}"
         ) from error
-    if table.has_side_store:
-        chunks = BufferedReader(ChunkReader(source))
-        if read_side_store is not None:
-            read_side_store(cast(BinaryIO, chunks))
-        while chunks.read(_CHUNK_BYTES):
-            pass
     return table, source
 
 
@@ -213,7 +236,7 @@ def _read_up_to(source: BinaryIO, length: int) -> bytes:
     return b"".join(parts)
 
 
-class _PrefixedReader(RawIOBase):
+class PrefixedReader(RawIOBase):
     """A stream that replays bytes that were already read, and then continues with their source."""
 
     def __init__(self, first: bytes, source: BinaryIO) -> None:

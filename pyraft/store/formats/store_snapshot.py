@@ -79,14 +79,7 @@ def read(source: BinaryIO) -> tuple[Header, dict[str, Cell], SemaphoreTable]:
     Raises:
         CorruptStoreError: The data is not a ``Store`` snapshot, or is truncated or corrupt.
     """
-    magic = b""
-    while len(magic) < len(MAGIC) and (part := source.read(len(MAGIC) - len(magic))):
-        magic += part
-    if magic != MAGIC:
-        raise CorruptStoreError(
-            f"the snapshot is not in a Store format that this version supports: it starts with {magic!r}"
-        )
-    values = msgpack.Unpacker(source, max_buffer_size=_MAX_VALUE_BYTES)
+    values = _open(source)
     try:
         *header, key_count, semaphore_count = next(values)
         cells: dict[str, Cell] = {}
@@ -104,3 +97,28 @@ def read(source: BinaryIO) -> tuple[Header, dict[str, Cell], SemaphoreTable]:
         return Header(*header), cells, semaphores
     except (StopIteration, ValueError, TypeError) as error:
         raise CorruptStoreError(f"the Store snapshot is truncated or corrupt: {error!r}") from error
+
+
+def read_keys(source: BinaryIO) -> Iterator[tuple[str, Cell]]:
+    """Yield the keys of a snapshot in sorted order, holding only one in memory. The errors are those of ``read``."""
+    values = _open(source)
+    try:
+        *_, key_count, _ = next(values)
+        for _ in range(key_count):
+            key, value, revision, session = next(values)
+            yield key, (value, revision, session)
+    except (StopIteration, ValueError, TypeError) as error:
+        raise CorruptStoreError(f"the Store snapshot is truncated or corrupt: {error!r}") from error
+
+
+def _open(source: BinaryIO) -> Iterator[Any]:
+    """Check the first line, and return the values that follow it."""
+    magic = b""
+    while len(magic) < len(MAGIC) and (part := source.read(len(MAGIC) - len(magic))):
+        magic += part
+    if magic != MAGIC:
+        raise CorruptStoreError(
+            f"the snapshot is not in a Store format that this version supports: it starts with {magic!r}"
+        )
+    values: Iterator[Any] = msgpack.Unpacker(source, max_buffer_size=_MAX_VALUE_BYTES)
+    return values

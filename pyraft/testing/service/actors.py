@@ -16,6 +16,7 @@ from ...client.client import Client
 from ...client.http.retry import response_error
 from ...client.http.transport import Endpoint, HttpRequest
 from ...client.recipes.grants import Hold
+from ...client.recipes.mapping import ReplicatedDict
 from ...client.recipes.watch import Watch
 from ...errors import (
     ClusterUnavailableError,
@@ -32,7 +33,7 @@ from ...errors import (
     TransportError,
 )
 from ...futures import RaftFuture
-from ...store import Entry, commands
+from ...store import Entry, Store, commands
 from ..harness.cluster import BaseCluster
 from ..sim.runtime import SimClock, SimRuntime
 from ..sim.tasks import TaskGroup
@@ -68,6 +69,7 @@ EXPECTED_ERRORS = (
 FAILURE_RATE = 0.2
 """The probability that a worker requeues an item, unless a fault changes it."""
 
+_SETTINGS = f"{PREFIX}settings/"
 _CHECK_INTERVAL = 0.1  # virtual seconds between two readings of Hold.remaining
 
 
@@ -462,6 +464,54 @@ class Watcher(Actor):
         return self._watch is None or self.view == keys
 
 
+class Registrant(Actor):
+    """A service that announces itself with an ephemeral key, and keeps its settings in a mapping.
+
+    It writes the key once. After that, only its expiry callback can bring the key back.
+    """
+
+    role = "registrant"
+    _settings: ReplicatedDict | None = None
+    _is_registered = False
+
+    def operate(self, rng: Random) -> None:
+        if self._settings is None:
+            self._unsubscribe = self.client.on_session_expired(self._register)
+            self._settings = self.client.mapping(_SETTINGS, max_age=rng.choice([0.0, inf]))
+        if not self._is_registered:
+            self._register()
+            self._is_registered = True
+        settings, key, value = self._claim(self._settings.load()), rng.choice("ab"), self._unique()
+        command = commands.write({_SETTINGS + key: b"%d" % value})
+        write, future = self._submit(command, partial(settings.put, key, value))
+        self._finish([(write, future)])
+        if write.error is None and settings.get(key) != value:
+            self._history.unseen_writes.append((write, self._cluster.now))
+
+    def _register(self) -> None:
+        try:
+            self.client.put(PREFIX + self.name, b"%d" % self._unique(), bound=True).result()
+        except ConfigError as error:
+            if is_denial(error):  # The client repeats a callback only after a transient error.
+                raise NotAppliedError(str(error)) from error
+            raise
+
+    def close(self) -> None:
+        if self._settings is not None:  # See ``Watcher.close``.
+            self._settings.close()
+            self._unsubscribe()
+        super().close()
+
+    def is_registered(self, store: Store) -> bool:
+        """Return whether the ephemeral key belongs to the current session, or was never written."""
+        cell = store._get_cell(PREFIX + self.name)
+        return not self._is_registered or (cell is not None and cell[2] == self.session.id)
+
+    def has_converged(self, store: Store) -> bool:
+        """Return whether the mapping has the keys of ``store``, or was never created."""
+        return self._settings is None or self._settings._cache.snapshot() == store.page(_SETTINGS).entries
+
+
 ROLES: tuple[type[Actor], ...] = (
     KeyUser,
     LockUser,
@@ -475,5 +525,6 @@ ROLES: tuple[type[Actor], ...] = (
     PlainWriter,
     JobUser,
     JobUser,
+    Registrant,
 )
 """The application of each client, by position. The sequence repeats for further clients."""

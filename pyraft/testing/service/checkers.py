@@ -101,6 +101,13 @@ def check_watches(run: Evidence) -> None:
         reached[view.client] = index
 
 
+def check_mappings(run: Evidence) -> None:
+    """Check that a mapping shows its own acknowledged write, unless a restore has replaced it."""
+    for write, read_at in run.history.unseen_writes:
+        if not any(write.result < index <= run.timeline.index_at(read_at) for index in run.timeline.restores):
+            raise Violation("watch", f"the mapping did not show {_describe(write)} at {read_at:.6f}")
+
+
 def check_ttls(run: Evidence) -> None:
     """Check that no key expires before its TTL has passed."""
     timeline = run.timeline
@@ -201,6 +208,7 @@ CHECKS: tuple[Callable[[Evidence], None], ...] = (
     check_writes,
     check_reads,
     check_watches,
+    check_mappings,
     check_ttls,
     check_sessions,
     check_grants,

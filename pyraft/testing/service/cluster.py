@@ -16,7 +16,7 @@ from ..cluster import Fault, SimCluster
 from ..liveness.final import FinalChecks
 from ..sim.server import SimServer
 from ..sim.violation import Violation
-from .actors import EXPECTED_ERRORS, ROLES, Actor, Watcher, as_keys
+from .actors import EXPECTED_ERRORS, ROLES, Actor, Registrant, Watcher, as_keys
 from .checkers import CHECKS, Evidence
 from .frontend import Frontend, new_state_machine
 from .history import JOBS, LOCKS, PREFIX, QUEUE, History
@@ -121,6 +121,18 @@ class ServiceCluster(SimCluster):
 
     def _check_recovery(self, timeout: float) -> None:
         """Check that the healthy cluster serves every client, and frees whatever the clients leave behind."""
+        # Check these first, while the clients are idle.
+        registrants = [actor for actor in self.actors if isinstance(actor, Registrant)]
+        self._expect_of_store(
+            "the expiry callback did not register an ephemeral key again",
+            timeout,
+            lambda store: all(actor.is_registered(store) for actor in registrants),
+        )
+        self._expect_of_store(
+            "a mapping did not converge",
+            timeout,
+            lambda store: all(actor.has_converged(store) for actor in registrants),
+        )
         self._on_clients("a client cannot write", timeout, _write_marker)
         watchers = [actor for actor in self.actors if isinstance(actor, Watcher)]
         self._expect_of_store(

@@ -118,6 +118,8 @@ class History:
     views: list[View] = field(default_factory=list)
     holdings: list[Holding] = field(default_factory=list)
     promises: list[SessionPromise] = field(default_factory=list)
+    unseen_writes: list[tuple[Write, float]] = field(default_factory=list)
+    """The acknowledged writes that their own mapping did not show, each with the time of the read."""
     jobs: list[bytes] = field(default_factory=list)  # The items whose put into ``JOBS`` was acknowledged.
 
     def __len__(self) -> int:

@@ -90,6 +90,7 @@ class ProcessRunner:
     def run(self, command, printed, capsys):
         for id in self.stops.get(command, []):
             self.stop_server(id)
+        command, _, target = command.partition(" > ")
         name, *arguments = shlex.split(self.localize(command))
         if name == "curl":
             done = subprocess.run(
@@ -101,6 +102,9 @@ class ProcessRunner:
         assert printed.strip() != "...", f"show the output of {command}"
         code = main(arguments)
         output = capsys.readouterr()
+        if target:
+            Path(target).write_text(output.out)
+            output = output._replace(out="")
         assert code == (5 if "diverged from" in printed else 0), f"{command}\n{output}"
         assert matches(
             self.localize(printed), output.out + output.err if code else output.err + output.out

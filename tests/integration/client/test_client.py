@@ -266,7 +266,7 @@ def test_oversized_value_is_rejected_without_affecting_later_commands(store):
         {"servers": []},
         {"servers": 7},
         {"servers": "localhost"},
-        {"servers": ["http://localhost:7100"]},
+        {"servers": ["ftp://localhost:7100"]},
         {"servers": ["localhost:0"]},
         {"ttl": 0},
         {"ttl": None},

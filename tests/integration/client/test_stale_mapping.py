@@ -5,7 +5,7 @@ import math
 
 import pytest
 
-from pyraft import Client, ConfigError, Entry, NotAppliedError, ReadTimeoutError
+from pyraft import Client, ConfigError, Entry, NotAppliedError, ReadTimeoutError, WouldDeadlockError
 from pyraft.client.recipes.mapping import MappingCache
 from pyraft.server import Server
 from pyraft.store import Changes
@@ -63,3 +63,39 @@ def test_stale_entries_are_refreshed_show_own_writes_and_give_way_to_the_watch()
 
         cache.on_changes(Changes(8, {"a": Entry("a", b"new", 6)}, [], True))
         assert read(a, b, c) == [Entry("a", b"new", 6)]
+
+
+def test_coroutine_loads_and_writes_a_mapping(tmp_path):
+    members = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
+
+    def member(id):
+        return Server(tmp_path / id, id=id, address=members[id], clients="127.0.0.1:0", bootstrap=members)
+
+    async def write(client):
+        flags = await client.mapping("flags/").load()
+        revision = await flags.put("a", [1])
+        assert flags["a"] == [1]
+        assert await flags.write({"b": 2, "c": 3}, ["a"]) > revision
+        assert (await flags.delete("c"), await flags.delete("c")) == (True, False)
+        assert dict(flags.items()) == {"b": 2}
+        with pytest.raises(WouldDeadlockError, match=r"put\(\)"):
+            flags["a"] = 1
+        with pytest.raises(ConfigError, match="list of keys"):
+            flags.write({}, "abc")
+
+    async def read_without_a_quorum(client):
+        flags = await client.mapping("flags/", max_age=math.inf).load()
+        assert dict(flags.items()) == {"b": 2}
+        with pytest.raises(ReadTimeoutError, match="failed to load"):
+            await client.with_timeout(0.1).mapping("flags/").load()
+        closed = client.mapping("flags/")
+        loading = closed.load()
+        closed.close()
+        with pytest.raises(NotAppliedError, match="closed"):
+            await loading
+
+    with member("n1") as first, Client(first.clients, timeout=WAIT_TIMEOUT, follow=False) as client:
+        with member("n2"):
+            asyncio.run(write(client))
+            client.get("flags/b").result()
+        asyncio.run(read_without_a_quorum(client))

@@ -31,7 +31,7 @@ from . import (
     wakeups,
 )
 from .mutant import Mutant
-from .service import attempts, decisions, durations, queues, restored
+from .service import attempts, decisions, durations, queues, registration, restored
 
 MUTANTS: tuple[Mutant, ...] = (
     *elections.MUTANTS,
@@ -51,6 +51,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *durations.MUTANTS,
     *queues.MUTANTS,
     *service_restores.MUTANTS,
+    *registration.MUTANTS,
     *restored.MUTANTS,
     *lease_timing.MUTANTS,
     *empty_disks.MUTANTS,

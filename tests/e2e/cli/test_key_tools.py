@@ -1,0 +1,84 @@
+"""A test of export, import, mappings and the expiry callback that kills the leader's process in the middle."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from pyraft import Client
+from tests.e2e.cli.test_queues import find_leader
+from tests.e2e.cli.test_serve_processes import environment, is_ready, pyraft, servers  # noqa: F401
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import send_http
+
+KEYS = {f"data/{number:05}": f"{number}" * 20 for number in range(20_000)}
+
+SERVICE = """
+import sys
+from pyraft import Client
+
+client = Client(sys.argv[1], ttl="2s", timeout="1m")
+client.on_session_expired(lambda: client.put("service", b"again", bound=True))
+client.put("service", b"first", bound=True).result()
+sys.stdin.read()
+"""
+
+
+@pytest.mark.slow
+def test_key_tools_survive_the_loss_of_the_leader(servers, tmp_path):  # noqa: F811
+    eventually(lambda: all(map(is_ready, servers)), "all members are ready")
+    urls = ",".join(f"http://{server.clients}/" for server in servers)
+    options = ["--servers", urls, "--timeout", "1m"]
+    file = tmp_path / "keys.jsonl"
+    lines = (json.dumps({"key": key, "value": value}) for key, value in KEYS.items())
+    file.write_text("\r\n".join(lines), encoding="utf-16")
+
+    with (
+        Client(urls, ttl="1m", timeout=WAIT_TIMEOUT) as client,
+        subprocess.Popen(
+            [sys.executable, "-c", SERVICE, urls], stdin=subprocess.PIPE, env=environment()
+        ) as service,
+    ):
+        eventually(lambda: client.get("service").result(), "the service has registered")
+        flags = client.mapping("flags/")
+        flags["before"] = 1
+        leader = eventually(lambda: find_leader(servers), "a member leads")
+        service.send_signal(signal.SIGSTOP)
+        try:
+            command = [sys.executable, "-m", "pyraft", *options, "import", str(file)]
+            with subprocess.Popen(command, env=environment(), stderr=subprocess.PIPE, text=True) as importer:
+                eventually(lambda: client.get("data/00000").result(), "the import has started")
+
+                leader.kill()
+
+                async def write():
+                    await (await flags.load()).put("after", 2)
+
+                asyncio.run(write())
+                assert importer.communicate(timeout=2 * WAIT_TIMEOUT)[1].endswith("imported 20000 keys\n")
+            eventually(
+                lambda: client.get("service").result() is None, "the paused service's session has expired"
+            )
+        finally:
+            service.send_signal(signal.SIGCONT)
+        eventually(
+            lambda: getattr(client.get("service").result(), "value", b"") == b"again",
+            "the idle service has registered again",
+        )
+
+        exported = map(json.loads, pyraft(*options, "export", "data/").splitlines())
+        assert {line["key"]: line["value"] for line in exported} == KEYS
+
+    # Without a quorum, the last member serves what it has.
+    second, last = (server for server in servers if server is not leader)
+    eventually(lambda: send_http(last, "GET", "/v1/keys/flags/after").status == 200, "it has caught up")
+    second.kill()
+    with Client(urls, timeout=WAIT_TIMEOUT) as client:
+        assert dict(client.mapping("flags/", max_age=math.inf).items()) == {"before": 1, "after": 2}
+    assert pyraft(*options, "export", "flags/", "--max-age", "inf").count("\n") == 2
