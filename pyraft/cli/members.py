@@ -87,7 +87,7 @@ def _print_status(cluster: dict[str, Any]) -> None:
         )
     for text in problems:
         print_out(f"- {printable(text)}")
-    if problems and cluster["leader"] is not None and tolerance is not None:
+    if problems and tolerance is not None and cluster["leader"] is not None:
         print_out(
             f"failure tolerance: {tolerance or 'no'} more voter{'' if tolerance == 1 else 's'} may fail"
         )
