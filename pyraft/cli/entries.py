@@ -105,6 +105,13 @@ def _describe_store_command(command: list[Any]) -> str:
             return text + (f", if {_joined(revisions)}" if revisions else "")
         case ["add", key, amount]:
             return f"add {amount} to {abbreviate(key)}"
+        case ["add_bound", key, amount]:
+            return f"add {amount} to {abbreviate(key)}, bound if new"
+        case ["delete_prefix", prefix]:
+            return f"delete all keys that start with {abbreviate(prefix)}"
+        case ["ttl_elapsed", previous, milliseconds]:
+            since = f": {milliseconds / 1000:.10g} s since entry {previous}" if previous else ""
+            return f"report the time for keys with a TTL{since}"
         case ["stock", name, item]:
             return f"enqueue in {abbreviate(name)}: {abbreviate(item)}"
         case ["take", name, slots, note]:

@@ -11,7 +11,7 @@ from ..client.http.transport import HttpResponse
 from ..config import MAX_MESSAGE_BYTES
 from .cluster import ClusterClient, checked_text, is_safe_in_path, key_target
 from .exit_codes import NEGATIVE, SUCCESS, USAGE, ExitError
-from .output import print_bytes, print_json, print_out, print_streaming, print_table, printable
+from .output import confirm, print_bytes, print_json, print_out, print_streaming, print_table, printable
 
 _MAX_VALUE_CHARACTERS = 60
 _MIN_TTL = 0.1
@@ -21,18 +21,19 @@ def get(options: Namespace) -> int:
     client, key = ClusterClient(options), _checked_key(options)
     if is_safe_in_path(key):
         response = client.request("GET", key_target(key, max_age=options.max_age))
-        value, revision = response.body, _revision(response)
+        value, revision, ttl = response.body, _revision(response), response.headers.get("pyraft-ttl")
     else:
-        value, revision = _get_by_prefix(client, key, options.max_age)
+        value, revision, ttl = _get_by_prefix(client, key, options.max_age)
     if options.json:
-        print_json({"key": key, "revision": revision, **_as_json(value)})
+        lifetime = {} if ttl is None else {"ttl": float(ttl)}
+        print_json({"key": key, "revision": revision, **_as_json(value), **lifetime})
     else:
         print_bytes(value)
     return SUCCESS
 
 
-def _get_by_prefix(client: ClusterClient, key: str, max_age: float) -> tuple[bytes, int]:
-    """Return the value and revision of ``key`` without ``?key=``, which older servers ignore.
+def _get_by_prefix(client: ClusterClient, key: str, max_age: float) -> tuple[bytes, int, Any]:
+    """Return the value, revision and remaining TTL of ``key`` without ``?key=``, which older servers ignore.
 
     A key sorts before all other keys that start with it.
     """
@@ -42,7 +43,7 @@ def _get_by_prefix(client: ClusterClient, key: str, max_age: float) -> tuple[byt
     for entry in page["keys"]:
         if entry["key"] == key:
             value = entry["value"].encode() if "value" in entry else b64decode(entry["value_base64"])
-            return value, entry["revision"]
+            return value, entry["revision"], entry.get("ttl")
     raise _not_found(key)
 
 
@@ -85,6 +86,8 @@ def delete(options: Namespace) -> int:
     from ..store import commands
     from .session import apply_once
 
+    if options.prefix:
+        return _delete_prefix(options)
     client, key = ClusterClient(options), _checked_key(options)
     revision = apply_once(client, lambda: commands.write(deletes=[key], expect=_expected(options)))
     if revision is None:
@@ -96,14 +99,38 @@ def delete(options: Namespace) -> int:
     return SUCCESS
 
 
-def add(options: Namespace) -> int:
+def _delete_prefix(options: Namespace) -> int:
+    import json
+
     from ..store import commands
     from .session import apply_once
 
-    client, key = ClusterClient(options), _checked_key(options)
-    number = apply_once(client, lambda: commands.add(key, options.amount))
+    client, prefix = ClusterClient(options), checked_text("the prefix", options.key)
+    if options.expect is not None:
+        raise ExitError(USAGE, "--expect applies to a single key, so it cannot be combined with --prefix")
+    if not prefix:
+        confirm(options, "The prefix is empty, so this deletes every key permanently.", "Delete all keys?")
+    count = apply_once(client, lambda: commands.delete_prefix(prefix, confirm=True))
+    if count is None:
+        response = client.request("DELETE", f"/v1/keys?{urlencode({'prefix': prefix, 'confirm': 'true'})}")
+        count = json.loads(response.body)["deleted"]
+    if options.json:
+        print_json({"prefix": prefix, "deleted": count})
+    else:
+        print_out(str(count))
+    return SUCCESS
+
+
+def add(options: Namespace) -> int:
+    from ..store import commands, extensions
+    from .session import apply_once
+
+    client, key, ttl, number = ClusterClient(options), _checked_key(options), options.ttl, None
+    # The route for keys reports an invalid TTL.
+    if ttl is None or _MIN_TTL <= ttl <= extensions.LONGEST_TTL:
+        number = apply_once(client, lambda: commands.add(key, options.amount, bound=bool(ttl)), ttl)
     if number is None:
-        number = int(client.request("POST", key_target(key, add=options.amount)).body)
+        number = int(client.request("POST", key_target(key, add=options.amount, ttl=ttl)).body)
     if options.json:
         print_json({"key": key, "value": number})
     else:

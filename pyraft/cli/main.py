@@ -350,14 +350,20 @@ def _add_verify(commands: Any) -> None:
 
 
 def _add_keys(add: _Add) -> None:
-    get = add("get", "keys:get", "print the value of a key")
+    get = add("get", "keys:get", "print the value of a key; --json adds its revision and remaining TTL")
     get.add_argument("key", metavar="KEY", help="key to read")
     put = add("put", "keys:put", "set a key and wait until the write is committed")
     put.add_argument("key", metavar="KEY", help="key to set")
     put.add_argument("value", metavar="VALUE", help="value to store, or - to read it from standard input")
     put.add_argument("--ttl", type=_number, metavar="SECONDS", help="delete the key after this many seconds")
-    delete = add("delete", "keys:delete", "delete a key")
+    delete = add("delete", "keys:delete", "delete a key, or all keys that start with a prefix")
     delete.add_argument("key", metavar="KEY", help="key to delete")
+    delete.add_argument(
+        "--prefix",
+        action="store_true",
+        help="delete all keys that start with KEY atomically, and print their number",
+    )
+    delete.add_argument("--yes", action="store_true", help="skip the confirmation prompt for an empty prefix")
     for command in (put, delete):
         command.add_argument(
             "--expect",
@@ -369,6 +375,12 @@ def _add_keys(add: _Add) -> None:
     counter.add_argument("key", metavar="KEY", help="key of the counter; a missing key counts as 0")
     counter.add_argument(
         "amount", metavar="AMOUNT", nargs="?", type=int, default=1, help="integer to add (default: 1)"
+    )
+    counter.add_argument(
+        "--ttl",
+        type=_number,
+        metavar="SECONDS",
+        help="if this creates the counter, delete it after this many seconds",
     )
     listing = add("list", "keys:list_keys", "list the keys that start with PREFIX")
     watch = add("watch", "keys:watch", "print the keys that start with PREFIX, then each change to them")

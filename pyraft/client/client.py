@@ -14,7 +14,7 @@ from ..futures import RaftFuture
 from ..runtime.durations import Duration
 from ..store import commands
 from ..store.calls import MARK, MIGRATION_PENDING, MethodSpec, encode_call, pack_migration
-from ..store.changes import Entry
+from ..store.changes import Entry, with_ttl
 from ..store.extensions import LONGEST_TTL
 from .context import ClientContext, ClientRuntime, checked_ttl
 from .http.endpoints import needs_tls, parse_endpoints, split_servers
@@ -156,6 +156,8 @@ class Client:
     def get(self, key: str, *, max_age: Duration = 0.0) -> RaftFuture[Entry | None]:
         """Read a key, and return a future of its entry, or of None if the key does not exist.
 
+        If the key has a TTL, the entry's ``ttl`` is the number of seconds that are left.
+
         Args:
             key: The key to read.
             max_age: The acceptable staleness in seconds. With 0 the read is linearizable: it sees every write
@@ -167,8 +169,8 @@ class Client:
         """
         commands.check_key("key", key)
         future = self._context.new_future("get")
-        finish = future.map_callback(lambda fields: None if fields is None else Entry(key, *fields))
-        self._context.read(["get", key], checked_max_age(max_age), finish, self._deadline())
+        finish = future.map_callback(lambda fields: None if fields is None else _entry(key, *fields))
+        self._context.read(["get", key, "ttl"], checked_max_age(max_age), finish, self._deadline())
         return future
 
     def list(
@@ -201,11 +203,12 @@ class Client:
         def request_page() -> None:
             last = entries[-1].key if entries else after
             count = min(max_entries - len(entries), _MAX_PAGE_ENTRIES)
-            self._context.read(["list", prefix, last, count], age, future.chain_callback(on_page), deadline)
+            read = ["list", prefix, last, count, "ttl"]
+            self._context.read(read, age, future.chain_callback(on_page), deadline)
 
         def on_page(page: Any) -> None:
             rows, has_more, *_ = page
-            entries.extend(Entry(*entry) for entry in rows)
+            entries.extend(Entry(*row) if len(row) == 3 else _entry(*row) for row in rows)
             if has_more and rows and len(entries) < max_entries:
                 request_page()
             else:
@@ -287,6 +290,21 @@ class Client:
         """
         return self._send("delete", commands.write(deletes=[key], expect=_expectation(key, expect)), bool)
 
+    def delete_prefix(self, prefix: str, *, confirm: bool = False) -> RaftFuture[int]:
+        """Delete all keys that start with ``prefix`` atomically, and return a future of their number.
+
+        A watch receives all deletions in one batch. Locks and queues are not affected.
+
+        Args:
+            prefix: The prefix to match. It is plain text, so ``"user/1"`` also matches ``"user/10"``.
+            confirm: Must be True if ``prefix`` is empty, which deletes every key.
+
+        Raises:
+            CommandFailedError: Through the future, with the kind "ClusterVersionTooLow", if the cluster version
+                cannot be raised to 3.
+        """
+        return self._send("delete_prefix", commands.delete_prefix(prefix, confirm=confirm))
+
     def write(
         self, puts: Mapping[str, bytes], deletes: Iterable[str] = (), expect: Mapping[str, int] | None = None
     ) -> RaftFuture[int]:
@@ -302,12 +320,23 @@ class Client:
         """
         return self._send("write", commands.write(puts, deletes, expect))
 
-    def add(self, key: str, amount: int = 1) -> RaftFuture[int]:
+    def add(self, key: str, amount: int = 1, *, ttl: float | None = None) -> RaftFuture[int]:
         """Add ``amount`` to a counter atomically, and return a future of the new value.
 
         The counter is stored as decimal text. A missing key counts as 0.
+
+        Args:
+            key: The key of the counter.
+            amount: The integer to add, which may be negative.
+            ttl: Seconds after which the counter expires, if this call creates it. An existing counter keeps its
+                expiry time, or stays permanent, so ``add(key, ttl=60)`` counts the calls in a fixed window.
+
+        Raises:
+            CommandFailedError: Through the future, with the kind "ClusterVersionTooLow", if ``ttl`` is given
+                and the cluster version cannot be raised to 3.
         """
-        return self._send("add", commands.add(key, amount))
+        seconds = 0.0 if ttl is None else checked_ttl(ttl, LONGEST_TTL)
+        return self._send("add", commands.add(key, amount, bound=seconds > 0), ttl=seconds)
 
     def update(self, key: str, change: Callable[[bytes | None], bytes | None]) -> RaftFuture[int]:
         """Replace a key's value with ``change(value)``, and return a future of the new revision.
@@ -575,6 +604,10 @@ class _TimeoutView(Client):
 
     def close(self) -> None:
         """Do nothing: the session belongs to the client that the view was created from."""
+
+
+def _entry(key: str, value: bytes, revision: int, ttl: float | None = None) -> Entry:
+    return Entry(key, value, revision) if ttl is None else with_ttl(Entry(key, value, revision), ttl)
 
 
 def _expectation(key: str, revision: int | None) -> dict[str, int]:

@@ -119,6 +119,34 @@ class Entry(NamedTuple):
     revision: int
     """The log index of the command that last wrote the key."""
 
+    @property
+    def ttl(self) -> float | None:
+        """The seconds that were left of the key's TTL when it was read, or None if it has no TTL.
+
+        Only ``Client.get`` and ``Client.list`` report it. The value is the responding member's estimate, which
+        may be too high, so do not use it as a lease. It is not a field of the tuple, and does not affect
+        equality.
+        """
+        return None
+
+
+class _ExpiringEntry(Entry):
+    _ttl: float | None = None
+
+    @property
+    def ttl(self) -> float | None:
+        return self._ttl
+
+    def __repr__(self) -> str:
+        return f"{repr(Entry(*self))[:-1]}, ttl={self._ttl!r})"
+
+
+def with_ttl(entry: Entry, ttl: float) -> Entry:
+    """Return a copy of ``entry`` whose ``ttl`` is the given number of seconds."""
+    copy = _ExpiringEntry(*entry)
+    copy._ttl = ttl
+    return copy
+
 
 @dataclass(frozen=True, slots=True)
 class Page:

@@ -21,7 +21,7 @@ from ..config import MAX_MESSAGE_BYTES
 from ..errors import CommandTooLargeError, ConfigError
 from .codec import pack, unpack
 from .limits import check_limits
-from .versions import INITIAL_VERSION, KEY_LIFETIMES, QUEUE_OPTIONS
+from .versions import INITIAL_VERSION, KEY_LIFETIMES, KEY_OPTIONS, QUEUE_OPTIONS
 
 VERSION = 1
 # The maximum sizes and counts in one command.
@@ -40,6 +40,7 @@ VERB_VERSIONS = {
         ("put_item", "take_item", "fail", "withdraw", "purge", "requeue_dead", "purge_dead", "elapsed"),
         QUEUE_OPTIONS,
     ),
+    **dict.fromkeys(("add_bound", "delete_prefix", "ttl_elapsed"), KEY_OPTIONS),
 }
 """The cluster version that each verb requires, if it is above 1."""
 _PREFIX_VERSIONS = {pack(VERSION) + pack(verb): version for verb, version in VERB_VERSIONS.items()}
@@ -88,12 +89,29 @@ def replace(key: str, value: bytes, revision: int) -> bytes:
     return _encode("replace", key, value, revision)
 
 
-def add(key: str, amount: int = 1) -> bytes:
+def add(key: str, amount: int = 1, *, bound: bool = False) -> bytes:
     """Encode a command that adds ``amount`` to an integer stored as decimal text.
 
     The result of the command is the new value. A missing key counts as 0.
+
+    Args:
+        bound: Whether a key that the command creates is deleted when the command's session ends. An existing
+            key keeps its lifetime. This option requires cluster version 3.
     """
-    return _encode("add", key, amount)
+    return _encode("add_bound" if bound else "add", key, amount)
+
+
+def delete_prefix(prefix: str, *, confirm: bool = False) -> bytes:
+    """Encode a command that atomically deletes all keys that start with ``prefix``.
+
+    The result of the command is the number of keys deleted. It requires cluster version 3.
+
+    Args:
+        confirm: Must be True if ``prefix`` is empty, which deletes every key.
+    """
+    if prefix == "" and confirm is not True:
+        raise ConfigError("an empty prefix deletes every key: pass confirm=True if that is intended")
+    return _encode("delete_prefix", prefix)
 
 
 def enqueue(
@@ -201,6 +219,11 @@ def purge_dead(shelf: str, id: int | None = None) -> bytes:
 def _report_time(previous: int, milliseconds: int) -> bytes:
     """Encode the leader's report of how much time has passed since the report at the log index ``previous``."""
     return _encode("elapsed", previous, milliseconds)
+
+
+def _report_ttl_time(previous: int, milliseconds: int) -> bytes:
+    """Like ``_report_time``, but for the TTLs of keys rather than the delays of queue items."""
+    return _encode("ttl_elapsed", previous, milliseconds)
 
 
 stock = enqueue
@@ -335,6 +358,12 @@ def _check_add(command: list[Any]) -> None:
     _check_number("amount", command[3], -LARGEST_NUMBER)
 
 
+def _check_delete_prefix(command: list[Any]) -> None:
+    _expect_fields(command, 3)
+    if command[2] != "":
+        check_key("prefix", command[2])
+
+
 def _check_enqueue(command: list[Any]) -> None:
     _expect_fields(command, 4)
     check_key("shelf", command[2])
@@ -403,6 +432,9 @@ _CHECKS: dict[str, Callable[[list[Any]], None]] = {
     "requeue_dead": _check_queue_and_number,
     "purge_dead": _check_queue_and_number,
     "elapsed": _check_report,
+    "add_bound": _check_add,
+    "delete_prefix": _check_delete_prefix,
+    "ttl_elapsed": _check_report,
 }
 
 

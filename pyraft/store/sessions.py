@@ -254,6 +254,8 @@ class Sessions(ConfigurationStore, BackupRewriter):
         replaced = [] if store is None else store._capture_semaphores()
         self.restore(source)
         table = self._table
+        # The reports would count the age of the client sessions that are closed below against their last TTL.
+        had_reports = store is not None and store._clear_ttl_reports()
         if store is not None:
             version = max(version, store._state_version())
         # Clients may rely on a store beside the state machine, and the backup's keys must not be lost.
@@ -275,7 +277,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
         restored = store._capture_semaphores()
         semaphores = delay_grants(restored, table, replaced, replaced_ttls, index, store._delay_state().clock)
         store._replace_semaphores(semaphores)
-        return has_other_version or bool(clients) or semaphores != restored
+        return has_other_version or had_reports or bool(clients) or semaphores != restored
 
     def rewritten_backup(self, open_backup: Callable[[], BinaryIO]) -> FSMSnapshot | bytes:
         """Return the snapshot to store in place of the backup. This method is internal."""

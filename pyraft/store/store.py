@@ -8,7 +8,7 @@ from functools import partial
 from heapq import nlargest, nsmallest
 from itertools import accumulate, islice
 from threading import Lock
-from typing import Any, BinaryIO, NamedTuple
+from typing import Any, BinaryIO, NamedTuple, TypeVar
 
 from ..errors import CommandTooLargeError, ConfigError, ConflictError, QueueFullError, StateFullError
 from ..fsm import BatchingFSM, Digest
@@ -40,6 +40,8 @@ from .table import Cell, KeyTable, PageLimits
 from .versions import INITIAL_VERSION, KEY_LIFETIMES, QUEUE_OPTIONS
 
 _log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 DEFAULT_MAX_BYTES = 1 << 30
 """The default size limit of the state.
@@ -150,8 +152,7 @@ class Store(BatchingFSM):
 
     def restore(self, source: BinaryIO) -> None:
         """Replace the entire state. Watchers receive a full snapshot next."""
-        header, cells, semaphores = store_snapshot.read(source)
-        table = KeyTable(cells)
+        header, table, semaphores = store_snapshot.read(source)
         with self._lock:
             self._replaced_index = self._index
             self._index, self._max_bytes = header
@@ -169,8 +170,16 @@ class Store(BatchingFSM):
 
     def _extras(self) -> dict[str, Any]:
         """Return the state that snapshots and digests have only from cluster version 3 on, and only if in use."""
-        clock = self._semaphores.clock
-        return {"delay_clock": clock} if clock.report else {}
+        clock, reports = self._semaphores.clock, self._table.ttl_reports
+        extras: dict[str, Any] = {"delay_clock": clock} if clock.report else {}
+        return extras | {"ttl_reports": list(reports)} if reports else extras
+
+    def _clear_ttl_reports(self) -> bool:
+        """Discard the reports, and return whether there were any, for ``Sessions.restore_backup``."""
+        with self._lock:
+            reports, self._table.ttl_reports = self._table.ttl_reports, []
+            self._epoch += bool(reports)  # The ages that were derived from them are void too.
+            return bool(reports)
 
     def _state_version(self) -> int:
         """Return the lowest cluster version that can represent the state, for ``Sessions.restore_backup``."""
@@ -233,6 +242,41 @@ class Store(BatchingFSM):
         """Return the log index and the sorted keys under ``prefix`` with their cells, for an export."""
         with self._lock:
             return self._index, list(self._table.all(prefix))
+
+    def _get_with_owner(self, key: str, find: Callable[[int], T]) -> tuple[Entry | None, int, T | None]:
+        """Return the entry and the session of ``key``, and ``find(session)`` as of the same log index."""
+        with self._lock:
+            cell = self._table.cells.get(key)
+            if cell is None:
+                return None, 0, None
+            value, revision, session = cell
+            owner = find(session) if session else None
+        return Entry(key, value, revision), session, owner
+
+    def _page_with_owners(
+        self, prefix: str, after: str, limit: int, max_bytes: int, find: Callable[[int], T]
+    ) -> tuple[Page, list[tuple[int, int, T]]]:
+        """Return a page, and the position, the session and ``find(session)`` of each key that has a session."""
+        with self._lock:
+            table = self._table
+            page = table.page(prefix, after, self._index, PageLimits(limit, max_bytes))
+            sessions = [table.cells[entry.key][2] for entry in page.entries] if table.has_sessions() else []
+            return page, [(position, id, find(id)) for position, id in enumerate(sessions) if id]
+
+    def _owns_only_keys(self, session: int) -> bool:
+        """Return whether ``session`` has keys, but neither holds nor awaits a lock or a queue item."""
+        with self._lock:
+            return self._table.has_keys(session) and not self._semaphores.has_tickets(session)
+
+    def _ttl_reports(self) -> list[tuple[int, int]]:
+        """Return a copy of ``KeyTable.ttl_reports``."""
+        with self._lock:
+            return list(self._table.ttl_reports)
+
+    def _last_ttl_report(self) -> tuple[int, int]:
+        """Return the last of ``KeyTable.ttl_reports``, or zeros if there is none."""
+        with self._lock:
+            return self._table.ttl_reports[-1] if self._table.ttl_reports else (0, 0)
 
     def page(self, prefix: str = "", after: str = "", limit: int = 1000, most_bytes: int = 4 << 20) -> Page:
         """Return the first keys, in sorted order, that start with ``prefix`` and are greater than ``after``.
@@ -483,13 +527,26 @@ class Store(BatchingFSM):
             return ConflictError({key: found})
         return log.index if self._try_put({key: value}, [], log.index, session) else StateFullError()
 
-    def _add(self, log: Log, key: str, amount: int) -> Any:
+    def _add(self, log: Log, key: str, amount: int, new_owner: int = 0) -> Any:
         cell = self._table.cells.get(key)
-        old, session = (_parse_number(cell[0]), cell[2]) if cell else (0, 0)
+        old, session = (_parse_number(cell[0]), cell[2]) if cell else (0, new_owner)
         if old is None or abs(old + amount) > LARGEST_NUMBER:
             return command_error("NotANumber")
         value = b"%d" % (old + amount)
         return old + amount if self._try_put({key: value}, [], log.index, session) else StateFullError()
+
+    def _add_bound(self, log: Log, key: str, amount: int) -> Any:
+        session = session_of(log)
+        return self._add(log, key, amount, session) if session else command_error("NeedsSession")
+
+    def _delete_prefix(self, log: Log, prefix: str) -> int:
+        keys = [key for key, _ in self._table.all(prefix)]
+        for key in keys:
+            self._delete(key, log.index)
+        return len(keys)
+
+    def _report_ttl_time(self, log: Log, previous: int, milliseconds: int) -> bool:
+        return self._table.report_time(previous, milliseconds, log.index)
 
     def _reject_lock(self, name: str) -> Exception | None:
         """Return the error for a queue operation if ``name`` is in use by a lock."""
@@ -612,6 +669,9 @@ _VERBS: dict[str, Callable[..., Any]] = {
     "requeue_dead": Store._requeue_dead,
     "purge_dead": Store._purge_dead,
     "elapsed": Store._report_time,
+    "add_bound": Store._add_bound,
+    "delete_prefix": Store._delete_prefix,
+    "ttl_elapsed": Store._report_ttl_time,
 }
 
 

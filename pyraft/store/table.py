@@ -38,10 +38,13 @@ class KeyTable:
         cells: The cell of each key.
         bytes: The approximate size of all keys and values.
         emptied_sessions: The sessions that have lost their last key. The owner of the table clears the list.
+        ttl_reports: The leaders' reports of the passing time, oldest first, each as its log index and the sum
+            of the milliseconds reported up to it. They let TTLs make progress across restarts.
     """
 
     def __init__(self, cells: dict[str, Cell]) -> None:
         self.cells = cells
+        self.ttl_reports: list[tuple[int, int]] = []
         self.bytes = sum(_size(key, cell[0]) for key, cell in cells.items())
         self.emptied_sessions: list[int] = []
         self._order = SortedKeys(cells)
@@ -87,6 +90,23 @@ class KeyTable:
     def has_keys(self, session: int) -> bool:
         """Return whether a session has any ephemeral keys."""
         return session in self._keys_by_session
+
+    def has_sessions(self) -> bool:
+        """Return whether any key belongs to a session."""
+        return bool(self._keys_by_session)
+
+    def report_time(self, previous: int, milliseconds: int, index: int) -> bool:
+        """Add the time since the report at the index ``previous``, if that is the latest one."""
+        latest, elapsed = self.ttl_reports[-1] if self.ttl_reports else (0, 0)
+        if previous != latest:
+            return False
+        reports = self.ttl_reports
+        if len(reports) > 2 * len(self._keys_by_session):
+            # The age of a session depends only on the first report after its start, and on the latest one.
+            needed = {bisect_left(reports, (session,)) for session in self._keys_by_session}
+            reports[:] = [report for position, report in enumerate(reports) if position in needed]
+        reports.append((index, elapsed + milliseconds))
+        return True
 
     def growth(self, puts: dict[str, bytes], deletes: list[str]) -> int:
         """Return the number of bytes by which these changes would grow the table."""

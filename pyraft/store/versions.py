@@ -25,6 +25,9 @@ TYPED_CALLS = 3
 QUEUE_OPTIONS = 3
 """The version that adds delayed queue items, dead letters, size limits and purging."""
 
+KEY_OPTIONS = 3
+"""The version that adds ``delete_prefix``, counters with a TTL, and reports of the time for TTLs."""
+
 SIDE_STORE = 3
 """The version from which a ``Store`` can be enabled beside another state machine."""
 

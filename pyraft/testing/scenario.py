@@ -443,6 +443,7 @@ def _with_service(scenario: Scenario, faults: list[Fault]) -> Scenario:
         "plain": [6.0],
         "registrant": [0.3, 2.0],
         "jobs": [4.0, 10.0],
+        "limiter": [4.0, 10.0],
     }
     clients = [
         ClientSpec(rng.choice(rates[kind.role]), keys, rng.choice([1, 4]), haste=0.3) for kind in ROLES

@@ -86,6 +86,8 @@ class Gateway:
         overview: The cluster overview that the dashboard displays.
         versions: The object that raises the cluster version once every member supports the new one, or None
             if the state machine is not wrapped in ``Sessions``. This attribute is internal.
+        ages: The ages of the keys with a TTL, or None without ``Sessions`` and a store. This attribute is
+            internal.
         requests: The request counters that ``/metrics`` exports.
         tracing: The command tracer, or None unless the application set up OpenTelemetry before creating the
             gateway.
@@ -132,6 +134,7 @@ class Gateway:
             SessionHandler(raft, fsm, self._runtime, self.index) if isinstance(fsm, Sessions) else None
         )
         self.versions = None if self._sessions is None else self._sessions.versions
+        self.ages = None if self._sessions is None else self._sessions.ages
         self._leader_clients: tuple[tuple[str | None, int], str | None] = (None, 0), None
         self._forwarder = Forwarder(
             raft, self._runtime, f"pyraft-{self._id}-forward", self._execute_or_forward
@@ -445,7 +448,7 @@ class Gateway:
                 ``["holders", semaphore]``, ``["loans", session]`` or ``["loans", session, ttl, tickets]``. A
                 "loans" read returns the locks and queue items that are granted to the session.
         """
-        results = run_reads(self.fsm, reads)
+        results = run_reads(self.fsm, reads, self.ages)
         # Read the index last, so that no result is newer than it.
         return EncodedResults(self.index(), results)
 
@@ -664,6 +667,8 @@ class Gateway:
 
     def _handle_rpc(self, request: bytes) -> bytes | RaftFuture[bytes]:
         match unpack(request):
+            case [1, "who", "ages", int(min_applied), int(after), *_] if self.ages is not None:
+                return pack(self.ages.export(min_applied, after))
             case [1, "who", *options]:
                 description = self.overview.describe() if options[:1] == ["closely"] else self.describe()
                 about = self._about()

@@ -10,8 +10,9 @@ from ...errors import CommandTooLargeError, ConfigError, ReadTimeoutError
 from ...fsm import FSM
 from ...futures import RaftFuture
 from ...runtime.threads import Runtime
-from ...store import Sessions, Store, answer_query, pack_answer, pack_refusal
+from ...store import Entry, Sessions, Store, answer_query, pack_answer, pack_refusal
 from ...store.dispatch import store_of
+from .key_ages import KeyAges
 
 NO_STORE = (
     "the cluster runs a custom state machine, so it has no keys, locks or queues: use Client.call(), "
@@ -54,12 +55,12 @@ def check_reads(reads: Any) -> list[Any]:
     return reads
 
 
-def run_reads(fsm: FSM, reads: Sequence[Any]) -> list[bytes]:
+def run_reads(fsm: FSM, reads: Sequence[Any], ages: KeyAges | None = None) -> list[bytes]:
     """Return an encoded result or error for each read, omitting those beyond the size limit."""
     results: list[bytes] = []
     size = 0
     for read in reads:
-        result = _run_read(fsm, read)
+        result = _run_read(fsm, read, ages)
         size += len(result)
         if results and size > _MAX_RESPONSE_BYTES:
             break
@@ -74,7 +75,7 @@ def is_query(read: Any) -> bool:
     )
 
 
-def _run_read(fsm: FSM, read: Any) -> bytes:
+def _run_read(fsm: FSM, read: Any, ages: KeyAges | None) -> bytes:
     store = store_of(fsm)
     try:
         if is_query(read):
@@ -83,7 +84,7 @@ def _run_read(fsm: FSM, read: Any) -> bytes:
             raise ConfigError(NO_STORE)
         if isinstance(fsm, Sessions) and _targets_foreign_session(fsm, read):
             return pack_answer([])
-        return pack_answer(_read_from_store(store, read))
+        return pack_answer(_read_from_store(store, read, ages))
     except ReadTimeoutError:  # Fail the entire request, so that the client retries on another member.
         raise
     except Exception as error:
@@ -101,8 +102,18 @@ def _targets_foreign_session(sessions: Sessions, read: Any) -> bool:
     return False
 
 
-def _read_from_store(store: Store, read: Any) -> Any:
+def _row(entry: Entry) -> Sequence[Any]:
+    return entry if type(entry) is Entry else [*entry, entry.ttl]
+
+
+def _read_from_store(store: Store, read: Any, ages: KeyAges | None) -> Any:
     match read:
+        case ["get", str(key), "ttl", *_] if ages is not None:  # Older clients would fail on a third field.
+            entry = ages.get(key)
+            return None if entry is None else _row(entry)[1:]
+        case ["list", str(prefix), str(after), int(limit), "ttl", *_] if ages and 0 < limit <= _MAX_PAGE_KEYS:
+            page = ages.page(prefix, after, limit, _PAGE_BYTES)
+            return [[_row(entry) for entry in page.entries], page.more]
         case ["get", str(key), "session", *_]:  # An older member responds as it does to a plain "get".
             return store._get_cell(key)
         case ["get", str(key), *_]:

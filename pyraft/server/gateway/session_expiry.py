@@ -9,6 +9,9 @@ The state machine has no clock, so the leader measures inactivity in memory, sep
   rolled back.
 - An expiry takes effect only if its entry has the term in which the expiry was decided.
 - Time during which this process was paused does not count against any session.
+
+The session of a key with a TTL has no client that could have been kept from sending keepalives. It expires
+instead once ``KeyAges`` shows that it is as old as its TTL, which includes earlier terms and pauses.
 """
 
 from __future__ import annotations
@@ -24,12 +27,15 @@ from ...log import Log
 from ...raft import Raft
 from ...runtime import Inbox, Runtime, Task
 from ...store import Sessions, extensions
+from .key_ages import KeyAges
 
 _log = logging.getLogger(__name__)
 
 TICK_SECONDS = 0.2
 """Seconds between expiry checks, and thus the maximum delay of an expiry."""
 _READY_SECONDS = 5.0
+_MAX_KEY_LAG = 0.3
+"""Seconds by which keys may age unexpectedly before their expiries are rescheduled."""
 
 
 class ListeningClock:
@@ -101,10 +107,18 @@ class SessionExpiry:
     """The session expiry thread. ``record_activity`` and ``is_alive`` may be called from any thread."""
 
     def __init__(
-        self, raft: Raft, sessions: Sessions, runtime: Runtime, on_tick: Callable[[bool], None]
+        self,
+        raft: Raft,
+        sessions: Sessions,
+        runtime: Runtime,
+        on_tick: Callable[[bool], None],
+        ages: KeyAges | None,
     ) -> None:
         """Start the thread, which also calls ``on_tick`` periodically with whether this server is the leader."""
         self._on_tick = on_tick
+        self._ages = ages
+        self._key_lead = 0.0  # The lead of the keys' ages over the clock when the keys were last rescheduled.
+        self._reschedule_at = runtime.now()
         self._raft = raft
         self._sessions = sessions
         self._runtime = runtime
@@ -181,6 +195,7 @@ class SessionExpiry:
             if self._sessions.epoch != self._epoch:
                 self._confirm_state()
             self._sync_sessions()
+            self._reschedule_keys()
             self._confirm_leadership(self._pop_timed_out(now))
         self._on_tick(self._is_ready)
 
@@ -228,10 +243,31 @@ class SessionExpiry:
                 # A restore can replace a session with another one that has the same id.
                 if id not in self._tracked or self._tracked[id].ttl != ttl:
                     tracked = self._tracked[id] = _TrackedSession(ttl, now)
-                    heappush(self._queue, (tracked.expires_at, id))
+                    heappush(self._queue, (self._deadline(id, tracked), id))
             if len(self._queue) > 2 * len(self._tracked):  # Ended sessions would stay for their entire TTL.
                 self._queue = [item for item in self._queue if item[1] in self._tracked]
                 heapify(self._queue)
+
+    def _deadline(self, id: int, tracked: _TrackedSession) -> float:
+        """Return the time at which a session expires. The caller holds the lock."""
+        if self._ages is None or not self._ages.owns_expiring_keys(id):
+            return tracked.expires_at
+        remaining = tracked.ttl - self._ages.age(id)
+        return self._clock.now() + remaining if remaining > 0 else 0.0
+
+    def _reschedule_keys(self) -> None:
+        """Rebuild the heap if keys have aged faster than the clock, through a pause or another member's marks."""
+        started = self._runtime.now()
+        if self._ages is None or started < self._reschedule_at:
+            return
+        with self._lock:
+            lead = self._ages.gained + started - self._clock.now()
+            if lead - self._key_lead > _MAX_KEY_LAG:
+                self._key_lead = lead
+                scheduled = sorted({id for _, id in self._queue if id in self._tracked})
+                self._queue = sorted((self._deadline(id, self._tracked[id]), id) for id in scheduled)
+                # A slow rebuild looks like a pause itself, and must not cause the next one right away.
+                self._reschedule_at = started + 20 * (self._runtime.now() - started)
 
     def _pop_timed_out(self, now: float) -> list[int]:
         """Pop and return the sessions that have been inactive for their entire TTL."""
@@ -242,10 +278,10 @@ class SessionExpiry:
                 tracked = self._tracked.get(id)
                 if tracked is None:
                     continue
-                if tracked.expires_at <= now:
+                if (deadline := self._deadline(id, tracked)) <= now:
                     timed_out.append(id)
                 else:
-                    heappush(self._queue, (tracked.expires_at, id))
+                    heappush(self._queue, (deadline, id))
         return timed_out
 
     def _confirm_leadership(self, timed_out: list[int]) -> None:
@@ -283,8 +319,8 @@ class SessionExpiry:
             tracked = self._tracked.get(id)
             if tracked is None:
                 return None
-            if tracked.expires_at > self._clock.now():
-                heappush(self._queue, (tracked.expires_at, id))
+            if (deadline := self._deadline(id, tracked)) > self._clock.now():
+                heappush(self._queue, (deadline, id))
                 return None
             self._expiring.add(id)
             try:
@@ -317,4 +353,4 @@ class SessionExpiry:
             tracked = self._tracked.get(id)
             if tracked is not None:
                 tracked.last_active = self._clock.now()
-                heappush(self._queue, (tracked.expires_at, id))
+                heappush(self._queue, (self._deadline(id, tracked), id))

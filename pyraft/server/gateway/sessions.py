@@ -23,6 +23,7 @@ from ...store.codec import pack, unpack_request, was_not_admitted
 from ...store.commands import check as check_store_command
 from ...store.dispatch import is_store, required_version
 from .futures import when_all_done
+from .key_ages import KeyAges
 from .proposals import (
     INVALID,
     INVALID_COMMAND,
@@ -121,6 +122,7 @@ class SessionHandler:
 
     Attributes:
         versions: The object that raises the cluster version once every member supports the new one.
+        ages: The ages of the keys with a TTL, or None if there is no ``Store``.
     """
 
     def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime, index: Callable[[], int]) -> None:
@@ -135,7 +137,8 @@ class SessionHandler:
         extension = b"" if is_store(sessions) else extensions.do_in_store()
         store = sessions.store
         self._backoff = None if store is None else QueueBackoff(raft, store, runtime, extension)
-        self._expiry = SessionExpiry(raft, sessions, runtime, self._on_tick)
+        self.ages = None if store is None else KeyAges(raft, sessions, store, runtime, extension)
+        self._expiry = SessionExpiry(raft, sessions, runtime, self._on_tick, self.ages)
         self._index = index
         self._lock = runtime.lock()
         self._in_flight: dict[int, tuple[int, int]] = {}
@@ -145,6 +148,8 @@ class SessionHandler:
             self.versions.upgrade_if_due()
         if self._backoff is not None:
             self._backoff.tick(is_leader)
+        if self.ages is not None:
+            self.ages.tick(is_leader)
 
     def stop(self) -> None:
         """Stop the session expiry thread."""

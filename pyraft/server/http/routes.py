@@ -144,7 +144,7 @@ def _route(methods: dict[str, Route], request: Request) -> Route:
 
 async def _get_key(gateway: Gateway, request: Request, key: str) -> Response:
     condition = Precondition(request)
-    entry = await read_store(gateway, request, lambda store: store.get(key))
+    entry = await read_store(gateway, request, lambda store: (gateway.ages or store).get(key))
     if entry is None:
         raise HttpError(404, f"key {key!r:.200} not found")
     headers = {
@@ -152,6 +152,8 @@ async def _get_key(gateway: Gateway, request: Request, key: str) -> Response:
         "content-type": "application/octet-stream",
         "content-security-policy": "default-src 'none'; sandbox",  # A value may be an HTML page with scripts.
     }
+    if type(entry) is not Entry:  # The key has a TTL.
+        headers["pyraft-ttl"] = f"{entry.ttl:.3f}"
     if condition.is_empty or condition.holds(entry.revision):
         return Response(200, entry.value, headers)
     if not condition.passes_if_match(entry.revision):
@@ -159,11 +161,16 @@ async def _get_key(gateway: Gateway, request: Request, key: str) -> Response:
     return Response(304, b"", headers)
 
 
+def _key_ttl(request: Request) -> float:
+    ttl = request.seconds("ttl", 0.0, extensions.LONGEST_TTL)
+    if ttl < MIN_TTL:
+        raise HttpError(400, f"ttl must be at least {MIN_TTL:g} seconds, got {ttl:g}")
+    return ttl
+
+
 async def _put_key(gateway: Gateway, request: Request, key: str) -> Response:
     require_store(gateway)
-    ttl = request.seconds("ttl", 0.0, extensions.LONGEST_TTL)
-    if "ttl" in request.query and ttl < MIN_TTL:
-        raise HttpError(400, f"ttl must be at least {MIN_TTL:g} seconds, got {ttl:g}")
+    ttl = _key_ttl(request) if "ttl" in request.query else 0.0
     condition = Precondition(request)
     revision = await _write_key(gateway, request, key, await request.body(), condition, ttl)
     return Response(204, b"", {"etag": f'"{revision}"'})
@@ -177,6 +184,20 @@ async def _delete_key(gateway: Gateway, request: Request, key: str) -> Response:
     return Response(204)
 
 
+async def _delete_prefix(gateway: Gateway, request: Request, name: str) -> Response:
+    require_store(gateway)
+    prefix, confirm = request.query.get("prefix"), request.query.get("confirm", "false")
+    if prefix is None:
+        raise HttpError(400, "give a key in the path, or ?prefix= to delete all keys that start with it")
+    if confirm not in ("true", "false"):
+        raise HttpError(400, f"confirm must be true or false, got {confirm!r:.80}")
+    if not prefix and confirm != "true":
+        raise HttpError(400, "an empty prefix deletes every key: add confirm=true if that is intended")
+    command = commands.delete_prefix(prefix, confirm=True)
+    count = await await_result(gateway.apply_to_store(command, request.timeout), request)
+    return json_response(200, {"deleted": count})
+
+
 async def _add_to_key(gateway: Gateway, request: Request, key: str) -> Response:
     require_store(gateway)
     limit = commands.LARGEST_NUMBER
@@ -186,7 +207,9 @@ async def _add_to_key(gateway: Gateway, request: Request, key: str) -> Response:
         raise HttpError(
             400, "POST increments a counter (for example, ?add=5) and takes no body: use PUT to set a value"
         )
-    number = await await_result(gateway.apply_to_store(commands.add(key, amount), request.timeout), request)
+    ttl = _key_ttl(request) if "ttl" in request.query else 0.0
+    command = commands.add(key, amount, bound=ttl > 0)
+    number = await await_result(gateway.apply_to_store(command, request.timeout, ttl), request)
     return Response(200, b"%d\n" % number, {"content-type": "text/plain"})
 
 
@@ -242,8 +265,13 @@ async def _list_keys(gateway: Gateway, request: Request, name: str) -> Response:
         truncate = request.number("truncate", 0, 0, _PAGE_BYTES)
         # The page only refers to the stored values, so their full size need not limit it.
         limit, max_bytes = min(limit, _PAGE_BYTES // (commands.MOST_KEY_BYTES + truncate) or 1), maxsize
-    page = await read_store(gateway, request, lambda store: store.page(prefix, after, limit, max_bytes))
+    page = await read_store(
+        gateway, request, lambda store: (gateway.ages or store).page(prefix, after, limit, max_bytes)
+    )
     keys = [as_json(entry) if truncate is None else _truncated(entry, truncate) for entry in page.entries]
+    for row, entry in zip(keys, page.entries, strict=True):
+        if type(entry) is not Entry:
+            row["ttl"] = entry.ttl
     body: dict[str, Any] = {"keys": keys, "index": page.index}
     if page.more:
         body["after"] = page.entries[-1].key
@@ -480,9 +508,12 @@ _ROUTES: dict[str, dict[str, Route]] = {
         "GET": Route(_get_key, READ, ("max_age",), is_conditional=True),
         "PUT": Route(_put_key, WRITE, ("ttl",), has_body=True, is_conditional=True),
         "DELETE": Route(_delete_key, WRITE, is_conditional=True),
-        "POST": Route(_add_to_key, WRITE, ("add",), has_body=True),
+        "POST": Route(_add_to_key, WRITE, ("add", "ttl"), has_body=True),
     },
-    "keys": {"GET": Route(_list_keys, READ, ("prefix", "after", "limit", "truncate", "max_age"))},
+    "keys": {
+        "GET": Route(_list_keys, READ, ("prefix", "after", "limit", "truncate", "max_age")),
+        "DELETE": Route(_delete_prefix, WRITE, ("prefix", "confirm")),
+    },
     "export": {"GET": Route(export.export_keys, READ, ("prefix", "max_age"))},
     "watch": {"GET": Route(None, READ, ("prefix", "after"))},
     "queues": {"GET": Route(queues.list_queues, READ, ("prefix", "after", "limit", "max_age"))},

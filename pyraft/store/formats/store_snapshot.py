@@ -16,7 +16,7 @@ from ...errors import CorruptStoreError
 from ...fsm import FSMSnapshot
 from ...snapshots.base import SnapshotSink
 from ..semaphores import DelayClock, SemaphoreSnapshot, SemaphoreTable, serialize_semaphore
-from ..table import Cell
+from ..table import Cell, KeyTable
 
 MAGIC = b"pyraft-store-1\n"
 
@@ -73,7 +73,7 @@ class StoreSnapshot(FSMSnapshot):
         self._cells, self._semaphores = {}, []
 
 
-def read(source: BinaryIO) -> tuple[Header, dict[str, Cell], SemaphoreTable]:
+def read(source: BinaryIO) -> tuple[Header, KeyTable, SemaphoreTable]:
     """Read a snapshot, and return its header, keys and semaphores.
 
     Raises:
@@ -90,11 +90,13 @@ def read(source: BinaryIO) -> tuple[Header, dict[str, Cell], SemaphoreTable]:
         for _ in range(semaphore_count):
             semaphores.restore_semaphore(next(values))
         extras: Any = next(values, {})
+        table = KeyTable(cells)
         if isinstance(extras, dict):
+            table.ttl_reports = [(index, elapsed) for index, elapsed in extras.pop("ttl_reports", ())]
             semaphores.clock = DelayClock(*extras.pop("delay_clock", ()))
         if extras != {} or next(values, None) is not None:
             raise ValueError("unexpected data after the last value")
-        return Header(*header), cells, semaphores
+        return Header(*header), table, semaphores
     except (StopIteration, ValueError, TypeError) as error:
         raise CorruptStoreError(f"the Store snapshot is truncated or corrupt: {error!r}") from error
 

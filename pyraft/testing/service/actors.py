@@ -49,6 +49,7 @@ from .history import (
     Keys,
     Read,
     SessionPromise,
+    TtlRead,
     View,
     Write,
 )
@@ -76,6 +77,11 @@ _CHECK_INTERVAL = 0.1  # virtual seconds between two readings of Hold.remaining
 def is_denial(error: BaseException | None) -> bool:
     """Return whether ``error`` reports a denial of access that a fault injected."""
     return isinstance(error, ConfigError) and DENIAL in str(error)
+
+
+def is_version_too_low(error: BaseException | None) -> bool:
+    """Return whether a command was rejected because the cluster version cannot rise while a member is down."""
+    return isinstance(error, CommandFailedError) and error.kind == "ClusterVersionTooLow"
 
 
 class _ClientRuntime(SimRuntime):
@@ -214,6 +220,14 @@ class Actor(ABC):
             write.result = None if write.error else future.result()
             write.returned = self._cluster.now
 
+    def _record_ttls(self, entries: Iterable[Entry | None]) -> Keys:
+        """Record the remaining TTLs of the entries that a read has returned, and return them as keys."""
+        found, now = [entry for entry in entries if entry is not None], self._cluster.now
+        self._history.ttl_reads += [
+            TtlRead(self.name, entry.key, entry.revision, entry.ttl, now) for entry in found
+        ]
+        return as_keys(found)
+
     def _start_write(self, rng: Random) -> _Pending:
         client, key, unique = self.client, self._draw_key(rng), self._unique()
         value, kind = b"%d" % unique, rng.random()
@@ -299,9 +313,9 @@ class KeyUser(Actor):
         key = self._draw_key(rng) if rng.random() < 0.3 else None
         max_age, called = rng.choice([0.0, 0.0, 0.2, 1.0]), self._cluster.now
         if key is None:
-            found = as_keys(self._claim(self.client.list(PREFIX, max_age=max_age)))
+            found = self._record_ttls(self._claim(self.client.list(PREFIX, max_age=max_age)))
         else:
-            found = as_keys([self.client.get(key, max_age=max_age).result()])
+            found = self._record_ttls([self.client.get(key, max_age=max_age).result()])
         self._history.reads.append(Read(self.name, key, max_age, called, self._cluster.now, found))
         self._revisions.update({key: revision for key, (_, revision) in found.items()})
 
@@ -320,7 +334,7 @@ class Reader(Actor):
         futures = [self.client.list(PREFIX, max_age=max_age) for max_age in limits]
         for max_age, future in zip(limits, futures, strict=True):
             if not isinstance(future.exception(), EXPECTED_ERRORS):
-                found = as_keys(future.result())
+                found = self._record_ttls(future.result())
                 self._history.reads.append(Read(self.name, None, max_age, called, self._cluster.now, found))
 
 
@@ -403,7 +417,7 @@ class JobUser(Actor):
         try:
             self._operate(rng)
         except CommandFailedError as error:
-            if error.kind != "ClusterVersionTooLow":  # The version cannot rise while a member is down.
+            if not is_version_too_low(error):
                 raise
 
     def _operate(self, rng: Random) -> None:
@@ -418,6 +432,25 @@ class JobUser(Actor):
             self.process_item(timeout, seconds, rng.random() < 0.7, JOBS, rng.choice([None, None, 2]))
         else:
             rng.choice([queue.requeue_dead, queue.requeue_dead, queue.purge_dead, queue.purge])().result()
+
+
+class RateLimiter(Actor):
+    """An application that counts in windows with a TTL, and deletes groups of keys by their prefix."""
+
+    role = "limiter"
+
+    def operate(self, rng: Random) -> None:
+        client, unique, roll = self.client, self._unique(), rng.random()
+        if roll < 0.7:
+            key, ttl = f"{PREFIX}window/{rng.randrange(2)}", rng.choice([0.5, 2.0, 6.0])
+            add = partial(client.add, key, unique, ttl=ttl)
+            self._finish([self._submit(commands.add(key, unique, bound=True), add, ttl)])
+            return
+        prefix = f"{PREFIX}group/{unique}/"
+        puts = {f"{prefix}{number}": b"" for number in range(rng.randint(1, 3))}
+        put = self._submit(commands.write(puts), partial(client.write, puts))
+        delete = self._submit(commands.delete_prefix(prefix), partial(client.delete_prefix, prefix))
+        self._finish([put, delete])
 
 
 class Watcher(Actor):
@@ -526,5 +559,6 @@ ROLES: tuple[type[Actor], ...] = (
     JobUser,
     JobUser,
     Registrant,
+    RateLimiter,
 )
 """The application of each client, by position. The sequence repeats for further clients."""

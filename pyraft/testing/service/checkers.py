@@ -11,11 +11,12 @@ from typing import NamedTuple
 
 from ...errors import ConflictError, NotAppliedError, StateFullError
 from ..sim.violation import Violation
-from .actors import EXPECTED_ERRORS, is_denial
+from .actors import EXPECTED_ERRORS, is_denial, is_version_too_low
 from .history import LOCKS, History, Holding, Keys, Write
 from .timeline import ClockLog, Timeline
 
 MAX_RATE = 1.05  # A TTL assumes that the leader's clock runs at most this much faster than the client's.
+_ROUNDING = 0.001  # seconds
 _MIN_RATE = 0.9  # The speed of the slowest clock that can measure ``max_age``.
 
 
@@ -39,11 +40,8 @@ def check_writes(run: Evidence) -> None:
         if len(applied) > 1:
             indexes = [execution.log_index for execution in applied]
             raise Violation("exactly once", f"{_describe(write)} was applied at each of {indexes}")
-        if (
-            error is not None
-            and not isinstance(error, (ConflictError, *EXPECTED_ERRORS))
-            and not is_denial(error)
-        ):
+        is_rejected = is_denial(error) or is_version_too_low(error)
+        if error is not None and not isinstance(error, (ConflictError, *EXPECTED_ERRORS)) and not is_rejected:
             raise Violation("outcome", f"{_describe(write)} failed with {error!r}")
         # Only the limit on sessions rejects a command before it reaches the store.
         is_full = isinstance(error, StateFullError) and error.what != "sessions"
@@ -53,7 +51,7 @@ def check_writes(run: Evidence) -> None:
         if not applied:
             continue
         index, result = applied[0]
-        if (isinstance(error, NotAppliedError | StateFullError) and not is_full) or is_denial(error):
+        if (isinstance(error, NotAppliedError | StateFullError) and not is_full) or is_rejected:
             raise Violation("outcome", f"{_describe(write)} is entry {index}, but failed with {error!r}")
         if is_acknowledged and repr(error or write.result) != repr(result):
             reported = error or write.result
@@ -119,6 +117,24 @@ def check_ttls(run: Evidence) -> None:
                     raise Violation(
                         "ttl", f"{_describe(write)} with ttl={write.ttl:g} expired after {end - start:.3f} s"
                     )
+
+
+def check_remaining_ttls(run: Evidence) -> None:
+    """Check that a read reports a TTL exactly for the keys that have one, and never less than is left."""
+    timeline = run.timeline
+    for read in run.history.ttl_reads:
+        if timeline.restores and timeline.times[timeline.restores[0]] <= read.returned:
+            continue  # A restore gives a TTL to ephemeral keys, and brings revisions from another history.
+        index, ttl = timeline.lifetimes.get((read.key, read.revision), (0, None))
+        if ttl is None or read.ttl is None:
+            # A read that overlaps the end of a session reports 0 for its ephemeral keys.
+            if ttl is not None or read.ttl:
+                raise Violation("ttl", f"{read} is wrong, because the key has ttl={ttl}")
+            continue
+        start, end = timeline.times[index], read.returned
+        max_age = (end - start + run.clocks.excess(start, end, MAX_RATE)) * MAX_RATE
+        if not ttl - max_age - _ROUNDING <= read.ttl <= ttl + _ROUNDING:
+            raise Violation("ttl", f"{read} is wrong for ttl={ttl:g} after {end - start:.3f} s")
 
 
 def check_sessions(run: Evidence) -> None:
@@ -210,6 +226,7 @@ CHECKS: tuple[Callable[[Evidence], None], ...] = (
     check_watches,
     check_mappings,
     check_ttls,
+    check_remaining_ttls,
     check_sessions,
     check_grants,
     check_queue,

@@ -46,6 +46,17 @@ class Read:
 
 
 @dataclass
+class TtlRead:
+    """The remaining TTL that a read reported for a revision of a key."""
+
+    client: str
+    key: str
+    revision: int
+    ttl: float | None
+    returned: float
+
+
+@dataclass
 class View:
     """The keys according to a watch, after it has delivered a batch.
 
@@ -115,6 +126,7 @@ class History:
 
     writes: list[Write] = field(default_factory=list)
     reads: list[Read] = field(default_factory=list)
+    ttl_reads: list[TtlRead] = field(default_factory=list)
     views: list[View] = field(default_factory=list)
     holdings: list[Holding] = field(default_factory=list)
     promises: list[SessionPromise] = field(default_factory=list)

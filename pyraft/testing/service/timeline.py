@@ -77,7 +77,9 @@ class Timeline:
         keys: The keys after each entry, by index.
         applied: The executions of each command.
         restores: The indexes of the user restores.
-        expired: The index at which the end of a session deleted a key, by the key's revision.
+        expired: The index at which the end of a session deleted a key, by the session's ID.
+        lifetimes: The index and the TTL of the write that limits a key's life, by the key and its revision.
+            It is complete only up to the first restore.
         revoked: The index at which a grant ended, by (name, fencing token).
         timed_out: The index at which the leader expired a session, by the session's ID and TTL.
         stalled: An (index, name) pair whenever a lock or queue has both a waiter and something to grant.
@@ -91,6 +93,7 @@ class Timeline:
         self.applied: dict[bytes, list[Applied]] = {}
         self.restores: list[int] = []
         self.expired: dict[int, int] = {}
+        self.lifetimes: dict[tuple[str, int], tuple[int, float]] = {}
         self.revoked: dict[tuple[str, int], int] = {}
         self.timed_out: dict[tuple[int, float], int] = {}
         self.stalled: list[tuple[int, str]] = []
@@ -134,6 +137,8 @@ class Timeline:
         for semaphore in self._store._capture_semaphores():
             if semaphore.waiters and (semaphore.free or len(semaphore.granted) < semaphore.slots):
                 self.stalled.append((log.index, semaphore.name))
+        if self._store.received and commands.required_version(log.data) > self._sessions.cluster_version:
+            self._store.received.clear()  # The store has rejected it.
         command = commands.decode(log.data)[1:] if self._store.received else []
         self.removed += [(log.index, item) for item in self.jobs.apply(self._store, log, command)]
         if self._store.received:
@@ -142,7 +147,9 @@ class Timeline:
         for key, (_, revision, session) in list(self._cells.items()):
             if session and not self._sessions.is_open(session):
                 del self._cells[key]
-                self.expired[revision] = log.index
+                self.expired[session] = log.index
+            elif session and not self.restores and not self._sessions.is_open(session, answered_below=1):
+                self.lifetimes[key, revision] = session, self._sessions._table.open[session].ttl
         self._revoke(log.index, grants - self._grants())
         items = queue_items(self._store)
         self.removed += [(log.index, item) for item in self._items if item not in items]
@@ -181,8 +188,11 @@ class Timeline:
                 cells.update({key: (value, log.index, session) for key, value in puts.items()})
                 for key in deletes:
                     cells.pop(key, None)
-            case ["add", key, amount]:
-                value, _, session = cells.get(key, (b"0", 0, 0))
+            case ["delete_prefix", prefix]:
+                self._cells = {key: cell for key, cell in cells.items() if not key.startswith(prefix)}
+                return len(cells) - len(self._cells)
+            case ["add" | "add_bound" as verb, key, amount]:
+                value, _, session = cells.get(key, (b"0", 0, log.index if verb == "add_bound" else 0))
                 cells[key] = b"%d" % (int(value) + amount), log.index, session
                 return int(value) + amount
             case ["stock", _, item]:

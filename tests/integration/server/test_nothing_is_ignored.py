@@ -66,7 +66,7 @@ def test_every_route_rejects_unknown_parameters_and_conditions(server):
         ("DELETE", "ttl=5", None, {}, "'ttl'"),
         ("DELETE", "", b"prevValue=9", {}, "no request body"),
         ("POST", "by=5", None, {}, "accepts add"),
-        ("POST", "add=1&ttl=5", None, {}, "'ttl'"),
+        ("POST", "add=1&max_age=5", None, {}, "'max_age'"),
         ("POST", "add=1", b"ttl=5", {}, "no body"),
         ("POST", "add=1", None, {"If_None_Match": "*"}, "conditional"),
         ("POST", "add=1", None, {"Idempotency_Key": "a"}, "session"),

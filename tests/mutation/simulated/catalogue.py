@@ -31,7 +31,7 @@ from . import (
     wakeups,
 )
 from .mutant import Mutant
-from .service import attempts, decisions, durations, queues, registration, restored
+from .service import attempts, decisions, durations, keys, queues, registration, restored
 
 MUTANTS: tuple[Mutant, ...] = (
     *elections.MUTANTS,
@@ -50,6 +50,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *attempts.MUTANTS,
     *durations.MUTANTS,
     *queues.MUTANTS,
+    *keys.MUTANTS,
     *service_restores.MUTANTS,
     *registration.MUTANTS,
     *restored.MUTANTS,

@@ -116,6 +116,15 @@ def end_a_delay_early(run):
     run.timeline.jobs.jobs[b"item"] = Job(put=1, delay=100.0, max_attempts=0, available=2)
 
 
+def report_too_little_of_a_ttl(run):
+    read = next(read for read in run.history.ttl_reads if read.ttl)
+    read.ttl, read.returned = 0.01, run.timeline.times[run.timeline.lifetimes[read.key, read.revision][0]]
+
+
+def report_no_ttl(run):
+    next(read for read in run.history.ttl_reads if read.ttl).ttl = None
+
+
 def lose_an_acknowledged_job(run):
     run.history.jobs.append(b"item")
 
@@ -134,6 +143,8 @@ def lose_an_acknowledged_job(run):
         (hold_a_lock_twice, "exclusion"),
         (reuse_a_token, "fencing"),
         (remove_an_unacknowledged_item, "queue"),
+        (report_too_little_of_a_ttl, "ttl"),
+        (report_no_ttl, "ttl"),
         (end_a_delay_early, "queue"),
         (lose_an_acknowledged_job, "queue"),
     ],

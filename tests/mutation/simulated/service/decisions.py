@@ -11,8 +11,8 @@ MUTANTS = [
     Mutant(
         "decision-expiry-ignores-late-activity",
         "server/gateway/session_expiry.py",
-        "            if tracked.expires_at > self._clock.now():\n"
-        "                heappush(self._queue, (tracked.expires_at, id))\n"
+        "            if (deadline := self._deadline(id, tracked)) > self._clock.now():\n"
+        "                heappush(self._queue, (deadline, id))\n"
         "                return None\n",
         "",
         "a request that arrives while the leader confirms its leadership cancels the expiry",

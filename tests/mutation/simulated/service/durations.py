@@ -61,6 +61,13 @@ MUTANTS = [
         "if id not in self._tracked or self._tracked[id].ttl != ttl:",
         "if True:",
         "a key must expire even if other sessions keep opening and ending",
+        also=(
+            Edit(
+                "server/gateway/session_expiry.py",
+                "if self._ages is None or not self._ages.owns_expiring_keys(id):",
+                "if True:",
+            ),
+        ),
         workload="service",
     ),
     Mutant(

@@ -1,0 +1,271 @@
+"""Measure the age of keys with a TTL on every member, so that a new leader does not restart their TTLs.
+
+A key with a TTL belongs to a session whose ID is the log index of its write. Each member keeps marks of the form
+"the log was committed up to this index by this time", in its own monotonic clock. A mark is never too early, so
+an age is never too high, whichever term it was measured in. Marks have three sources:
+
+- The member applies an entry, which happens only after its commit.
+- Another member sends its marks, as ages. This restores the ages after a restart, a snapshot or a partition.
+- The leader reports the passing time through the log, from cluster version 3 on. This preserves most of the
+  ages when all members restart at once.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+from typing import Any
+
+from ...errors import RaftError
+from ...log import Log
+from ...raft import Raft
+from ...runtime import Runtime
+from ...store import Entry, Page, Sessions, Store, commands
+from ...store.changes import with_ttl
+from ...store.codec import pack, unpack
+from ...store.session_table import SessionState
+from ...store.versions import KEY_OPTIONS
+from .proposals import VERSION
+
+_RPC_TIMEOUT = 1.0
+_MIN_FETCH_INTERVAL, _MAX_FETCH_INTERVAL = 1.0, 30.0
+"""Seconds between two requests to one member. The interval doubles while the member does not respond."""
+_MIN_REPORT_INTERVAL, _MAX_REPORT_INTERVAL = 1.0, 10.0
+"""Seconds between two reports. A new leader reports more often, because it may not last either."""
+_MAX_MARKS_PER_RESPONSE = 5000
+_MAX_LAG = 0.3
+"""Seconds by which another source may be ahead of this member's marks before that calls for any work."""
+
+
+class CommitTimes:
+    """Upper bounds on the times at which log entries were committed. Not thread-safe.
+
+    Attributes:
+        indexes: The index of each mark, in ascending order. A mark also covers all lower indexes.
+        times: The time of each mark, in ascending order.
+    """
+
+    def __init__(self) -> None:
+        self.indexes: list[int] = []
+        self.times: list[float] = []
+
+    def get(self, index: int) -> float:
+        """Return the time by which the entry at ``index`` was committed, or infinity if no mark covers it."""
+        position = bisect_left(self.indexes, index)
+        return self.times[position] if position < len(self.times) else inf
+
+    def add(self, index: int, time: float) -> None:
+        """Record that the log was committed up to ``index`` by ``time``, and drop the marks that this implies."""
+        if time < self.get(index):
+            implied = slice(bisect_left(self.times, time), bisect_right(self.indexes, index))
+            self.indexes[implied], self.times[implied] = [index], [time]
+
+    def retain(self, indexes: Iterable[int]) -> None:
+        """Keep only the marks that determine the times of ``indexes``."""
+        kept = sorted({bisect_left(self.indexes, index) for index in indexes} - {len(self.indexes)})
+        self.indexes, self.times = [self.indexes[n] for n in kept], [self.times[n] for n in kept]
+
+
+@dataclass
+class _Peer:
+    """The index up to which a member has sent its marks, and the schedule of the next request."""
+
+    fetched: int = 0
+    due: float = -inf
+    interval: float = _MIN_FETCH_INTERVAL
+
+
+class KeyAges:
+    """The ages of the keys with a TTL. Only the session expiry thread calls ``tick``; the rest is thread-safe.
+
+    Attributes:
+        gained: A sum of seconds that grows whenever a source reveals that keys are older than was known.
+    """
+
+    def __init__(
+        self, raft: Raft, sessions: Sessions, store: Store, runtime: Runtime, extension: bytes
+    ) -> None:
+        """Create the ages. ``extension`` directs an entry to ``store``, if that runs beside a state machine."""
+        self._raft = raft
+        self._sessions = sessions
+        self._store = store
+        self._runtime = runtime
+        self._extension = extension
+        self._id = raft.status().id
+        self._lock = runtime.lock()
+        self.gained = 0.0
+        self._term = 0
+        self._following_at = self._reported_at = runtime.now()
+        self._reset(-1)
+
+    def _reset(self, epoch: int) -> None:
+        """Discard all marks, because the session IDs in a backup may refer to the log of another cluster."""
+        self._epoch = epoch
+        self._marks = CommitTimes()
+        self._peers: dict[str, _Peer] = {}
+        self._confirmed = 0  # An applied index at which the state of this epoch was known to be committed.
+        self._confirm_at = -inf
+        self._changes = -1
+        self._wanted = 0  # An upper bound on the session IDs.
+        self._clock_origin = inf  # The local time at which the merged reports put the start of their clock.
+
+    # -- reads -----------------------------------------------------------------------------------
+
+    def age(self, session: int) -> float:
+        """Return a lower bound on the seconds since the entry that opened ``session`` was committed."""
+        with self._lock:
+            committed_by = self._marks.get(session) if self._epoch == self._store.epoch else inf
+        return max(self._runtime.now() - committed_by, 0.0)
+
+    def owns_expiring_keys(self, session: int) -> bool:
+        """Return whether the session's TTL runs from its start, rather than from its latest keepalive.
+
+        A session that holds a lock never qualifies: its holder may have been promised a full TTL by any leader.
+        """
+        state = self._find_session(session)
+        return state is not None and not state.next and self._store._owns_only_keys(session)
+
+    def get(self, key: str) -> Entry | None:
+        """Like ``Store.get``, but set ``Entry.ttl``."""
+        entry, session, state = self._store._get_with_owner(key, self._find_session)
+        return self._with_ttl(entry, session, state) if entry and session else entry
+
+    def page(self, prefix: str, after: str, limit: int, max_bytes: int) -> Page:
+        """Like ``Store.page``, but set ``Entry.ttl``."""
+        page, owners = self._store._page_with_owners(prefix, after, limit, max_bytes, self._find_session)
+        for position, session, state in owners:
+            page.entries[position] = self._with_ttl(page.entries[position], session, state)
+        return page
+
+    def _find_session(self, session: int) -> SessionState | None:
+        return self._sessions._table.open.get(session)
+
+    def _with_ttl(self, entry: Entry, session: int, state: SessionState | None) -> Entry:
+        if state is None:  # The entry that deletes the key is being applied.
+            return with_ttl(entry, 0.0)
+        return entry if state.next else with_ttl(entry, round(max(state.ttl - self.age(session), 0.0), 3))
+
+    # -- expiry thread ---------------------------------------------------------------------------
+
+    def tick(self, is_leader: bool) -> None:
+        """Mark the applied entries and fetch the other members' marks. On the leader, also report the time."""
+        now = self._runtime.now()
+        if not is_leader:
+            self._following_at = now
+        if not self._sessions._table.without_client:
+            return
+        with self._lock:
+            self._mark_applied()
+            self._merge_reports()
+            report = self._store._last_ttl_report()[0]
+            sessions = self._sessions._table.open
+            if len(self._marks.indexes) > 2 * len(sessions) + 16:
+                self._marks.retain([*list(sessions), report, self._store.index])
+            if self._changes != (changes := self._sessions.changes):
+                self._changes, self._wanted = changes, max(self._raft.commit_index, self._store.index)
+        try:
+            self._fetch()
+            if is_leader and self._sessions.cluster_version >= KEY_OPTIONS:
+                self._report_time(report, now)
+        except RaftError:  # The server is shut down.
+            pass
+
+    def _mark_applied(self) -> None:
+        if (epoch := self._store.epoch) != self._epoch:
+            self._reset(epoch)
+        index = self._store.index  # Read the index first, so that its entry is older than the mark.
+        self._marks.add(index, self._runtime.now())
+
+    def _merge(self, marks: Iterable[tuple[int, float]]) -> None:
+        gain = 0.0
+        for index, time in marks:
+            gain = max(gain, min(self._marks.get(index), self._runtime.now()) - time)
+            self._marks.add(index, time)
+        if gain > _MAX_LAG:  # Smaller gains occur all the time, because the members tick at different times.
+            self.gained += gain
+
+    def _merge_reports(self) -> None:
+        """Merge the marks in the state machine, if they account for more time than this member has seen."""
+        elapsed = self._store._last_ttl_report()[1]
+        is_lagging = self._runtime.now() - elapsed / 1000 < self._clock_origin - _MAX_LAG
+        if is_lagging and (reports := self._store._ttl_reports()):
+            self._clock_origin = origin = self._runtime.now() - reports[-1][1] / 1000
+            self._merge((index, origin + milliseconds / 1000) for index, milliseconds in reports)
+
+    def _report_time(self, previous: int, now: float) -> None:
+        interval = min(max((now - self._following_at) / 4, _MIN_REPORT_INTERVAL), _MAX_REPORT_INTERVAL)
+        if now - self._reported_at >= interval and self._store._table.has_sessions():
+            self._reported_at = now
+            seconds = min(self.age(previous), commands.MAX_DELAY) if previous else 0
+            command = commands._report_ttl_time(previous, int(seconds * 1000))
+            future = self._raft.apply_log(Log(data=command, extensions=self._extension), 0)
+            future.add_done_callback(lambda done: done.exception())  # The next report covers a failed one.
+
+    # -- exchange between members ----------------------------------------------------------------
+
+    def _fetch(self) -> None:
+        """Request the marks that the other members have not sent in this term.
+
+        The state must be confirmed first. A member that has applied as much then has the same history.
+        """
+        now, term = self._runtime.now(), self._raft.term
+        with self._lock:
+            epoch, confirmed = self._epoch, self._confirmed
+            if not confirmed:
+                if now < self._confirm_at or self._raft.leader_id is None:
+                    return
+                self._confirm_at = now + _MIN_FETCH_INTERVAL
+            if term != self._term:  # A member may have learned of earlier times since it last responded.
+                self._term, self._peers = term, {}
+            wanted = min(self._wanted, self._store.index)
+        if not confirmed:
+            future = self._raft.read_index(_RPC_TIMEOUT)
+            future.add_done_callback(partial(self._on_confirmed, epoch))
+            return
+        for member in self._raft.get_configuration().configuration.servers:
+            with self._lock:
+                peer = self._peers.setdefault(member.id, _Peer())
+                if member.id == self._id or peer.fetched >= wanted or now < peer.due:
+                    continue
+                peer.due = inf
+            # An older member would log an error for an unknown request, but ignores an option of "who".
+            request = pack([VERSION, "who", "ages", confirmed, peer.fetched])
+            rpc = self._raft.ask(member.id, request, _RPC_TIMEOUT)
+            rpc.add_done_callback(partial(self._on_fetched, epoch, peer))
+
+    def _on_confirmed(self, epoch: int, read_index: Any) -> None:
+        with self._lock:
+            if read_index.exception() is None and epoch == self._epoch:
+                self._confirmed = self._raft.applied_index
+
+    def _on_fetched(self, epoch: int, peer: _Peer, rpc: Any) -> None:
+        marks = None if rpc.exception() else unpack(rpc.result())
+        now = self._runtime.now()  # The ages were measured before this time, so they cannot be too high.
+        with self._lock:
+            if not isinstance(marks, list):
+                peer.due, peer.interval = now + peer.interval, min(2 * peer.interval, _MAX_FETCH_INTERVAL)
+                return
+            peer.interval = _MIN_FETCH_INTERVAL
+            peer.due = now if len(marks) == _MAX_MARKS_PER_RESPONSE else now + peer.interval
+            if marks and epoch == self._epoch:
+                self._merge((index, now - milliseconds / 1000) for index, milliseconds in marks)
+                peer.fetched = marks[-1][0]
+
+    def export(self, min_applied: int, after: int) -> list[tuple[int, int]]:
+        """Return the first marks beyond the index ``after`` for another member, as (index, age in milliseconds).
+
+        The result is empty until this member has applied ``min_applied``.
+        """
+        applied = self._raft.applied_index
+        if applied < min_applied:
+            return []
+        with self._lock:
+            self._mark_applied()
+            first, now = bisect_right(self._marks.indexes, after), self._runtime.now()
+            page = slice(first, first + _MAX_MARKS_PER_RESPONSE)
+            marks = zip(self._marks.indexes[page], self._marks.times[page], strict=True)
+        # A higher index may come from the state of a restore that is never committed.
+        return [(min(index, applied), int((now - time) * 1000)) for index, time in marks]

@@ -1,0 +1,59 @@
+"""A test of TTLs and ``delete_prefix`` that kills the leader's process in the middle."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from pyraft import Client
+from tests.e2e.cli.test_queues import find_leader
+from tests.e2e.cli.test_serve_processes import is_ready, pyraft, servers  # noqa: F401
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import send_http
+
+SHORT, LONG = 2.0, 3600.0
+
+
+@pytest.mark.slow
+def test_ttls_run_on_and_a_prefix_is_deleted_once_when_the_leader_is_killed(servers):  # noqa: F811
+    def remaining(member):
+        return float(send_http(member, "GET", "/v1/keys/hits").headers.get("pyraft-ttl", LONG))
+
+    eventually(lambda: all(map(is_ready, servers)), "all members are ready")
+    # Raising the cluster version fails if a member is too busy to respond in time.
+    eventually(
+        lambda: send_http(servers[0], "DELETE", "/v1/keys?prefix=x").status == 200, "the version is raised"
+    )
+    with Client([server.clients for server in servers], ttl=2 * WAIT_TIMEOUT, timeout=WAIT_TIMEOUT) as client:
+        started = time.monotonic()
+        assert client.add("hits", ttl=LONG).result() == 1
+        for group in range(20):
+            client.write({f"{group}/{number}": b"" for number in range(50)}).result()
+        eventually(lambda: all(remaining(server) < LONG - 1 for server in servers), "all members count down")
+        leader = eventually(lambda: find_leader(servers), "a member leads")
+        short_started = time.monotonic()
+        client.add("short", ttl=SHORT).result()
+        deletions = [client.delete_prefix(f"{group}/") for group in range(10)]
+
+        leader.kill()
+
+        deletions += [client.delete_prefix(f"{group}/") for group in range(10, 19)]
+        assert [deletion.result() for deletion in deletions] == [50] * 19
+        assert client.get("hits").result().ttl < LONG - 1
+        eventually(lambda: client.get("short").result() is None, "the short window ends")
+        assert time.monotonic() - short_started >= SHORT
+        options = "--timeout", str(WAIT_TIMEOUT)
+        assert pyraft("delete", "--prefix", "19/", *options, servers=servers) == "50\n"
+        assert pyraft("add", "hits", "--ttl", "86400", *options, servers=servers) == "2\n"
+
+        leader.start()
+        eventually(lambda: is_ready(leader), "the former leader has caught up")
+        (entry,) = client.list().result()
+        restarted = time.monotonic()
+        # A member that had started over would stay behind the others by the age of the key.
+        eventually(
+            lambda: remaining(leader) + (time.monotonic() - restarted) < entry.ttl + 1,
+            "the former leader knows the age",
+        )
+        assert LONG - (time.monotonic() - started) <= remaining(leader) + 1

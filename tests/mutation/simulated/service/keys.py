@@ -1,0 +1,35 @@
+"""Mutants that mishandle counters with a TTL, the ages of keys, and deletions by prefix.
+
+The names start with "key-". Only the service workload executes this code.
+"""
+
+from __future__ import annotations
+
+from ..mutant import Mutant
+
+MUTANTS = [
+    Mutant(
+        "key-add-extends-the-window",
+        "store/store.py",
+        "(_parse_number(cell[0]), cell[2]) if cell",
+        "(_parse_number(cell[0]), new_owner or cell[2]) if cell",
+        "the TTL of a counter starts when the counter is created",
+        workload="service",
+    ),
+    Mutant(
+        "key-takes-the-age-of-an-earlier-entry",
+        "server/gateway/key_ages.py",
+        "position = bisect_left(self.indexes, index)\n",
+        "position = max(bisect_right(self.indexes, index) - 1, 0)\n",
+        "a mark says nothing about the entries after it, and a key never expires early",
+        workload="service",
+    ),
+    Mutant(
+        "key-prefix-deleted-unseen-by-watches",
+        "store/store.py",
+        "            self._delete(key, log.index)\n        return len(keys)",
+        "            self._table.delete(key)\n        return len(keys)",
+        "a watch receives the keys that delete_prefix removes",
+        workload="service",
+    ),
+]
