@@ -29,6 +29,8 @@ from .protocol import (
 _log = logging.getLogger(__name__)
 _RECONNECT_SECONDS = 60.0
 _MIN_DELAY, _MAX_DELAY = 0.05, 2.0
+_MAX_POLL_SECONDS = 86_400.0
+"""A limit for one wait, because ``poll`` rejects a timeout of more than 2**31 milliseconds."""
 
 
 class MemberAttachment:
@@ -189,7 +191,7 @@ class MemberAttachment:
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 start_new_session=True,  # Signals for the caller's process group must not reach it.
-                timeout=max(deadline - time.monotonic(), _MAX_DELAY),
+                timeout=min(max(deadline - time.monotonic(), _MAX_DELAY), _MAX_POLL_SECONDS),
                 check=False,
             )
         except subprocess.TimeoutExpired:

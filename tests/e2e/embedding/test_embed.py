@@ -62,7 +62,7 @@ def cli(directory, *arguments):
 
 def test_member_in_a_long_path_is_private_and_serves_the_cli_until_its_last_user_has_gone(machine, tmp_path):
     directory = tmp_path / ("a long name " * 12) / "data"
-    first, second = machine.embed(directory), machine.embed(directory)
+    first, second = machine.embed(directory, start_timeout=float("inf")), machine.embed(directory)
     first.put("colour", b"red").result()
     first.close()
 
