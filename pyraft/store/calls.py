@@ -173,8 +173,7 @@ def command(method: F) -> F:
 
     @wraps(method)
     def run(self: Any, *args: Any, **kwargs: Any) -> Any:
-        with self._replicated.guard_command(spec.name):
-            return method(self, *args, **kwargs)
+        return self._replicated.run_command(spec.name, lambda: method(self, *args, **kwargs))
 
     setattr(run, MARK, spec)
     return cast(F, run)

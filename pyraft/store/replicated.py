@@ -106,21 +106,24 @@ class _Bookkeeping:
             raise CommandFailedError(MIGRATION_PENDING, f"{name} needs a state that is not migrated yet")
         return getattr(self.older, name)
 
-    @contextmanager
-    def guard_command(self, name: str) -> Iterator[None]:
-        """Hold the lock while a command runs, and reject a direct call once a server uses the object.
+    def run_command(self, name: str, call: Callable[[], Any]) -> Any:
+        """Run a command under the lock, and reject a direct call once a server uses the object.
 
-        Direct calls are allowed on an object that belongs to no server, as in a unit test.
+        Direct calls are allowed on an object that belongs to no server, as in a unit test. This avoids
+        ``contextmanager``, which assigns to the traceback of an exception and fails if that is a frozen dataclass.
         """
         with self.lock:
             if self.state is not None and not self.is_applying:
                 raise ConfigError(DIRECT_CALL.format(name, name))
             if self.is_applying or current_context.get() is not None:
-                yield
-                return
+                return call()
             context = CommandContext(Log(next(_direct_calls), appended_at=time.time_ns()), self.clock)
-            with self.running(context):
-                yield
+            token = current_context.set(context)
+            try:
+                return call()
+            finally:
+                current_context.reset(token)
+                self.clock = context._clock
 
     @contextmanager
     def running(self, context: CommandContext) -> Iterator[None]:

@@ -1,21 +1,24 @@
 """Make the exception of a command an instance of both its own class and ``CommandFailedError``.
 
-The caller receives an instance of a generated subclass of the two. The class is never imported: it is a built-in
-exception or one that the ``Replicated`` class knows. Its constructor does not run.
+The caller receives an instance of a generated subclass of the two. The class is never imported: it is an
+exception of ``builtins`` or ``decimal``, or one that the ``Replicated`` class knows. Its constructor does not run.
 """
 
 from __future__ import annotations
 
 import builtins
+import decimal
 from contextlib import suppress
 from typing import Any
 
 from ...errors import CommandFailedError, ConfigError, RaftError
-from ..codec import ERROR_DETAILS, StoredError, application_error_fields, is_library_kind, pack, unpack
+from ..codec import ERROR_DETAILS, StoredError, is_library_kind, pack, pack_refusal, unpack
 from .values import TypeTable, UnknownTypeError, default_name, own_attributes
 
 _MAX_DETAIL_BYTES = 16 << 10
 """The size limit for the arguments of an exception, and for each attribute. A larger one is left out."""
+
+_DECIMAL_ERRORS: dict[str, type] = {kind.__name__: kind for kind in decimal.Context().traps}
 
 _subclasses: dict[type, type[Any]] = {}
 
@@ -43,7 +46,9 @@ def for_local_caller(error: Exception, types: TypeTable | None) -> Exception:
     kind = type(error)
     if not _can_combine(kind):
         return error
-    name, text, _ = application_error_fields(error)
+    _, name, text, _ = unpack(pack_refusal(error))
+    if isinstance(error, CommandFailedError) and (types is None or is_library_kind(name)):
+        return error
     stored = [name, text, None if types is None else _encode_details(error, types)]
     try:
         attributes = {"kind": name, "text": text, "value": None, **_attributes(error)}
@@ -74,6 +79,8 @@ def for_remote_caller(error: BaseException, types: TypeTable) -> BaseException:
     fields["_stored"] = [error.kind, error.text, None]
     for name in names:
         kind = _find(name, types)
+        if kind is None and "DecimalException" in names:
+            kind = _DECIMAL_ERRORS.get(name)
         if kind is not None and _can_combine(kind):
             with suppress(Exception):  # The class cannot be subclassed, so try its base.
                 return _combine(kind, args, fields)
@@ -89,10 +96,12 @@ def _find(name: str, types: TypeTable) -> type | None:
 
 def _can_combine(kind: type) -> bool:
     # pyraft's own errors tell the caller whether to retry, and StopIteration cannot be set on an asyncio future.
-    if issubclass(kind, StopIteration | StopAsyncIteration):
+    if kind is CommandFailedError or issubclass(kind, StopIteration | StopAsyncIteration):
         return False
     return not any(
-        base is not RaftError and issubclass(base, RaftError) and base.__module__.startswith("pyraft.")
+        base not in (RaftError, CommandFailedError)
+        and issubclass(base, RaftError)
+        and base.__module__.startswith("pyraft.")
         for base in kind.__mro__
     )
 

@@ -7,11 +7,13 @@ and the exceptions that commands raise.
 
 from __future__ import annotations
 
+import ast
 import inspect
 import re
 import sys
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from enum import Enum
 from functools import cached_property
 from types import ModuleType
@@ -165,7 +167,7 @@ class Schema:
                 yield from self._classes_in(hints, scope, seen)
 
     def _classes_in(self, hints: Iterable[Any], scope: Mapping[str, Any], seen: set[int]) -> Iterator[type]:
-        """Yield the classes in ``hints``. A string is searched rather than evaluated, so it cannot fail."""
+        """Yield the classes in ``hints``. A string is searched, because it may use names that are undefined."""
         for hint in hints:
             inner: Iterable[Any] = ()
             if isinstance(hint, typing.ForwardRef):
@@ -173,6 +175,8 @@ class Schema:
             elif isinstance(hint, str):
                 found = [_look_up(name, scope) for name in _DOTTED_NAME.findall(hint)]
                 inner = [item for item in found if not isinstance(item, str)]
+                if any(isinstance(item, type) and is_pydantic(item) for item in found):
+                    inner += _parametrized_models(hint, scope)
             elif (origin := typing.get_origin(hint)) is typing.Literal:
                 inner = map(type, typing.get_args(hint))
             elif origin is not None:
@@ -186,6 +190,19 @@ class Schema:
                 elif type(hint).__module__.startswith("typing"):  # A NewType, a type alias or a TypeVar.
                     inner = [_resolved(hint, name) for name in ("__supertype__", "__value__", "__bound__")]
             yield from self._classes_in(inner, scope, seen)
+
+
+def _parametrized_models(hint: str, scope: Mapping[str, Any]) -> Iterator[type]:
+    """Yield the classes that pydantic creates for the parts of ``hint`` that look like ``Page[Order]``."""
+    with suppress(SyntaxError):
+        for node in ast.walk(ast.parse(hint.strip(), mode="eval")):
+            if isinstance(node, ast.Constant) and isinstance(node.value, str):
+                yield from _parametrized_models(node.value, scope)
+            elif isinstance(node, ast.Subscript):
+                generic = _look_up(ast.unparse(node.value), scope)
+                if isinstance(generic, type) and is_pydantic(generic):
+                    with suppress(Exception):  # An argument may exist only for type checkers.
+                        yield eval(ast.unparse(node), dict(scope))  # noqa: S307  (the application's own source)
 
 
 def _resolved(hint: Any, name: str) -> Any:

@@ -290,9 +290,7 @@ class _Encoder:
         # The content remains a map, so that members ignore its order when they compare results.
         content = {}
         for key, item in value.items():
-            self._is_in_key = True
-            packed = pack((yield key))
-            self._is_in_key = False
+            packed = pack((yield from self._visit_as(key, is_in_key=True)))
             content[packed] = yield item
         if len(content) != len(value):
             raise ValueError("a dict has different keys with the same content, such as two NaNs")
@@ -305,7 +303,15 @@ class _Encoder:
         return {f"${type(value).__name__}": items}
 
     def _custom(self, tag: str, value: Any) -> _Steps:
-        return {tag: (yield self._table.codecs[type(value)].encode(value))}
+        # The type is immutable, so it is a valid key even if its codec returns a list or dict.
+        encoded = self._table.codecs[type(value)].encode(value)
+        return {tag: (yield from self._visit_as(encoded, is_in_key=False))}
+
+    def _visit_as(self, value: Any, is_in_key: bool) -> _Steps:
+        outer, self._is_in_key = self._is_in_key, is_in_key
+        plain = yield value
+        self._is_in_key = outer
+        return plain
 
     def _record(self, tag: str, fields: list[str], value: Any) -> _Steps:
         attributes = value._asdict() if isinstance(value, tuple) else own_attributes(value)  # type: ignore[attr-defined]
@@ -317,8 +323,12 @@ class _Encoder:
                 _PRIVATE: dict(value.__pydantic_private__ or {}),
                 _UNSET: [name for name in fields if name not in value.model_fields_set],
             }
-        content |= {key: item for key, item in others.items() if item}
-        return {tag: (yield from _each_value(content))}
+        plain = yield from _each_value(content)
+        # These containers exist only in the encoding, so they do not make a dict key mutable.
+        for key, item in others.items():
+            if item:
+                plain[key] = item if key == _UNSET else (yield from self._dict(item))
+        return {tag: plain}
 
 
 def _has_identity(kind: Any) -> bool:

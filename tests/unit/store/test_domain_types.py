@@ -7,12 +7,13 @@ import pickle
 from collections import defaultdict
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
-from decimal import Decimal
+from decimal import Decimal, InvalidOperation
 from enum import Enum, Flag, StrEnum, auto
+from fractions import Fraction
 from functools import cached_property
 from io import BytesIO
 from ipaddress import IPv4Address
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -424,3 +425,101 @@ def test_class_without_annotations_can_return_the_values_of_the_context():
             return command_context().uuid4()
 
     assert isinstance(remotely(Ids(), Ids.new)[0], UUID)
+
+
+class Sku(pydantic.BaseModel, frozen=True):
+    name: str
+    size: int = 0
+    _note: str = pydantic.PrivateAttr("")
+
+
+@dataclass(frozen=True)
+class Email:
+    text: str
+
+    def __post_init__(self):
+        object.__setattr__(self, "domain", self.text.partition("@")[2])
+
+
+@pytest.mark.parametrize("key", [Sku(name="tea"), Email("ann@example.org"), Fraction(1, 3)], ids=repr)
+def test_immutable_key_may_be_stored_with_lists_and_dicts(key):
+    fractions = TypeCodec(Fraction, lambda value: {"ratio": [*value.as_integer_ratio()]}, _to_fraction)
+
+    class Index(Box, types=[Sku, Email, fractions]):
+        pass
+
+    index = Index()
+    apply(index, Index.put, {key: [1]})
+    assert restored(index).value == {key: [1]}
+
+    @dataclass(eq=False)
+    class Mutable:
+        pass
+
+    class Strict(Index, types=[Mutable]):
+        pass
+
+    with pytest.raises(ConfigError, match="a dict key contains a mutable Mutable"):
+        encode_call(Strict.put, {(key, Mutable()): 1})
+
+
+def _to_fraction(stored):
+    return Fraction(*stored["ratio"])
+
+
+T = TypeVar("T")
+
+
+class Page(pydantic.BaseModel, Generic[T]):
+    items: list[T]
+
+
+def test_generic_model_is_found_in_a_postponed_annotation():
+    class Catalogue(Replicated):
+        @command
+        def first(self, page: Page[Sku] | NotImported) -> dict[str, Page[int]]:  # noqa: F821
+            return {"sizes": Page[int](items=[sku.size for sku in page.items])}
+
+    result, _ = remotely(Catalogue(), Catalogue.first, Page[Sku](items=[Sku(name="tea", size=2)]))
+
+    assert (type(result["sizes"]), result["sizes"].items) == (Page[int], [2])
+
+
+@dataclass(frozen=True)
+class FrozenError(Exception):
+    missing: Decimal
+
+
+class RejectedError(CommandFailedError):
+    def __init__(self, missing):
+        super().__init__("rejected", f"{missing} is missing")
+        self.missing = missing
+
+
+class Till(Replicated, types=[FrozenError, RejectedError]):
+    @command
+    def pay(self, error: str, missing: Decimal):
+        raise globals()[error](missing)
+
+    @command
+    def parse(self, text: str):
+        return Decimal(text)
+
+
+@pytest.mark.parametrize(
+    ("kind", "stored_kind"), [(FrozenError, "FrozenError"), (RejectedError, "rejected")], ids=str
+)
+def test_frozen_exception_and_subclass_of_command_failed_error_keep_their_types(kind, stored_kind):
+    with pytest.raises(kind):
+        Till().pay(kind.__name__, Decimal(2))
+    with pytest.raises(kind) as local:
+        apply(Till(), Till.pay, kind.__name__, Decimal(2))
+
+    for error in local.value, remotely(Till(), Till.pay, kind.__name__, Decimal(2))[1]:
+        assert isinstance(error, kind)
+        assert isinstance(error, CommandFailedError)
+        assert (error.kind, error.missing) == (stored_kind, Decimal(2))
+
+
+def test_error_of_decimal_arithmetic_keeps_its_type():
+    assert isinstance(remotely(Till(), Till.parse, "ten")[1], InvalidOperation)
