@@ -22,7 +22,15 @@ from typing import Any
 from ...errors import ConfigError
 from ...runtime.introspection import annotations_of, referenced_classes, referenced_objects, signature
 from .context import command_context
-from .values import TypeCodec, TypeTable, field_names, is_model_type, is_pydantic, is_standard_type
+from .values import (
+    TypeCodec,
+    TypeTable,
+    default_name,
+    field_names,
+    is_model_type,
+    is_pydantic,
+    is_standard_type,
+)
 
 Types = Iterable[type | TypeCodec[Any]] | Mapping[str, type | TypeCodec[Any]]
 
@@ -100,13 +108,26 @@ class Schema:
             if isinstance(item, TypeCodec):
                 table.codecs.setdefault(item.cls, item)
             table.add(item.cls if isinstance(item, TypeCodec) else item, name)
-        members = [member for base in self.cls.__mro__ for member in vars(base).values()]
+        named = [item for base in self.cls.__mro__ for item in vars(base).items()]
+        members = [member for name, member in named if name != "migrate"]
         pending = [
             *table.names,
             *self._attribute_types(self.cls),
             *referenced_classes(members + self.methods),
         ]
         pending += [kind for method in self.methods for kind in self._signature_types(method)]
+        for kind in self._reachable_types(pending):
+            table.add(kind)
+        # A migration may name the old class of a type that has kept its name. Only the new class is stored.
+        taken = set(table.names.values())
+        migrations = [member for name, member in named if name == "migrate"]
+        for kind in self._reachable_types([*referenced_classes(migrations)]):
+            if default_name(kind) not in taken:
+                table.add(kind)
+        return table
+
+    def _reachable_types(self, pending: list[type]) -> Iterator[type]:
+        """Yield the application's types in ``pending``, and those that their fields and methods name."""
         seen: set[type] = set()
         while pending:
             kind = pending.pop()
@@ -114,13 +135,12 @@ class Schema:
                 continue
             seen.add(kind)
             if _is_application_type(kind):
-                table.add(kind)
+                yield kind
                 pending += self._attribute_types(kind)
                 if not is_pydantic(kind):
                     # @dataclass(slots=True) creates a second class, whose methods still refer to the first.
                     named = referenced_classes(vars(kind).values())
                     pending += [other for other in named if repr(other) != repr(kind)]
-        return table
 
     @cached_property
     def is_typed(self) -> bool:

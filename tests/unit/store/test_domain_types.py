@@ -523,3 +523,27 @@ def test_frozen_exception_and_subclass_of_command_failed_error_keep_their_types(
 
 def test_error_of_decimal_arithmetic_keeps_its_type():
     assert isinstance(remotely(Till(), Till.parse, "ten")[1], InvalidOperation)
+
+
+OldLine = make_dataclass("Line", ["item"])
+
+
+def test_migration_may_name_the_old_class_of_a_type_that_keeps_its_name():
+    class First(Replicated, types=[OldLine]):
+        @command
+        def put(self, line: Any):
+            self.line = line
+
+    class Second(Replicated, version=2, previous=First):
+        def migrate(self, old):
+            assert isinstance(old.line, OldLine)
+            self.line = Line(old.line.item, Decimal(1))
+
+        @command
+        def get(self) -> Line:
+            return self.line
+
+    fsm = Second()
+    apply(fsm, First.put, OldLine("tea"))
+
+    assert apply(fsm, Second.get, index=2) == restored(fsm).line == Line("tea", Decimal(1))
