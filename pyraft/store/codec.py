@@ -264,8 +264,10 @@ _TEXTS: dict[str, Callable[[Any], str]] = {
         "different name, or the same number of slots everywhere"
     ),
     "ResultNotSendable": lambda name: (
-        f"the command was applied, but its result of type {name} cannot be encoded. Return None, bool, int, "
-        "float, str, bytes, list or dict, or name its type in the return annotation of a Replicated method"
+        f"the command was applied, but its result of type {name} "
+        f"{'contains a value that ' if name in ('list', 'tuple', 'dict') else ''}cannot be encoded. Return "
+        "None, bool, int, float, str, bytes, list or dict, or name its type in the return annotation of a "
+        "Replicated method"
     ),
     "ResultTooLarge": lambda size: (
         f"the command was applied, but its result ({size} bytes) is too large to store for deduplication. "

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, cast
 
-from ...errors import REJOIN, CorruptStoreError, FSMFailedError, RaftShutdownError
+from ...errors import REJOIN, ConfigError, CorruptStoreError, FSMFailedError, RaftShutdownError
 from ...fsm import DiskState
 from ...runtime.fs import disk_errors, make_directory
 from ...runtime.threads import Runtime
@@ -136,10 +136,14 @@ class DiskFsm:
         except BaseException as error:  # includes SystemExit: user code must not end the thread silently
             if name == "open" and isinstance(error, KeyboardInterrupt | CorruptStoreError):
                 raise
+            advice = (
+                "Fix the state machine and start the server again"
+                if isinstance(error, ConfigError)
+                else "Fix the cause, such as a full disk, and restart the server; it continues from the "
+                "state's last commit. If the state is corrupt, see docs/operations/replace-a-disk.md"
+            )
             self._failure = FSMFailedError(
-                f"OnDiskFSM.{name} failed for the state in {self.directory} with {error!r}. Fix the cause, "
-                "such as a full disk, and restart the server; it continues from the state's last commit. If "
-                "the state is corrupt, see docs/operations/replace-a-disk.md"
+                f"OnDiskFSM.{name} failed for the state in {self.directory} with {error!r}. {advice}"
             )
             raise self._failure from error
 

@@ -25,12 +25,17 @@ _log = logging.getLogger(__name__)
 _LOG_INTERVAL = 60.0  # seconds
 
 
+def describe_restore_error(error: BaseException) -> str:
+    """Return ``repr(error)``, except for a decoding error, whose repr would contain the entire snapshot."""
+    return f"{type(error).__name__}({str(error)!r})" if isinstance(error, UnicodeError) else repr(error)
+
+
 def restore_failure(meta: SnapshotMeta, error: BaseException) -> FSMFailedError:
     """Return the fatal error for a failed ``FSM.restore``."""
     return FSMFailedError(
-        f"FSM.restore failed on snapshot {meta.id} (entry {meta.index}, {meta.size} bytes) with {error!r}. "
-        "The server cannot run without this state, but no data was lost. Fix the FSM, or restore the "
-        "snapshot elsewhere to diagnose it, then restart the server"
+        f"FSM.restore failed on snapshot {meta.id} (entry {meta.index}, {meta.size} bytes) with "
+        f"{describe_restore_error(error)}. The server cannot run without this state, but no data was lost. "
+        "Fix the FSM, or restore the snapshot elsewhere to diagnose it, then restart the server"
     )
 
 

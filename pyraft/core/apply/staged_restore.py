@@ -19,6 +19,7 @@ from ...fsm import FSM, BackupRewriter, FSMSnapshot
 from ...runtime.threads import Runtime
 from ...snapshots.base import SnapshotMeta, SnapshotSink
 from .disk_fsm import read_to_end, stoppable
+from .errors import describe_restore_error
 from .persist import persist, release_state
 
 if TYPE_CHECKING:
@@ -100,9 +101,9 @@ class StagedRestore:
                     read_to_end(source)
         except BaseException as raised:  # includes SystemExit: user code must not end this thread
             error = SnapshotFailedError(
-                f"the state machine cannot read this backup: FSM.restore failed with {raised!r}. Nothing "
-                "was changed, and the backup was not sent to other servers. Check that it is the right "
-                "file and matches this version of the application"
+                "the state machine cannot read this backup: FSM.restore failed with "
+                f"{describe_restore_error(raised)}. Nothing was changed, and the backup was not sent to "
+                "other servers. Check that it is the right file and matches this version of the application"
             )
             error.__cause__ = raised
             return error

@@ -19,6 +19,7 @@ from pyraft import (
     query,
 )
 from pyraft.store import answer_query, check_command, encode_call, read_answer
+from pyraft.store.codec import pack_answer
 from pyraft.store.extensions import do
 from pyraft.store.replicated_state import _pack, _unpack
 from pyraft.testing import SimCluster, check_fsm
@@ -467,3 +468,8 @@ def test_restore_reverts_changes_to_class_attributes(monkeypatch):
     one.restore(io.BytesIO(empty))
 
     assert (one.of_class, one.slot) == ([], [])
+
+
+def test_unserializable_element_is_not_blamed_on_its_list():
+    with pytest.raises(CommandFailedError, match="result of type list contains a value that cannot"):
+        read_answer(pack_answer([object()]))
