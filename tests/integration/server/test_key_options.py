@@ -173,6 +173,7 @@ def test_reads_report_a_ttl_only_for_keys_that_have_one(server, client, cli):
         [row.get("ttl") for row in send_http(server, "GET", "/v1/keys").json["keys"]],
         [json.loads(cli("get", key, "--json")).get("ttl") for key in names],
         [json.loads(line).get("ttl") for line in cli("list", "--json").splitlines()],
+        [json.loads(line).get("ttl") for line in send_http(server, "GET", "/v1/export").body.splitlines()],
     ):
         assert [ttl and 300 < float(ttl) < 600 for ttl in ttls] == [True, None, None, True]
     entry = client.get("ttl").result()

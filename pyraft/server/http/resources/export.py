@@ -9,6 +9,7 @@ from ....store import Sessions, Store
 from ....store.formats.key_lines import encode_line
 from ....store.table import Cell
 from ...gateway.gateway import Gateway
+from ...gateway.sessions import MIN_TTL
 from ..messages import HttpError, Request, Response
 from ..reads import read_store
 
@@ -23,7 +24,10 @@ async def export_keys(gateway: Gateway, request: Request, name: str) -> Response
         # Commands continue in between, and may start or end a session, so read the TTLs on both sides.
         before = _ttls(gateway)
         index, cells = store._capture_cells(request.query.get("prefix", ""))
-        return index, cells, before | _ttls(gateway)
+        ttls = before | _ttls(gateway)
+        if (ages := gateway.ages) is not None:  # An import accepts no TTL below the minimum.
+            ttls = {id: max(round(ttl - ages.age(id), 3), MIN_TTL) for id, ttl in ttls.items()}
+        return index, cells, ttls
 
     index, cells, ttls = await read_store(gateway, request, capture)
     # The count lets a client detect a response that a proxy has cut off at the end of a line.
