@@ -64,7 +64,7 @@ def plan_change(
         successors: The future voters that can finish the plan as the leader, best first. If none of them is
             available, a leader that is not in ``target`` removes itself.
         min_tolerance: The limit of an earlier plan for the same change. Defaults to the smaller of the
-            current failure tolerance and that of ``target``.
+            current failure tolerance and that of ``target`` with all of its voters available.
 
     Raises:
         ConfigError: If an address in ``target`` belongs to a member that cannot give it up first.
@@ -101,7 +101,10 @@ class _Planner:
                     f"the voters {_names(voters)} have no quorum without {_names(down)}. Restart the "
                     "unavailable voters, or leave them out of the new voters"
                 )
-        self.min_tolerance = min(self._tolerance(), at_end) if min_tolerance is None else min_tolerance
+        # The limit assumes that every future voter is available. Otherwise, repeating a call that a failure has
+        # stopped would make the very removals that it refused.
+        default = min(self._tolerance(), spare_voters(target, target))
+        self.min_tolerance = default if min_tolerance is None else min_tolerance
 
     def stage(self) -> None:
         """Give every future voter its address, as a non-voter if it is new, and let it catch up."""
@@ -167,10 +170,10 @@ class _Planner:
         if action in ("move", "catch_up"):
             self.available.add(id)
         if self._tolerance() < min(before, self.min_tolerance):
-            down = _names(self._staying_down)
+            down, them = _names(self._staying_down), "it" if len(self._staying_down) == 1 else "them"
             raise QuorumLossError(
                 f"removing {display_name(id)} would lower the failure tolerance below {self.min_tolerance} "
-                f"because of the failure of {down}. Restart {down}, unless a lower tolerance is acceptable"
+                f"because of the failure of {down}. Restart {down}, or leave {them} out of the new voters"
             )
         self.steps.append(step)
 

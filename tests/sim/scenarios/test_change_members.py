@@ -148,6 +148,8 @@ def test_the_old_voters_stay_if_a_new_one_dies(cluster):
 
     with pytest.raises(OutcomeUnknownError, match=f"below 1 because of the failure of {new[0].id}.*Repeat"):
         change.result(20)
+    with pytest.raises(QuorumLossError, match=f"Restart {new[0].id}, or leave it out"):
+        leader.raft.change_members(addresses(leader, *new)).result(20)
     assert leader.raft.status().failure_tolerance == 1
 
     cluster.restart(new[0])

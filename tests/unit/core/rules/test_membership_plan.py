@@ -75,8 +75,13 @@ def check(current, target, down):
     model = Model(current, {server.id for server in current.servers} - set(down))
     size, nonvoters = len(model.voters), model.addresses.keys() - model.voters - target.keys()
     staying_down = {id for id in down if id in model.voters and target.get(id) == model.addresses[id]}
-    floor = min(tolerance(model.voters, model.up), tolerance(target, target.keys() - staying_down))
-    if floor < 0:
+    at_end, promised = tolerance(target, target.keys() - staying_down), tolerance(target, set(target))
+
+    def limit():
+        return min(tolerance(model.voters, model.up), promised)
+
+    floor = limit()
+    if floor < 0 or at_end < max(floor, 0):
         with pytest.raises(QuorumLossError):
             model.plan(target)
         return
@@ -87,7 +92,9 @@ def check(current, target, down):
         assert tolerance(model.voters, model.up) >= floor, (current, target, down, step)
         assert len(model.voters) >= min(size, len(target))
         remaining = [step for step in steps[position:] if step.action != "catch_up"]
-        assert [step for step in model.plan(target).steps if step.action != "catch_up"] == remaining
+        # A new call starts from a tolerance that the promotions have raised, and does not give it up.
+        resumed = model.plan(target, floor if at_end < limit() else None)
+        assert [step for step in resumed.steps if step.action != "catch_up"] == remaining
     assert {id: model.addresses[id] for id in model.voters} == target
     assert model.addresses.keys() - model.voters == nonvoters
 
@@ -160,4 +167,9 @@ def test_an_address_that_cannot_be_freed_is_rejected(changes, text):
 def test_a_failure_during_the_change_does_not_lower_its_limit():
     with pytest.raises(QuorumLossError, match="removing b would lower the failure tolerance below 1 .* of y"):
         plan(members("abcxy"), addresses("axy"), down="y", min_tolerance=1)
-    assert plan(members("abcxy"), addresses("axy"), down="y") == "remove b, remove c"
+
+
+def test_a_repeated_call_does_not_accept_the_tolerance_that_a_failed_future_voter_leaves():
+    with pytest.raises(QuorumLossError, match="Restart y, or leave it out"):
+        plan(members("abcxy"), addresses("axy"), down="y")
+    assert plan(members("abcxy"), addresses("ax"), down="y") == "remove y, remove b, remove c"
