@@ -83,6 +83,7 @@ class ClientContext:
         updater: The worker that runs the functions passed to ``Client.update``.
         callbacks: The worker that runs the done callbacks of futures.
         held_names: Returns the names of the locks and queues in which the client holds a grant.
+        before_close: Called when the client starts to close, while it still accepts commands.
         is_closed: Whether new calls are rejected.
         reopen: Returns a new context with the same settings for a forked child. None if the transport cannot
             be used there.
@@ -135,6 +136,7 @@ class ClientContext:
         self._streams: WeakSet[Closeable] = WeakSet()
         self._operations: WeakSet[ClientFuture[Any]] = WeakSet()
         self.held_names: Callable[[], list[str]] = list
+        self.before_close: Callable[[], None] = lambda: None
         self.is_closed = False
         self.reopen: Callable[[], ClientContext] | None = None
         self.attachment: Attachment | None = None
@@ -314,6 +316,7 @@ class ClientContext:
         """Reject new calls and let those in flight finish. Thread-safe and non-blocking."""
         if self._fork_guard.is_child or self.is_closed:
             return  # A forked child shares its connections with the parent.
+        self.before_close()
         with self._lock:
             self.is_closed = True
             readers, streams = [*self._readers.values()], [*self._streams]

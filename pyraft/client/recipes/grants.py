@@ -93,6 +93,11 @@ class GrantRequest:
         self.session = ""  # The path of the session to which the ticket belongs.
         self.is_settled = False  # The thread that sets this must complete the future.
 
+    @property
+    def is_take(self) -> bool:
+        """Whether the request is for a queue item. Only a lock has an error for its timeout."""
+        return self.timeout_error is None
+
     def finish(self, value: Any, error: BaseException | None = None) -> None:
         """Complete the future with a result or an error."""
         future = self._future()
@@ -137,6 +142,7 @@ class GrantTracker:
         context.on_alive.append(self._on_session_alive)
         context.on_end.append(self._on_session_end)
         context.held_names = self._held_names
+        context.before_close = self._cancel_takes
         self._successors: list[GrantTracker] = []
 
     def for_this_process(self) -> GrantTracker:
@@ -166,6 +172,18 @@ class GrantTracker:
     def _held_names(self) -> list[str]:
         with self._lock:
             return sorted({hold._name for hold in self._holds.values()})
+
+    def _cancel_takes(self) -> None:
+        """Withdraw the waiting requests for queue items, because the client is closing.
+
+        An item may be granted to one of them until the session ends, which would count as a failed attempt.
+        """
+        with self._lock:
+            requests = [*self._waiting.values()]
+        session = self._session.id
+        for request in requests:
+            if request.is_take and self.cancel(request):
+                request.finish(None, SessionEndedError(session))
 
     @property
     def is_session_confirmed(self) -> bool:
@@ -218,8 +236,7 @@ class GrantTracker:
             ticket = request.ticket
             self._waiting.pop(ticket, None)
         if ticket:
-            timeout = min(self.context.timeout, _MIN_ACQUIRE_TIMEOUT)
-            self.withdraw(request.name, ticket, request.session, done, timeout)
+            self._withdraw_request(request, ticket, request.session, done)
         elif done is not None:
             done(None, OutcomeUnknownError("no server confirmed that the client's session is still alive"))
         return True
@@ -276,6 +293,14 @@ class GrantTracker:
             commands.release(name, ticket), session, done, timeout, commands.withdraw(name, ticket)
         )
 
+    def _withdraw_request(
+        self, request: GrantRequest, ticket: int, session: str, done: DoneCallback | None = None
+    ) -> None:
+        if done is None and request.is_take:
+            # Closing the client waits only for a release with a callback, and would otherwise use up an attempt.
+            done = _ignore_result
+        self.withdraw(request.name, ticket, session, done, min(self.context.timeout, _MIN_ACQUIRE_TIMEOUT))
+
     def release_unused(self, hold: Hold) -> None:
         """Release a grant that no caller will use."""
         if not hold.is_gone:
@@ -327,7 +352,7 @@ class GrantTracker:
             else:
                 is_settled = request.is_settled
         if is_settled:
-            self.withdraw(request.name, ticket, self.session_path)
+            self._withdraw_request(request, ticket, self.session_path)
             return
         if grant is not None:
             self._grant(request, grant)
@@ -395,7 +420,7 @@ class GrantTracker:
             self._unconfirmed.append((request, grant))
             return _noop
         if request.is_settled:
-            return partial(self.withdraw, request.name, grant.ticket, self.session_path)
+            return partial(self._withdraw_request, request, grant.ticket, self.session_path)
         request.is_settled = True
         hold = self._holds[grant.ticket] = request.make_hold(self, request.name, grant)
         return partial(self._deliver, request, hold)
@@ -487,6 +512,10 @@ class GrantTracker:
                 return
             stream = self._stream = GrantStream(self.context, self.on_grant)
         stream.start()
+
+
+def _ignore_result(value: Any, error: BaseException | None) -> None:
+    pass
 
 
 def _noop() -> None:

@@ -10,7 +10,7 @@ from datetime import timedelta
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from pyraft import Client, ConfigError, QueueFullError
+from pyraft import Client, ConfigError, QueueFullError, SessionEndedError
 from pyraft.cli.main import main
 from pyraft.client import QueueSize
 from tests.support.clusters import WAIT_TIMEOUT, eventually
@@ -72,6 +72,25 @@ def test_grant_that_the_application_never_saw_uses_up_no_attempt(client):
     job = queue.take(WAIT_TIMEOUT).result()
     assert job.attempt == 1
     job.done().result()
+
+
+@pytest.mark.parametrize("is_canceled", [False, True], ids=["waiting", "just canceled"])
+def test_closing_a_client_uses_up_no_attempt_of_an_item_that_it_never_saw(server, client, is_canceled):
+    queue = client.queue("closing", max_attempts=1)
+    with Client(server.clients, timeout=WAIT_TIMEOUT) as worker:
+        worker._first_tracker.on_grant = lambda grant: (
+            None
+        )  # The notification is still on its way at the close.
+        waiting = worker.queue("closing").take()
+        worker.put("closing/after-the-take", b"").result()
+        queue.put(b"item").result()
+        assert queue.size().result() == QueueSize(in_progress=1)
+        if is_canceled:
+            waiting.abandon()
+
+    assert is_canceled or isinstance(waiting.exception(WAIT_TIMEOUT), SessionEndedError)
+    assert queue.size().result() == QueueSize(ready=1)
+    queue.purge().result()
 
 
 def test_coroutine_uses_delays_limits_and_purge(client):
