@@ -11,7 +11,7 @@ from pyraft.server import AccessList
 from pyraft.server.http.routes import _ROUTES
 from pyraft.store import commands
 from tests.support.browser import running_browser
-from tests.support.clusters import WAIT_TIMEOUT, Recorder
+from tests.support.clusters import WAIT_TIMEOUT, Recorder, eventually
 from tests.support.http_clusters import running, send_http
 
 KEYS, VALUES = "#keys td:nth-child(1)", "#keys td:nth-child(2) .data"
@@ -150,6 +150,13 @@ def test_custom_state_machine_is_reported_as_having_no_keys(tmp_path, browser):
         browser.open(f"http://{server.clients}/#keys")
         browser.wait_for("without a key-value store")
         assert browser.texts("#search, #keys, #pager") == []
+
+
+def test_store_beside_a_custom_state_machine_is_browsable(tmp_path, browser):
+    with running(tmp_path, 1, fsm=Recorder(), store=True) as (server,):
+        eventually(lambda: send_http(server, "PUT", "/v1/keys/colour", b"red").status == 204, "a key is put")
+        browser.open(f"http://{server.clients}/#keys")
+        browser.wait_for_texts(VALUES, ["red"])
 
 
 def test_keys_are_shown_only_while_the_token_grants_the_right(tmp_path, browser, monkeypatch):
