@@ -6,9 +6,10 @@ import errno
 import inspect
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, BinaryIO, Protocol
+from itertools import chain
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, Protocol
 
 from .errors import ConfigError
 from .runtime.introspection import signature
@@ -336,3 +337,37 @@ class FSMSnapshot(ABC):
 
     def release(self) -> None:  # noqa: B027  (optional to override)
         """Free the captured state. This method is always called once, whether or not ``persist`` was called."""
+
+
+class SnapshotStream(NamedTuple):
+    """The bytes that ``persist`` would write, in a form that a replicator can read. This class is internal.
+
+    Attributes:
+        size: The total size of the chunks.
+        chunks: Returns an iterator over the bytes. It may be called repeatedly until the snapshot is released.
+        backlog: Returns the bytes of disk space that later commits occupy because the snapshot is held.
+    """
+
+    size: int
+    chunks: Callable[[], Iterator[bytes]]
+    backlog: Callable[[], int]
+
+    def with_prefix(self, prefix: bytes) -> SnapshotStream:
+        """Return a stream of ``prefix`` followed by this stream."""
+        return SnapshotStream(len(prefix) + self.size, lambda: chain([prefix], self.chunks()), self.backlog)
+
+
+class StreamableSnapshot(FSMSnapshot):
+    """A snapshot that may know its size in advance, so that the leader can send it without writing a copy.
+
+    This interface is internal.
+    """
+
+    @abstractmethod
+    def stream(self) -> SnapshotStream | None:
+        """Return the snapshot as a stream, or None if it can only be persisted."""
+
+
+def stream_of(state: FSMSnapshot | bytes) -> SnapshotStream | None:
+    """Return ``state`` as a stream, or None if it can only be persisted. This function is internal."""
+    return state.stream() if isinstance(state, StreamableSnapshot) else None

@@ -212,7 +212,9 @@ class NodeContext(NodeServices):
         if leadership is not None:
             # A disk that stalls during compaction must also cause a failover.
             leadership.write_started_at = self.runtime.now()
-        if log.drop_prefix(upto, max_entries):
+        if self.checkpoints is not None:
+            self._compacting = self.checkpoints.compact_step(upto, max_entries)
+        elif log.drop_prefix(upto, max_entries):
             self._compacting = True
             self.inbox.put(CompactionPending())
         self._total_at_step = log.sizes.total if self._compacting else None

@@ -1,8 +1,8 @@
 """The snapshot thread of a server whose state machine is on disk.
 
 Where a snapshot would be due, it takes a checkpoint, which copies nothing. ``full_snapshots`` writes and
-removes the copies that peers and callers ask for, ``peer_snapshots`` queues the peers, and ``retention`` keeps
-the log for them. See docs/design/on-disk-state.md.
+removes the copies that peers and callers ask for, ``peer_snapshots`` queues the peers, ``peer_streams`` serves
+them without a copy, and ``retention`` keeps the log for them. See docs/design/on-disk-state.md.
 """
 
 from __future__ import annotations
@@ -16,19 +16,28 @@ from ...errors import FSMFailedError, NothingNewToSnapshotError, RaftError, Raft
 from ...futures import SnapshotFuture
 from ...snapshots.base import SnapshotMeta, SnapshotStore
 from ..apply.disk_fsm import DiskFsm
+from ..apply.events import CapturedState
 from ..rules.election import LogPosition
 from ..services import NodeServices
-from ..state.events import NodeFailed, SnapshotTaken
+from ..state.events import CompactionPending, NodeFailed, SnapshotTaken
 from ..state.leadership import Leadership, PeerReplication
 from .full_snapshots import Claim, FullSnapshots
 from .peer_snapshots import PeerSnapshots
+from .peer_streams import PeerSnapshot, PeerStreams
 from .retention import LogRetention
 from .schedule import SnapshotSchedule
 from .snapshotter import Snapshotter, _Grown, _Reconfigured, _Requested, _Result, _Stop
 from .startup import list_snapshots
+from .user_restore import UserRestoreRequest
 
 if TYPE_CHECKING:
     from ..replication.snapshot_sender import SnapshotProvider
+
+_PAUSE_FACTOR = 4
+"""The pause between the steps of a compaction, as a multiple of a step's duration.
+
+A command passes through the main threads several times, and would otherwise wait for a step each time.
+"""
 
 
 class Checkpointer(Snapshotter):
@@ -49,10 +58,15 @@ class Checkpointer(Snapshotter):
         self._retention = LogRetention(node)
         self._full = FullSnapshots(node, store, self._retention)
         self._peers = PeerSnapshots(node, self._retention, self._wake)
+        self._streams = PeerStreams(node, disk.directory, self._retention, self._wake)
         self._single_use: set[SnapshotFuture] = set()  # accessed from any thread
         self._is_syncing = False
         self._is_held_back = False  # whether a peer has limited the latest compaction; set by the main thread
         self._compact_at = 0.0  # when to resume a compaction that was held back
+        self._step_at: float | None = (
+            None  # when the next step of a compaction is due; set by the main thread
+        )
+        self._last_at_step: int | None = None  # the log's last index at the previous step; main thread only
         disk.on_installed = self._publish
 
     # -- called from other threads --
@@ -83,9 +97,9 @@ class Checkpointer(Snapshotter):
 
     def _open_for_peer(self, replication: PeerReplication) -> tuple[SnapshotMeta, BinaryIO]:
         """Wait for a snapshot for the peer. Runs on its replicator thread."""
-        meta = self._peers.wait(replication, lambda: self._stop_requested)
+        meta, open_snapshot = self._peers.wait(replication, lambda: self._stop_requested)
         try:
-            return meta, self._open_state(meta)
+            return meta, open_snapshot()
         except Exception as error:
             self._full.mark_unreadable(meta)  # the next request gets a new snapshot
             raise StorageError(f"failed to read snapshot {meta.id}: {error}") from error
@@ -116,13 +130,32 @@ class Checkpointer(Snapshotter):
         self._is_held_back = True
         return needed - 1
 
+    def compact_step(self, upto: int, max_entries: int) -> bool:
+        """Delete one batch of entries, and return whether a ``CompactionPending`` event will follow.
+
+        Raises:
+            StorageError: If the log store fails. The server must stop.
+        """
+        node, log = self._node, self._node.state.log
+        appended = 0 if self._last_at_step is None else log.last.index - self._last_at_step
+        started_at = node.runtime.now()
+        has_more = log.drop_prefix(upto, max_entries)
+        self._last_at_step = log.last.index if has_more else None
+        if has_more and 2 * appended > max_entries:  # with pauses, the log might outgrow the compaction
+            node.inbox.put(CompactionPending())
+        elif has_more:
+            now = node.runtime.now()
+            self._step_at = now + min(_PAUSE_FACTOR * (now - started_at), node.config.heartbeat_timeout)
+            self._wake()
+        return has_more
+
     # -- snapshot thread --
 
     def run(self) -> None:
         try:
             check_at = self._schedule.start(self._newest)
             while not self._stopping:
-                event = self._inbox.take(min(check_at, self._clean_up()))
+                event = self._inbox.take(min(check_at, self._clean_up(), self._resume_compaction()))
                 if isinstance(event, _Stop):
                     return
                 is_due = self._node.runtime.now() >= check_at
@@ -136,12 +169,18 @@ class Checkpointer(Snapshotter):
         finally:
             self._inbox.close(self._dispose)
             self._fail_all()
+            self._streams.release_all()
+
+    def _restore(self, event: UserRestoreRequest) -> None:
+        # A rejected backup reopens the state, and no file of the closed state may outlive that.
+        self._streams.release_all()
+        super()._restore(event)
 
     def _serve_requests(self) -> None:
         while (self._restores or self._requests or self._peers.has_requests) and not self._stopping:
             super()._serve_requests()
             if self._peers.has_requests and not self._stopping:
-                self._peers.serve(self._snapshot_for_peers)
+                self._peers.serve(self._snapshot_for_peer)
             # Waiting for the FSM thread discards wake-ups, and the log's growth causes only one.
             self._schedule.reset_threshold(self._newest)
             self.on_applied()
@@ -206,7 +245,8 @@ class Checkpointer(Snapshotter):
         before, full = self._newest, self._full
         try:
             at = self._position(0)
-            meta = full.find(lambda meta: meta.index == at.index and full.is_readable(meta)) or self._write()
+            meta = full.find(lambda meta: meta.index == at.index and full.is_readable(meta))
+            meta = meta or self._write(self._capture(0))
             self._checkpoint(meta, self._claim(meta))
         except RaftError as error:
             for future in self._served:
@@ -233,28 +273,34 @@ class Checkpointer(Snapshotter):
 
         return finish
 
-    def _snapshot_for_peers(self, check_wanted: Callable[[], None]) -> SnapshotMeta:
-        """Return a snapshot for peers, which is written only if the log does not continue from any."""
+    def _snapshot_for_peer(self, peer: PeerReplication, check_wanted: Callable[[], None]) -> PeerSnapshot:
+        """Return a snapshot that the log continues from. One is written only if the state cannot be streamed."""
+        if streamed := self._streams.find(peer):
+            return streamed
         at = self._position(0)
         meta = self._full.find(lambda meta: meta.index <= at.index and self._retention.can_continue(meta))
         if meta is None:
-            meta = self._write(check_wanted)
+            captured = self._capture(0)
+            if streamed := self._streams.add(peer, captured):
+                return streamed
+            meta = self._write(captured, check_wanted)
             if meta.id not in [kept.id for kept in list_snapshots(self._store)]:
                 raise StorageError(
                     f"{type(self._store).__name__} did not keep it. An on-disk state machine needs a snapshot "
                     "store that keeps snapshots, because its log is compacted without one"
                 )
-        return meta
+        return PeerSnapshot(meta, partial(self._open_state, meta))
 
-    def _write(self, check_wanted: Callable[[], None] = lambda: None) -> SnapshotMeta:
-        """Write a full snapshot of the current state, unless the server stops or ``check_wanted`` raises."""
+    def _write(
+        self, captured: CapturedState, check_wanted: Callable[[], None] = lambda: None
+    ) -> SnapshotMeta:
+        """Write ``captured`` to the store, unless the server stops or ``check_wanted`` raises."""
 
         def check() -> None:
             if self._stop_requested:
                 raise self._node.shut_down_error()
             check_wanted()
 
-        captured = self._capture(0)
         self._is_persisting = True
         try:
             return self._full.write(captured, check)
@@ -262,6 +308,17 @@ class Checkpointer(Snapshotter):
             self._is_persisting = False
 
     # cleaning up
+
+    def _resume_compaction(self) -> float:
+        """Let the main thread take the next step if its pause is over, and return when to check again."""
+        step_at = self._step_at
+        if step_at is None:
+            return inf
+        if self._node.runtime.now() < step_at:
+            return step_at
+        self._step_at = None  # the main thread sets it again only after the event
+        self._node.inbox.put(CompactionPending())
+        return inf
 
     def _clean_up(self) -> float:
         """Remove the snapshots and entries that nobody needs any longer, and return when to check again."""
@@ -274,6 +331,7 @@ class Checkpointer(Snapshotter):
                 self._publish(node.state.checkpoint)
         self._retention.expire()
         is_waiting = self._peers.expire_failure() or self._is_held_back
+        is_waiting |= self._streams.release_unneeded()
         leadership = self._leadership()
         try:
             is_waiting |= self._full.remove_unneeded(list(leadership.peers.values()) if leadership else ())

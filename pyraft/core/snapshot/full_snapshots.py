@@ -27,6 +27,12 @@ _RESERVE_BYTES = 64 * 1024 * 1024
 _CHECK_INTERVAL_BYTES = 1024 * 1024
 
 
+def has_room(node: NodeServices, directory: str, size: int) -> bool:
+    """Return whether ``size`` more bytes in ``directory`` would leave enough space for the log and the state."""
+    room = node.runtime.disk_room(directory)
+    return room is None or room[0] - size >= min(_RESERVE_BYTES, room[1] // 20)
+
+
 @dataclass(slots=True)
 class Claim:
     """A caller's interest in a snapshot. A single-use claim ends when the snapshot is opened."""
@@ -123,8 +129,7 @@ class FullSnapshots:
     def _check_room(self, size: int) -> None:
         """Abort a snapshot before it fills the disk, which would stop the server."""
         directory = self._store.directory
-        room = self._node.runtime.disk_room(directory) if isinstance(directory, str) else None
-        if room is not None and room[0] - size < min(_RESERVE_BYTES, room[1] // 20):
+        if isinstance(directory, str) and not has_room(self._node, directory, size):
             raise StoreFullError(
                 f"the disk that holds {directory} is too full for a copy of the state. The partial snapshot "
                 "was discarded. Free up disk space"

@@ -6,16 +6,17 @@ See docs/design/on-disk-state.md.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from ...errors import RaftError, RaftShutdownError, StorageError, StoreFullError
-from ...snapshots.base import SnapshotMeta
 from ..services import NodeServices
 from ..state.leadership import PeerReplication
+from .peer_streams import PeerSnapshot
 from .retention import LogRetention
-from .snapshotter import _drain
 
 _TOPIC = "snapshot for a peer"
+
+_Obtain = Callable[[PeerReplication, Callable[[], None]], PeerSnapshot]
 
 
 class _PeerGoneError(StorageError):
@@ -27,7 +28,7 @@ class _Request:
 
     def __init__(self, replication: PeerReplication, node: NodeServices) -> None:
         self.replication = replication
-        self.result: SnapshotMeta | RaftError | None = None
+        self.result: PeerSnapshot | RaftError | None = None
         self.done = node.runtime.signal()
 
 
@@ -46,7 +47,7 @@ class PeerSnapshots:
     def has_requests(self) -> bool:
         return bool(self._requests)
 
-    def wait(self, replication: PeerReplication, is_stopping: Callable[[], bool]) -> SnapshotMeta:
+    def wait(self, replication: PeerReplication, is_stopping: Callable[[], bool]) -> PeerSnapshot:
         """Request a snapshot for the peer and wait for it. Runs on the peer's replicator thread.
 
         Raises:
@@ -58,34 +59,32 @@ class PeerSnapshots:
         while not request.done.wait(self._node.config.heartbeat_timeout / 10):
             if not replication.alive or is_stopping():
                 raise StorageError("replication ended while a snapshot was being written")
-        if not isinstance(request.result, SnapshotMeta):
+        if not isinstance(request.result, PeerSnapshot):
             raise StorageError(f"no snapshot can be sent to it: {request.result}")
         return request.result
 
-    def serve(self, obtain: Callable[[Callable[[], None]], SnapshotMeta]) -> None:
-        """Give all waiting peers the same snapshot.
+    def serve(self, obtain: _Obtain) -> None:
+        """Give each waiting peer a snapshot.
 
         Args:
-            obtain: Finds or writes a snapshot. While it writes, it calls its argument, which raises once no
-                peer is waiting any longer.
+            obtain: Finds, captures or writes a snapshot for a peer. While it writes, it calls its second
+                argument, which raises once no peer is waiting any longer.
         """
-        requests = list(_drain(self._requests))
-        result = self._attempt(requests, obtain)
-        for request in requests:
-            if isinstance(result, SnapshotMeta):
-                self._retention.add(request.replication, result)
+        for _ in range(len(self._requests)):
+            request = self._requests.popleft()
+            result = self._attempt(request, obtain)
+            if isinstance(result, PeerSnapshot):
+                self._retention.add(request.replication, result.meta)
             request.result = result
             request.done.set()
 
-    def _attempt(
-        self, requests: Sequence[_Request], obtain: Callable[[Callable[[], None]], SnapshotMeta]
-    ) -> SnapshotMeta | RaftError:
+    def _attempt(self, request: _Request, obtain: _Obtain) -> PeerSnapshot | RaftError:
         node = self._node
 
         def check_wanted() -> None:
-            # A peer whose request arrived in the meantime can use this snapshot too.
-            waiting = [*requests, *self._requests.copy()]
-            if not any(self._retention.is_responding(request.replication) for request in waiting):
+            # The other waiting peers can use a written snapshot too.
+            waiting = [request, *self._requests.copy()]
+            if not any(self._retention.is_responding(other.replication) for other in waiting):
                 raise _PeerGoneError("it is not responding")
 
         started_at = node.runtime.now()
@@ -93,7 +92,7 @@ class PeerSnapshots:
             return self._failure[0]
         try:
             check_wanted()
-            meta = obtain(check_wanted)
+            snapshot = obtain(request.replication, check_wanted)
         except (_PeerGoneError, RaftShutdownError) as error:
             return error
         except RaftError as error:
@@ -104,7 +103,7 @@ class PeerSnapshots:
             node.problems.set_problem(_TOPIC, f"{cause} the snapshot that a peer is waiting for: {error}")
             return error
         self._clear_failure()
-        return meta
+        return snapshot
 
     def expire_failure(self) -> bool:
         """Stop reporting a failure if no peer has asked again, and return whether one is still reported."""

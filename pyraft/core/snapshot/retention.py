@@ -6,13 +6,15 @@ meantime, the peer would need another snapshot as soon as it had installed the f
 
 from __future__ import annotations
 
+from math import inf
+
 from ...snapshots.base import SnapshotMeta
 from ..services import NodeServices
 from ..state.leadership import PeerReplication
 
 _SILENT_TIMEOUTS = 10
 """Election timeouts without a response after which nothing is kept for a peer."""
-_MIN_BYTES = 64 * 1024 * 1024
+MIN_BYTES = 64 * 1024 * 1024
 """The size up to which the log is kept even if the snapshot is smaller."""
 
 
@@ -35,9 +37,13 @@ class LogRetention:
         """Return the index of the oldest entry that a peer is to continue from, or None."""
         return min(filter(None, (self._needed(*given) for given in self._given.items())), default=None)
 
-    def is_responding(self, replication: PeerReplication) -> bool:
-        """Return whether this server still replicates to the peer and has heard from it recently."""
-        silent_s = self._node.runtime.now() - replication.contact
+    def is_responding(self, replication: PeerReplication, progress_at: float = -inf) -> bool:
+        """Return whether this server still replicates to the peer and has heard from it recently.
+
+        Args:
+            progress_at: When a transfer to the peer last made progress, which counts as a response.
+        """
+        silent_s = self._node.runtime.now() - max(replication.contact, progress_at)
         return replication.alive and silent_s < _SILENT_TIMEOUTS * self._node.config.election_timeout
 
     def can_continue(self, meta: SnapshotMeta) -> bool:
@@ -56,4 +62,4 @@ class LogRetention:
 
     def _is_worthwhile(self, index: int, meta: SnapshotMeta) -> bool:
         """Return whether sending the entries after ``index`` is cheaper than sending a new snapshot."""
-        return self._node.state.log.sizes.bytes_after(index) <= max(meta.size, _MIN_BYTES)
+        return self._node.state.log.sizes.bytes_after(index) <= max(meta.size, MIN_BYTES)

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 PIECE_BYTES = 512 * 1024
 """The chunk size for reading, verifying and writing."""
+_SMALL_BUFFER_BYTES = 64 * 1024
 _EVICT_BYTES = 4 * 1024 * 1024
 
 
@@ -85,7 +86,10 @@ def open_checked(file: io.FileIO, expected: ExpectedFile, *, evict: bool = False
         evict: Whether to drop the data from the page cache once it is read. The copy that the caller makes
             then reuses those pages, instead of displacing the pages of a state on disk.
     """
-    return io.BufferedReader(_CheckedFile(file, expected, evict), PIECE_BYTES)
+    # A caller that makes a copy reads large chunks, which bypass a small buffer.
+    return io.BufferedReader(
+        _CheckedFile(file, expected, evict), _SMALL_BUFFER_BYTES if evict else PIECE_BYTES
+    )
 
 
 class _CheckedFile(io.RawIOBase):

@@ -17,10 +17,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from io import BufferedReader, RawIOBase
+from itertools import chain, islice
 from typing import Any, BinaryIO, cast
 
 from ...errors import ConfigError, CorruptStoreError, UnsupportedProtocolError
-from ...fsm import FSMSnapshot
+from ...fsm import FSMSnapshot, SnapshotStream, StreamableSnapshot, stream_of
 from ...snapshots.base import SnapshotSink
 from ..codec import pack, unpack
 from ..session_table import SessionState, SessionTable
@@ -52,7 +53,7 @@ def wrap_snapshot(table: SessionTable, captured: FSMSnapshot | bytes, is_store: 
     return SessionsSnapshot(notice + MAGIC, header, sessions, table.is_pristine(), captured)
 
 
-class SessionsSnapshot(FSMSnapshot):
+class SessionsSnapshot(StreamableSnapshot):
     """A point-in-time copy of the sessions, together with the inner state machine's snapshot."""
 
     def __init__(
@@ -85,6 +86,15 @@ class SessionsSnapshot(FSMSnapshot):
             self._inner.persist(sink)
         else:
             sink.write(self._inner)
+
+    def stream(self) -> SnapshotStream | None:
+        """Return the bytes of ``persist`` as a stream, if the inner snapshot has one."""
+        inner = stream_of(self._inner)
+        if inner is None:
+            return None
+        if self._can_omit_table and bytes(islice(chain.from_iterable(inner.chunks()), len(MAGIC))) != MAGIC:
+            return inner
+        return inner.with_prefix(b"".join(self._pieces()))
 
     def _pieces(self) -> Iterator[bytes]:
         yield self._prefix

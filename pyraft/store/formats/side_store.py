@@ -18,7 +18,7 @@ from io import BytesIO, RawIOBase
 from typing import Any, BinaryIO
 
 from ...errors import REJOIN, ConfigError, CorruptStoreError
-from ...fsm import FSMSnapshot
+from ...fsm import FSMSnapshot, SnapshotStream, StreamableSnapshot, stream_of
 from ...log import Log
 from ...snapshots.base import SnapshotSink
 from ..codec import pack, unpack
@@ -54,7 +54,7 @@ class _CallbackSink(SnapshotSink):
         pass
 
 
-class CombinedSnapshot(FSMSnapshot):
+class CombinedSnapshot(StreamableSnapshot):
     """A point-in-time copy of the store, followed by that of the other state machine."""
 
     def __init__(self, store: FSMSnapshot, inner: FSMSnapshot | bytes) -> None:
@@ -63,12 +63,24 @@ class CombinedSnapshot(FSMSnapshot):
 
     def persist(self, sink: SnapshotSink) -> None:
         """Write the chunks of the store, and then the other snapshot."""
-        self._store.persist(_CallbackSink(lambda data: sink.write(len(data).to_bytes(_LENGTH_BYTES) + data)))
-        sink.write(bytes(_LENGTH_BYTES))
+        self._write_store(sink.write)
         if isinstance(self._inner, FSMSnapshot):
             self._inner.persist(sink)
         else:
             sink.write(self._inner)
+
+    def stream(self) -> SnapshotStream | None:
+        """Return the bytes of ``persist`` as a stream, if the other snapshot has one."""
+        inner = stream_of(self._inner)
+        if inner is None:
+            return None
+        pieces: list[bytes] = []
+        self._write_store(pieces.append)
+        return inner.with_prefix(b"".join(pieces))
+
+    def _write_store(self, write: Callable[[bytes], object]) -> None:
+        self._store.persist(_CallbackSink(lambda data: write(len(data).to_bytes(_LENGTH_BYTES) + data)))
+        write(bytes(_LENGTH_BYTES))
 
     def release(self) -> None:
         """Release both copies."""

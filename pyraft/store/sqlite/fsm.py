@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from ...errors import ConfigError, CorruptStoreError
-from ...fsm import Digest, FSMSnapshot, OnDiskFSM
+from ...fsm import Digest, FSMSnapshot, OnDiskFSM, SnapshotStream, StreamableSnapshot
 from ...log import Log
 from ...runtime.fs import make_directory, sync_directory, write_durably
 from .database import CHUNK_BYTES, Database, View
@@ -369,13 +369,16 @@ class _Files:
                 (self._directory / name).unlink(missing_ok=True)
 
 
-class _Snapshot(FSMSnapshot):
+class _Snapshot(StreamableSnapshot):
     def __init__(self, view: View) -> None:
         self._view = view
 
     def persist(self, sink: SnapshotSink) -> None:
         for chunk in self._view.chunks():
             sink.write(chunk)
+
+    def stream(self) -> SnapshotStream:
+        return SnapshotStream(self._view.size, self._view.chunks, self._view.backlog)
 
     def release(self) -> None:
         self._view.release()

@@ -16,10 +16,12 @@ from pathlib import Path
 
 import pytest
 
-from pyraft import ConfigError, CorruptStoreError, Log, LogType
-from pyraft.fsm import capture_digest
+from pyraft import ConfigError, CorruptStoreError, Log, LogType, Sessions
+from pyraft.fsm import capture_digest, disk_state, stream_of
 from pyraft.store import SqliteFSM, query
+from pyraft.store.extensions import enable_store, open_session
 from pyraft.store.sqlite import database
+from pyraft.store.versions import MAX_VERSION, raise_version
 
 
 class Script(SqliteFSM):
@@ -288,6 +290,33 @@ def test_a_snapshot_shows_its_commit_whatever_happens_to_the_wal(opened, seed):
             snapshot, expected = pending.pop(rng.randrange(len(pending)))
             target.restore(persisted(snapshot))
             assert digest(target) == expected
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [[], [open_session(10.0)], [raise_version(MAX_VERSION), enable_store()]],
+    ids=["no table", "sessions", "store"],
+)
+def test_a_stream_has_the_bytes_of_the_persisted_snapshot_each_time(tmp_path, entries):
+    fsm = Script()
+    sessions = Sessions(fsm, store=True)
+    with closing(disk_state(sessions)) as state:
+        state.open(str(tmp_path))
+        for index, extensions in enumerate(entries, 1):
+            sessions.apply(Log(index, 1, LogType.COMMAND, b"", extensions))
+        state.commit({})
+        insert_large(fsm, 1, 700_000)
+        snapshot = sessions.snapshot()
+        stream = stream_of(snapshot)
+        first, backlog = b"".join(stream.chunks()), stream.backlog()
+        for number in 2, 3:
+            insert_large(fsm, number, 700_000)
+
+        assert stream.backlog() > backlog + 700_000
+        assert first == b"".join(stream.chunks()) == persisted(snapshot).read()
+        assert stream.size == len(first)
+        assert first.startswith(b"SQLite") == (not entries)
+        assert sessions._table.has_side_store == (len(entries) == 2)
 
 
 def test_a_snapshot_outlives_a_restore_and_a_close(opened):
