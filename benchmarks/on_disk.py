@@ -279,6 +279,37 @@ def _copy_seconds(source: Path, target: Path) -> float:
     return seconds
 
 
+def _receive_file(listener: socket.socket, target: Path) -> None:
+    buffer = memoryview(bytearray(1 << 20))
+    with listener.accept()[0] as connection, target.open("wb") as file:
+        connection.sendall(b"r")
+        while size := connection.recv_into(buffer):
+            file.write(buffer[:size])
+        file.flush()
+        os.fsync(file.fileno())
+        connection.sendall(b"d")
+
+
+def _send_seconds(source: Path, target: Path) -> float:
+    """Return how long it takes to send a file to another process, until that process has fsynced it."""
+    with socket.create_server(("127.0.0.1", 0)) as listener, source.open("rb") as file:
+        receiver = multiprocessing.get_context("spawn").Process(
+            target=_receive_file, args=(listener, target), daemon=True
+        )
+        receiver.start()
+        with socket.create_connection(listener.getsockname(), _TIMEOUT) as connection:
+            connection.recv(1)  # The receiver's startup does not count.
+            start = time.perf_counter()
+            connection.sendfile(file)
+            connection.shutdown(socket.SHUT_WR)
+            if not connection.recv(1):
+                raise OSError(f"the receiver failed to store {target}")
+            seconds = time.perf_counter() - start
+    receiver.join()
+    target.unlink()
+    return seconds
+
+
 def _describe(latencies: list[float]) -> str:
     return f"{1e3 * max(latencies):.1f} ms (median {1e3 * statistics.median(latencies):.1f} ms)"
 
@@ -345,6 +376,9 @@ def _measure_rebuild(cluster: Cluster, leader: str, follower: str, rows: int) ->
     cluster.kill(follower)
     database = next((cluster.home / follower / "state").glob("*.sqlite"))
     copy = statistics.median(_copy_seconds(database, cluster.home / "copy") for _ in range(3))
+    cluster.call(leader, "start_writing", rows)
+    sent = statistics.median(_send_seconds(database, cluster.home / "copy") for _ in range(3))
+    cluster.call(leader, "stop_writing")
     shutil.rmtree(cluster.home / follower)
     cluster.call(leader, "start_writing", rows)
     cluster.start(follower)
@@ -355,10 +389,14 @@ def _measure_rebuild(cluster: Cluster, leader: str, follower: str, rows: int) ->
     latencies = cluster.call(leader, "stop_writing")
     steps = [sender["times"]["snapshot"], receiver["times"]["received"], receiver["times"]["restored"], end]
     rebuild = end - min(start, steps[0])
-    _report("Copy of the database file, with fsync", f"{copy:.2f} s")
-    _report("Rebuild of a wiped member under writes", f"{rebuild:.2f} s ({copy / rebuild:.2f} of that speed)")
+    _report("Local copy of the database file, with fsync, without writes", f"{copy:.2f} s")
+    _report("Copy over loopback TCP to another process, with fsync, under writes", f"{sent:.2f} s")
+    _report("Rebuild of a wiped member under writes", f"{rebuild:.2f} s")
     _report(
-        "Of that: write and send the snapshot, load it, catch up",
+        "Its speed relative to the local and the TCP copy", f"{copy / rebuild:.2f} and {sent / rebuild:.2f}"
+    )
+    _report(
+        "Its steps: send and store the snapshot, load and check it, catch up",
         ", ".join(f"{later - earlier:.2f} s" for earlier, later in pairwise(steps)),
     )
     _report(
