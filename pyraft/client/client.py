@@ -320,7 +320,7 @@ class Client:
         """
         return self._send("write", commands.write(puts, deletes, expect))
 
-    def add(self, key: str, amount: int = 1, *, ttl: float | None = None) -> RaftFuture[int]:
+    def add(self, key: str, amount: int = 1, *, ttl: Duration | None = None) -> RaftFuture[int]:
         """Add ``amount`` to a counter atomically, and return a future of the new value.
 
         The counter is stored as decimal text. A missing key counts as 0.

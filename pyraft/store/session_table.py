@@ -218,8 +218,8 @@ class SessionTable:
         return session.admit() or pack_refusal(command_error(TOO_MANY_UNACKNOWLEDGED))
 
     def key_ttls(self) -> dict[int, float]:
-        """Return the TTL of each session that has no client, and thus holds keys with a TTL. Thread-safe."""
-        return {id: session.ttl for id, session in self.open.copy().items() if not session.next}
+        """Return the TTL of each session that has no client, and thus holds keys with a TTL."""
+        return {id: session.ttl for id, session in self.open.items() if not session.next}
 
     def is_pristine(self) -> bool:
         """Return whether the table is in its initial state, so that a snapshot can omit it."""

@@ -177,10 +177,6 @@ class Sessions(ConfigurationStore, BackupRewriter):
         """
         return dict(self._table.ended)
 
-    def _key_ttls(self) -> dict[int, float]:
-        """Return the TTLs of keys by their session, for an export."""
-        return self._table.key_ttls()
-
     def is_open(self, session: int, answered_below: int = 0, ttl: float = 0.0) -> bool:
         """Return whether ``session`` is currently open. Thread-safe.
 

@@ -238,10 +238,13 @@ class Store(BatchingFSM):
         with self._lock:
             return self._table.cells.get(key)
 
-    def _capture_cells(self, prefix: str) -> tuple[int, list[tuple[str, Cell]]]:
-        """Return the log index and the sorted keys under ``prefix`` with their cells, for an export."""
+    def _capture_cells(
+        self, prefix: str, find: Callable[[int], T]
+    ) -> tuple[int, list[tuple[str, Cell]], dict[int, T]]:
+        """Return the log index, the sorted keys under ``prefix``, and ``find(session)`` for their sessions."""
         with self._lock:
-            return self._index, list(self._table.all(prefix))
+            cells = list(self._table.all(prefix))
+            return self._index, cells, {cell[2]: find(cell[2]) for _, cell in cells if cell[2]}
 
     def _get_with_owner(self, key: str, find: Callable[[int], T]) -> tuple[Entry | None, int, T | None]:
         """Return the entry and the session of ``key``, and ``find(session)`` as of the same log index."""

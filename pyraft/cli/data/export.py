@@ -6,6 +6,7 @@ corrupt backup prints nothing.
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
 import time
@@ -50,6 +51,8 @@ def export(options: Namespace) -> int:
         summary += f"; {kinds['ttl']} with a ttl"
     if kinds["ephemeral"]:
         summary += f"; {kinds['ephemeral']} ephemeral, which `pyraft import` skips"
+    if not kinds and not options.backup and os.path.isfile(prefix):
+        summary += f"; to read the file {printable(prefix)!r}, pass it with --backup"
     print_safely(summary, sys.stderr)
     return SUCCESS
 

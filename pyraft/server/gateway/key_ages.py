@@ -27,6 +27,7 @@ from ...store import Entry, Page, Sessions, Store, commands
 from ...store.changes import with_ttl
 from ...store.codec import pack, unpack
 from ...store.session_table import SessionState
+from ...store.table import Cell
 from ...store.versions import KEY_OPTIONS
 from .proposals import VERSION
 
@@ -140,13 +141,22 @@ class KeyAges:
             page.entries[position] = self._with_ttl(page.entries[position], session, state)
         return page
 
+    def capture(self, prefix: str) -> tuple[int, list[tuple[str, Cell]], dict[int, float | None]]:
+        """Return the log index, all keys under ``prefix``, and their remaining TTLs by session."""
+        index, cells, owners = self._store._capture_cells(prefix, self._find_session)
+        return index, cells, {session: self._remaining(session, state) for session, state in owners.items()}
+
     def _find_session(self, session: int) -> SessionState | None:
         return self._sessions._table.open.get(session)
 
     def _with_ttl(self, entry: Entry, session: int, state: SessionState | None) -> Entry:
+        ttl = self._remaining(session, state)
+        return entry if ttl is None else with_ttl(entry, ttl)
+
+    def _remaining(self, session: int, state: SessionState | None) -> float | None:
         if state is None:  # The entry that deletes the key is being applied.
-            return with_ttl(entry, 0.0)
-        return entry if state.next else with_ttl(entry, round(max(state.ttl - self.age(session), 0.0), 3))
+            return 0.0
+        return None if state.next else round(max(state.ttl - self.age(session), 0.0), 3)
 
     # -- expiry thread ---------------------------------------------------------------------------
 

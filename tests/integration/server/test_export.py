@@ -80,6 +80,12 @@ def test_round_trip_keeps_bytes_and_ttls_and_reports_ephemeral_keys(client, cli,
         assert 3000 < json.loads(cli("export", "p/ttl").out)["ttl"] <= 3600
 
 
+def test_export_has_the_remaining_ttl(client, cli):
+    client.put("a", b"1", ttl=3600).result()
+    remaining = eventually(lambda: (ttl := client.get("a").result().ttl) < 3600 and ttl, "the key has aged")
+    assert 3000 < json.loads(cli("export").out)["ttl"] <= remaining
+
+
 def test_existing_keys_are_replaced_or_skipped_and_counted(client, cli):
     data = TEXT.encode() + b'{"key": "c", "value": "new", "ttl": "10m"}'
     client.write({"a": b"old", "c": b"old"}).result()
@@ -149,6 +155,7 @@ def test_wrong_files_are_explained(client, cli, tmp_path):
     cli("backup", backup)
     assert "export --backup" in cli("import", backup, code=2).err
     assert "standard input is empty" in cli("import").err
+    assert "pass it with --backup" in cli("export", backup).err
     assert "compressed" in cli("import", stdin=gzip.compress(TEXT.encode()), code=2).err
     assert "No such file" in cli("import", tmp_path / "missing", code=2).err
     assert "No such file" in cli("export", "--backup", tmp_path / "missing", code=2).err

@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator
 
-from ....store import Sessions, Store
+from ....store import Store
 from ....store.formats.key_lines import encode_line
 from ....store.table import Cell
 from ...gateway.gateway import Gateway
-from ...gateway.sessions import MIN_TTL
 from ..messages import HttpError, Request, Response
 from ..reads import read_store
 
@@ -19,15 +18,10 @@ _CHUNK_BYTES = 64 * 1024
 
 
 async def export_keys(gateway: Gateway, request: Request, name: str) -> Response:
-    def capture(store: Store) -> tuple[int, list[tuple[str, Cell]], dict[int, float]]:
+    def capture(store: Store) -> tuple[int, list[tuple[str, Cell]], dict[int, float | None]]:
         _check_capacity(gateway)
-        # Commands continue in between, and may start or end a session, so read the TTLs on both sides.
-        before = _ttls(gateway)
-        index, cells = store._capture_cells(request.query.get("prefix", ""))
-        ttls = before | _ttls(gateway)
-        if (ages := gateway.ages) is not None:  # An import accepts no TTL below the minimum.
-            ttls = {id: max(round(ttl - ages.age(id), 3), MIN_TTL) for id, ttl in ttls.items()}
-        return index, cells, ttls
+        prefix = request.query.get("prefix", "")
+        return gateway.ages.capture(prefix) if gateway.ages else store._capture_cells(prefix, lambda _: None)
 
     index, cells, ttls = await read_store(gateway, request, capture)
     # The count lets a client detect a response that a proxy has cut off at the end of a line.
@@ -39,12 +33,8 @@ async def export_keys(gateway: Gateway, request: Request, name: str) -> Response
     return Response(200, b"", headers, _chunks(gateway, cells, ttls))
 
 
-def _ttls(gateway: Gateway) -> dict[int, float]:
-    return gateway.fsm._key_ttls() if isinstance(gateway.fsm, Sessions) else {}
-
-
 async def _chunks(
-    gateway: Gateway, cells: list[tuple[str, Cell]], ttls: dict[int, float]
+    gateway: Gateway, cells: list[tuple[str, Cell]], ttls: dict[int, float | None]
 ) -> AsyncGenerator[bytes, None]:
     _check_capacity(gateway)  # Other exports may have started since the first check.
     gateway.requests.exports += 1
