@@ -136,6 +136,15 @@ def test_page_follows_changes_and_keeps_a_value_expanded(server, browser):
     browser.wait_for_texts(VALUES, ["b" * 300])
 
 
+def test_key_with_a_ttl_shows_when_it_expires(server, browser):
+    write(server, {"ttl/permanent": b"value"})
+    assert send_http(server, "PUT", "/v1/keys/ttl/temporary?ttl=19800", b"value").status == 204
+
+    browser.open(f"http://{server.clients}/#keys?prefix=ttl/")
+
+    browser.wait_for_texts(KEYS, ["ttl/permanent", "ttl/temporary\nexpires in 5 h"])
+
+
 def test_keys_are_listed_by_a_member_that_rejects_truncation(server, browser, monkeypatch):
     change_listing(monkeypatch, parameters=("prefix", "after", "limit", "max_age"))
 
