@@ -49,6 +49,7 @@ from .faults.profiles import (
 )
 from .harness.trace import Recorder
 from .service.actors import ROLES, JobUser
+from .service.beside import BESIDE
 from .service.cluster import ServiceCluster
 from .service.faults import CORE_FAULTS, SERVICE_FAULTS, draw_service_faults
 from .service.limits import TightLimits
@@ -64,6 +65,7 @@ _VERSION = 1
 _MAX_SERVERS = 25
 _EPISODE_PROBABILITY = 0.25  # the probability that a seed runs episodes instead of other faults
 _JOBS_PROBABILITY = 0.3  # of the seeds of the service workload
+_BESIDE_PROBABILITY = 0.2  # of the seeds of the service workload
 _TIGHT_LIMITS_PROBABILITY = 0.25  # of the seeds of the service workload
 _MAX_COMMAND_BYTES = 1000  # bytes; longer than any KvFsm command
 
@@ -151,6 +153,7 @@ class Scenario:
         workload: "core" submits commands directly to ``Raft``. "service" runs real clients against the
             gateway and ``Sessions(Store())``; a client's position then determines what it does. "on-disk"
             is like "core", with ``Sessions(OnDiskKvFsm())`` as the default state machine.
+        beside: For the service workload, "memory" or "disk" runs the store beside a ``KvFsm`` that is kept there.
 
     Raises:
         ConfigError: If a value is invalid.
@@ -170,6 +173,7 @@ class Scenario:
     note: str = ""
     limits: dict[str, int] = field(default_factory=dict)
     workload: str = "core"
+    beside: str = ""
 
     def __post_init__(self) -> None:
         if not _is_integer(self.seed):
@@ -196,6 +200,10 @@ class Scenario:
         if is_service and self.fsm:
             raise ConfigError(
                 "the service workload runs Sessions(Store()), so it cannot be combined with fsm"
+            )
+        if self.beside != "" and not (is_service and self.beside in tuple(BESIDE)):
+            raise ConfigError(
+                f"beside must be {' or '.join(BESIDE)} and requires the service workload, got {self.beside!r}"
             )
         for spec in self.faults:
             if KIND_OF[spec.kind] in (CORE_FAULTS if is_service else SERVICE_FAULTS):
@@ -457,7 +465,16 @@ def _with_service(scenario: Scenario, faults: list[Fault]) -> Scenario:
         clients=tuple(clients),
         faults=tuple(FaultSpec(fault.name, fault.every, fault.lasting) for fault in faults),
     )
-    return _with_tight_limits(scenario)
+    return _with_state_machine(_with_tight_limits(scenario))
+
+
+def _with_state_machine(scenario: Scenario) -> Scenario:
+    """Return ``scenario``, sometimes changed so that the store runs beside another state machine."""
+    rng = Random(f"scenario/{scenario.seed}/beside")
+    if rng.random() >= _BESIDE_PROBABILITY:
+        return scenario
+    scenario = replace(scenario, beside=rng.choice(list(BESIDE)))
+    return _with_checkpoints(scenario) if scenario.beside == "disk" else scenario
 
 
 def _with_tight_limits(scenario: Scenario) -> Scenario:
@@ -591,7 +608,9 @@ def run_scenario(
 
 
 def _run(scenario: Scenario, fsm: Callable[[], FSM], recorder: Recorder | None) -> RunResult:
-    new_cluster = ServiceCluster if scenario.workload == "service" else partial(SimCluster, fsm=fsm)
+    new_cluster: Callable[..., SimCluster] = partial(SimCluster, fsm=fsm)
+    if scenario.workload == "service":
+        new_cluster = partial(ServiceCluster, beside=scenario.beside)
     cluster: SimCluster = new_cluster(
         scenario.servers,
         scenario.seed,

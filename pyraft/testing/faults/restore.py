@@ -16,10 +16,11 @@ from ...configuration import Configuration
 from ...errors import NotAppliedError, SnapshotFailedError, StoreFullError, TransportError
 from ...snapshots.backup_file import write_backup
 from ...snapshots.base import SnapshotMeta
+from ...store import Sessions
 from ..checkers.futures import ApiCallKind
 from ..checkers.linearizability import Restored
 from ..harness.calls import ApiCallResult, call_api
-from ..sim_kv import kv_inside
+from ..sim_kv import KvFsm, kv_inside
 from .membership import RequestFault, _any_target
 
 if TYPE_CHECKING:
@@ -83,6 +84,13 @@ def draw_state(cluster: SimCluster, server: SimServer, rng: random.Random, value
         keys = [f"{letter}{number}" for letter in "kb" for number in range(3) if rng.random() < 0.5]
         data = json.dumps(dict.fromkeys(keys, value)).encode()
         return data if rng.random() < 0.8 else data[:-1]  # truncated JSON, which the FSM cannot restore
+    if (
+        isinstance(server.fsm, Sessions)
+        and server.fsm._side is not None
+        and isinstance(server.fsm.fsm, KvFsm)
+        and rng.random() < 0.3
+    ):
+        return b"{}"  # A backup from before the store was enabled.
     snapshots = [stored for other in cluster.servers.values() for stored in other.disk.snapshots]
     return rng.choice(snapshots).data if snapshots else None
 

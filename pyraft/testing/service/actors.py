@@ -37,6 +37,7 @@ from ...store import Entry, Store, commands
 from ..harness.cluster import BaseCluster
 from ..sim.runtime import SimClock, SimRuntime
 from ..sim.tasks import TaskGroup
+from ..sim_kv import encode_command
 from .frontend import CLIENT_PORT, Frontend
 from .history import (
     DENIAL,
@@ -196,6 +197,17 @@ class Actor(ABC):
                 except ConfigError as error:
                     if not is_denial(error):
                         raise
+
+    def use_state_machine(self) -> None:
+        """Send commands to the ``KvFsm`` beside the store, in the session that the store's commands use."""
+        name = f"{self.name}-fsm"
+        rng = self._cluster.scheduler.random(f"client:{name}")
+        while self._is_running:
+            command = encode_command(f"k{rng.randrange(3)}", ("put", f"{name} at {self._cluster.now!r}"))
+            write = Write(name, command, self._cluster.now)
+            self._history.writes.append(write)
+            self._finish([(write, self.client.apply(command))])
+            self.runtime.sleep(0.01 + rng.random())
 
     @abstractmethod
     def operate(self, rng: Random) -> None:

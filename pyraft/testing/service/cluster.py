@@ -31,6 +31,7 @@ class ServiceCluster(SimCluster):
     Attributes:
         actors: The applications started by ``client``, oldest first.
         records: The requests and results of those applications.
+        beside: The name of the state machine in ``BESIDE`` that the store runs beside, or "" for none.
     """
 
     _has_builtin_fsm = True
@@ -41,13 +42,17 @@ class ServiceCluster(SimCluster):
         seed: int = 7,
         config: Config | None = None,
         faults: Sequence[Fault] | None = None,
+        beside: str = "",
         **options: Any,
     ) -> None:
-        """Start a cluster. The arguments are those of ``SimCluster``, except for ``fsm``."""
+        """Start a cluster. The arguments are those of ``SimCluster``, with ``beside`` instead of ``fsm``."""
+        self.beside = beside
+        self._tasks: list[Any] = []
         self.actors: list[Actor] = []
         self.records = History()
         self._frontends: dict[str, Frontend] = {}
-        super().__init__(servers, seed, partial(new_state_machine, self, seed), config, faults, **options)
+        make_fsm = partial(new_state_machine, self, seed, beside)
+        super().__init__(servers, seed, make_fsm, config, faults, **options)
         self._clocks = ClockLog(self)
 
     def client(
@@ -63,7 +68,13 @@ class ServiceCluster(SimCluster):
         if draw_command is not None:
             raise ConfigError("the service workload draws its own commands; omit draw_command")
         role, number = ROLES[len(self.actors) % len(ROLES)], len(self.actors) + 1
-        self.actors.append(role(self, self.records, self.resolve, number, rate, keys, burst, left_out, haste))
+        if self.beside:
+            left_out = _UntilEnabled(self, left_out)
+        actor = role(self, self.records, self.resolve, number, rate, keys, burst, left_out, haste)
+        self.actors.append(actor)
+        self._tasks.append(actor.task)
+        if self.beside and number % 2:
+            self._tasks.append(self.scheduler.spawn(actor.name, actor.use_state_machine, actor.runtime.group))
 
     def resolve(self, host: str) -> Frontend | None:
         """Return the frontend that listens on ``host``, if there is one.
@@ -94,6 +105,7 @@ class ServiceCluster(SimCluster):
         try:
             self.stop_faults()
             checks.check_liveness(liveness)
+            self._expect("the store was not enabled", liveness, self.is_store_enabled)
             for actor in self.actors:
                 actor.stop()
             self._expect("a client's call did not return", liveness, self._are_actors_done)
@@ -101,13 +113,20 @@ class ServiceCluster(SimCluster):
             self._check_recovery(liveness)
             self.check_history()
             checks.check_equal_states(liveness)
-            check_restored_states(self)
+            check_restored_states(self, bool(self.beside))
         finally:
             if gc_was_enabled:
                 gc.enable()
 
+    def is_store_enabled(self) -> bool:
+        """Return whether the store accepts commands, which it does from the start unless it runs beside a state."""
+        return not self.beside or any(
+            server.fsm is not None and server.fsm.is_store_enabled and id in self._frontends
+            for id, server in self.servers.items()
+        )
+
     def _are_actors_done(self) -> bool:
-        return all(actor.task.ended for actor in self.actors)
+        return all(task.ended for task in self._tasks)
 
     def check_history(self) -> None:
         """Check the clients' results against the committed log. The clients must have stopped.
@@ -115,7 +134,7 @@ class ServiceCluster(SimCluster):
         Raises:
             Violation: If the service broke a guarantee.
         """
-        evidence = Evidence(self.records, Timeline(self), self._clocks)
+        evidence = Evidence(self.records, Timeline(self, bool(self.beside)), self._clocks)
         for check in CHECKS:
             check(evidence)
 
@@ -179,7 +198,7 @@ class ServiceCluster(SimCluster):
 
     def _holds_of_store(self, condition: Callable[[Store], bool]) -> bool:
         leader = self.current_leader()
-        return leader is not None and condition(leader.fsm.fsm)
+        return leader is not None and condition(leader.fsm.store)
 
     def _expect_of_store(self, failure: str, timeout: float, condition: Callable[[Store], bool]) -> None:
         self._expect(failure, timeout, lambda: self._holds_of_store(condition))
@@ -197,6 +216,17 @@ class ServiceCluster(SimCluster):
         for actor in self.actors:
             self.scheduler.kill(actor.runtime.group)
         super()._stop_threads()
+
+
+class _UntilEnabled(Container[int]):
+    """The operations to skip: those in ``left_out``, and all others until the leader has enabled the store."""
+
+    def __init__(self, cluster: ServiceCluster, left_out: Container[int]) -> None:
+        self._cluster = cluster
+        self._left_out = left_out
+
+    def __contains__(self, number: object) -> bool:
+        return number in self._left_out or not self._cluster.is_store_enabled()
 
 
 def _write_marker(actor: Actor) -> None:

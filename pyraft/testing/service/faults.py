@@ -118,7 +118,7 @@ class RecentBackups(Fault):
         leader = cluster.current_leader()
         if leader is None:
             return
-        store, is_for_queue = leader.fsm.fsm, rng.random() < 0.5
+        store, is_for_queue = leader.fsm.store, rng.random() < 0.5
         if is_for_queue:
             cluster.scheduler.wait_until(lambda: store.waiting(QUEUE), cluster.now + _MAX_BACKUP_AGE)
         reply = call_api(cluster, leader, ApiCallKind.SNAPSHOT, lambda raft: raft.snapshot(), _MAX_BACKUP_AGE)

@@ -15,6 +15,7 @@ from ..harness.cluster import BaseCluster
 from ..sim.runtime import SimRuntime
 from ..sim.scheduler import Scheduler
 from ..sim.server import SimServer
+from .beside import BESIDE, combine
 from .loop import SimLoop
 
 CLIENT_PORT = 7100
@@ -35,11 +36,11 @@ class _NoPreemption:
         self._cluster.scheduler.preemption_suspended = self._was_suspended
 
 
-def new_state_machine(cluster: BaseCluster, seed: int) -> Sessions:
+def new_state_machine(cluster: BaseCluster, seed: int, beside: str) -> Sessions:
     """Return the state machine of a ``Server``. Its history of changes may be too short for a slow watch."""
     store = Store(recent_bytes=Random(f"{seed}/recent bytes").choice([500, 1 << 20]))
     store._lock = _NoPreemption(cluster)  # type: ignore[assignment]
-    return Sessions(store)
+    return combine(store, BESIDE[beside]() if beside else None)
 
 
 class _FrontendRuntime(SimRuntime):

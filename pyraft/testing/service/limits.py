@@ -25,7 +25,7 @@ class TightLimits(Fault):
         leader = cluster.current_leader()
         if leader is None or leader.fsm is None:
             return
-        size = leader.fsm.fsm.sizes().bytes + rng.choice([0, 150, 600])
+        size = leader.fsm.store.sizes().bytes + rng.choice([0, 150, 600])
         sessions = rng.choice([1, 4, 7, 20])
         _set_limit(cluster, "store_bytes", max(size, 1))
         _set_limit(cluster, "sessions", sessions)
@@ -40,7 +40,7 @@ def lift_limits(cluster: SimCluster) -> None:
     if leader is None or leader.fsm is None:
         return
     fsm = leader.fsm
-    if fsm.fsm._max_bytes != DEFAULT_MAX_BYTES:
+    if fsm.store._max_bytes != DEFAULT_MAX_BYTES:
         _set_limit(cluster, "store_bytes", DEFAULT_MAX_BYTES)
     if fsm._table.max_sessions != DEFAULT_MAX_SESSIONS:
         _set_limit(cluster, "sessions", DEFAULT_MAX_SESSIONS)

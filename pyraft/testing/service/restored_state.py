@@ -22,6 +22,8 @@ from ...store.versions import MAX_VERSION, raise_version
 from ..conformance.common import captured_bytes, describe, short
 from ..harness.cluster import BaseCluster
 from ..sim.violation import Violation
+from ..sim_kv import KvFsm
+from .beside import combine
 from .derived_state import find_difference
 
 _RESTORES = 15  # The approximate number of times that the twin is restored during the committed log.
@@ -32,14 +34,14 @@ _Entry = tuple[bytes, bytes]
 """The data and the extensions of an entry."""
 
 
-def check_restored_states(cluster: BaseCluster) -> None:
+def check_restored_states(cluster: BaseCluster, is_beside: bool = False) -> None:
     """Compare the servers and a twin with the reference. Every member must have applied the entire log.
 
     Raises:
         Violation: If a result or a state differs from that of the reference.
     """
     checker, rng = cluster.checker, cluster.scheduler.random("restored states")
-    pair = _Pair(rng, _RESTORES / max(len(checker.committed), 4 * _RESTORES))
+    pair = _Pair(rng, _RESTORES / max(len(checker.committed), 4 * _RESTORES), is_beside)
     for log in checker.committed[1:]:
         if checker.restores.is_user_restore(log.index, log.term):
             pair.replace(checker.restores.state_of(log.index, log.term))
@@ -55,10 +57,18 @@ def check_restored_states(cluster: BaseCluster) -> None:
     entries = _LimitEntries(rng, pair.reference, last.index)
     for data, extension in entries.draw():
         entries.index += 1
+        if is_beside and data:
+            extension = _for_store(extension)
         pair.apply(Log(entries.index, last.term, data=data, extensions=extension))
         if len(data) > _CHUNK_KEYS:
             pair.restore_probability = min(pair.restore_probability, 0.02)  # Comparisons are slower now.
     pair.finish()
+
+
+def _for_store(extension: bytes) -> bytes:
+    """Return the extension of a command, directed to the store beside the state machine."""
+    do = extensions.read_extension(Log(extensions=extension))
+    return extensions.do_in_store(*do) if isinstance(do, extensions.Do) else extensions.do_in_store()
 
 
 def _expect_result(subject: str, log: Log, result: str, expected: str) -> None:
@@ -71,7 +81,7 @@ def _expect_result(subject: str, log: Log, result: str, expected: str) -> None:
 
 
 def _expect_state(subject: str, fsm: Sessions, reference: Sessions) -> None:
-    difference = find_difference(fsm, reference)
+    difference = find_difference(_comparable(fsm), _comparable(reference))
     if difference is not None:
         raise Violation(
             "restored state",
@@ -79,9 +89,18 @@ def _expect_state(subject: str, fsm: Sessions, reference: Sessions) -> None:
         )
 
 
+def _comparable(fsm: Sessions) -> object:
+    """Return ``fsm``, or the parts of it that do not depend on whether a ``KvFsm`` is on disk."""
+    if not isinstance(fsm.fsm, KvFsm):
+        return fsm
+    table = fsm._table
+    settings = table.max_sessions, table.version, table.has_side_store, table.without_client
+    return {"fsm": fsm.fsm.data, "store": fsm.store, "sessions": table.open, "settings": settings}
+
+
 def _store(fsm: Sessions) -> Store:
-    assert isinstance(fsm.fsm, Store)
-    return fsm.fsm
+    assert fsm.store is not None
+    return fsm.store
 
 
 class _Pair:
@@ -91,12 +110,16 @@ class _Pair:
         restore_probability: The probability that the twin is restored after an entry.
     """
 
-    def __init__(self, rng: Random, restore_probability: float) -> None:
-        self.reference = Sessions(Store())
+    def __init__(self, rng: Random, restore_probability: float, is_beside: bool = False) -> None:
+        self._is_beside = is_beside
+        self.reference = self._new_fsm()
         self.restore_probability = restore_probability
         self._rng = rng
-        self._twin = Sessions(Store())
+        self._twin = self._new_fsm()
         self._backlog: list[tuple[Log, Any]] = []  # The entries that the twin has yet to apply, with results.
+
+    def _new_fsm(self) -> Sessions:
+        return combine(Store(), KvFsm() if self._is_beside else None)
 
     def apply(self, log: Log) -> Any:
         """Apply an entry and return the result of the reference."""
@@ -136,7 +159,7 @@ class _Pair:
     def _restore(self, index: int) -> None:
         """Restore the twin, either as after a restart or as a running follower that has watchers."""
         if self._rng.random() < 0.3:
-            self._twin = Sessions(Store())
+            self._twin = self._new_fsm()
         twin, store = self._twin, _store(self._twin)
         cursor, keys = store.index, {entry.key: entry for entry in _entries(store)}
         counters = twin.epoch, twin.changes, store.epoch

@@ -14,9 +14,11 @@ from typing import Any, NamedTuple
 
 from ...errors import ConflictError, StateFullError
 from ...log import Log, LogType
-from ...store import Sessions, Store, commands, extensions
+from ...store import Store, commands, extensions
 from ...store.changes import OVERHEAD
 from ..harness.cluster import BaseCluster
+from ..sim_kv import KvFsm
+from .beside import combine
 from .history import JOBS, LOCKS, QUEUE, Keys
 from .jobs import JobModel
 
@@ -69,6 +71,17 @@ class _RecordingStore(Store):
         return super().apply_batch(logs)
 
 
+class _RecordingKvFsm(KvFsm):
+    def __init__(self, applied: dict[bytes, list[Applied]]) -> None:
+        super().__init__()
+        self._applied = applied
+
+    def apply(self, log: Log) -> Any:
+        result = super().apply(log)
+        self._applied.setdefault(log.data, []).append(Applied(log.index, result))
+        return result
+
+
 class Timeline:
     """The effects of the committed log.
 
@@ -87,7 +100,7 @@ class Timeline:
         jobs: The model of the queue with delays and limits.
     """
 
-    def __init__(self, cluster: BaseCluster) -> None:
+    def __init__(self, cluster: BaseCluster, is_beside: bool = False) -> None:
         self.times = cluster.checker.observed.committed_at
         self.keys: list[Keys] = []
         self.applied: dict[bytes, list[Applied]] = {}
@@ -100,7 +113,7 @@ class Timeline:
         self.removed: list[tuple[int, bytes]] = []
         self.jobs = JobModel()
         self._store = _RecordingStore()
-        self._sessions = Sessions(self._store)
+        self._sessions = combine(self._store, _RecordingKvFsm(self.applied) if is_beside else None)
         self._cells: dict[str, tuple[bytes, int, int]] = {}  # The value, the revision and the owning session.
         self._items: list[bytes] = []
         restores = cluster.checker.restores

@@ -11,9 +11,11 @@ import pytest
 
 from pyraft import Config, ConfigError, LockLostError, NotAppliedError, OutcomeUnknownError
 from pyraft.store import Sessions, commands
+from pyraft.store.formats import side_store
 from pyraft.testing import Violation
 from pyraft.testing import faults as f
 from pyraft.testing.__main__ import main
+from pyraft.testing.faults.restore import Restores
 from pyraft.testing.runner.options import ScenarioOptions
 from pyraft.testing.runner.shrink import shrink
 from pyraft.testing.scenario import ClientSpec, FaultSpec, Scenario, draw_scenario, run_scenario
@@ -161,6 +163,35 @@ def test_checkers_report_a_falsified_run(finished, tamper, invariant):
             check(run)
 
     assert raised.value.invariant == invariant
+
+
+@pytest.mark.parametrize("beside", ["memory", "disk"])
+def test_store_beside_a_state_machine_survives_crashes_and_restores(beside, monkeypatch):
+    monkeypatch.setattr(side_store, "_MIN_JOURNAL_BYTES", 2000)  # A short run then replaces the journal too.
+    config = replace(QUICK, snapshot_interval=0.2, snapshot_threshold=10, trailing_logs=3)
+    with ServiceCluster(3, 1, config, [f.Crash(1.0, 0.3), Restores(1.0, 0.5)], beside) as cluster:
+        for _ in range(7):
+            cluster.client()
+        cluster.run(4)
+        cluster.check()
+
+        acknowledged = {write.client for write in cluster.records.writes if write.error is None}
+        assert {"keys1", "keys1-fsm"} <= acknowledged
+
+
+def test_store_that_is_not_committed_to_disk_is_found(monkeypatch):
+    monkeypatch.setattr(side_store.StoreJournal, "record_command", lambda self, log: None)
+
+    with pytest.raises(Violation), ServiceCluster(1, 1, QUICK, [f.Crash(1.0, 0.1)], "disk") as cluster:
+        cluster.client()
+        cluster.run(5)
+        cluster.check()
+
+
+@pytest.mark.parametrize(("workload", "beside"), [("core", "disk"), ("service", "tape"), ("service", [])])
+def test_scenario_rejects_an_invalid_state_machine_for_the_store(workload, beside):
+    with pytest.raises(ConfigError, match="beside must be memory or disk"):
+        Scenario(1, workload=workload, beside=beside)
 
 
 def test_saved_scenario_repeats_the_run():
