@@ -39,6 +39,7 @@ from .overview import Overview
 from .proposals import (
     NOT_LEADER,
     OK,
+    STORE_DISABLED,
     UNKNOWN_PROPOSAL,
     VERSION,
     ApplyCommand,
@@ -191,7 +192,21 @@ class Gateway:
         if self._sole_store is not None:
             return self.apply(command, timeout, ttl)
         self._check_sessions()
-        return self._propose(StoreCommand(command, float(ttl)), timeout)
+        proposed = self._propose(StoreCommand(command, float(ttl)), timeout)
+        if isinstance(self.fsm, Sessions) and self.fsm.is_store_enabled:
+            return proposed
+
+        def explain() -> RaftFuture[Any]:
+            if str(proposed.exception()) == UNKNOWN_PROPOSAL:
+                raise UnsupportedProtocolError(
+                    f"{STORE_DISABLED}; to enable them, upgrade pyraft on the leader and start every member "
+                    "with store=True (pyraft serve --store)"
+                )
+            return proposed
+
+        future: RaftFuture[Any] = RaftFuture(self._runtime)
+        start_after([proposed], explain, future)
+        return future
 
     def _propose_checked(self, proposal: ApplyCommand, timeout: float) -> RaftFuture[Any]:
         """Propose a command. A leader of an older release would append a typed call unchecked, and stop at it."""

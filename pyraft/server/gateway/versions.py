@@ -71,7 +71,7 @@ class ClusterVersions:
         self._store_attempt: RaftFuture[Any] | None = None
         self._responded: set[str] = set()  # The members whose gateway has responded to a probe.
         self._retry_at = -inf
-        self._logged_error = ""
+        self._logged_errors: dict[str, str] = {}
         self._poll_at = runtime.now() + _POLL_SECONDS
         self._supported_since = inf  # When all members first reported that they support ``MAX_VERSION``.
 
@@ -189,12 +189,23 @@ class ClusterVersions:
 
         Otherwise such an application could not work with a mere quorum until every member had run once. A new
         cluster has no older deployment to protect.
+
+        Raises:
+            NotAppliedError: This server leads, and those that have responded are no quorum. The others may all
+                stop at the entry.
         """
         self._responded.update(id for id, probe in probes.items() if probe.exception() is None)
         is_needed = self._has_side_store or expected_version(self._sessions) > INITIAL_VERSION
         if not is_needed or self._raft._state.log.term_at(_FIRST_LEADER_ENTRY) != self._raft.term:
             return probes
-        return {id: probe for id, probe in probes.items() if id in self._responded}
+        status = self._raft.status()
+        # A follower may have been upgraded during the first term, under a leader of an older release.
+        present = {*self._responded, self._id, status.leader_id}
+        voters = {voter.id for voter in status.configuration.voters}
+        if status.leader_id == self._id and len(voters & present) <= len(voters) // 2:
+            absent = ", ".join(sorted(voters - present))
+            raise NotAppliedError(f"the leader is waiting for {absent} to report the supported features")
+        return {id: probe for id, probe in probes.items() if id in present}
 
     @property
     def _has_side_store(self) -> bool:
@@ -241,8 +252,10 @@ class ClusterVersions:
         wants_store = self._has_side_store and not self._sessions.is_store_enabled
         if (wanted > self.current or wants_store) and now >= self._retry_at:
             self._retry_at = now + _RETRY_SECONDS
-            attempt = self.enable_store() if wants_store else self.require(wanted)
-            attempt.add_done_callback(lambda _: self._log_failure(attempt.exception()))
+            if wanted > self.current:  # A member without a store does not prevent this.
+                self.require(wanted).add_done_callback(self._log_failure)
+            if wants_store:
+                self.enable_store().add_done_callback(self._log_failure)
 
     def add_if_supported(
         self, addresses: Mapping[str, str], add: Callable[[], RaftFuture[Any]]
@@ -326,12 +339,11 @@ class ClusterVersions:
 
         start_after(list(probes.values()), propose, future)
 
-    def _log_failure(self, error: BaseException | None) -> None:
-        if isinstance(error, UnsupportedProtocolError) and str(error) != self._logged_error:
-            self._logged_error = str(error)
-            action = (
-                "enable the store" if str(error).startswith(STORE_DISABLED) else "raise the cluster version"
-            )
+    def _log_failure(self, attempt: Any) -> None:
+        error = attempt.exception()
+        action = "enable the store" if str(error).startswith(STORE_DISABLED) else "raise the cluster version"
+        if isinstance(error, UnsupportedProtocolError) and str(error) != self._logged_errors.get(action):
+            self._logged_errors[action] = str(error)
             _log.warning("failed to %s: %s; retrying", action, error)
 
 

@@ -5,9 +5,18 @@ import threading
 
 import pytest
 
-from pyraft import Client, ConfigError, OutcomeUnknownError, Sessions, UnsupportedProtocolError
+from pyraft import (
+    Client,
+    CommandFailedError,
+    ConfigError,
+    NotAppliedError,
+    OutcomeUnknownError,
+    Sessions,
+    UnsupportedProtocolError,
+)
 from pyraft.cli.main import main
 from pyraft.server import Server
+from pyraft.server.gateway import gateway as gateway_module
 from pyraft.server.gateway import sessions
 from pyraft.store import commands, encode_call
 from pyraft.testing import Violation
@@ -62,6 +71,63 @@ def test_new_cluster_needs_only_a_quorum():
 
         cluster.restart(absent)
         cluster.run_until(lambda: absent.is_serving and absent.fsm.store.get("a") is not None)
+
+
+def test_first_leader_does_not_enable_the_store_without_a_quorum_that_supports_it():
+    sim = Deployment(store=True)
+    with sim.cluster as cluster:
+        leader = cluster.leader()  # The followers have no gateway yet, so their options are unknown.
+
+        with pytest.raises(NotAppliedError):
+            sim.wait(sim.gateway().apply_to_store(PUT, timeout=2))
+        assert (leader.fsm.cluster_version, leader.fsm.is_store_enabled) == (1, False)
+
+        sim.gateway(followers(sim)[0])
+        sim.wait(sim.gateway().apply_to_store(PUT))
+
+
+def test_follower_does_not_take_a_silent_first_leader_for_a_member_that_has_not_started():
+    sim = Deployment(store=True)
+    with sim.cluster as cluster:
+        cluster.leader()  # It has no gateway, so it may run a release that would stop at a typed call.
+        cluster.run(1)
+        gateway, _ = map(sim.gateway, followers(sim))
+
+        with pytest.raises(CommandFailedError, match=f"ClusterVersionTooLow.*{cluster.leader().id}"):
+            sim.wait(gateway.apply(encode_call(Shop.place, TEA), timeout=2))
+
+
+def test_member_without_the_store_does_not_hold_back_the_cluster_version():
+    sim = Deployment(store=True)
+    with sim.cluster as cluster:
+        cluster.leader()
+        sim.store, odd = False, followers(sim)[0]
+        cluster.crash(odd)
+        cluster.restart(odd)
+        cluster.run_until(lambda: odd.is_serving)
+        for server in followers(sim):
+            sim.gateway(server)
+        sim.gateway()
+        cluster.run(3)
+
+        assert [
+            (server.fsm.cluster_version, server.fsm.is_store_enabled) for server in cluster.servers.values()
+        ] == [(3, False)] * 3
+
+
+def test_leader_of_an_earlier_release_is_named_as_the_reason_for_a_failed_write(monkeypatch):
+    decode = gateway_module.decode_proposal
+    monkeypatch.setattr(
+        gateway_module, "decode_proposal", lambda fields: decode([] if fields[0] == "store" else fields)
+    )
+    sim = Deployment()
+    with sim.cluster as cluster:
+        cluster.leader()
+        follower = followers(sim)[0]
+        restart(sim, follower, store=True)
+
+        with pytest.raises(UnsupportedProtocolError, match="upgrade pyraft on the leader"):
+            sim.wait(sim.gateway(follower).apply_to_store(PUT))
 
 
 def test_established_cluster_waits_for_a_member_that_is_down():
