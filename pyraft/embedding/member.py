@@ -27,9 +27,10 @@ from ..runtime.fs import write_durably
 from ..server import Server
 from ..server.verification import PeriodicVerification
 from ..status import RaftState
+from ..store.dispatch import is_store
 from ..transport.tls import Tls
 from . import api
-from .protocol import FSM_NAME, MEMBER_SOCKET, STOP_SECONDS, Channel, Message, failure, file_hash
+from .protocol import FSM_NAME, MEMBER_SOCKET, STOP_SECONDS, STORE_ONLY, Channel, Message, failure, file_hash
 
 _log = logging.getLogger("pyraft.embedding.member")
 _POLL_INTERVAL = 0.05
@@ -83,6 +84,13 @@ def _load(directory: str, settings: Message) -> dict[str, Any]:
             f"the directory holds the state of fsm={marker.read_text(encoding='utf-8')!r}, which a member "
             f"without it would lose. Pass that fsm= in every call. To discard that state, delete {marker}"
         )
+    fsm = None if settings["fsm"] is None else _create_fsm(settings["fsm"])
+    # The state machine would receive the store's commands in the log, and the store beside it would be empty.
+    if stored_id and fsm is not None and not is_store(fsm) and Path(directory, STORE_ONLY).exists():
+        raise ConfigError(
+            f"the directory holds keys, locks and queues, which a member with fsm={settings['fsm']!r} would "
+            "lose. Start a new cluster with that fsm=, and copy the keys with pyraft export and pyraft import"
+        )
     PeriodicVerification(ThreadRuntime(), settings["server"]["verify_interval"])  # This only validates it.
     tls = settings["tls"]
     if tls is not None and "files" in tls:
@@ -93,7 +101,7 @@ def _load(directory: str, settings: Message) -> dict[str, Any]:
         **settings["server"],
         "tls": tls,
         "config": None if settings["config"] is None else Config(**settings["config"]),
-        "fsm": None if settings["fsm"] is None else _create_fsm(settings["fsm"]),
+        "fsm": fsm,
     }
 
 
@@ -144,7 +152,7 @@ def _serve(
     signal.signal(signal.SIGTERM, lambda number, frame: signals.append(number))
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     with Server(directory, clients=f"unix:{os.path.join(directory, MEMBER_SOCKET)}", **arguments) as server:
-        _record_fsm(Path(directory, FSM_NAME), fsm_name)
+        _record_fsm(directory, fsm_name)
         _log.info("%s serves clients at %s pid=%s", arguments["id"], server.clients, os.getpid())
         with suppress(OSError):
             channel.send({"warnings": _ignored_settings(server, arguments["bootstrap"])})
@@ -156,11 +164,12 @@ def _serve(
             raise server.raft.failure
 
 
-def _record_fsm(marker: Path, name: str | None) -> None:
-    if name is None:
-        marker.unlink(missing_ok=True)  # It may remain from data that was deleted.
-    elif not marker.exists() or marker.read_bytes() != name.encode():
-        write_durably(marker, name.encode())
+def _record_fsm(directory: str, name: str | None) -> None:
+    current, other = (STORE_ONLY, FSM_NAME) if name is None else (FSM_NAME, STORE_ONLY)
+    Path(directory, other).unlink(missing_ok=True)  # It may remain from data that was deleted.
+    marker, content = Path(directory, current), (name or "").encode()
+    if not marker.exists() or marker.read_bytes() != content:
+        write_durably(marker, content)
 
 
 def _ignored_settings(server: Server, members: dict[str, str] | None) -> list[str]:

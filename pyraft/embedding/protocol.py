@@ -18,6 +18,8 @@ SUPERVISOR_LOCK = "supervisor.lock"
 LOG = "member.log"
 FSM_NAME = "member.fsm"
 """The file that names the custom state machine with which the member last ran."""
+STORE_ONLY = "member.store"
+"""The file that exists if the member last ran without a custom state machine."""
 
 STOP_SECONDS = 20
 """Seconds that a member gets to shut down before it is killed."""

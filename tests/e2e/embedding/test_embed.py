@@ -174,6 +174,16 @@ def test_invalid_argument_starts_nothing(machine, options, message):
     assert not machine.directory.exists()
 
 
+def test_state_machine_does_not_silently_replace_the_keys_of_an_existing_store(machine):
+    client = machine.embed()
+    client.put("a", b"1").result()
+
+    with pytest.raises(ConfigError, match="holds keys, locks and queues.*pyraft export"):
+        machine.embed(fsm="pyraft.testing.sim_kv:KvFsm")
+
+    assert client.get("a").result().value == b"1"
+
+
 def test_new_code_takes_effect_and_broken_code_leaves_the_member_running(machine, tmp_path, monkeypatch):
     source = tmp_path / "reloaded_state.py"
     source.write_text(STATE.format(version="1"))
