@@ -520,8 +520,7 @@ def _migrate(old: Replicated, new: Replicated) -> None:
     attributes, version = new._attach(), new.__pyraft_schema__.version
     new._replicated.older, new._replicated.is_applying = None, True
     try:
-        state = old._attach().current(old)
-        attributes.replace(new, {name: state[name] for name in state if name in attributes.initial_types})
+        attributes.replace(new, old._attach().shared_with(old, attributes))
         getattr(new, "migrate")(old)  # noqa: B009  (only a subclass defines it)
         attributes.pack(new)  # Fail now if no snapshot could be taken.
     except Exception as error:

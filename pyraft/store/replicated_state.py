@@ -1,7 +1,7 @@
 """Collect the attributes of a ``Replicated`` object and serialize them without loss.
 
-The state consists of the instance's ``__dict__``, its ``__slots__``, and any list, dict or set defined on the
-class that a command has modified through ``self``.
+The state consists of the instance's ``__dict__``, its ``__slots__``, and any list, dict, set or model defined
+on the class that a command has modified through ``self``.
 
 A restored server must be identical to one that applied every entry, which plain msgpack cannot guarantee:
 
@@ -32,7 +32,7 @@ from ..errors import ConfigError
 from ..runtime.introspection import assigned_attributes
 from .codec import UNSTORABLE_ATTRIBUTE, UNSUPPORTED_TYPE
 from .domain.schema import Schema
-from .domain.values import TypeTable, UnknownTypeError, UnsupportedTypeError
+from .domain.values import TypeTable, UnknownTypeError, UnsupportedTypeError, is_record_type
 from .nesting import Container, describe_container, pack_nested, unpack_nested
 
 _MUTABLE_TYPES = (list, dict, set)
@@ -116,17 +116,33 @@ class Attributes:
             ConfigError: An attribute holds a value that cannot be stored in a snapshot.
         """
         current = self.current(owner)
-        # A restore turns a modified class attribute into an instance attribute. It remains one even if later
-        # commands change it back, whereas other servers then regard it as a constant again.
-        constants = {
+        # Shared references are left out. If commands store a constant of the application, a restore separates
+        # the earlier references to it from the later ones.
+        state = {name: current[name] for name in sorted(current.keys() - self._constants(current))}
+        return pack_state(state, sharing=False, types=self._types)
+
+    def shared_with(self, owner: object, other: Attributes) -> dict[str, Any]:
+        """Return the attributes of ``owner`` that the class of ``other`` defines too, in its body or ``__init__``."""
+        current = self.current(owner)
+        constants = self._constants(current) - {*self._names}
+        return {name: current[name] for name in current if name not in constants and other._defines(name)}
+
+    def _defines(self, name: str) -> bool:
+        return name in self._names or (
+            _is_class_attribute(self._class, name) and not isinstance(getattr(self._class, name), property)
+        )
+
+    def _constants(self, current: dict[str, Any]) -> set[str]:
+        """Return the names in ``current`` whose value equals that in the class statement.
+
+        A restore turns a modified class attribute into an instance attribute. It remains one even if later
+        commands change it back, whereas other servers then regard it as a constant again.
+        """
+        return {
             name
             for name, packed in self._class_defaults.items()
             if name in current and pack_state({name: current[name]}, types=self._types) == packed
         }
-        # Shared references are left out. If commands store a constant of the application, a restore separates
-        # the earlier references to it from the later ones.
-        state = {name: current[name] for name in sorted(current.keys() - constants)}
-        return pack_state(state, sharing=False, types=self._types)
 
     def replace(self, owner: object, state: dict[str, Any]) -> None:
         """Replace the attributes of ``owner`` with ``state``. Omitted attributes get their initial values."""
@@ -225,13 +241,16 @@ def _instance_attributes(owner: object) -> Iterator[tuple[str, Any]]:
 def _class_attributes(kind: type, types: TypeTable | None) -> Iterator[tuple[str, Any, bytes]]:
     """Yield the name, value and encoding of each list, dict and set defined on the class.
 
+    With ``types``, this includes dataclasses and pydantic models.
+
     Those that cannot be serialized are assumed to be caches or function tables, and are skipped.
     """
     attributes: dict[str, Any] = {}
     for base in reversed(kind.__mro__):
         attributes |= vars(base)
     for name, value in attributes.items():
-        if type(value) in _MUTABLE_TYPES and not name.startswith("__"):
+        is_mutable = type(value) in _MUTABLE_TYPES or (types is not None and is_record_type(type(value)))
+        if is_mutable and not name.startswith("__"):
             try:
                 yield name, value, pack_state({name: value}, types=types)
             except ConfigError:

@@ -29,6 +29,7 @@ from .values import (
     field_names,
     is_model_type,
     is_pydantic,
+    is_record_type,
     is_standard_type,
 )
 
@@ -114,6 +115,7 @@ class Schema:
             *table.names,
             *self._attribute_types(self.cls),
             *referenced_classes(members + self.methods),
+            *filter(is_record_type, map(type, members)),
         ]
         pending += [kind for method in self.methods for kind in self._signature_types(method)]
         for kind in self._reachable_types(pending):

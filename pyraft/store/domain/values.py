@@ -158,7 +158,12 @@ def is_model_type(kind: type) -> bool:
     """Return whether ``kind`` is a dataclass, a pydantic model, an enum or a named tuple."""
     if issubclass(kind, BaseException):
         return False
-    return dataclasses.is_dataclass(kind) or is_pydantic(kind) or issubclass(kind, Enum) or _is_named(kind)
+    return is_record_type(kind) or issubclass(kind, Enum) or _is_named(kind)
+
+
+def is_record_type(kind: type) -> bool:
+    """Return whether ``kind`` is a dataclass or a pydantic model."""
+    return dataclasses.is_dataclass(kind) or is_pydantic(kind)
 
 
 def is_pydantic(kind: type) -> bool:
@@ -423,6 +428,8 @@ def _with_defaults(kind: Any, names: list[str], content: dict[str, Any]) -> dict
             field: Any = kind.__dataclass_fields__[name]
             default, factory = field.default, field.default_factory
             if not field.init and default is factory is dataclasses.MISSING:
+                continue
+            if isinstance(getattr(kind, name, None), property):  # Its value is in another attribute.
                 continue
         elif is_pydantic(kind):
             field = kind.model_fields[name]

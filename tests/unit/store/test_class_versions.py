@@ -138,3 +138,39 @@ def test_invalid_class_arguments_are_rejected(arguments, text):
     with pytest.raises(ConfigError, match=text):
 
         class Invalid(Replicated, **arguments): ...
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_attributes_that_are_defined_on_the_class_are_migrated(is_restored):
+    def define():
+        class First(Replicated):
+            total = 0
+            names = []  # noqa: RUF012
+            pending = []  # noqa: RUF012
+
+            @command
+            def add(self, name):
+                self.total += 1
+                self.names.append(name)
+                self.pending.append(name)
+
+            @command
+            def flush(self):
+                self.pending.clear()
+
+        class Second(First, version=2, previous=First):
+            pending = ["new default"]  # noqa: RUF012
+
+            def migrate(self, old):
+                pass
+
+        return First, Second
+
+    first, second = define()
+    fsm = replay(second(), [Log(1, data=encode_call(first.add, "ann"))])
+    if is_restored:
+        fsm = replay(define()[1](), [], fsm.snapshot())
+    replay(fsm, [Log(2, data=encode_call(first.flush)), Log(3, data=encode_migration(second))])
+
+    for copy in fsm, replay(define()[1](), [], fsm.snapshot()):
+        assert (copy.total, copy.names, copy.pending) == (1, ["ann"], ["new default"])

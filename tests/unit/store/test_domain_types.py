@@ -547,3 +547,50 @@ def test_migration_may_name_the_old_class_of_a_type_that_keeps_its_name():
     apply(fsm, First.put, OldLine("tea"))
 
     assert apply(fsm, Second.get, index=2) == restored(fsm).line == Line("tea", Decimal(1))
+
+
+def test_model_that_is_defined_on_the_class_and_modified_is_part_of_the_state():
+    def define():
+        @dataclass
+        class Limits:
+            daily: int = 0
+
+        class Account(Replicated, types=[]):
+            limits = Limits()
+            status = Status.OPEN
+
+            @command
+            def raise_limit(self):
+                self.limits.daily += 5
+
+        return Account
+
+    account, other = define()(), define()()
+    apply(account, type(account).raise_limit)
+    other.restore(BytesIO(account.snapshot()))
+
+    assert other.limits.daily == 5
+    assert vars(other).keys() == {"limits"}
+
+
+@dataclass
+class Stock:
+    count: int
+
+    @property
+    def count(self):
+        return self._count
+
+    @count.setter
+    def count(self, count):
+        self._count = abs(count)
+
+
+def test_field_that_is_a_property_is_restored_from_its_attribute():
+    class Shelf(Box, types=[Stock]):
+        pass
+
+    shelf = Shelf()
+    apply(shelf, Shelf.put, Stock(-2))
+
+    assert restored(shelf).value.count == 2
