@@ -340,7 +340,8 @@ DIRECT_CALL = StableText(
 UNSUPPORTED_ASSIGNMENT = StableText(
     "{} is to be {}, which no snapshot keeps: use None, bool, int, float, str, bytes, list, dict, tuple and set",
     "cannot set {} to a value of type {}, which cannot be stored in a snapshot. Use None, bool, int, float, "
-    "str, bytes, list, dict, tuple or set",
+    "str, bytes, list, dict, tuple or set. If it is a domain type such as a dataclass, an enum or Decimal, list "
+    "it in the class statement: types=[...]",
 )
 UNSTORABLE_ATTRIBUTE = StableText(
     "the attribute {} cannot be kept: {}", "cannot store the attribute {} in a snapshot: {}"

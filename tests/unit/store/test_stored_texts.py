@@ -68,7 +68,8 @@ def stored_result(fsm, method):
             Failing.assign,
             f"Failing.value is to be range, which no snapshot keeps: use {TYPES} and set",
             "cannot set Failing.value to a value of type range, which cannot be stored in a snapshot. "
-            f"Use {TYPES} or set",
+            f"Use {TYPES} or set. If it is a domain type such as a dataclass, an enum or Decimal, list it in the "
+            "class statement: types=[...]",
         ),
         (
             Failing,
