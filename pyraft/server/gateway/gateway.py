@@ -14,7 +14,14 @@ from typing import Any, TypeVar
 from ..._advice import to_cli_advice
 from ...client.tracing import find_tracer
 from ...configuration import MembershipStep
-from ...errors import ConfigError, OutcomeUnknownError, RaftError, ReadTimeoutError, UnsupportedProtocolError
+from ...errors import (
+    ConfigError,
+    NotAppliedError,
+    OutcomeUnknownError,
+    RaftError,
+    ReadTimeoutError,
+    UnsupportedProtocolError,
+)
 from ...fsm import FSM
 from ...futures import RaftFuture
 from ...log import Log
@@ -358,7 +365,15 @@ class Gateway:
         self, voters: Mapping[str, str], timeout: float = 300.0, dry_run: bool = False
     ) -> RaftFuture[list[MembershipStep]]:
         """Call ``Raft.change_members``, unless a new server is too old for the cluster version."""
-        members = self.raft.status().configuration
+        status = self.raft.status()
+        members = status.configuration
+        if not members.servers and status.leader_id is None:
+            # Do not wait for a leader: the client may list the new servers first, and can try another one.
+            rejection: RaftFuture[list[MembershipStep]] = RaftFuture(self._runtime)
+            rejection.try_set_exception(
+                NotAppliedError(f"{status.id} is not a member of a cluster yet; send the request to a member")
+            )
+            return rejection
         newcomers = {id: address for id, address in voters.items() if members.find(id) is None}
         start = partial(self.raft.change_members, voters, timeout, dry_run=dry_run)
         return start() if self.versions is None else self.versions.add_if_supported(newcomers, start)

@@ -55,3 +55,13 @@ def test_an_unreachable_server_is_named(server, capsys):
 def test_standby_excludes_the_other_ways_to_start(tmp_path):
     with pytest.raises(ConfigError, match="standby cannot be combined"):
         Server(tmp_path, id="n1", standby=True, bootstrap={"n1": "127.0.0.1:1"})
+
+
+def test_a_standby_server_rejects_the_request_without_waiting_for_a_leader(tmp_path):
+    (port,) = free_ports(1)
+    with Server(
+        tmp_path, id="n4", address=f"127.0.0.1:{port}", clients="127.0.0.1:0", standby=True
+    ) as server:
+        response = send_http(server, "POST", "/v1/members?timeout=1", b'{"n4": "127.0.0.1:%d"}' % port)
+    assert (response.status, "stopped" in response.json) == (503, False)
+    assert "n4 is not a member of a cluster yet" in response.json["error"]
