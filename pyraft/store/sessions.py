@@ -111,6 +111,9 @@ class Sessions(ConfigurationStore, BackupRewriter):
         self._store = fsm if isinstance(fsm, Store) else None
         self._table = SessionTable() if disk_state(fsm) is None else StoredSessionTable()
         self._epoch = 0
+        # Called with the version that a restore raises the cluster to, and whether the restore enables the
+        # store beside the state machine. It raises if a member would stop.
+        self._check_upgrade: Callable[[int, bool], None] | None = None
         self._side = Store() if store and self._store is None else None
         self.store: Store | None = self._store if self._side is None else self._side
         self._journal = self._new_journal()
@@ -244,9 +247,12 @@ class Sessions(ConfigurationStore, BackupRewriter):
         The cluster keeps its version. The members may not support the backup's version if it is higher, and
         clients may rely on the current version if the backup's is lower. The exception is state that the
         current version cannot represent, such as dead letters. It would be lost, so it raises the version.
+
+        Raises:
+            UnsupportedProtocolError: If a member does not support the raised version.
         """
         store, version, had_side_store = self.store, self.cluster_version, self._table.has_side_store
-        replaced_ttls = self.open
+        replaced_ttls, cluster_version = self.open, version
         replaced = [] if store is None else store._capture_semaphores()
         self.restore(source)
         table = self._table
@@ -257,6 +263,9 @@ class Sessions(ConfigurationStore, BackupRewriter):
         # Clients may rely on a store beside the state machine, and the backup's keys must not be lost.
         if table.has_side_store:
             version = max(version, SIDE_STORE)
+        enables_store = table.has_side_store > had_side_store
+        if self._check_upgrade is not None and (version > cluster_version or enables_store):
+            self._check_upgrade(version, enables_store)
         has_other_version = table.version != version or had_side_store > table.has_side_store
         table.has_side_store |= had_side_store
         if has_other_version:

@@ -14,7 +14,7 @@ from contextlib import suppress
 from enum import Enum
 from typing import TYPE_CHECKING, BinaryIO, cast
 
-from ...errors import FSMFailedError, RaftError, SnapshotFailedError
+from ...errors import FSMFailedError, RaftError, SnapshotFailedError, UnsupportedProtocolError
 from ...fsm import FSM, BackupRewriter, FSMSnapshot
 from ...runtime.threads import Runtime
 from ...snapshots.base import SnapshotMeta, SnapshotSink
@@ -101,7 +101,9 @@ class StagedRestore:
                     read_to_end(source)
         except BaseException as raised:  # includes SystemExit: user code must not end this thread
             error = SnapshotFailedError(
-                "the state machine cannot read this backup: FSM.restore failed with "
+                f"the cluster cannot use this backup, because {raised}. Nothing was changed"
+                if isinstance(raised, UnsupportedProtocolError)
+                else "the state machine cannot read this backup: FSM.restore failed with "
                 f"{describe_restore_error(raised)}. Nothing was changed, and the backup was not sent to "
                 "other servers. Check that it is the right file and matches this version of the application"
             )

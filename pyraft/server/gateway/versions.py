@@ -58,7 +58,7 @@ class _ClassVersionError(UnsupportedProtocolError):
 class ClusterVersions:
     """Checks which versions the members support, and raises the cluster version from the leader.
 
-    The methods are thread-safe and never block.
+    The public methods are thread-safe and never block.
     """
 
     def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime) -> None:
@@ -74,6 +74,7 @@ class ClusterVersions:
         self._logged_errors: dict[str, str] = {}
         self._poll_at = runtime.now() + _POLL_SECONDS
         self._supported_since = inf  # When all members first reported that they support ``MAX_VERSION``.
+        sessions._check_upgrade = self._check_restore
 
     @property
     def current(self) -> int:
@@ -297,6 +298,35 @@ class ClusterVersions:
         outcome: RaftFuture[Any] = RaftFuture(self._runtime)
         start_after(list(probes.values()), check_and_add, outcome)
         return outcome
+
+    def _check_restore(self, version: int, enables_store: bool) -> None:
+        """Reject a restore that raises the cluster version or enables the store, if members would stop at it.
+
+        Only the loaded backup shows what it needs, so this runs on the FSM thread and blocks it for one probe.
+        A restore often follows a disaster, so members that are down do not prevent it while a quorum responds.
+
+        Raises:
+            UnsupportedProtocolError: If the restore is rejected. The message names the members.
+        """
+        members = self._raft.status().configuration
+        probes, finished = self._probe_all(members.servers), self._runtime.signal()
+        when_all_done(list(probes.values()), finished.set)
+        finished.wait(2 * _PROBE_TIMEOUT)
+        descriptions = {id: _description(probe) if probe.done() else None for id, probe in probes.items()}
+        silent = [voter for voter in members.voters if descriptions.get(voter.id, {}) is None]
+        reports = {
+            id: None if about is None else supported_version(about)
+            for id, about in descriptions.items()
+            if about is not None or 2 * len(silent) >= len(members.voters)
+        }
+        if advice := _advise_on_members(version, reports):
+            raise UnsupportedProtocolError(f"its state requires cluster version {version}: {advice}")
+        lacking = [id for id, about in descriptions.items() if about and not about.get("has_store")]
+        if enables_store and lacking:
+            raise UnsupportedProtocolError(
+                f"it has keys, locks and queues beside the state machine: restart {', '.join(lacking)} with "
+                "store=True (pyraft serve --store)"
+            )
 
     def _probe(self, id: str, address: str | None = None) -> RaftFuture[bytes]:
         return self._raft.ask(id, pack([VERSION, "who"]), _PROBE_TIMEOUT, address)

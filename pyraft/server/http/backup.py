@@ -31,6 +31,7 @@ from ...errors import (
     SnapshotFailedError,
     StorageError,
     StoreFullError,
+    UnsupportedProtocolError,
 )
 from ...futures import RaftFuture, SnapshotFuture
 from ...snapshots.backup_file import backup_bytes, backup_pieces
@@ -197,7 +198,8 @@ class BackupStreams:
             restored = gateway.raft.restore(file, timeout=timeout)
             await restored
         except SnapshotFailedError as error:
-            raise HttpError(422, str(error)) from error
+            is_intact = isinstance(error.__cause__, UnsupportedProtocolError)
+            raise HttpError(409 if is_intact else 422, str(error)) from error
         except StoreFullError as error:
             raise HttpError(507, str(error)) from error
         # Another restore or a membership change is in progress, so the client may retry.

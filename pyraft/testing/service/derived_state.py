@@ -19,7 +19,7 @@ from ...store.table import KeyTable, SortedKeys
 from ..conformance.common import _attributes, short
 
 _LOCAL: dict[type, set[str]] = {
-    Sessions: {"_epoch", "_store"},
+    Sessions: {"_epoch", "_store", "_check_upgrade"},
     SessionTable: {"changes", "repeated", "ended"},
     Store: {"_recent_bytes", "_lock", "_watchers", "_replaced_index", "_epoch", "_history"},
     KeyTable: {"emptied_sessions"},  # Between batches, it lists only sessions that have ended.

@@ -13,6 +13,7 @@ from pyraft.cli.output import ProgressLine
 from pyraft.server import Rights
 from pyraft.server.http import backup
 from pyraft.snapshots.backup_file import check_backup
+from tests.integration.server.test_cluster_version import report_old_version
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
 
@@ -199,3 +200,32 @@ def test_progress_is_shown_on_a_terminal(monkeypatch):
         progress.add(1_000_000)
     assert "backup: 25 % of 4.0 MB" in terminal.getvalue()
     assert terminal.getvalue().endswith("\r\x1b[K")
+
+
+def test_restore_that_would_stop_an_older_member_is_rejected(tmp_path, capsys):
+    file = tmp_path / "delayed.backup"
+    with running(tmp_path / "source", size=1) as (source,):
+        pyraft("queue", "put", "q", "item", "--delay", "1000", server=source, capsys=capsys)
+        pyraft("backup", str(file), server=source, capsys=capsys)
+
+    with running(tmp_path / "target") as servers:
+        pyraft("put", "kept", "1", server=servers[0], capsys=capsys)
+        # The leader, whichever it is, asks only the other two.
+        upgrades = [report_old_version(server._app.gateway) for server in servers]
+
+        def restore():
+            return send_http(servers[0], "PUT", "/v1/backup?forward=true", file.read_bytes())
+
+        def rejection():
+            response = restore()
+            assert response.status != 204
+            return b"requires cluster version 3: upgrade pyraft on n" in response.body and response
+
+        assert eventually(rejection, "the leader names a member").status == 409
+        assert pyraft("get", "kept", server=servers[0], capsys=capsys).out.strip() == "1"
+        assert {server.fsm.cluster_version for server in servers} == {1}
+
+        for upgrade in upgrades:
+            upgrade()
+        eventually(lambda: restore().status == 204, "the backup is restored")
+        eventually(lambda: servers[1].fsm.store.queue_size("q").delayed == 1, "the item has arrived")
