@@ -21,8 +21,10 @@ from pyraft.testing.runner.shrink import shrink
 from pyraft.testing.scenario import ClientSpec, FaultSpec, Scenario, draw_scenario, run_scenario
 from pyraft.testing.service import checkers
 from pyraft.testing.service.actors import ROLES
+from pyraft.testing.service.beside import BESIDE
 from pyraft.testing.service.cluster import ServiceCluster
 from pyraft.testing.service.faults import BadClientLinks, CutClients
+from pyraft.testing.service.frontend import new_state_machine
 from pyraft.testing.service.jobs import Job
 from pyraft.testing.service.timeline import Timeline
 
@@ -177,6 +179,32 @@ def test_store_beside_a_state_machine_survives_crashes_and_restores(beside, monk
 
         acknowledged = {write.client for write in cluster.records.writes if write.error is None}
         assert {"keys1", "keys1-fsm"} <= acknowledged
+
+
+@pytest.mark.parametrize(("beside", "seed"), [("memory", 1), ("disk", 2)])
+def test_store_is_switched_on_by_a_rolling_restart_under_load(beside, seed, monkeypatch):
+    def new_fsm(cluster, seed, beside):
+        return new_state_machine(cluster, seed, beside) if has_option else Sessions(BESIDE[beside]())
+
+    has_option = False
+    monkeypatch.setattr("pyraft.testing.service.cluster.new_state_machine", new_fsm)
+    config = replace(QUICK, snapshot_interval=0.2, snapshot_threshold=3, trailing_logs=0)
+    with ServiceCluster(3, seed, config, [BadClientLinks(0.5, 0.5)], beside) as cluster:
+        for _ in range(5):
+            cluster.client()
+        cluster.run(1)
+        has_option = True
+        for server in cluster.servers.values():
+            assert not cluster.is_store_enabled()
+            cluster.crash(server)
+            cluster.run(0.5)
+            cluster.restart(server)
+            cluster.run(0.5)
+        cluster.run_until(cluster.is_store_enabled)
+        cluster.run(1.5)
+        cluster.check()
+
+        assert any(not write.client.endswith("-fsm") for write in cluster.records.writes)
 
 
 def test_store_that_is_not_committed_to_disk_is_found(monkeypatch):
