@@ -413,6 +413,23 @@ def _call_all(queue: deque[Callable[..., Any]], *arguments: RaftFuture[Any]) -> 
             _log.exception("ignoring an exception raised by a future's callback callback=%r", callback)
 
 
+class ImmediateFuture(RaftFuture[T]):
+    """A future that is done from the start. This class is internal.
+
+    Awaiting it yields to the event loop once, so that a loop of lease reads does not starve other tasks.
+    """
+
+    __slots__ = ()
+
+    def __init__(self, runtime: Runtime, value: T) -> None:
+        super().__init__(runtime)
+        self.try_set_result(value)
+
+    def __await__(self) -> Generator[Any, None, T]:
+        yield
+        return self.result()
+
+
 class IndexFuture(RaftFuture[T]):
     """A future for an operation that has a log index."""
 

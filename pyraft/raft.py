@@ -50,7 +50,14 @@ from .errors import (
     WouldDeadlockError,
 )
 from .fsm import FSM, check_plain_methods, disk_state
-from .futures import ApplyFuture, ConfigurationFuture, IndexFuture, RaftFuture, SnapshotFuture
+from .futures import (
+    ApplyFuture,
+    ConfigurationFuture,
+    ImmediateFuture,
+    IndexFuture,
+    RaftFuture,
+    SnapshotFuture,
+)
 from .log import COMMAND, Log, LogType
 from .logstore.base import LogStore, StableStore, check_stores_available
 from .messages import OLDEST_ACCEPTED_PROTOCOL_VERSION
@@ -703,11 +710,10 @@ class Raft:
             NotLeaderError: Through the future, if this server is not the leader or loses leadership.
         """
         self._check_usable()
-        future: RaftFuture[None] = RaftFuture(self._runtime)
         if self._config.lease_reads and leads_by_lease(self._node.context):
-            future.try_set_result(None)
-        else:
-            self._submit_to_leader(VerifyRequested(future))
+            return ImmediateFuture(self._runtime, None)
+        future: RaftFuture[None] = RaftFuture(self._runtime)
+        self._submit_to_leader(VerifyRequested(future))
         return future
 
     def read_index(self, timeout: float | None = None) -> RaftFuture[int]:
@@ -729,13 +735,11 @@ class Raft:
             UnsupportedProtocolError: Through the future, if the leader is a hashicorp/raft server.
         """
         self._check_usable()
-        future: RaftFuture[int] = RaftFuture(self._runtime)
         index = lease_read_index(self._node.context) if self._config.lease_reads else None
         if index is None:
-            return self._read(future, timeout)
+            return self._read(RaftFuture(self._runtime), timeout)
         checked_timeout(timeout)
-        future.try_set_result(index)
-        return future
+        return ImmediateFuture(self._runtime, index)
 
     @overload
     def read(self, function: Callable[[Any], _T], timeout: float | None = None) -> RaftFuture[_T]: ...

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from tests.support.clusters import WAIT_TIMEOUT, Cluster, eventually
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, eventually, start_single_server
 
 READS = 2 * sys.getrecursionlimit()
 
@@ -36,6 +36,24 @@ def test_coroutine_that_reads_in_a_loop_lets_other_tasks_run(raft):
         return False
 
     assert asyncio.run(poll())
+
+
+@pytest.mark.parametrize("method", ["read_index", "verify_leader"])
+def test_coroutine_that_reads_under_a_lease_lets_other_tasks_run(method):
+    raft = start_single_server(lease_reads=True)
+    read = getattr(raft, method)
+
+    async def poll():
+        other = asyncio.create_task(asyncio.sleep(0))
+        results = [await read() for _ in range(10)]
+        return other.done(), results[-1]
+
+    try:
+        raft.read_index().result(WAIT_TIMEOUT)
+        eventually(lambda: read().done(), "the lease answers reads")
+        assert asyncio.run(poll()) == (True, read().result(WAIT_TIMEOUT))
+    finally:
+        raft.shutdown().result(WAIT_TIMEOUT)
 
 
 def test_callback_that_starts_the_next_read_does_not_exhaust_the_stack(raft):
