@@ -468,8 +468,15 @@ async def _health(gateway: Gateway, request: Request, name: str) -> Response:
 
 
 async def _ready(gateway: Gateway, request: Request, name: str) -> Response:
-    """Succeed once this member has applied every write that was acknowledged before the request arrived."""
+    """Succeed once this member has applied every write that was acknowledged before the request arrived.
+
+    A member that differs from the majority fails, so that load balancers avoid it. Without a majority, no
+    member is known to be wrong, and failing would take the whole cluster out of service.
+    """
     await gateway.refresh(0.0, request.seconds("timeout", _READY_SECONDS, MAX_TIMEOUT))
+    status = gateway.raft.status()
+    if any(report.has_majority and status.id in report.members for report in status.divergences):
+        raise HttpError(503, "this member has diverged from the majority. Run `pyraft status` for details")
     return json_response(200, {"ready": True})
 
 

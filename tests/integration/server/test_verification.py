@@ -33,6 +33,9 @@ def test_the_leader_verifies_periodically_and_reports_a_state_that_differs(tmp_p
         def reported():
             return {tuple(d.members for d in server.raft.status().divergences) for server in servers}
 
+        def readiness():
+            return [send_http(server, "GET", "/ready").status for server in servers]
+
         with servers[0].client(timeout=WAIT_TIMEOUT) as client:
             client.call(Notes.add, "tea").result()
         caplog.clear()
@@ -48,9 +51,17 @@ def test_the_leader_verifies_periodically_and_reports_a_state_that_differs(tmp_p
         assert (result["outcome"], result["divergence"]["members"]) == ("diverged", ["n2"])
         assert result["digests"]["n1"] == result["digests"]["n3"] != result["digests"]["n2"]
         assert "n2 diverged from the majority" in output.err
+        eventually(lambda: readiness() == [200, 503, 200], "only n2 is not ready")
+        assert send_http(servers[1], "GET", "/health").status == 200
 
         states["n2"].notes.remove("stray")
         eventually(lambda: reported() == {()}, "the report is cleared without another write")
+        eventually(lambda: readiness() == [200, 200, 200], "n2 is ready again")
+
+        for id, state in states.items():
+            state.notes.append(id)
+        eventually(lambda: reported() == {(("n1", "n2", "n3"),)}, "no majority agrees")
+        eventually(lambda: readiness() == [200, 200, 200], "no member is known to be wrong")
 
 
 def test_a_single_server_has_nothing_to_compare(tmp_path, capsys):
