@@ -258,7 +258,7 @@ def is_typed(data: bytes) -> bool:
 
 def typed_version(data: bytes) -> int:
     """Return the class version of a typed call, or 0 for anything else, without decoding the arguments."""
-    if _TYPED_BYTES not in data:
+    if data.find(_TYPED_BYTES) < 0:  # The ``in`` operator is slower, because it first tries an integer.
         return 0
     reader = msgpack.Unpacker()
     try:

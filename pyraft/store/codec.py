@@ -11,8 +11,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial
 from struct import Struct
@@ -298,17 +297,11 @@ def _storable(text: str) -> str:
     return text[:MAX_TEXT_LENGTH].encode("utf-8", "replace").decode()
 
 
-_is_applying = ContextVar("is_applying", default=False)
+is_applying = ContextVar("is_applying", default=False)
+"""Whether the current thread is applying log entries, in which case each ``StableText`` uses its stored wording.
 
-
-@contextmanager
-def applying() -> Iterator[None]:
-    """Mark the current thread as applying log entries, so that each ``StableText`` uses its stored wording."""
-    token = _is_applying.set(True)
-    try:
-        yield
-    finally:
-        _is_applying.reset(token)
+Callers set and reset it directly, because a context manager would add a tenth to the cost of a command.
+"""
 
 
 class StableText(NamedTuple):
@@ -328,7 +321,7 @@ class StableText(NamedTuple):
 
     def format(self, *values: object) -> str:
         """Return the message with ``values`` filled in."""
-        return (self.stored if _is_applying.get() else self.displayed).format(*values)
+        return (self.stored if is_applying.get() else self.displayed).format(*values)
 
 
 DIRECT_CALL = StableText(

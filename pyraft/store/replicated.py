@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial, wraps
 from itertools import count
 from threading import RLock
@@ -41,8 +41,8 @@ from .calls import (
 from .codec import (
     DIRECT_CALL,
     UNSUPPORTED_ASSIGNMENT,
-    applying,
     command_error,
+    is_applying,
     pack,
     pack_answer,
     pack_refusal,
@@ -124,16 +124,6 @@ class _Bookkeeping:
             finally:
                 current_context.reset(token)
                 self.clock = context._clock
-
-    @contextmanager
-    def running(self, context: CommandContext) -> Iterator[None]:
-        """Provide ``context`` to ``command_context``, and remember the time that was read from it."""
-        token = current_context.set(context)
-        try:
-            yield
-        finally:
-            current_context.reset(token)
-            self.clock = context._clock
 
 
 class Replicated(FSM):
@@ -228,19 +218,20 @@ class Replicated(FSM):
         if is_query(log.data):
             raise command_error("IsQuery")
         bookkeeping = self._replicated
-        with bookkeeping.lock, applying():
-            self._attach()
-            with bookkeeping.running(CommandContext(log, bookkeeping.clock)):
-                _reach_version(self, call.version)
-                if call.name == MIGRATE and call.is_typed:
-                    return class_version(self)
-                holder = _holder(self)
-                result = _run_command(holder, call, self.is_fatal)
-            if not call.is_typed:
-                return _copy_result(result)
-            types = holder.__pyraft_schema__.types
-            # ``Sessions`` encodes the result of such an entry for a remote caller.
-            return _copy_typed_result(result, types, keep_plain=log.extensions.startswith(extensions.MARK))
+        with bookkeeping.lock:
+            context = CommandContext(log, bookkeeping.clock)
+            applying = is_applying.set(True)
+            try:
+                if bookkeeping.state is None:
+                    self._attach()
+                running = current_context.set(context)
+                try:
+                    return _apply_call(self, call, log)
+                finally:
+                    current_context.reset(running)
+                    bookkeeping.clock = context._clock
+            finally:
+                is_applying.reset(applying)
 
     def snapshot(self) -> bytes:
         """Return all attributes, serialized."""
@@ -553,8 +544,29 @@ _TYPE_ADVICE = (
 )
 
 
-def _run_command(holder: Replicated, call: Call, is_fatal: Callable[[Exception], bool]) -> Any:
-    bookkeeping, name = holder._replicated, type(holder).__name__
+def _apply_call(owner: Replicated, call: Call, log: Log) -> Any:
+    bookkeeping = owner._replicated
+    is_current = bookkeeping.older is None and call.version == owner.__pyraft_schema__.version
+    if is_current and bookkeeping.has_history:
+        holder = owner
+    else:
+        _reach_version(owner, call.version)
+        holder = _holder(owner)
+    if not call.is_typed:
+        return _copy_result(_run_command(owner, holder, call, log))
+    if call.name == MIGRATE:
+        return class_version(owner)
+    result = _run_command(owner, holder, call, log)
+    return _copy_typed_result(result, holder.__pyraft_schema__.types, keep_plain=_is_remote(log))
+
+
+def _is_remote(log: Log) -> bool:
+    """Return whether ``Sessions`` encodes the outcome of the entry for a remote caller."""
+    return log.extensions.startswith(extensions.MARK)
+
+
+def _run_command(owner: Replicated, holder: Replicated, call: Call, log: Log) -> Any:
+    bookkeeping = holder._replicated
     try:
         arguments = _arguments(holder, call)
     except UnknownTypeError as error:
@@ -569,12 +581,13 @@ def _run_command(holder: Replicated, call: Call, is_fatal: Callable[[Exception],
         return spec.run(holder, arguments)
     except UnknownCallError as unknown:
         raise UpdateNeededError(
-            f"{name} has no command {str(unknown)[:200]!r} on this server, but the "
+            f"{type(holder).__name__} has no command {str(unknown)[:200]!r} on this server, but the "
             "log contains it. Upgrade the application on this server, or restore the method if a "
             "newer version removed it"
         ) from None
     except Exception as error:
-        if is_fatal(error):
+        # The stored result of a plain call is the same for the original exception, which is much cheaper.
+        if owner.is_fatal(error) or (not call.is_typed and _is_remote(log)):
             raise
         failure = for_local_caller(error, holder.__pyraft_schema__.types if call.is_typed else None)
     finally:

@@ -23,7 +23,7 @@ from ..fsm import (
     has_digest,
 )
 from ..log import Log
-from .codec import applying, command_error, pack_answer, pack_refusal
+from .codec import command_error, is_applying, pack_answer, pack_refusal
 from .extensions import (
     _NO_SESSION,
     MARK,
@@ -38,7 +38,7 @@ from .extensions import (
 )
 from .formats import side_store
 from .formats.digests import capture_both, capture_sessions
-from .formats.outcomes import are_scalar_answers, comparable_answer
+from .formats.outcomes import Fallback, comparable_answer, comparable_answers
 from .formats.session_metadata import PREFIX, StoredSessionTable
 from .formats.session_snapshot import InnerSnapshot, read, wrap_snapshot
 from .semaphores import delay_grants
@@ -336,13 +336,19 @@ class Sessions(ConfigurationStore, BackupRewriter):
         inner = getattr(self.fsm, "_comparable_result", None)
         return b"" if inner is None else inner(log, result)
 
-    @applying()
     def _apply_all(self, logs: Sequence[Log]) -> list[Any]:
         """Apply ``logs`` and return one result for each entry.
 
         An error is returned as an exception instance only if it is fatal or the entry has no session
         metadata. All other errors are encoded.
         """
+        token = is_applying.set(True)
+        try:
+            return self._apply_entries(logs)
+        finally:
+            is_applying.reset(token)
+
+    def _apply_entries(self, logs: Sequence[Log]) -> list[Any]:
         results: list[Any] = [None] * len(logs)
         pending: list[_Admitted] = []  # Passed to the inner state machine as one batch.
         for position, log in enumerate(logs):
@@ -540,11 +546,14 @@ class _BatchingSessions(Sessions, BatchingFSM):
     def apply_batch(self, logs: Sequence[Log]) -> Sequence[Any]:
         return self._apply_all(logs)
 
-    def _comparable_batch(self, logs: Sequence[Log], results: Sequence[Any]) -> Sequence[bytes] | None:
-        """Return ``_comparable_result`` of each result, or None if the batch has no fast path."""
+    def _comparable_batch(
+        self, logs: Sequence[Log], results: Sequence[Any], fallback: Fallback
+    ) -> Sequence[bytes]:
+        """Return the outcome of each command. The FSM thread calls this."""
         # An entry without session metadata could return bytes that only look encoded, but not from a Store.
-        is_encoded = type(self.fsm) is Store or all(log.extensions.startswith(MARK) for log in logs)
-        return results if is_encoded and are_scalar_answers(results) else None
+        if type(self.fsm) is Store or all(log.extensions.startswith(MARK) for log in logs):
+            return comparable_answers(logs, results, fallback)
+        return list(map(fallback, logs, results))
 
 
 class _SessionsOnDisk:

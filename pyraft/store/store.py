@@ -19,7 +19,7 @@ from .commands import LARGEST_NUMBER, VERB_VERSIONS, decode
 from .extensions import session_of
 from .formats import store_snapshot
 from .formats.digests import store_digest
-from .formats.outcomes import comparable_value, comparable_values
+from .formats.outcomes import Fallback, comparable_value, comparable_values
 from .semaphores import (
     MAX_TICKETS,
     NO_ERROR,
@@ -487,10 +487,13 @@ class Store(BatchingFSM):
         """Return the form of a command's result that members compare. The FSM thread calls this."""
         return comparable_value(result)
 
-    def _comparable_batch(self, logs: Sequence[Log], results: Sequence[Any]) -> Sequence[bytes] | None:
-        """Return ``_comparable_result`` of each result, or None if the batch has no fast path."""
-        # A subclass could return objects that are only convertible to integers.
-        return comparable_values(results) if type(self) is Store else None
+    def _comparable_batch(
+        self, logs: Sequence[Log], results: Sequence[Any], fallback: Fallback
+    ) -> list[bytes]:
+        """Return the outcome of each command. The FSM thread calls this."""
+        if type(self) is Store:  # A subclass could return objects that are only convertible to integers.
+            return comparable_values(logs, results, fallback)
+        return list(map(fallback, logs, results))
 
     def _apply_command(self, log: Log) -> Any:
         self._index = log.index

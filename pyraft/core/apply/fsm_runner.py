@@ -507,19 +507,14 @@ class FsmRunner:
 
     def _apply_batch(self, fsm: BatchingFSM, logs: Sequence[Log], futures: Futures) -> None:
         results = self._call_apply_batch(fsm, logs, futures)
-        encode, outcomes = self._encode_result, self.outcomes
-        encoded = None if self._encode_batch is None else self._encode_batch(logs, results)
-        if encoded is not None:
-            outcomes.add_batch(logs[0].index, encoded)
-            encode = None
+        is_recorded = self._record_batch(logs, results)
         for log, future, result in zip(logs, futures, results, strict=True):
             if isinstance(result, Exception):
                 self._stop_if_fatal(result, log, future)
-                outcomes.add(log.index, exception_outcome(result))
+                if not is_recorded:
+                    self.outcomes.add(log.index, exception_outcome(result))
             elif isinstance(result, BaseException):
                 self._fail(result, log, future)
-            elif encode is not None:
-                outcomes.add(log.index, encode(log, result))
             self._applied_term = log.term
             self.applied_index = log.index
             if isinstance(result, Exception):
@@ -528,6 +523,23 @@ class FsmRunner:
                 future.try_set_result(result)
         self.calling = None
         del logs, futures, results, log, future, result  # see _apply_one_by_one
+
+    def _record_batch(self, logs: Sequence[Log], results: Any) -> bool:
+        """Record all outcomes of a batch and return True, unless the FSM cannot encode its results."""
+        if self._encode_result is None:
+            return False
+        if self._encode_batch is None:
+            encoded = list(map(self._outcome, logs, results))
+        else:
+            encoded = self._encode_batch(logs, results, self._outcome)
+        self.outcomes.add_batch(logs[0].index, encoded)
+        return True
+
+    def _outcome(self, log: Log, result: Any) -> Any:
+        if isinstance(result, BaseException):
+            return exception_outcome(result)
+        assert self._encode_result is not None
+        return self._encode_result(log, result)
 
     # on-disk state machines
 
@@ -599,7 +611,7 @@ class FsmRunner:
         errors: dict[int, Exception],
     ) -> int:
         """Apply the command at ``start``, and those that follow if the FSM takes batches, without a commit."""
-        end, encode, encoded = start + 1, self._encode_result, None
+        end, encode, is_recorded = start + 1, self._encode_result, False
         if self._batching is None:
             self.calling = "apply"
             try:
@@ -612,10 +624,7 @@ class FsmRunner:
             while end < len(logs) and logs[end].type is COMMAND:
                 end += 1
             returned = self._call_apply_batch(self._batching, logs[start:end], futures[start:end])
-            encoded = None if self._encode_batch is None else self._encode_batch(logs[start:end], returned)
-            if encoded is not None:
-                self.outcomes.add_batch(logs[start].index, encoded)
-                encode = None
+            is_recorded = self._record_batch(logs[start:end], returned)
         for offset, result in enumerate(returned, start):
             log = logs[offset]
             if self._batching is not None and isinstance(result, BaseException):
@@ -625,8 +634,9 @@ class FsmRunner:
                     errors[offset] = result
             if offset in errors:
                 self._stop_if_fatal(errors[offset], log, futures[offset])
-                self.outcomes.add(log.index, exception_outcome(errors[offset]))
-            elif encode is not None:
+                if not is_recorded:
+                    self.outcomes.add(log.index, exception_outcome(errors[offset]))
+            elif encode is not None and not is_recorded:
                 self.outcomes.add(log.index, encode(log, result))
             results.append(result)
         self.calling = None

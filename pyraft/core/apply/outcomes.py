@@ -128,7 +128,7 @@ def _thin(sums: _Sums) -> _Sums:
     return _Sums(indexes + old[position:], totals + sums.totals[position:], len(indexes), exact_from)
 
 
-def find_hook(fsm: object, name: str) -> Callable[[Any, Any], Any] | None:
+def find_hook(fsm: object, name: str) -> Callable[..., Any] | None:
     """Return the method ``name`` if the class of ``fsm`` has it.
 
     A wrapper that only forwards attributes does not count, because it may change the results.

@@ -7,15 +7,20 @@ Members of different releases compare these bytes, so a change needs a new schem
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
-from operator import itemgetter
+from collections.abc import Callable, Sequence
+from itertools import compress, count
+from operator import itemgetter, not_
 from struct import Struct
 from struct import error as StructError
 from typing import Any
 
 import msgpack
 
+from ...log import Log
 from ..codec import pack_answer
+
+Fallback = Callable[[Log, Any], bytes]
+"""Returns the outcome of a single command from its result or its exception."""
 
 _CONTAINERS = frozenset((*range(0x80, 0xA0), *range(0xDC, 0xE0)))
 """The first bytes of msgpack's maps and arrays."""
@@ -36,20 +41,30 @@ def comparable_value(value: Any) -> bytes:
     return comparable_answer(pack_answer(value))
 
 
-def comparable_values(values: Sequence[Any]) -> list[bytes] | None:
-    """Return ``comparable_value`` of each value if all are integers, as in most batches. Otherwise None."""
-    try:
-        return list(map(_pack_int, values))
-    except StructError:
-        return None
+def comparable_values(logs: Sequence[Log], values: Sequence[Any], fallback: Fallback) -> list[bytes]:
+    """Return ``comparable_value`` of each integer in ``values``, and call ``fallback`` for the others."""
+    remaining, encoded = iter(values), list[bytes]()
+    while True:
+        try:
+            encoded.extend(map(_pack_int, remaining))  # The items before a failure stay in the list.
+            return encoded
+        except StructError:
+            encoded.append(fallback(logs[len(encoded)], values[len(encoded)]))
 
 
-def are_scalar_answers(answers: Sequence[Any]) -> bool:
-    """Return whether all ``answers`` are encoded scalars, which ``comparable_answer`` leaves unchanged."""
+def comparable_answers(logs: Sequence[Log], answers: Sequence[Any], fallback: Fallback) -> Sequence[bytes]:
+    """Return ``comparable_answer`` of each encoded result, and call ``fallback`` for the others."""
     try:
-        return _SCALAR_PREFIXES.issuperset(map(_prefix, answers))
-    except (TypeError, LookupError):
-        return False
+        is_scalar = list(map(_SCALAR_PREFIXES.__contains__, map(_prefix, answers)))
+    except (TypeError, LookupError):  # Some results are not encoded.
+        return list(map(fallback, logs, answers))
+    encoded = list(answers)
+    if not all(is_scalar):
+        for position in compress(count(), map(not_, is_scalar)):
+            answer = answers[position]
+            is_encoded = type(answer) is bytes
+            encoded[position] = comparable_answer(answer) if is_encoded else fallback(logs[position], answer)
+    return encoded
 
 
 def comparable_answer(answer: bytes) -> bytes:
@@ -58,6 +73,10 @@ def comparable_answer(answer: bytes) -> bytes:
         return answer[: 3 + (answer[2] & 31 if answer[2] < 0xC0 else 33)]
     if answer[2] not in _CONTAINERS or not _find_map(answer):
         return answer
+    try:  # The usual keys, which are all strings or all bytes, can be sorted without running Python code.
+        return answer[:3] + pack_answer(msgpack.unpackb(answer[2:], object_pairs_hook=sorted))
+    except (ValueError, TypeError, RecursionError):
+        pass
     try:
         return pack_answer(msgpack.unpackb(answer[2:], strict_map_key=False, object_pairs_hook=_sorted_dict))
     except (ValueError, TypeError, RecursionError):  # No client can decode this result either.

@@ -170,8 +170,8 @@ OUTCOMES = Suite(
         (
             "batch-exception-not-compared",
             "core/apply/fsm_runner.py",
-            "                outcomes.add(log.index, exception_outcome(result))\n",
-            "",
+            "                    self.outcomes.add(log.index, exception_outcome(result))\n",
+            "                    pass\n",
         ),
         (
             "exception-message-compared",

@@ -14,13 +14,14 @@ from pyraft.core.apply.outcomes import RESULTS, OutcomeHistory
 from pyraft.core.rules.disputes import Dispute, assign_majorities
 from pyraft.core.state.node_log import NodeLog
 from pyraft.errors import CommandFailedError, ConflictError
+from pyraft.fsm import BatchingFSM
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore
 from pyraft.runtime.threads import ThreadRuntime
 from pyraft.store import Sessions, Store, commands
 from pyraft.store.codec import pack_answer, pack_refusal
 from pyraft.store.extensions import _NO_SESSION
-from tests.support.clusters import start_single_server
+from tests.support.clusters import Recorder, start_single_server
 
 THREE = Configuration(tuple(Server(id, id) for id in "abc"))
 
@@ -66,8 +67,18 @@ def test_order_of_dict_keys_is_not_compared():
     )
 
 
+@pytest.mark.parametrize("keys", [["a", "b", "c"], [b"a", b"b"], ["a", b"b", "c"], [1, 2.5, None]])
+def test_dicts_are_compared_by_their_items_for_any_type_of_key(keys):
+    items = [(key, {"x": number, "y": 0}) for number, key in enumerate(keys)]
+    swapped = dict(zip(reversed(keys), dict(items).values(), strict=True))
+
+    assert compared(pack_answer(dict(items))) == compared(pack_answer(dict(reversed(items))))
+    assert compared(pack_answer(dict(items))) != compared(pack_answer(swapped))
+
+
 def test_different_results_are_told_apart():
     values = [None, 0, 1, "1", b"1", [1, 2], [2, 1], {"a": 1}, {"a": 2}, {(1, 2): 3}, object()]
+    values += [{}, [], [["a", 1]]]
     errors = [KeyError(), ValueError(), ConflictError({"a": 1})]
     answers = [*map(pack_answer, values), *map(pack_refusal, errors)]
 
@@ -92,6 +103,22 @@ def test_digests_do_not_depend_on_batch_boundaries(wrap, extensions):
 
     assert digests(1) == digests(5) == digests(300)
     assert len(set(digests(1))) == len(logs)
+
+
+@pytest.mark.parametrize("wrap", [lambda fsm: fsm, Sessions])
+def test_exception_in_a_batch_of_a_custom_fsm_changes_the_digest(wrap):
+    class Batching(Recorder, BatchingFSM):
+        def apply_batch(self, logs):
+            return [KeyError() if log.data else None for log in logs]
+
+    def digest(data):
+        runner = FsmRunner(
+            ThreadRuntime(), "n1", wrap(Batching()), NodeLog(InmemStore()), lambda: None, print
+        )
+        runner._apply([Log(1, 1), Log(2, 1, data=data)], None)
+        return runner.outcomes.digest(0, 2)
+
+    assert digest(b"") != digest(b"fails")
 
 
 def verdicts(*disputes, configuration=THREE):
