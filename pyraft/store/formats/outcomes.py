@@ -28,6 +28,7 @@ _find_map = re.compile(rb"[\x80-\x8f\xde\xdf]").search
 """Finds the first byte of any map, and sometimes a byte that only looks like one."""
 _SCALAR_PREFIXES = frozenset(pack_answer(0)[:2] + bytes([b]) for b in range(256) if b not in _CONTAINERS)
 _prefix = itemgetter(slice(3))
+_NONE = pack_answer(None)
 _pack_int = Struct(">q").pack
 
 
@@ -38,7 +39,7 @@ def comparable_value(value: Any) -> bytes:
             return _pack_int(value)
         except StructError:
             pass
-    return comparable_answer(pack_answer(value))
+    return _NONE if value is None else comparable_answer(pack_answer(value))
 
 
 def comparable_values(logs: Sequence[Log], values: Sequence[Any], fallback: Fallback) -> list[bytes]:
