@@ -54,7 +54,9 @@ class Connection:
         if (files["certificate"] is None) != (files["key"] is None):
             raise ConfigError("certificate and key must be set together")
         if files["certificate"] and not files["ca"]:
-            raise ConfigError("certificate and key also need ca, the certificate that signed the servers'")
+            raise ConfigError(
+                "certificate and key also need ca, the CA certificate that verifies the servers"
+            )
         follow = options.get("follow", True)
         connection = cls(
             [*servers] if isinstance(servers, Iterator) else servers,  # Each client reads them again.

@@ -321,7 +321,7 @@ class Checkpointer(Snapshotter):
         return inf
 
     def _clean_up(self) -> float:
-        """Remove the snapshots and entries that nobody needs any longer, and return when to check again."""
+        """Remove the snapshots and entries that are no longer needed, and return when to check again."""
         node = self._node
         now = node.runtime.now()
         if now >= self._compact_at and self._is_held_back:

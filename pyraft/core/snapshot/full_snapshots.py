@@ -158,7 +158,7 @@ class FullSnapshots:
         return any(meta.index <= applied and not self._is_redundant(meta) for meta in listed)
 
     def remove_unneeded(self, peers: Iterable[PeerReplication]) -> bool:
-        """Remove the snapshots that nobody needs, and return whether to check again soon.
+        """Remove the snapshots that are no longer needed, and return whether to check again soon.
 
         Raises:
             RaftError: If the store cannot list its snapshots.

@@ -109,7 +109,7 @@ class PeerStreams:
                     peer.peer.id,
                     "a read failed"
                     if held.has_failed
-                    else "the writes since its capture take too much space",
+                    else "the writes during the transfer take too much space",
                 )
                 self._needs_copy.add(peer)
                 self._release(peer)
