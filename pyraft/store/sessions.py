@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf, nextafter
 from typing import Any, BinaryIO
@@ -276,7 +277,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
             # commands and expires through the log. Clients identify their session by its exact TTL, so the
             # changed TTL makes leaders of every version reject their keepalives.
             table.remove(id)
-            table.add(id, SessionState(nextafter(ttl, inf), 0))
+            table.add(id, SessionState(_closed_ttl(ttl) if table.has_side_store else nextafter(ttl, inf), 0))
         if store is None:
             return has_other_version or bool(clients)
         restored = store._capture_semaphores()
@@ -416,7 +417,8 @@ class Sessions(ConfigurationStore, BackupRewriter):
         # Unlike ``_remove_unused``, this notifies the inner state machine, which may also know the session.
         for id in [*store._pop_emptied_sessions(), *([log.index] if do.ttl else [])]:
             session = self._table.open.get(id)
-            if session is not None and not session.next and store._is_unused(id):
+            # The client of a session that a restore has closed may rely on the inner state until the TTL ends.
+            if session is not None and not session.next and not _is_closed(session) and store._is_unused(id):
                 ended = self._end(id, 0, log)
                 if isinstance(ended, Exception):
                     return ended
@@ -599,6 +601,21 @@ class _SessionsOnDisk:
 
     def close(self) -> None:
         self._inner.close()
+
+
+_CLOSED_BITS = 0xFFFFF
+"""The low bits of the TTL of a session that a restore has closed beside a store. They add less than 1e-9 of it."""
+
+
+def _closed_ttl(ttl: float) -> float:
+    """Return a slightly greater TTL that ``_is_closed`` recognizes, also after a snapshot."""
+    bits = int.from_bytes(struct.pack(">d", nextafter(ttl, inf))) | _CLOSED_BITS
+    return float(struct.unpack(">d", bits.to_bytes(8))[0])
+
+
+def _is_closed(session: SessionState) -> bool:
+    """Return whether a restore has closed ``session``. A key's session that matches by chance merely expires."""
+    return int.from_bytes(struct.pack(">d", session.ttl)) & _CLOSED_BITS == _CLOSED_BITS
 
 
 def _check_inner(fsm: Any) -> None:

@@ -141,6 +141,22 @@ def test_ttl_session_ends_early_only_if_it_belonged_to_the_store():
     assert (list(fsm.open), fsm.fsm.ended) == ([3, 5], [4])
 
 
+def test_session_that_a_restore_closed_outlives_its_last_key():
+    bound = to_store(4, commands.write({"a": b"1"}, bound=True), session=3, number=1)
+    restored, fsm = applied(*ENABLE), applied()
+    restored.restore_backup(
+        io.BytesIO(saved(applied(*ENABLE, entry(3, extensions.open_session(5)), bound))), 9
+    )
+    fsm.restore(io.BytesIO(saved(restored)))
+
+    fsm.apply(to_store(10, PUT))
+    assert (fsm.open, fsm.fsm.ended) == ({3: pytest.approx(5)}, [])
+    assert not fsm.is_open(3, ttl=5)
+
+    fsm.apply(entry(11, extensions.end_session(3)))
+    assert fsm.fsm.ended == [3]
+
+
 def test_backup_from_before_the_store_leaves_it_enabled_and_its_locks_held():
     acquire = to_store(5, commands.acquire("lock", 1), session=3, number=1)
     fsm = applied(*ENABLE, entry(3, extensions.open_session(5)), to_store(4, PUT), acquire)
