@@ -106,13 +106,16 @@ class ClientSession:
         tracer = find_tracer()
         self._tracing = None if tracer is None else ClientTracing(tracer)
 
-    def send(self, command: Command) -> None:
+    def send(self, command: Command, *, while_closing: bool = False) -> None:
         """Queue ``command`` for sending. Thread-safe.
+
+        Args:
+            while_closing: Whether to accept it after ``close``, for the callback of another command's result.
 
         Raises:
             NotAppliedError: The client is closed, or too many commands are pending.
         """
-        if self._is_closing:
+        if self._is_closing and not while_closing:
             raise _closed_error()
         if self._tracing is not None:
             command.span = self._tracing.current_span()

@@ -12,6 +12,7 @@ from __future__ import annotations
 import warnings
 from base64 import b64decode
 from collections.abc import Callable, Generator, Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from math import inf
@@ -138,6 +139,7 @@ class GrantTracker:
         self._unconfirmed: list[tuple[GrantRequest, GrantState]] = []
         self._stream: GrantStream | None = None
         self._has_timer = False
+        self._is_closing = False
         self._poll_at = -inf
         context.on_alive.append(self._on_session_alive)
         context.on_end.append(self._on_session_end)
@@ -179,6 +181,7 @@ class GrantTracker:
         An item may be granted to one of them until the session ends, which would count as a failed attempt.
         """
         with self._lock:
+            self._is_closing = True
             requests = [*self._waiting.values()]
         session = self._session.id
         for request in requests:
@@ -345,12 +348,16 @@ class GrantTracker:
             self._early = {
                 early_ticket: early for early_ticket, early in self._early.items() if early_ticket > ticket
             }
-            if grant is None and not request.is_settled:
+            is_too_late = self._is_closing and request.is_take
+            if grant is None and not request.is_settled and not is_too_late:
                 request.ticket, request.session = ticket, self.session_path
                 self._waiting[ticket] = request
                 is_settled = False
             else:
                 is_settled = request.is_settled
+        if is_too_late:
+            self._withdraw_while_closing(request, ticket)
+            return
         if is_settled:
             self._withdraw_request(request, ticket, self.session_path)
             return
@@ -362,6 +369,21 @@ class GrantTracker:
             self.context.timers.call_at(until, partial(self._expire, request, is_fresh))
         if grant is None:  # Do this last, because starting a thread may fail.
             self._start_stream()
+
+    def _withdraw_while_closing(self, request: GrantRequest, ticket: int) -> None:
+        """Withdraw a take whose response was still in flight when ``_cancel_takes`` ran."""
+        if self._settle(request):
+            request.finish(None, SessionEndedError(self._session.id))
+        command = Command(
+            commands.release(request.name, ticket),
+            inf,
+            _ignore_result,
+            flush_until=self.context.deadline(min(self.context.timeout, _MIN_ACQUIRE_TIMEOUT)),
+            session=self.session_path,
+            preferred=commands.withdraw(request.name, ticket),
+        )
+        with suppress(NotAppliedError):  # Closing the session releases the ticket too.
+            self._session.send(command, while_closing=True)
 
     def _expire(self, request: GrantRequest, is_fresh: bool) -> None:
         """End a wait whose timeout has passed.

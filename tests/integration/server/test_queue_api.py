@@ -93,6 +93,25 @@ def test_closing_a_client_uses_up_no_attempt_of_an_item_that_it_never_saw(server
     queue.purge().result()
 
 
+def test_take_in_flight_at_the_close_uses_up_no_attempt(server, client):
+    queue = client.queue("in flight", max_attempts=1)
+    queue.put(b"item").result()
+    with Client(server.clients, timeout=WAIT_TIMEOUT) as worker:
+        tracker = worker._first_tracker
+        on_result = tracker._on_acquire_result
+
+        def after_the_close(*arguments):
+            eventually(lambda: tracker._session._is_closing, "the client is closing")
+            on_result(*arguments)
+
+        tracker._on_acquire_result = after_the_close
+        taking = worker.queue("in flight").take()
+
+    assert isinstance(taking.exception(WAIT_TIMEOUT), SessionEndedError)
+    assert queue.size().result() == QueueSize(ready=1)
+    queue.purge().result()
+
+
 def test_coroutine_uses_delays_limits_and_purge(client):
     async def use():
         queue = client.queue("async", max_size=1)
