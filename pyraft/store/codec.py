@@ -137,6 +137,16 @@ def pack_answer(value: Any) -> bytes:
         return pack([1, "ResultNotSendable", "", type(value).__name__[:MAX_TEXT_LENGTH]])
 
 
+def as_query_answer(answer: bytes) -> bytes:
+    """Return the encoded result of a query, without the claim of ``ResultNotSendable`` that a command was applied."""
+    if not answer.startswith(b"\x94" + pack(1) + pack("ResultNotSendable") + pack("")):
+        return answer
+    _, kind, _, name = unpack(answer)
+    return pack(
+        [1, kind, _TEXTS[kind](name).replace("the command was applied, but its", "the query's"), name]
+    )
+
+
 def pack_refusal(error: BaseException) -> bytes:
     """Encode the result of a command that raised ``error``.
 

@@ -32,6 +32,7 @@ MOST_SLOTS = 1_000_000
 MAX_ERROR_LENGTH = 2000  # characters
 MAX_DELAY = 366 * 86_400  # seconds
 LARGEST_NUMBER = (1 << 63) - 1
+_NAME = "the name of a lock or queue"
 _SMALL_BYTES = 4096  # Commands up to this size are decoded without a scan; see check_cost.
 
 VERB_VERSIONS = {
@@ -366,13 +367,13 @@ def _check_delete_prefix(command: list[Any]) -> None:
 
 def _check_enqueue(command: list[Any]) -> None:
     _expect_fields(command, 4)
-    check_key("shelf", command[2])
+    check_key(_NAME, command[2])
     _check_size(_checked_length("item", command[3]))
 
 
 def _check_acquire(command: list[Any]) -> None:
     _expect_fields(command, 5)
-    check_key("shelf", command[2])
+    check_key(_NAME, command[2])
     _check_number("slots", command[3], 0, MOST_SLOTS)
     if _checked_length("note", command[4]) > MOST_NOTE_BYTES:
         raise ConfigError(f"note must be at most {MOST_NOTE_BYTES} bytes, got {len(command[4])}")
@@ -380,7 +381,7 @@ def _check_acquire(command: list[Any]) -> None:
 
 def _check_ticket(command: list[Any]) -> None:
     _expect_fields(command, 4)
-    check_key("shelf", command[2])
+    check_key(_NAME, command[2])
     _check_number("ticket", command[3], 1)
 
 
@@ -394,7 +395,7 @@ def _check_put_item(command: list[Any]) -> None:
 
 def _check_queue_and_number(command: list[Any]) -> None:
     _expect_fields(command, 4)
-    check_key("shelf", command[2])
+    check_key(_NAME, command[2])
     _check_number(f"the argument of {command[1]}", command[3], 0)
 
 
@@ -407,7 +408,7 @@ def _check_fail(command: list[Any]) -> None:
 
 def _check_purge(command: list[Any]) -> None:
     _expect_fields(command, 3)
-    check_key("shelf", command[2])
+    check_key(_NAME, command[2])
 
 
 def _check_report(command: list[Any]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ..fsm import FSM, OnDiskFSM
 from . import commands
 from .calls import is_typed, typed_version
-from .codec import command_error, pack_refusal
+from .codec import as_query_answer, command_error, pack_refusal
 from .limits import check_limits
 from .replicated import Replicated, check_call, class_version, run_query, without_migration
 from .sessions import Sessions
@@ -99,7 +99,7 @@ def answer_query(fsm: FSM, question: bytes) -> bytes:
     """
     inner = _unwrap(fsm)
     if isinstance(inner, Replicated | OnDiskFSM):
-        return run_query(inner, question)
+        return as_query_answer(run_query(inner, question))
     return pack_refusal(command_error("UnknownQuery"))
 
 

@@ -145,7 +145,7 @@ class NotFoundError(ConfigError):
 
 
 class InvalidCommandError(ConfigError):
-    """A session command can never be applied, so its entire batch was rejected.
+    """The leader rejected a session command, and with it the entire batch.
 
     Attributes:
         number: The command's sequence number in the session.
@@ -155,7 +155,7 @@ class InvalidCommandError(ConfigError):
 
     def __init__(self, number: int, is_too_large: bool, text: str) -> None:
         self.lacks_store = str(text).startswith(STORE_DISABLED)
-        reason = f"command {number} can never be applied, so its entire batch was rejected: {text}"
+        reason = f"command {number} was rejected, and with it the entire batch: {text}"
         super().__init__(text if self.lacks_store else reason)
         self.number = number
         self.is_too_large = is_too_large
