@@ -13,7 +13,7 @@ from pathlib import Path
 
 from .. import errors
 from ..errors import ConfigError, NodeFailedError, RaftError, StorageError
-from ..runtime.fs import make_directory
+from ..runtime.fs import check_utf8_path, make_directory
 from ..runtime.unix_sockets import connect_unix
 from .protocol import (
     MEMBER_SOCKET,
@@ -52,6 +52,7 @@ class MemberAttachment:
         Raises:
             RaftError: As described in ``embed``.
         """
+        check_utf8_path(self._directory)
         try:
             make_directory(Path(self._directory))
         except OSError as error:

@@ -10,8 +10,9 @@ import sys
 import sysconfig
 import threading
 import traceback
+from collections.abc import Mapping
 from contextlib import suppress
-from importlib import import_module
+from importlib import import_module, machinery
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -34,6 +35,7 @@ from .protocol import FSM_NAME, MEMBER_SOCKET, STOP_SECONDS, STORE_ONLY, Channel
 
 _log = logging.getLogger("pyraft.embedding.member")
 _POLL_INTERVAL = 0.05
+_LIBRARIES = (sysconfig.get_path("stdlib") + os.sep, os.path.dirname(errors.__file__) + os.sep)
 
 
 def main(directory: str, channel: Channel, lock: int) -> int:
@@ -82,7 +84,7 @@ def _load(directory: str, settings: Message) -> dict[str, Any]:
     if stored_id and settings["fsm"] is None and (marker := Path(directory, FSM_NAME)).exists():
         raise ConfigError(
             f"the directory holds the state of fsm={marker.read_text(encoding='utf-8')!r}, which a member "
-            f"without it would lose. Pass that fsm= in every call. To discard that state, delete {marker}"
+            "without it would lose. Pass that fsm= in every call. To discard that state, use a new directory"
         )
     fsm = None if settings["fsm"] is None else _create_fsm(settings["fsm"])
     # The state machine would receive the store's commands in the log, and the store beside it would be empty.
@@ -105,7 +107,27 @@ def _load(directory: str, settings: Message) -> dict[str, Any]:
     }
 
 
+class _SourceLoader(machinery.SourceFileLoader):
+    """A loader that ignores the cached bytecode of the application's own modules.
+
+    Python validates that cache by the size and the modification time in seconds, so it can miss an edit. The
+    member would then report the hash of the new source while it runs the old code.
+    """
+
+    def path_stats(self, path: str) -> Mapping[str, Any]:
+        if "-packages" in path or path.startswith(_LIBRARIES):
+            return super().path_stats(path)
+        raise OSError  # The import system then compiles the source.
+
+
 def _create_fsm(name: str) -> FSM:
+    hook = machinery.FileFinder.path_hook(
+        (machinery.ExtensionFileLoader, machinery.EXTENSION_SUFFIXES),
+        (_SourceLoader, machinery.SOURCE_SUFFIXES),
+        (machinery.SourcelessFileLoader, machinery.BYTECODE_SUFFIXES),
+    )
+    sys.path_hooks.insert(0, hook)
+    sys.path_importer_cache.clear()
     module, _, attribute = name.partition(":")
     try:
         fsm = attrgetter(attribute)(import_module(module))()

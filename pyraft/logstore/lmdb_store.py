@@ -33,7 +33,7 @@ from ..errors import (
     StorageError,
 )
 from ..log import Log
-from ..runtime.fs import check_directory_path, network_file_system
+from ..runtime.fs import check_directory_path, check_utf8_path, network_file_system
 from ._lmdb.database import Database, LogContent, with_tail
 from ._lmdb.directory import IDENTITY, FileMonitor, StoreDirectory
 from ._lmdb.environment import Environment, Transaction, checked_map_size
@@ -102,6 +102,7 @@ class LMDBStore(LogStore, StableStore):
         if map_size == DEFAULT_MAP_SIZE:
             map_size = _default_map_size()
         check_directory_path(path)
+        check_utf8_path(os.fsdecode(path))
         map_size = checked_map_size(map_size, max_map_size)
         self._path = Path(path)
         self.directory = str(self._path.absolute())

@@ -114,6 +114,16 @@ def check_directory_path(path: str | os.PathLike[str]) -> None:
         )
 
 
+def check_utf8_path(path: str) -> None:
+    """Raise ConfigError if LMDB cannot open ``path`` because of its encoding."""
+    try:
+        path.encode()
+    except UnicodeEncodeError:
+        raise ConfigError(
+            f"the path of the data directory, {path!r}, is not valid UTF-8. Rename it, or choose another one"
+        ) from None
+
+
 def make_directory(path: Path) -> None:
     """Durably create the directory ``path`` and any missing parents.
 

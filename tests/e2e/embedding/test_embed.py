@@ -3,6 +3,7 @@
 import importlib
 import json
 import os
+import py_compile
 import re
 import signal
 import socket
@@ -174,6 +175,12 @@ def test_invalid_argument_starts_nothing(machine, options, message):
     assert not machine.directory.exists()
 
 
+def test_directory_name_that_is_not_utf_8_is_rejected_before_anything_is_created(machine, tmp_path):
+    with pytest.raises(ConfigError, match="is not valid UTF-8"):
+        machine.embed(tmp_path / os.fsdecode(b"caf\xe9"))
+    assert not [*tmp_path.iterdir()]
+
+
 def test_state_machine_does_not_silently_replace_the_keys_of_an_existing_store(machine):
     client = machine.embed()
     client.put("a", b"1").result()
@@ -207,6 +214,13 @@ def test_new_code_takes_effect_and_broken_code_leaves_the_member_running(machine
     machine.embed(fsm="reloaded_state:Counter")
     assert (old.call(counter.version).result(), old.call(counter.add, 1).result()) == ("22", 6)
     assert starts(machine.directory) == 2
+
+    py_compile.compile(source, invalidation_mode=py_compile.PycInvalidationMode.TIMESTAMP)
+    before = source.stat()
+    source.write_text(STATE.format(version="33"))  # Python takes its cached bytecode for current.
+    os.utime(source, ns=(before.st_atime_ns, before.st_mtime_ns))
+    machine.embed(fsm=counter)
+    assert old.call(counter.version).result() == "33"
 
 
 def test_newest_settings_stay_until_their_users_have_gone(machine, caplog):
