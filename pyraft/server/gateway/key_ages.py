@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -32,6 +33,8 @@ from ...store.versions import KEY_OPTIONS
 from .proposals import VERSION
 
 _RPC_TIMEOUT = 1.0
+_CONFIRM_TIMEOUT = 30.0
+"""Seconds for which one read index waits for a leader."""
 _MIN_FETCH_INTERVAL, _MAX_FETCH_INTERVAL = 1.0, 30.0
 """Seconds between two requests to one member. The interval doubles while the member does not respond."""
 _MIN_REPORT_INTERVAL, _MAX_REPORT_INTERVAL = 1.0, 10.0
@@ -107,8 +110,10 @@ class KeyAges:
         self._epoch = epoch
         self._marks = CommitTimes()
         self._peers: dict[str, _Peer] = {}
-        self._confirmed = 0  # An applied index at which the state of this epoch was known to be committed.
-        self._confirm_at = -inf
+        # An applied index at which the state of this epoch was known to be committed. A state that was never
+        # restored consists of committed entries from the start, so it needs no leader to confirm it.
+        self._confirmed = 1 if epoch == 0 else 0
+        self._is_confirming = False
         self._changes = -1
         self._wanted = 0  # An upper bound on the session IDs.
         self._clock_origin = inf  # The local time at which the merged reports put the start of their clock.
@@ -219,20 +224,21 @@ class KeyAges:
     def _fetch(self) -> None:
         """Request the marks that the other members have not sent in this term.
 
-        The state must be confirmed first. A member that has applied as much then has the same history.
+        The state must be confirmed first. A member that has applied as much then has the same history. The
+        confirmation stays pending through elections, because the next leader may last for less than a tick.
         """
         now, term = self._runtime.now(), self._raft.term
         with self._lock:
             epoch, confirmed = self._epoch, self._confirmed
             if not confirmed:
-                if now < self._confirm_at or self._raft.leader_id is None:
+                if self._is_confirming:
                     return
-                self._confirm_at = now + _MIN_FETCH_INTERVAL
+                self._is_confirming = True
             if term != self._term:  # A member may have learned of earlier times since it last responded.
                 self._term, self._peers = term, {}
             wanted = min(self._wanted, self._store.index)
         if not confirmed:
-            future = self._raft.read_index(_RPC_TIMEOUT)
+            future = self._raft.read_index(_CONFIRM_TIMEOUT)
             future.add_done_callback(partial(self._on_confirmed, epoch))
             return
         for member in self._raft.get_configuration().configuration.servers:
@@ -248,8 +254,14 @@ class KeyAges:
 
     def _on_confirmed(self, epoch: int, read_index: Any) -> None:
         with self._lock:
-            if read_index.exception() is None and epoch == self._epoch:
-                self._confirmed = self._raft.applied_index
+            if epoch != self._epoch:
+                return
+            self._is_confirming = False
+            if read_index.exception() is not None:
+                return
+            self._confirmed = self._raft.applied_index
+        with suppress(RaftError):  # The server is shut down.
+            self._fetch()  # The only member that knows the ages may be down by the next tick.
 
     def _on_fetched(self, epoch: int, peer: _Peer, rpc: Any) -> None:
         marks = None if rpc.exception() else unpack(rpc.result())

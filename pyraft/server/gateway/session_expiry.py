@@ -227,6 +227,10 @@ class SessionExpiry:
             self._changes = -1
             self._is_ready = True
         self._sync_sessions()
+        # Do not wait for the next tick: overdue keys must expire even if leaders last only briefly.
+        with self._lock:
+            now = self._clock.now()
+        self._confirm_leadership(self._pop_timed_out(now))
 
     def _sync_sessions(self) -> None:
         """Synchronize the tracked sessions with the state machine. A new session gets its full TTL."""

@@ -78,6 +78,23 @@ def test_key_expires_on_time_although_the_members_restart_in_turn():
         assert cluster.leader().fsm.cluster_version == 1  # The cluster can still be rolled back.
 
 
+@pytest.mark.parametrize("has_snapshot", [False, True], ids=["log", "snapshot"])
+def test_key_expires_although_each_leader_is_killed_right_after_its_predecessor_is_back(has_snapshot):
+    with ServiceCluster(3, 1, Config()) as cluster:
+        started = put(cluster)
+        cluster.run(1)
+        if has_snapshot:
+            for server in cluster.servers.values():
+                server.raft.snapshot().result(5)
+
+        def kill_leader():
+            restart(cluster, leader := cluster.leader())
+            gateway(cluster, leader)
+            leader.raft.read_index(30).result(30)
+
+        assert TTL <= lifetime(cluster, started, kill_leader, 0.15) < TTL + 6
+
+
 @pytest.mark.parametrize("size", [1, 3])
 def test_key_expires_although_all_members_keep_restarting_at_once(size):
     with ServiceCluster(size, 1, QUICK) as cluster:
