@@ -33,6 +33,7 @@ from ...errors import (
 )
 from ...futures import RaftFuture
 from ...snapshots import backup_file
+from ...store import commands
 from ...store.formats.key_lines import parse_line
 from ...store.formats.session_snapshot import PrefixedReader
 from ..exit_codes import NOT_APPLIED, SUCCESS, UNKNOWN, USAGE, ExitError
@@ -144,16 +145,36 @@ class _Importer:
     def write(self, client: Client, name: str, staged: sqlite3.Connection) -> None:
         """Write the staged keys."""
         client.write({}).result()  # An empty write opens the session, which reports the servers' size limit.
-        limit = client._context.session._max_command_bytes - _COMMAND_OVERHEAD
-        for line, size in staged.execute("SELECT line, length(value) FROM keys WHERE size > ?", [limit]):
-            text = f"the key and its value of {size} bytes exceed the cluster's limit of {limit} bytes"
-            raise _bad_line(name, line, text)
+        limit = client._context.session._max_command_bytes
+        room = limit - _COMMAND_OVERHEAD
+        for line, key, value in staged.execute("SELECT line, key, value FROM keys WHERE size > ?", [room]):
+            # Measure the command exactly: any key that a client could put must be importable.
+            try:
+                expect = {key.decode(): 0} if self._skips_existing else None
+                fits = len(commands.write({key.decode(): value}, expect=expect)) <= limit
+            except CommandTooLargeError:
+                fits = False
+            if not fits:
+                text = (
+                    f"the key, its value of {len(value)} bytes and their encoding exceed the cluster's limit of "
+                    f"{limit} bytes for a command"
+                )
+                raise _bad_line(name, line, text)
         with ProgressLine("import", self._total, count_keys, logs=True) as progress:
-            for batch in _batches(staged, min(limit, _BATCH_BYTES)):
+            for batch in _batches(staged, min(room, _BATCH_BYTES)):
                 self._sent_line = batch[-1].line
-                self._write_batch(client, batch)
+                if batch[0].size > room and not self._skips_existing:
+                    self._write_large(client, *batch)
+                else:
+                    self._write_batch(client, batch)
                 self._done, self._done_line = self._done + len(batch), batch[-1].line
                 progress.add(len(batch))
+
+    def _write_large(self, client: Client, row: _Row) -> None:
+        """Write a key that may leave no room in its command for a compare-and-set."""
+        exists = client.get(row.key).result() is not None
+        client.put(row.key, row.value, ttl=row.ttl or None).result()
+        self.counts["replaced" if exists else "created"] += 1
 
     def _write_batch(self, client: Client, rows: list[_Row]) -> None:
         """Create the keys with compare-and-set, which reveals those that exist, and then deal with those."""

@@ -16,7 +16,7 @@ from pyraft.cli.data import import_keys
 from pyraft.cli.main import main
 from pyraft.server import Server
 from pyraft.server.http.resources import export
-from pyraft.store import Store
+from pyraft.store import Store, commands
 from tests.e2e.cli.test_requests import proxy
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import running, send_http
@@ -196,6 +196,22 @@ def test_export_shows_one_log_index_although_the_keys_change_while_it_is_sent(cl
     monkeypatch.setattr(Store, "_capture_cells", capture_then_write)
     lines = [json.loads(line) for line in cli("export").out.splitlines()]
     assert [(line["key"], line["value"]) for line in lines] == [(key, "old" * 100) for key in keys]
+
+
+def test_largest_value_that_a_client_can_put_is_imported(client, cli):
+    key, probe = "k" * 1000, b"x" * 100_000
+    overhead = len(commands.write({key: probe})) - len(probe)
+    value = b"x" * (client._context.session._max_command_bytes - overhead)
+    client.write({"a": b"1", "z": b"2"}).result()
+    client.put(key, value).result()
+    exported = cli("export").out.encode()
+    client.delete(key).result()
+
+    assert "line 2: " in cli("import", "--skip-existing", stdin=exported, code=2).err
+    assert "imported 3 keys; replaced 2" in cli("import", stdin=exported).err
+    assert "imported 3 keys; replaced 3" in cli("import", stdin=exported).err
+    assert values(client) == {"a": b"1", key: value, "z": b"2"}
+    assert "line 2: " in cli("import", stdin=exported.replace(b'"x', b'"xx'), code=2).err
 
 
 def test_export_that_is_cut_off_starts_over(client, cli, monkeypatch):
