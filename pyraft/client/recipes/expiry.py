@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 from collections.abc import Awaitable, Callable
 from concurrent.futures import CancelledError, Future
@@ -9,7 +10,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from ...errors import (
-    CommandTooLargeError,
     ConfigError,
     NotAppliedError,
     OutcomeUnknownError,
@@ -31,6 +31,7 @@ _TRANSIENT_ERRORS = (
     SessionEndedError,
     StateFullError,
 )
+"""These include ``CommandTooLargeError``, which a small write gets if a proxy rejects the batch that it is in."""
 _RETRY_SECONDS = 1.0
 
 
@@ -44,10 +45,16 @@ class ExpiryListener:
         """Start listening.
 
         Raises:
-            ConfigError: ``callback`` is not callable.
+            ConfigError: ``callback`` cannot be called without arguments.
         """
         if not callable(callback):
             raise ConfigError(f"callback must be a function without arguments, got {callback!r:.80}")
+        try:
+            inspect.signature(callback, follow_wrapped=False).bind()
+        except TypeError as error:  # The mistake would otherwise show only when the session is lost.
+            raise ConfigError(f"callback must be a function without arguments: {error}") from error
+        except ValueError:  # Some built-in functions have no signature.
+            pass
         self._context = context
         self._callback = callback
         self._loop = None
@@ -89,7 +96,7 @@ class ExpiryListener:
         try:
             self._call()
         except Exception as error:
-            if not isinstance(error, _TRANSIENT_ERRORS) or isinstance(error, CommandTooLargeError):
+            if not isinstance(error, _TRANSIENT_ERRORS):
                 _log.exception("the session expiry callback raised; it is called again at the next expiry")
             elif self._is_active:
                 # An idle client may have no session now, so no later expiry would cause another call.

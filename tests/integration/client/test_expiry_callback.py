@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from pyraft import Client, ConfigError, NotAppliedError
+from pyraft import Client, CommandTooLargeError, ConfigError, NotAppliedError
 from pyraft.client.recipes import expiry
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
@@ -64,6 +64,27 @@ def test_only_transient_failures_are_retried(server, client, monkeypatch, caplog
     assert calls == [1]
     with pytest.raises(ConfigError, match="callback"):
         client.on_session_expired(failed)
+
+
+def test_callback_is_retried_after_a_proxy_rejects_its_batch_as_too_large(server, client, monkeypatch):
+    monkeypatch.setattr(expiry, "_RETRY_SECONDS", 0.05)
+    errors = [CommandTooLargeError("the request is too large")]
+
+    def register():
+        if errors:
+            raise errors.pop()
+        client.put("me", b"again", bound=True).result()
+
+    client.on_session_expired(register)
+    lose_session(server, client)
+    eventually(lambda: value(client) == b"again", "the callback ran again")
+
+
+def test_callback_that_needs_an_argument_is_rejected_when_it_is_subscribed(client):
+    with pytest.raises(ConfigError, match=r"without arguments.*'session'"):
+        client.on_session_expired(lambda session: None)
+    client.on_session_expired(lambda session=None: None)
+    client.on_session_expired(dict)  # It has no signature.
 
 
 def test_coroutine_runs_on_the_loop_that_subscribed_it(server, client):
