@@ -7,6 +7,7 @@ from math import isfinite
 
 from .configuration import check_sendable
 from .errors import ConfigError
+from .runtime.durations import to_seconds
 
 MAX_MESSAGE_BYTES = 3 * 1024 * 1024
 """The maximum payload of one message, safely below the 4 MiB that Python and Go gRPC servers accept."""
@@ -19,8 +20,9 @@ _MAX_TIMEOUT = 365 * 86_400.0
 class Config:
     """The settings of one server.
 
-    Instances are immutable and are validated on construction. Durations are in seconds. Settings that also
-    exist in hashicorp/raft have the same names and, in most cases, the same defaults.
+    Instances are immutable and are validated on construction. Durations are in seconds; a ``timedelta`` or text
+    such as "500ms" is converted. Settings that also exist in hashicorp/raft have the same names and, in most
+    cases, the same defaults.
 
     Raises:
         ConfigError: If a value is invalid or conflicts with another. The message gives the allowed range.
@@ -192,6 +194,7 @@ class Config:
             if not isinstance(getattr(self, name), bool):
                 raise ConfigError(f"{name} must be True or False, got {getattr(self, name)!r}")
         for name in _SECONDS:
+            object.__setattr__(self, name, to_seconds(getattr(self, name)))
             _check_seconds(name, getattr(self, name))
         for name in _COUNTS:
             _check_count(name, getattr(self, name), minimum=1)

@@ -42,7 +42,7 @@ def embed(
     join: str | None = None,
     tls: Tls | None = None,
     config: Config | None = None,
-    verify_interval: float = 300.0,
+    verify_interval: Duration = 300.0,
     ttl: Duration = 10.0,
     timeout: Duration = 10.0,
     linger: Duration = 10.0,
@@ -86,7 +86,7 @@ def embed(
     path = os.path.realpath(directory)
     server = _member_addresses(id, members, address, advertise, join)
     settings = {
-        "server": {"id": id, "verify_interval": verify_interval, "store": store, **server},
+        "server": {"id": id, "verify_interval": to_seconds(verify_interval), "store": store, **server},
         "fsm": _fsm_name(fsm),
         "tls": _encode_tls(tls),
         "config": _encode_config(config),

@@ -20,6 +20,7 @@ from .._open import open_components
 from ..client import Client
 from ..client.context import ClientRuntime
 from ..client.http.asgi import AsgiTransport
+from ..client.http.endpoints import needs_tls, strip_url
 from ..config import Config
 from ..configuration import Configuration, Suffrage
 from ..core.rules.election import majority
@@ -27,6 +28,7 @@ from ..errors import ConfigError, NotStartedError, TransportError, WouldDeadlock
 from ..fsm import FSM
 from ..raft import Raft
 from ..runtime import ForkGuard, Signal, Task, ThreadRuntime
+from ..runtime.durations import Duration
 from ..runtime.fs import make_directory
 from ..runtime.process import check_sockets_not_patched, check_threads_not_patched
 from ..runtime.unix_sockets import listen_unix
@@ -90,7 +92,7 @@ class Server:
         insecure: bool = False,
         hosts: Iterable[str] = (),
         advertise: str | None = None,
-        verify_interval: float = 300.0,
+        verify_interval: Duration = 300.0,
         standby: bool = False,
     ) -> None:
         """Bind both ports and open the data directory. Nothing runs until ``start`` is called.
@@ -103,7 +105,7 @@ class Server:
                 must present a certificate. "unix:PATH" is a Unix socket that only this user can open. It never
                 uses TLS, and is not advertised to the clients of other members.
             join: The "host:port" of any member of an existing cluster that this server should join. Either
-                the member port or the client port works.
+                the member port or the client port works, and the latter may be a URL.
             fsm: A custom state machine. Defaults to a new ``Store``.
             store: Whether to serve keys, locks and queues beside a custom ``fsm``. The leader enables them once
                 every member has this option. From then on, a member without it stops with an error.
@@ -131,6 +133,9 @@ class Server:
         if standby and (bootstrap is not None or join is not None):
             raise ConfigError("standby cannot be combined with bootstrap or join")
         if join is not None:
+            if needs_tls([join], None if tls is None else "the server's certificate") and tls is None:
+                raise ConfigError("join starts with https://, but this server has no TLS certificate")
+            join = strip_url(join, "join")
             split_address(join, "join")
             check_dialable(join)
             if join in (clients, address, advertise):
@@ -272,7 +277,7 @@ class Server:
         with suppress(TimeoutError):
             transfer.exception(_TRANSFER_SECONDS)
 
-    def client(self, *, ttl: float = 10.0, timeout: float = 10.0) -> Client:
+    def client(self, *, ttl: Duration = 10.0, timeout: Duration = 10.0) -> Client:
         """Return a ``Client`` that calls this server in-process, without a socket.
 
         The client is closed when the server stops, unless you close it earlier.

@@ -10,6 +10,7 @@ from ..fsm import FSM, has_digest
 from ..futures import RaftFuture
 from ..raft import Raft
 from ..runtime import Runtime
+from ..runtime.durations import to_seconds
 from ..status import RaftState, Verification
 
 _log = logging.getLogger(__name__)
@@ -26,6 +27,7 @@ class PeriodicVerification:
         Raises:
             ConfigError: If ``interval`` is not a non-negative number.
         """
+        interval = to_seconds(interval)
         if isinstance(interval, bool) or not isinstance(interval, int | float) or not 0 <= interval < inf:
             raise ConfigError(
                 f"verify_interval must be a number of seconds, or 0 to disable it, got {interval!r:.80}"

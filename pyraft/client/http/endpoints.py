@@ -199,7 +199,7 @@ def parse_endpoints(addresses: Any, name: str = "servers") -> list[Endpoint]:
     endpoints = [
         Endpoint(path, 0)
         if (path := unix_path(text, name))
-        else Endpoint(*split_address(_host_and_port(text, name), name))
+        else Endpoint(*split_address(strip_url(text, name), name))
         for text in split_servers(addresses)
     ]
     if not endpoints:
@@ -246,7 +246,7 @@ def _match_url(text: Any) -> re.Match[str] | None:
     return re.fullmatch(r"(?is)(https?)://([^/?#]*)(.*)", text) if isinstance(text, str) else None
 
 
-def _host_and_port(text: Any, name: str) -> Any:
+def strip_url(text: Any, name: str) -> Any:
     """Remove the scheme and a trailing slash from an address."""
     url = _match_url(text)
     if url is None:

@@ -6,14 +6,16 @@ from datetime import timedelta
 
 import pytest
 
-from pyraft import Client, ConfigError, ReadTimeoutError
+from pyraft import Client, Config, ConfigError, ReadTimeoutError, ReloadableConfig
 from pyraft.cli.main import _parse, main
 from pyraft.client.http.endpoints import parse_endpoints
 from pyraft.runtime.durations import parse_seconds
+from pyraft.server import Server
 from tests.integration.client.test_ca_and_token import RIGHTS
 from tests.support.authorities import Authority
-from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import running, send_http
+from tests.support.ports import free_addresses
 
 
 def test_durations():
@@ -30,6 +32,26 @@ def test_durations():
     for text in "", "s", "1M", "1h30", "-5s", "1,5s", "5 parsecs", "1..s", "1" * 200 + "s":
         with pytest.raises(ValueError, match="could not convert"):
             parse_seconds(text)
+
+
+def test_settings_accept_durations():
+    settings = Config(election_timeout=timedelta(seconds=2), snapshot_interval="5m")
+    assert settings == Config(election_timeout=2.0, snapshot_interval=300.0)
+    assert ReloadableConfig(snapshot_interval="1h").apply_to(settings).snapshot_interval == 3600
+    with pytest.raises(ConfigError, match="too short"):
+        Config(heartbeat_timeout="1ms")
+
+
+def test_server_joins_through_a_url(tmp_path):
+    (address,) = free_addresses(1)
+    options = {"id": "new", "address": address, "clients": "127.0.0.1:0", "config": config()}
+    with running(tmp_path, 1) as (first,):
+        with pytest.raises(ConfigError, match="https://"):
+            Server(tmp_path / "new", join=f"https://{first.clients}", **options)
+        with Server(tmp_path / "new", join=f"http://{first.clients}/", verify_interval="5m", **options):
+            eventually(
+                lambda: len(first.raft.get_configuration().configuration.servers) == 2, "it has joined"
+            )
 
 
 def test_urls():
