@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from pyraft.cli.main import main
 from pyraft.server.http import protocol
 
 
@@ -16,3 +17,15 @@ def http_path(request):
         if request.param == "task":
             patch.setattr(protocol, "DIRECT_TARGET", re.compile(rb"(?!)"))
         yield request.param
+
+
+@pytest.fixture
+def cli(server, capsys):
+    """Run the CLI against the module's ``server``, and return its output, or its errors if ``code`` is not 0."""
+
+    def run(*arguments, code=0):
+        assert main([*arguments, "--servers", server.clients]) == code
+        output = capsys.readouterr()
+        return output.err if code else output.out
+
+    return run

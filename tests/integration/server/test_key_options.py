@@ -13,7 +13,6 @@ import pytest
 
 from pyraft import Client, ConfigError
 from pyraft.cli.entries import _describe_data
-from pyraft.cli.main import main
 from pyraft.server import AccessList
 from pyraft.store import Entry, commands
 from tests.support.clusters import WAIT_TIMEOUT, eventually
@@ -32,16 +31,6 @@ def client(server):
     with Client(server.clients, timeout=WAIT_TIMEOUT) as client:
         client.delete_prefix("", confirm=True).result()
         yield client
-
-
-@pytest.fixture
-def cli(server, capsys):
-    def run(*arguments, code=0):
-        assert main([*arguments, "--servers", server.clients]) == code
-        output = capsys.readouterr()
-        return output.err if code else output.out
-
-    return run
 
 
 def keys(client):

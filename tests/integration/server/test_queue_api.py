@@ -11,7 +11,6 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from pyraft import Client, ConfigError, QueueFullError, SessionEndedError
-from pyraft.cli.main import main
 from pyraft.client import QueueSize
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
@@ -28,16 +27,6 @@ def server(tmp_path_factory):
 def client(server):
     with Client(server.clients, timeout=WAIT_TIMEOUT) as client:
         yield client
-
-
-@pytest.fixture
-def cli(server, capsys):
-    def run(*arguments, code=0):
-        assert main([*arguments, "--servers", server.clients]) == code
-        output = capsys.readouterr()
-        return output.err if code else output.out
-
-    return run
 
 
 def kill_items(client, name, *items):
