@@ -29,11 +29,14 @@ MOST_KEY_BYTES = 1024
 MOST_NOTE_BYTES = 1024
 MOST_KEYS = 10_000
 MOST_SLOTS = 1_000_000
-MAX_ERROR_LENGTH = 2000  # characters
-MAX_DELAY = 366 * 86_400  # seconds
 LARGEST_NUMBER = (1 << 63) - 1
 _NAME = "the name of a lock or queue"
 _SMALL_BYTES = 4096  # Commands up to this size are decoded without a scan; see check_cost.
+
+MAX_ERROR_LENGTH = 2000
+"""The maximum length of the error that a dead letter keeps, in characters."""
+MAX_DELAY = 366 * 86_400
+"""The maximum delay of a queue item, in seconds."""
 
 VERB_VERSIONS = {
     "replace": KEY_LIFETIMES,
@@ -164,7 +167,7 @@ def release(shelf: str, ticket: int) -> bytes:
     """Encode a command that releases a lock, requeues an item or cancels a waiting request.
 
     The result of the command is whether the ticket was still valid. Without a session, the command instead ends
-    the delay of the queue item at the position ``ticket``; the leader uses it for that.
+    the delay of the queue item at the position ``ticket``. The leader submits it once the delay has passed.
     """
     return _encode("back", shelf, ticket)
 
