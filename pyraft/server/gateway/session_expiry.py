@@ -320,6 +320,10 @@ class SessionExpiry:
         """
         log = Log(extensions=extensions.end_session(id, self._term))
         with self._lock:
+            # A restore can leave a session in the heap twice. If a second expiry were rejected, the session
+            # would be reported as alive again while the first one is still in flight.
+            if id in self._expiring:
+                return None
             tracked = self._tracked.get(id)
             if tracked is None:
                 return None

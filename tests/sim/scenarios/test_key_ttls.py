@@ -182,3 +182,15 @@ def test_marks_and_reports_do_not_grow_with_the_age_of_a_key():
         cluster.run(1)
         left = 1000 - (cluster.now - started)
         assert left <= gateway(cluster, leader).ages.get("k").ttl < left + 15
+
+
+def test_session_that_is_scheduled_twice_has_only_one_expiry_in_flight():
+    with ServiceCluster(3, 1, QUICK) as cluster:
+        put(cluster, ttl=2)
+        cluster.run(1)
+        leader = cluster.leader()
+        gateway(cluster, leader)._sessions._expiry._queue *= 2  # As after a restore that is rolled back.
+        before = leader.raft.commit_index
+        cluster.run(3)
+
+        assert (leader.fsm.store.get("k"), leader.raft.commit_index) == (None, before + 1)
