@@ -41,6 +41,7 @@ from .http.auth import AccessList, Authorizer, checked_hosts
 from .http.fork_safety import register_listener
 from .join import join_cluster
 from .reload import CredentialReloader
+from .state_kind import check_state_kind
 from .trust import MemberPortFilter, exposure, shares_ca
 from .verification import PeriodicVerification
 
@@ -120,7 +121,8 @@ class Server:
                 of using ``bootstrap`` or ``join``. It has the effect of ``joining`` in ``Raft.open``.
 
         Raises:
-            ConfigError: If an argument is invalid or the ``server`` extra is not installed.
+            ConfigError: If an argument is invalid, the ``server`` extra is not installed, or the directory
+                holds a ``Store`` and ``fsm`` is another state machine, or the reverse.
             StorageError: If the data directory cannot be opened.
             TransportError: If a port cannot be bound.
         """
@@ -146,7 +148,8 @@ class Server:
         inner = Store() if fsm is None else fsm
         if store and isinstance(inner, Sessions) and inner.store is None:
             raise ConfigError("fsm is already wrapped in Sessions, so pass store=True to Sessions instead")
-        self.fsm: FSM = inner if isinstance(inner, Sessions) else Sessions(inner, store=store)
+        sessions = inner if isinstance(inner, Sessions) else Sessions(inner, store=store)
+        self.fsm: FSM = sessions
         self._join = join
         self._bootstrap = bootstrap
         self._exposure: str | None = None
@@ -180,6 +183,7 @@ class Server:
                 None,
                 _member_transport,
             )
+            check_state_kind(self._directory, components, sessions)
             self.raft = Raft._from_components(
                 components, self.fsm, standby or join is not None, owns_transport=True
             )

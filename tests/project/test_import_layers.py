@@ -58,7 +58,7 @@ ORDERS = {
         "node",
     ],
     "client": ["http", "futures", "outbox", "tracing reads session exit", "context", "recipes", "client"],
-    "server": ["gateway", "http", "trust reload join verification", "server"],
+    "server": ["gateway", "http", "trust reload join verification state_kind", "server"],
     "testing": [
         "sim_kv",
         "sim",
