@@ -6,6 +6,7 @@ import argparse
 import os
 import sys
 from collections.abc import Callable, Sequence
+from functools import partial
 from importlib import import_module
 from math import isfinite
 from typing import Any
@@ -21,6 +22,8 @@ _DASHES_PLACEHOLDER = "\0--"
 
 _Add = Callable[..., argparse.ArgumentParser]
 
+_MAX_LONG_TIMEOUT = 86_400
+"""The limit in seconds for a command whose duration grows with the size of the state."""
 _EXIT_CODES_HELP = (
     "exit codes: 0 success; 1 negative result (key not found, revision mismatch, cluster unhealthy); 2 "
     "usage error; 3 not applied, safe to retry; 4 outcome unknown; 5 corruption or divergence found"
@@ -136,7 +139,7 @@ def make_parser() -> argparse.ArgumentParser:
 
 
 def _client_options(
-    default_timeout: float | None = 10.0, default_help: str = "10"
+    default_timeout: float | None = 10.0, default_help: str = "10", max_timeout: int = 60
 ) -> argparse.ArgumentParser:
     options = argparse.ArgumentParser(add_help=False)
     options.add_argument(
@@ -151,10 +154,10 @@ def _client_options(
     )
     options.add_argument(
         "--timeout",
-        type=_seconds,
+        type=partial(_seconds, maximum=max_timeout),
         default=default_timeout,
         metavar="SECONDS",
-        help=f"request timeout, at most 60 (default: {default_help})",
+        help=f"request timeout, at most {max_timeout} (default: {default_help})",
     )
     options.add_argument(
         "--token",
@@ -344,7 +347,11 @@ def _add_verify(commands: Any) -> None:
         "than two could be compared"
     )
     verify = commands.add_parser(
-        "verify", help=help, description=help, epilog=_EXIT_CODES_HELP, parents=[_client_options(30.0, "30")]
+        "verify",
+        help=help,
+        description=help,
+        epilog=_EXIT_CODES_HELP,
+        parents=[_client_options(30.0, "30", _MAX_LONG_TIMEOUT)],
     )
     verify.set_defaults(run="members:verify")
 
@@ -548,7 +555,9 @@ def _add_members(commands: Any) -> None:
             )
         verb.set_defaults(run=f"members:{name}")
     help = "replace the voters with the given ones, one safe step at a time; repeat it after an interruption"
-    verb = verbs.add_parser("set", help=help, description=help, parents=[_without_defaults(None, "60")])
+    verb = verbs.add_parser(
+        "set", help=help, description=help, parents=[_without_defaults(None, "60", _MAX_LONG_TIMEOUT)]
+    )
     verb.add_argument(
         "voters", nargs="+", metavar="ID=HOST:PORT", help="each future voter, separated by spaces or commas"
     )
@@ -620,9 +629,11 @@ def _add_offline(commands: Any) -> None:
     )
 
 
-def _without_defaults(default_timeout: float | None, default_help: str) -> argparse.ArgumentParser:
+def _without_defaults(
+    default_timeout: float | None, default_help: str, max_timeout: int = 60
+) -> argparse.ArgumentParser:
     """Return the client options without defaults, so that a subcommand keeps the values given before it."""
-    options = _client_options(default_timeout, default_help)
+    options = _client_options(default_timeout, default_help, max_timeout)
     for action in options._actions:
         action.default = argparse.SUPPRESS
     return options
@@ -647,10 +658,10 @@ def _number(text: str) -> float:
         ) from error
 
 
-def _seconds(text: str) -> float:
+def _seconds(text: str, maximum: int = 60) -> float:
     seconds = _number(text)
-    if not isfinite(seconds) or not 0 < seconds <= 60:
-        raise argparse.ArgumentTypeError(f"must be more than 0 and at most 60 seconds, got {text!r}")
+    if not isfinite(seconds) or not 0 < seconds <= maximum:
+        raise argparse.ArgumentTypeError(f"must be more than 0 and at most {maximum} seconds, got {text!r}")
     return seconds
 
 

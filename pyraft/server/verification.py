@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from functools import partial
 from math import inf
 
 from ..errors import ConfigError
@@ -16,6 +17,11 @@ from ..status import RaftState, Verification
 _log = logging.getLogger(__name__)
 _TIMEOUTS = 30.0, 600.0
 """The bounds in seconds of a run's timeout, which otherwise equals the interval."""
+_SLOW_SECONDS, _SLOW_FACTOR, _MAX_SLOW_TIMEOUT = 10.0, 4, 3600.0
+"""After a slow run, the pause and the next timeout are a multiple of its duration.
+
+Otherwise a large state would be hashed all the time, and a hash that outlasts the timeout would never count.
+"""
 
 
 class PeriodicVerification:
@@ -35,6 +41,7 @@ class PeriodicVerification:
         self._runtime = runtime
         self._interval = interval
         self._stopping = runtime.signal()
+        self._not_before, self._slow_timeout = -inf, 0.0
 
     def start(self, raft: Raft, fsm: FSM) -> None:
         """Start the thread, unless it is disabled or the state machine has no digest."""
@@ -46,11 +53,19 @@ class PeriodicVerification:
         self._stopping.set()
 
     def _run(self, raft: Raft) -> None:
-        running: RaftFuture[Verification] | None = None
+        timeout = min(max(self._interval, _TIMEOUTS[0]), _TIMEOUTS[1])
         while not self._stopping.wait(self._interval) and raft.state is not RaftState.SHUTDOWN:
-            if (running is None or running.done()) and _is_due(raft):
-                running = raft.verify_state(min(max(self._interval, _TIMEOUTS[0]), _TIMEOUTS[1]))
-                running.add_done_callback(_log_outcome)  # type: ignore[arg-type]
+            if (now := self._runtime.now()) >= self._not_before and _is_due(raft):
+                self._not_before = inf  # Until this run has ended.
+                running = raft.verify_state(max(timeout, self._slow_timeout))
+                running.add_done_callback(partial(self._on_done, now))
+
+    def _on_done(self, started_at: float, future: RaftFuture[Verification]) -> None:
+        now = self._runtime.now()
+        pause = _SLOW_FACTOR * (now - started_at) if now - started_at > _SLOW_SECONDS else 0.0
+        self._slow_timeout = min(pause, _MAX_SLOW_TIMEOUT)
+        self._not_before = now + pause
+        _log_outcome(future)
 
 
 def _is_due(raft: Raft) -> bool:

@@ -35,6 +35,8 @@ _DRAIN_BYTES = 64 * 1024 * 1024
 otherwise miss.
 """
 MAX_TIMEOUT = 60.0
+MAX_LONG_TIMEOUT = 86_400.0
+"""The limit in seconds for a request whose duration grows with the size of the state."""
 _GRACE_SECONDS = 0.5
 """Seconds to wait beyond the request's timeout, so that a more specific error can be reported first."""
 API_PREFIX = "/v1/"

@@ -37,6 +37,7 @@ from .conditions import Precondition
 from .dashboard import serve_overview, serve_page
 from .messages import (
     API_PREFIX,
+    MAX_LONG_TIMEOUT,
     MAX_TIMEOUT,
     ROOT_PATHS,
     HttpError,
@@ -387,7 +388,7 @@ async def _set_voters(gateway: Gateway, request: Request, name: str) -> Response
     if dry_run not in ("", "true", "false"):
         raise HttpError(400, f"dry_run must be true, false or empty, got {dry_run!r:.80}")
     voters = _parse_voters(await request.body())
-    seconds = request.seconds("timeout", 60.0, 600.0)
+    seconds = request.seconds("timeout", 60.0, MAX_LONG_TIMEOUT)
     try:
         # The change enforces the timeout itself, and then reports how far it has come.
         steps = await gateway.set_voters(voters, seconds, dry_run != "false")
@@ -452,7 +453,7 @@ async def _status(gateway: Gateway, request: Request, name: str) -> Response:
 async def _verify(gateway: Gateway, request: Request, name: str) -> Response:
     """Compare the members' states. The status is 200 whatever the outcome of the comparison."""
     now = asyncio.get_running_loop().time
-    deadline = now() + request.seconds("timeout", _VERIFY_SECONDS, MAX_TIMEOUT)
+    deadline = now() + request.seconds("timeout", _VERIFY_SECONDS, MAX_LONG_TIMEOUT)
     if gateway.raft.leader_id is None:
         await gateway.refresh(0.0, max(deadline - now(), 0.0))  # Wait for the election.
     seconds = max(deadline - now(), _MIN_VERIFY_SECONDS)
