@@ -38,7 +38,7 @@ from pyraft.snapshots import InmemSnapshotStore
 from pyraft.transport._grpc import codec as grpc_codec
 from pyraft.transport._grpc import codec as wire_snapshots
 from tests.support.clusters import WAIT_TIMEOUT, Cluster, config, eventually
-from tests.support.nodes import server
+from tests.support.nodes import NO_SNAPSHOTS, server
 
 STABLE_TIMEOUT = 2.0
 """An election timeout, in seconds, that is long enough for a busy machine."""
@@ -138,7 +138,7 @@ def transfer_target(servers, matches):
     node = server("1", term=2, configuration=Configuration(servers))
     spawned = []
     node.spawn = lambda name, run: spawned.append(name)
-    node.snapshots = None
+    node.snapshots = NO_SNAPSHOTS
     leader = Leader(node)
     leader._start()
     for id, index in matches.items():

@@ -17,7 +17,7 @@ from pyraft.core.rules.commitment import leader_commit_index
 from pyraft.core.rules.membership import Change, Configurations, MembershipChange, next_configuration
 from pyraft.core.state.events import PeerMatched
 from pyraft.futures import IndexFuture
-from tests.support.nodes import server, voters
+from tests.support.nodes import NO_SNAPSHOTS, server, voters
 
 VOTER, NONVOTER, STAGING = Suffrage.VOTER, Suffrage.NONVOTER, Suffrage.STAGING
 
@@ -29,7 +29,7 @@ def leading(*names):
     """Return the node and role of a threadless leader of the voters ``names``. Its no-op is entry 2."""
     node = server("1", term=2, configuration=voters(*names))
     node.spawn = lambda name, run: None
-    node.snapshots = None
+    node.snapshots = NO_SNAPSHOTS
     leader = Leader(node)
     leader._start()
     return node, leader

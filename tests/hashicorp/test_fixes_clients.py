@@ -35,6 +35,7 @@ from pyraft.messages import (
     TimeoutNowRequest,
 )
 from tests.support.nodes import (
+    NO_SNAPSHOTS,
     WAIT_TIMEOUT,
     GatedFSM,
     StallingStore,
@@ -231,7 +232,7 @@ def test_fix_G3_only_voters_count_toward_verification():
     five = Configuration((Server("s1", "s1"), Server("s2", "s2"), Server("s3", "s3"), *nonvoters))
     node = server("1", term=2, configuration=five)
     node.spawn = lambda name, run: None
-    node.snapshots = None
+    node.snapshots = NO_SNAPSHOTS
     leader = Leader(node)
     leader._start()
     answers = []
@@ -340,7 +341,7 @@ def test_fix_I6_transfer_fails_if_its_target_never_becomes_leader():
     node = server("1", term=2)
     spawned = []
     node.spawn = lambda name, run: spawned.append(name)
-    node.snapshots = None
+    node.snapshots = NO_SNAPSHOTS
     leader = Leader(node)
     leader._start()
     leader._on_matched(PeerMatched(leader._peers.replication("s2"), 2))

@@ -22,7 +22,7 @@ from pyraft.messages import AppendEntriesResponse, RpcHeader
 from pyraft.runtime.threads import ThreadRuntime
 from tests.support.compiled_core import patches_core
 from tests.support.logs import entries, indexes, stored
-from tests.support.nodes import WAIT_TIMEOUT, eventually, server, voters
+from tests.support.nodes import NO_SNAPSHOTS, WAIT_TIMEOUT, eventually, server, voters
 
 LEADER, FOLLOWER = RpcHeader("n1", "n1"), RpcHeader("n2", "n2")
 NEVER = 3600.0
@@ -323,7 +323,7 @@ def leading(drawn="1", term=2):
     """Return the node and role of a newly elected threadless leader with its no-op in the log."""
     node = server(drawn, term=term)
     node.spawn = lambda name, run: None
-    node.snapshots = None
+    node.snapshots = NO_SNAPSHOTS
     leader = Leader(node)
     leader._start()
     return node, leader

@@ -14,7 +14,7 @@ from pyraft.core.state.events import (
 )
 from pyraft.futures import ApplyFuture, IndexFuture, RaftFuture
 from pyraft.log import LogType
-from tests.support.nodes import S1_TO_S3, server
+from tests.support.nodes import NO_SNAPSHOTS, S1_TO_S3, server
 
 
 class SteppedLeader:
@@ -33,7 +33,7 @@ class SteppedLeader:
         self.is_silent = False  # whether peers added from now on stay silent
         self.spawned: list[str] = []
         self.node.spawn = self._spawn
-        self.node.snapshots = None
+        self.node.snapshots = NO_SNAPSHOTS
         self.node.notifier.stop()
         self.node.notifier.run()  # from now on, futures resolve immediately on this thread
         self.leader._start()

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, contextmanager
+from types import SimpleNamespace
 
 from pyraft import FSM, Config, Raft
 from pyraft.configuration import Configuration, Server
@@ -108,6 +109,8 @@ def voters(*names: str) -> Configuration:
     return Configuration.of_voters({name: name for name in names})
 
 
+# For a leader whose replicators never run.
+NO_SNAPSHOTS = SimpleNamespace(for_peer=lambda replication: None)
 S1_TO_S3 = voters("s1", "s2", "s3")
 S1_TO_S5 = voters("s1", "s2", "s3", "s4", "s5")
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from pyraft.core import node
 from pyraft.core.rules.election import HardState
-from pyraft.core.state import node_state
 from pyraft.testing.scenario import load_scenario, run_scenario
 
 SCENARIO_FILES = sorted((Path(__file__).parent / "regressions").glob("*.json"))
@@ -26,8 +26,8 @@ def test_regression_scenario_passes(path):
 
 
 def test_regression_scenario_fails_when_its_bug_is_reintroduced(monkeypatch):
-    load = node_state.load_hard_state
-    monkeypatch.setattr(node_state, "load_hard_state", lambda store: HardState(load(store).term))
+    load = node.load_hard_state
+    monkeypatch.setattr(node, "load_hard_state", lambda store: HardState(load(store).term))
     path = Path(__file__).parent / "regressions" / "vote_survives_power_loss.json"
 
     assert run_scenario(load_scenario(path)).invariant == "I8"

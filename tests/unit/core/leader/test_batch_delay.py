@@ -14,7 +14,7 @@ from pyraft.futures import ApplyFuture, RaftFuture
 from pyraft.log import LogType
 from pyraft.runtime.threads import CallerSignal
 from tests.support.compiled_core import patches_core
-from tests.support.nodes import WAIT_TIMEOUT, eventually, scripted_cluster, server
+from tests.support.nodes import NO_SNAPSHOTS, WAIT_TIMEOUT, eventually, scripted_cluster, server
 from tests.support.threads import in_thread
 
 
@@ -56,7 +56,7 @@ class Steps:
         self.runtime.hurry_callers = lambda: self.hurried_at.append(self.runtime.at)
         self.node.inbox = self.inbox = self.node.proposals.channel._inbox = Inbox(self.runtime)
         self.node.spawn = lambda name, run: None
-        self.node.snapshots = None
+        self.node.snapshots = NO_SNAPSHOTS
         self.leader = Leader(self.node)
         self.leader._start()
         self.record_contact()

@@ -18,6 +18,7 @@ from tests.support.compiled_core import patches_core
 from tests.support.leader_steps import SteppedLeader
 from tests.support.logs import entries, indexes, stored
 from tests.support.nodes import (
+    NO_SNAPSHOTS,
     WAIT_TIMEOUT,
     StallingStore,
     append_request,
@@ -330,7 +331,7 @@ def test_leader_steps_down_after_its_first_write_stalls():
     store = stored("1")
     node = server(term=2, store=store)
     node.spawn = lambda name, run: None
-    node.snapshots = None
+    node.snapshots = NO_SNAPSHOTS
     really = store.store_logs
 
     def stall(logs):

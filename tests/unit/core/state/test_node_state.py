@@ -47,8 +47,8 @@ def test_corrupt_record_is_decoded_or_raises_corrupt_store_error(record):
 
 @pytest.mark.parametrize("rest", [encode_hard_state(HardState(7, "s2"))[1:], b"", b"\xff" * 40], ids=len)
 def test_record_with_future_version_is_rejected_regardless_of_content(rest):
-    with pytest.raises(CorruptStoreError, match="version 5.* supports versions 1 to 4"):
-        load_hard_state(with_record(b"\x05" + rest))
+    with pytest.raises(CorruptStoreError, match="version 9.* supports versions 1 to 8"):
+        load_hard_state(with_record(b"\x09" + rest))
 
 
 def test_unreadable_record_raises_storage_error():
