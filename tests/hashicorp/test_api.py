@@ -205,7 +205,8 @@ def test_row_20_half_of_a_split_cluster_cannot_shrink_to_gain_quorum():
         near, *far = cluster.followers(leader)
         cluster.cut_off_together(leader.id, near.id)
 
-        error = leader.raft.remove_server(near.id).exception(WAIT_TIMEOUT)
+        # Without force, the leader would reject the request if it had already noticed the partition.
+        error = leader.raft.remove_server(near.id, force=True).exception(WAIT_TIMEOUT)
 
         assert isinstance(error, LeadershipLostError | NotLeaderError)
         cluster.network.heal()
