@@ -5,9 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+import select
 import signal
+import socket
+import socketserver
 import subprocess
 import sys
+import threading
+from contextlib import contextmanager, suppress
 
 import pytest
 
@@ -28,6 +33,39 @@ client.on_session_expired(lambda: client.put("service", b"again", bound=True))
 client.put("service", b"first", bound=True).result()
 sys.stdin.read()
 """
+
+
+@contextmanager
+def balancer_that_kills(victim, survivor):
+    """Yield an address that leads to ``victim``, kills it early in the first large response, and then fails over.
+
+    The rest of that response is dropped, because the kernel may have buffered all of it before the kill.
+    """
+
+    class Relay(socketserver.BaseRequestHandler):
+        def handle(self):
+            member = victim if victim.process.poll() is None else survivor
+            host, port = member.clients.split(":")
+            received = 0
+            with suppress(OSError), socket.create_connection((host, int(port))) as upstream:
+                while True:
+                    source = select.select([self.request, upstream], [], [])[0][0]
+                    if not (data := source.recv(65536)):
+                        return
+                    (self.request if source is upstream else upstream).sendall(data)
+                    received += len(data) if source is upstream else 0
+                    if member is victim and received > 200_000:
+                        victim.kill()
+                        return
+
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Relay) as balancer:
+        thread = threading.Thread(target=balancer.serve_forever, args=(0.02,))
+        thread.start()
+        try:
+            yield f"127.0.0.1:{balancer.server_address[1]}"
+        finally:
+            balancer.shutdown()
+            thread.join()
 
 
 @pytest.mark.slow
@@ -72,11 +110,24 @@ def test_key_tools_survive_the_loss_of_the_leader(servers, tmp_path):  # noqa: F
             "the idle service has registered again",
         )
 
-        exported = map(json.loads, pyraft(*options, "export", "data/").splitlines())
-        assert {line["key"]: line["value"] for line in exported} == KEYS
+    leader.start()
+    eventually(lambda: all(map(is_ready, servers)), "the former leader has caught up")
+    leader = eventually(lambda: find_leader(servers), "a member leads")
+    second, last = (server for server in servers if server is not leader)
+    with balancer_that_kills(leader, second) as address:
+        export = subprocess.run(
+            [sys.executable, "-m", "pyraft", "--servers", address, "--timeout", "1m", "export", "data/"],
+            env=environment(),
+            capture_output=True,
+            text=True,
+            timeout=4 * WAIT_TIMEOUT,
+        )
+    assert (export.returncode, "starting over" in export.stderr) == (0, True), export.stderr
+    assert leader.process.poll() == -signal.SIGKILL
+    exported = map(json.loads, export.stdout.splitlines())
+    assert [(line["key"], line["value"]) for line in exported] == list(KEYS.items())
 
     # Without a quorum, the last member serves what it has.
-    second, last = (server for server in servers if server is not leader)
     eventually(lambda: send_http(last, "GET", "/v1/keys/flags/after").status == 200, "it has caught up")
     second.kill()
     with Client(urls, timeout=WAIT_TIMEOUT) as client:

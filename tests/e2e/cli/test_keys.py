@@ -1,4 +1,4 @@
-"""A test of TTLs and ``delete_prefix`` that kills the leader's process in the middle."""
+"""A test of TTLs and ``delete_prefix`` that kills the leader's process and then repeats elections."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import send_http
 
 SHORT, LONG = 2.0, 3600.0
+TERM_SECONDS = SHORT / 3
 
 
 @pytest.mark.slow
@@ -57,3 +58,21 @@ def test_ttls_run_on_and_a_prefix_is_deleted_once_when_the_leader_is_killed(serv
             "the former leader knows the age",
         )
         assert LONG - (time.monotonic() - started) <= remaining(leader) + 1
+
+        # No leader lasts for a full TTL, so the key would never expire if an election restarted its TTL.
+        short_started = time.monotonic()
+        client.add("short", ttl=SHORT).result()
+        transfers = 0
+
+        def expires_between_elections():
+            nonlocal transfers
+            current = eventually(lambda: find_leader(servers), "a member leads")
+            successor = f"n{(servers.index(current) + 1) % len(servers) + 1}"
+            transfers += send_http(current, "POST", f"/v1/members/{successor}/lead").status < 300
+            time.sleep(TERM_SECONDS)
+            if client.get("short").result() is not None:
+                return False
+            assert time.monotonic() - short_started >= SHORT
+            return transfers >= 3
+
+        eventually(expires_between_elections, "the key expires despite the elections", 3 * WAIT_TIMEOUT)
