@@ -12,6 +12,7 @@ from pyraft import (
     NotAppliedError,
     OutcomeUnknownError,
     Sessions,
+    SnapshotFailedError,
     UnsupportedProtocolError,
 )
 from pyraft.cli.main import main
@@ -141,6 +142,35 @@ def test_established_cluster_waits_for_a_member_that_is_down():
                 restart(sim, server, store=True)
         with pytest.raises(UnsupportedProtocolError, match=f"restart or remove {absent.id}"):
             sim.wait(sim.gateway().apply_to_store(PUT))
+
+
+def test_restore_that_enables_the_store_is_rejected_until_every_member_has_it():
+    source = Deployment(store=True)
+    with source.cluster as cluster:
+        cluster.leader()
+        source.open_all()
+        source.wait(source.gateway().apply_to_store(PUT))
+        snapshot = cluster.leader().raft.snapshot()
+        meta = source.wait(snapshot)
+        with snapshot.open() as reader:
+            backup = reader.read()
+
+    sim = Deployment(store=True)
+    with sim.cluster as cluster:
+        cluster.leader()
+        odd = followers(sim)[0]
+        restart(sim, odd, store=False)
+
+        with pytest.raises(SnapshotFailedError, match=f"restart {odd.id} with store=True"):
+            sim.wait(cluster.leader().raft.restore(meta, io.BytesIO(backup)))
+
+        sim.assert_members_agree()
+        assert not any(server.fsm.is_store_enabled for server in cluster.servers.values())
+        assert cluster.leader().fsm.store.get("a") is None
+
+        restart(sim, odd, store=True)
+        sim.wait(cluster.leader().raft.restore(meta, io.BytesIO(backup)))
+        cluster.run_until(lambda: all(server.fsm.store.get("a") for server in cluster.servers.values()))
 
 
 def test_divergence_of_the_store_is_detected():
