@@ -328,7 +328,9 @@ def settings_page() -> Iterator[str]:
     yield "# Settings"
     yield (
         "These are the fields of `Config`. Pass them as `Raft.open(..., config=Config(...))` or as\n"
-        "`pyraft serve --set NAME=VALUE`. Durations are in seconds. A *reloadable* setting can be changed on a\n"
+        "`pyraft serve --set NAME=VALUE`. A duration is a number of seconds or text with units, such as `500ms`\n"
+        "or `5m`. `Config` also accepts a `timedelta`, and stores every duration as seconds in a `float`.\n"
+        "A *reloadable* setting can be changed on a\n"
         "running server. [Deploy a cluster](../operations/deploy.md#tune-the-settings) explains when to change what."
     )
     for name, field in public_members(exports("pyraft")["Config"]).items():

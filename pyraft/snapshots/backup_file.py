@@ -37,7 +37,7 @@ PIECE_BYTES = 512 * 1024
 _MAX_LINE_BYTES = 64 << 20  # Enough for a cluster of a million servers.
 _MAX_UINT64 = (1 << 64) - 1
 _UNFINISHED = ".unfinished"
-COMPRESSED = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
+_COMPRESSED = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
 """The magic bytes of gzip, bzip2, xz and zstd files."""
 
 Source: TypeAlias = "str | os.PathLike[str] | BinaryIO"
@@ -74,7 +74,7 @@ def read_backup(file: BinaryIO) -> tuple[SnapshotMeta, BinaryIO]:
     name = _describe(file)
     magic_line = _read_line(file, name, len(MAGIC) + 20)
     if not magic_line.startswith(MAGIC):
-        hint = ". The file is compressed; decompress it first" if magic_line.startswith(COMPRESSED) else ""
+        hint = ". The file is compressed; decompress it first" if magic_line.startswith(_COMPRESSED) else ""
         raise SnapshotFailedError(f"{name} is not a pyraft backup: it starts with {magic_line[:40]!r}{hint}")
     if magic_line != MAGIC + b"%d\n" % VERSION:
         raise SnapshotFailedError(

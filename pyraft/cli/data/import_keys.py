@@ -255,7 +255,7 @@ def _lines(file: BinaryIO, name: str) -> Iterator[tuple[int, str]]:
     start = file.read(len(backup_file.MAGIC))
     if start == backup_file.MAGIC:
         raise ExitError(USAGE, f"{name} is a backup. Use `pyraft export --backup FILE | pyraft import`")
-    if start.startswith(backup_file.COMPRESSED):
+    if start.startswith(backup_file._COMPRESSED):
         raise ExitError(USAGE, f"{name} is compressed; decompress it first")
     encoding = json.detect_encoding(start)
     # Mark undecodable bytes instead of raising: the decoder reads ahead, so its error would name an earlier line.
