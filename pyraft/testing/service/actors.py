@@ -181,6 +181,18 @@ class Actor(ABC):
         """Close the client. Call this method in the application's process."""
         self.client.close()
 
+    def put_without_client(self, key: str, ttl: float) -> bool:
+        """Write a key with one HTTP request to the leader, and return whether the write was acknowledged."""
+        leader = self._cluster.current_leader()
+        if leader is None:
+            return False
+        transport = SimHttpTransport(self.runtime, Link(), self._resolve)
+        request = HttpRequest("PUT", f"/v1/keys/{key}?ttl={ttl}&timeout=5")
+        try:
+            return transport.request(Endpoint(leader.id, CLIENT_PORT), request, 6.0).status == 204
+        except TransportError:
+            return False
+
     def _run(self) -> None:
         while True:
             number = self.last_started + 1

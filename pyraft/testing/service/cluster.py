@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 from collections.abc import Callable, Container, Sequence
 from functools import partial
+from itertools import count
 from random import Random
 from typing import Any
 
@@ -23,6 +24,10 @@ from .history import JOBS, LOCKS, PREFIX, QUEUE, History
 from .limits import lift_limits
 from .restored_state import check_restored_states
 from .timeline import ClockLog, Timeline, queue_items
+
+# Virtual seconds. Several keys must be written within one TTL.
+_EXPIRING_TTL = 0.7
+_EXPIRING_INTERVAL = 0.15
 
 
 class ServiceCluster(SimCluster):
@@ -114,6 +119,7 @@ class ServiceCluster(SimCluster):
             self.check_history()
             checks.check_equal_states(liveness)
             check_restored_states(self, bool(self.beside))
+            self._check_expiry_under_load(liveness)
         finally:
             if gc_was_enabled:
                 gc.enable()
@@ -174,6 +180,28 @@ class ServiceCluster(SimCluster):
             timeout,
             lambda store: not any(session for _, _, session in store._table.cells.values()),
         )
+
+    def _check_expiry_under_load(self, timeout: float) -> None:
+        """Check that a key expires while other sessions keep opening and ending.
+
+        Every key with a TTL has a session of its own, so a stream of such keys provides the load.
+        """
+        if not self.actors:
+            return
+        actor = self.actors[0]
+        written: list[str] = []
+
+        def write_until_first_key_expires() -> None:
+            for number in count():
+                key = f"expiring/{number}"
+                if actor.put_without_client(key, _EXPIRING_TTL):
+                    written.append(key)
+                if written and self._holds_of_store(lambda store: store.get(written[0]) is None):
+                    return
+                actor.runtime.sleep(_EXPIRING_INTERVAL)
+
+        task = self.scheduler.spawn(actor.name, write_until_first_key_expires, actor.runtime.group)
+        self._expect("a key did not expire while other keys were written", timeout, lambda: task.ended)
 
     def _drain_queue(self, actor: Actor) -> None:
         while actor is self.actors[0] and not self._holds_of_store(lambda store: not queue_items(store)):
