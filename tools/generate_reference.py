@@ -115,6 +115,13 @@ def alias_target(obj: griffe.Object) -> str | None:
     return None
 
 
+def is_declared(attribute: griffe.Object) -> bool:
+    """Return whether an attribute is declared in the body of its class, rather than assigned in a method."""
+    # Since version 2.5, griffe does not label the fields of a dataclass as class attributes.
+    is_field = attribute.parent is not None and "dataclass" in attribute.parent.labels
+    return is_field or "class-attribute" in attribute.labels or attribute.value is None
+
+
 def is_callable(member: griffe.Object) -> bool:
     return member.is_function or "property" in member.labels or alias_target(member) is not None
 
@@ -261,7 +268,7 @@ def entry(name: str, obj: griffe.Object, level: int = 2) -> Iterator[str]:
         + (f" (`{one.annotation}`)" if one.annotation else "")
         + (f": {inline(one.docstring.value)}" if one.docstring else "")
         for key, one in members.items()
-        if not is_callable(one) and (one.docstring or "class-attribute" in one.labels or one.value is None)
+        if not is_callable(one) and (one.docstring or is_declared(one))
     ]
     if fields:
         yield from ["**Fields**", "\n".join(fields)]
