@@ -152,7 +152,7 @@ def acquire(shelf: str, slots: int = 0, note: bytes = b"") -> bytes:
     return _encode("take", shelf, slots, note)
 
 
-def take_item(shelf: str, max_attempts: int | None = None) -> bytes:
+def take_item(name: str, max_attempts: int | None = None) -> bytes:
     """Encode a command that requests a queue item, as ``acquire`` does.
 
     Args:
@@ -160,7 +160,7 @@ def take_item(shelf: str, max_attempts: int | None = None) -> bytes:
             becomes a dead letter. This option requires cluster version 3.
     """
     limit = _optional("max_attempts", max_attempts)
-    return _encode("take_item", shelf, limit) if limit else acquire(shelf)
+    return _encode("take_item", name, limit) if limit else acquire(name)
 
 
 def release(shelf: str, ticket: int) -> bytes:
@@ -180,44 +180,44 @@ def ack(shelf: str, ticket: int) -> bytes:
     return _encode("done", shelf, ticket)
 
 
-def fail(shelf: str, ticket: int, error: str) -> bytes:
+def fail(name: str, ticket: int, error: str) -> bytes:
     """Encode a ``release`` that reports why an attempt failed. It requires cluster version 3.
 
     If the item becomes a dead letter, it keeps the first 2,000 characters of ``error``.
     """
-    return _encode("fail", shelf, ticket, error[:MAX_ERROR_LENGTH].encode(errors="replace").decode())
+    return _encode("fail", name, ticket, error[:MAX_ERROR_LENGTH].encode(errors="replace").decode())
 
 
-def withdraw(shelf: str, ticket: int) -> bytes:
+def withdraw(name: str, ticket: int) -> bytes:
     """Encode a ``release`` that does not count as an attempt. It requires cluster version 3.
 
     It cancels a request that may have been granted in the meantime.
     """
-    return _encode("withdraw", shelf, ticket)
+    return _encode("withdraw", name, ticket)
 
 
-def purge(shelf: str) -> bytes:
+def purge(name: str) -> bytes:
     """Encode a command that removes the ready and the delayed items of a queue. It requires cluster version 3.
 
     The result of the command is the number of items removed.
     """
-    return _encode("purge", shelf)
+    return _encode("purge", name)
 
 
-def requeue_dead(shelf: str, id: int | None = None) -> bytes:
+def requeue_dead(name: str, id: int | None = None) -> bytes:
     """Encode a command that requeues one dead letter, or all of a queue. It requires cluster version 3.
 
     The result of the command is the number of items requeued.
     """
-    return _encode("requeue_dead", shelf, _optional("id", id))
+    return _encode("requeue_dead", name, _optional("id", id))
 
 
-def purge_dead(shelf: str, id: int | None = None) -> bytes:
+def purge_dead(name: str, id: int | None = None) -> bytes:
     """Encode a command that removes one dead letter, or all of a queue. It requires cluster version 3.
 
     The result of the command is the number of dead letters removed.
     """
-    return _encode("purge_dead", shelf, _optional("id", id))
+    return _encode("purge_dead", name, _optional("id", id))
 
 
 def _report_time(previous: int, milliseconds: int) -> bytes:

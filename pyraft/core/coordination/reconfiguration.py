@@ -139,8 +139,8 @@ class _Reconfiguration:
                 # The last attempt is cut short by the deadline, so an earlier failure says more.
                 if failure is None or node.runtime.now() < self._deadline:
                     failure = error
-                patience = _GIVE_UP_TIMEOUTS * node.config.election_timeout
-                give_up_at = min(give_up_at, node.runtime.now() + patience)
+                grace_period = _GIVE_UP_TIMEOUTS * node.config.election_timeout
+                give_up_at = min(give_up_at, node.runtime.now() + grace_period)
                 self._channel.wait_until(lambda: False, node.config.election_timeout / 10)
             except UnsupportedProtocolError:
                 if self._is_complete_locally():
