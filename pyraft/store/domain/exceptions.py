@@ -18,7 +18,7 @@ from .values import TypeTable, UnknownTypeError, default_name, own_attributes
 _MAX_DETAIL_BYTES = 16 << 10
 """The size limit for the arguments of an exception, and for each attribute. A larger one is left out."""
 
-_DECIMAL_ERRORS: dict[str, type] = {kind.__name__: kind for kind in decimal.Context().traps}
+_DECIMAL_ERRORS: dict[str, type] = {kind.__name__: kind for kind in decimal.DefaultContext.traps}
 
 _subclasses: dict[type, type[Any]] = {}
 
