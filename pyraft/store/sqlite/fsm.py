@@ -410,7 +410,7 @@ def _copy(source: BinaryIO, path: Path) -> None:
 
 def _verify(database: Database) -> None:
     run = database.writer.run
-    [(verdict,)] = run("SELECT CAST(quick_check AS BLOB) FROM pragma_quick_check(1)")
+    [(verdict,)] = run("SELECT CAST(quick_check AS BLOB) FROM pragma_quick_check LIMIT 1")
     if verdict != b"ok":
         raise ValueError(f"the snapshot is a corrupt SQLite database: {verdict.decode(errors='replace')}")
     for (sql,) in run("SELECT CAST(sql AS BLOB) FROM sqlite_master WHERE type = 'table'"):

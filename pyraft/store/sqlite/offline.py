@@ -63,7 +63,9 @@ def _read(path: Path, option: str, verify: bool) -> dict[bytes, bytes]:
 
 def _verify(db: sqlite3.Connection, path: Path) -> None:
     try:
-        [(verdict,)] = db.execute("SELECT CAST(quick_check AS BLOB) FROM pragma_quick_check(1)").fetchall()
+        [(verdict,)] = db.execute(
+            "SELECT CAST(quick_check AS BLOB) FROM pragma_quick_check LIMIT 1"
+        ).fetchall()
     except sqlite3.OperationalError as error:
         if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_ERROR:
             raise
