@@ -380,10 +380,10 @@ class SessionHandler:
                 for number, (command, ttl) in enumerate(request.commands, request.number)
             ]
             request = request._replace(commands=commands)
-        self._reserve(session, request)
         # Record the activity first: an expiry that was decided earlier then precedes these commands in the
-        # log.
+        # log. A resend that is rejected counts too, because a batch may take longer than the TTL to apply.
         self._expiry.record_activity(session)
+        self._reserve(session, request)
         futures: list[RaftFuture[bytes]] = []
         try:
             for number, (command, ttl) in enumerate(request.commands, request.number):

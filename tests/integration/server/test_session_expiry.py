@@ -246,3 +246,15 @@ def test_confirmed_session_does_not_expire_early_under_faults():
                 pass  # the server has stopped
         assert len(sim.ends) > 20
         assert len(sim.believed) > 20
+
+
+def test_resends_of_a_batch_that_is_still_in_flight_keep_the_session_alive(monkeypatch):
+    monkeypatch.setattr("pyraft.server.gateway.sessions.MAX_BATCH_COMMANDS", 1)
+    with scenario() as sim:
+        session, batch = sim.open_session(), (1, 1, [commands.add("count")])
+        sim.cluster.leader().fsm_delay = 3 * TTL
+        first = sim.ask(session, what=batch, timeout=10 * TTL)
+        while not first.done():
+            sim.ask(session, what=batch, timeout=TTL / 4)
+            sim.cluster.run(TTL / 4)
+        assert session not in sim.ends
