@@ -31,7 +31,10 @@ KEY_OPTIONS = 3
 SIDE_STORE = 3
 """The version from which a ``Store`` can be enabled beside another state machine."""
 
-MAX_VERSION = TYPED_CALLS
+QUEUE_RETRIES = 4
+"""The version from which the application can choose when a failed queue item is retried."""
+
+MAX_VERSION = 4
 """The highest cluster version that this code supports."""
 
 LIMIT_NAME = "format"

@@ -73,7 +73,7 @@ class ClusterVersions:
         self._retry_at = -inf
         self._logged_errors: dict[str, str] = {}
         self._poll_at = runtime.now() + _POLL_SECONDS
-        self._supported_since = inf  # When all members first reported that they support ``MAX_VERSION``.
+        self._supported_since: dict[int, float] = {}  # Since when all members have supported each version.
         sessions._check_upgrade = self._check_restore
 
     @property
@@ -342,12 +342,12 @@ class ClusterVersions:
             return
 
         def evaluate() -> None:
-            if not all((_reported_version(probe) or 0) >= MAX_VERSION for probe in probes.values()):
-                self._supported_since = inf
-                return
-            self._supported_since = min(self._supported_since, now)
-            if now - self._supported_since >= _ROLLBACK_SECONDS:
-                self.require(MAX_VERSION)
+            # A member of the previous release must not hold back the versions that it does support.
+            common = min([MAX_VERSION, *(_reported_version(probe) or 0 for probe in probes.values())])
+            since = {version: self._supported_since.get(version, now) for version in range(1, common + 1)}
+            self._supported_since = since
+            if due := [version for version in since if now - since[version] >= _ROLLBACK_SECONDS]:
+                self.require(max(due))
 
         when_all_done(list(probes.values()), evaluate)
 

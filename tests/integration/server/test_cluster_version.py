@@ -192,3 +192,21 @@ def test_update_starts_over_if_the_key_expires_after_it_was_read(tmp_path, is_re
             assert client.get("service").result().value == b"new+"
             expire()
         assert client.get("service").result() is None
+
+
+def test_each_version_has_a_rollback_period_of_its_own(monkeypatch):
+    monkeypatch.setattr("pyraft.server.gateway.versions._POLL_SECONDS", 1.0)
+    monkeypatch.setattr("pyraft.server.gateway.versions._ROLLBACK_SECONDS", 6.0)
+    with scenario() as sim:
+        old = sim.gateway(followers(sim)[0])
+        describe = old.describe
+        old.describe = lambda: describe() | {"max_cluster_version": MAX_VERSION - 1}
+        sim.cluster.run(9)
+        assert versions(sim) == {MAX_VERSION - 1}
+
+        del old.describe
+        sim.cluster.run(3)
+        assert versions(sim) == {MAX_VERSION - 1}
+
+        sim.cluster.run(5)
+        assert versions(sim) == {MAX_VERSION}
