@@ -11,7 +11,7 @@ import sqlite3
 import struct
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import NamedTuple
 
@@ -56,7 +56,6 @@ class Database:
     def __init__(self, path: Path, configure: Callable[[sqlite3.Connection], None]) -> None:
         self.path = path
         self._lock = threading.RLock()
-        self._checkpoint_lock = threading.Lock()
         self._users = 1
         self._views = 0
         self._next_restart = _RESTART_FRAMES
@@ -115,27 +114,27 @@ class Database:
         self.sync()
 
     def limit_wal(self) -> None:
-        """Run a checkpoint if the WAL is due for one. Call this method after each commit."""
+        """Run a checkpoint if the WAL is due for one. Call this method after each commit, on the same thread.
+
+        Before SQLite 3.51.3, a checkpoint that overlaps a commit can lose it. See
+        https://www.sqlite.org/wal.html#walresetbug.
+        """
         frames = self._wal_index().frames
         if frames < _CHECKPOINT_FRAMES:
             self._next_restart = _RESTART_FRAMES
             return
-        # A view blocks the checkpoint, and works off the backlog on its own thread when it is released.
-        if self._views or not self._checkpoint_lock.acquire(blocking=False):
+        if self._views:  # A view blocks the checkpoint.
             return
-        try:
-            if frames < self._next_restart:
-                self._checkpoint("PASSIVE")
-            elif not self._checkpoint("RESTART", _RESTART_WAIT_MS):
-                self._next_restart = 2 * frames
-                _log.warning(
-                    "failed to reset the write-ahead log path=%s size=%dMB: a long read is in progress. The "
-                    "file grows until that cursor or transaction is closed",
-                    self.path,
-                    frames * self._page_bytes >> 20,
-                )
-        finally:
-            self._checkpoint_lock.release()
+        if frames < self._next_restart:
+            self._checkpoint("PASSIVE")
+        elif not self._checkpoint("RESTART", _RESTART_WAIT_MS):
+            self._next_restart = 2 * frames
+            _log.warning(
+                "failed to reset the write-ahead log path=%s size=%dMB: a long read is in progress. The "
+                "file grows until that cursor or transaction is closed",
+                self.path,
+                frames * self._page_bytes >> 20,
+            )
 
     def _checkpoint(self, mode: str, wait_ms: int = 0) -> bool:
         """Copy the WAL into the database file, and return False if readers prevented the requested mode."""
@@ -218,19 +217,13 @@ class View:
                 offsets.setdefault(page * size // CHUNK_BYTES, {})[page] = start + _FRAME_HEADER_BYTES
         return offsets
 
-    def release(self, *, catch_up: bool = True) -> None:
-        """End the view and, if ``catch_up``, run the checkpoint that it has held back."""
+    def release(self) -> None:
+        """End the view. The next commit runs the checkpoint that it has held back."""
         if not self._is_open:
             return
         self._is_open, database = False, self._database
         try:
             self.connection.close()
-            if catch_up and database._wal_index().frames >= _CHECKPOINT_FRAMES:
-                # The next commit's checkpoint reports an error that persists. The second pass copies what was
-                # committed during the first.
-                with database._checkpoint_lock, suppress(sqlite3.Error):
-                    database._checkpoint("PASSIVE")
-                    database._checkpoint("PASSIVE")
         finally:
             with database._lock:
                 database._views -= 1
@@ -238,7 +231,7 @@ class View:
 
     def __del__(self) -> None:
         # The function that digest() returns may never be called.
-        self.release(catch_up=False)
+        self.release()
 
 
 def _check_configured(writer: Writer) -> None:

@@ -606,3 +606,13 @@ def test_a_database_that_was_copied_into_the_state_directory_is_rejected(opened,
         db.executescript(f"{Tolerant.schema}; INSERT INTO t (v) VALUES (1)")
     with pytest.raises(CorruptStoreError, match="has tables but no pyraft metadata"):
         opened(kind=Tolerant)
+
+
+def test_only_a_commit_runs_a_checkpoint(fsm, tmp_path):
+    file = tmp_path / "a/state-1.sqlite"
+    snapshot, size = fsm.snapshot(), file.stat().st_size
+    insert_large(fsm, 1, 2_000_000)
+    snapshot.release()
+    assert file.stat().st_size == size
+    fsm.commit({})
+    assert file.stat().st_size > 2_000_000
