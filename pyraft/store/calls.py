@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from contextlib import suppress
+from concurrent.futures import Future
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from copy import deepcopy
 from functools import cached_property, wraps
@@ -50,6 +51,9 @@ marks it as a query without changing the decoded value.
 
 IN_DISK_QUERY = ContextVar("IN_DISK_QUERY", default=False)
 """Whether the caller is a query of an ``OnDiskFSM``, which must not touch the uncommitted state."""
+
+QUERY_ABANDONED: ContextVar[Future[None] | None] = ContextVar("QUERY_ABANDONED", default=None)
+"""A future that the server completes once no client waits for the result of the current query."""
 
 
 class UnknownCallError(Exception):
@@ -193,7 +197,8 @@ def query(method: F) -> F:
         if isinstance(self, OnDiskFSM):
             token = IN_DISK_QUERY.set(True)
             try:
-                return method(self, *args, **kwargs)
+                with getattr(self, "_pyraft_query", nullcontext)():
+                    return method(self, *args, **kwargs)
             finally:
                 IN_DISK_QUERY.reset(token)
         with self._replicated.lock:

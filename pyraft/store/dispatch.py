@@ -49,8 +49,10 @@ def required_version(fsm: FSM, data: bytes) -> int:
 
 
 def expected_version(fsm: FSM) -> int:
-    """Return the cluster version that every command of ``fsm`` will require."""
+    """Return the cluster version that the commands of ``fsm`` will require, or that protects its state."""
     inner = _unwrap(fsm)
+    if hasattr(inner, "_pyraft_expected_version"):
+        return int(inner._pyraft_expected_version())
     return (
         TYPED_CALLS if isinstance(inner, Replicated) and inner.__pyraft_schema__.is_typed else INITIAL_VERSION
     )

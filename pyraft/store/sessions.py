@@ -233,8 +233,13 @@ class Sessions(ConfigurationStore, BackupRewriter):
         self._table = table
         if self._side is not None and not table.has_side_store:
             side_store.clear(self._side)
+        self._announce_version()
+
+    def _announce_version(self) -> None:
         if self.store is not None:
-            self.store._cluster_version = table.version
+            self.store._cluster_version = self._table.version
+        if hasattr(self.fsm, "_pyraft_cluster_version"):
+            self.fsm._pyraft_cluster_version = self._table.version
 
     def restore_backup(self, source: BinaryIO, index: int) -> bool:
         """Restore a backup, close its client sessions, and return whether that changed the restored state.
@@ -485,8 +490,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
 
     def _switch_version(self, version: int) -> None:
         self._table.version = version
-        if self.store is not None:
-            self.store._cluster_version = version
+        self._announce_version()
         self._remove_unused(list(self._table.open))
 
     def _remove_unused(self, ids: Iterable[int]) -> None:

@@ -31,6 +31,9 @@ KEY_OPTIONS = 3
 SIDE_STORE = 3
 """The version from which a ``Store`` can be enabled beside another state machine."""
 
+SAFE_DROPS = 4
+"""The version from which ``SqliteFSM`` rejects a ``DROP TABLE`` that would change the rows of another table."""
+
 QUEUE_RETRIES = 4
 """The version from which the application can choose when a failed queue item is retried."""
 

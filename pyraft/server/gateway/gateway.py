@@ -6,7 +6,7 @@ The gateway takes requests and returns futures. It opens no sockets and gets its
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from math import inf
 from typing import Any, TypeVar
@@ -467,7 +467,7 @@ class Gateway:
             ReadTimeoutError(f"{str(error).rstrip('.')}. Known problems: {problems}") if problems else error
         )
 
-    def answer_reads(self, reads: Sequence[Any]) -> EncodedResults:
+    def answer_reads(self, reads: Iterable[Any]) -> EncodedResults:
         """Run reads against the local state machine and return an encoded result for each.
 
         Call this method after ``refresh`` has completed. Queries run on the calling thread and may be slow.
@@ -658,6 +658,9 @@ class Gateway:
     ) -> bool:
         """If a command requires a higher version, execute it once that is reached, and return True."""
         versions, command = self.versions, proposal.command
+        if versions is not None and (first := versions.first_attempt()) is not None:
+            first.add_done_callback(lambda _: self._execute(fields, done))
+            return True
         if versions is None or (
             required_version(self.fsm, command) <= versions.current
             and not required_class_version(self.fsm, command)

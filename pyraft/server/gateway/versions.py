@@ -36,7 +36,7 @@ from ...store.dispatch import (
     required_class_version,
     required_version,
 )
-from ...store.versions import INITIAL_VERSION, MAX_VERSION, SIDE_STORE, raise_version
+from ...store.versions import INITIAL_VERSION, MAX_VERSION, SAFE_DROPS, SIDE_STORE, raise_version
 from .futures import start_after, when_all_done
 from .proposals import STORE_DISABLED, VERSION
 
@@ -68,6 +68,7 @@ class ClusterVersions:
         self._id = raft.status().id
         self._lock = runtime.lock()
         self._attempts: dict[int, RaftFuture[Any]] = {}  # The latest attempt to reach each version.
+        self._first_attempt: RaftFuture[Any] | None = None
         self._store_attempt: RaftFuture[Any] | None = None
         self._responded: set[str] = set()  # The members whose gateway has responded to a probe.
         self._retry_at = -inf
@@ -119,7 +120,7 @@ class ClusterVersions:
             (required_version(self._sessions, command) for command in commands), default=INITIAL_VERSION
         )
         if version == INITIAL_VERSION:
-            return None
+            return self.first_attempt()
         attempt = self.require(version)
         class_version = max(required_class_version(self._sessions, command) for command in commands)
         if not class_version:
@@ -129,6 +130,18 @@ class ClusterVersions:
             [attempt], lambda: attempt if attempt.exception() else self._migrate(class_version), future
         )
         return future
+
+    def first_attempt(self) -> RaftFuture[Any] | None:
+        """Return this server's first attempt to reach the version that protects the state, until it is done.
+
+        Commands wait for it, and are appended whatever its outcome. They do not wait for later attempts, which
+        would slow every command for as long as a member is old or down.
+        """
+        if self._first_attempt is None:
+            if self.current >= SAFE_DROPS or expected_version(self._sessions) < SAFE_DROPS:
+                return None
+            self._first_attempt = self.require(SAFE_DROPS)
+        return None if self._first_attempt.done() else self._first_attempt
 
     def enable_store(self) -> RaftFuture[Any]:
         """Like ``require``, but enable the ``Store`` beside the state machine if every member has one."""
@@ -186,7 +199,7 @@ class ClusterVersions:
             )
 
     def _without_absentees(self, probes: Mapping[str, RaftFuture[bytes]]) -> Mapping[str, RaftFuture[bytes]]:
-        """Leave out the members of a new cluster that have not started yet, if the application needs version 3.
+        """Leave out the members of a new cluster that have not started yet, if the application needs a newer version.
 
         Otherwise such an application could not work with a mere quorum until every member had run once. A new
         cluster has no older deployment to protect.

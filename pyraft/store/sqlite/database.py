@@ -17,13 +17,18 @@ from typing import NamedTuple
 
 from ...errors import ConfigError, StorageError
 from ...runtime.fs import sync_file
-from .reader import read_only_uri
-from .writer import METADATA, Writer
+from .files import shared_descriptors
+from .reader import configure_reader, read_only_uri
+from .statements import quote
+from .writer import METADATA, Writer, is_machine_error
 
 _log = logging.getLogger(__name__)
 
 CHUNK_BYTES = 256 * 1024
 """The unit of copying. A chunk that fits in the CPU's cache takes a third less time than one of 1 MiB."""
+
+PAGE_FINDING = "***"
+"""The start of a finding of SQLite's integrity check that concerns pages. It precedes all other findings."""
 
 _CHECKPOINT_FRAMES = 256
 """The WAL pages after which a commit moves them into the database. More would make that commit slower."""
@@ -47,11 +52,7 @@ class _WalIndex(NamedTuple):
 
 
 class Database:
-    """An open database file. Its descriptors stay open until ``close`` and every ``View`` are done.
-
-    Closing any descriptor of a file drops all of the process's POSIX locks on it, including SQLite's. For
-    that reason, this class opens each file once and closes it only after its own connections.
-    """
+    """An open database file. Its descriptors stay open until ``close`` and every ``View`` are done."""
 
     def __init__(self, path: Path, configure: Callable[[sqlite3.Connection], None]) -> None:
         self.path = path
@@ -60,6 +61,9 @@ class Database:
         self._views = 0
         self._next_restart = _RESTART_FRAMES
         with ExitStack() as files, ExitStack() as connections:
+            descriptors = files.enter_context(shared_descriptors(path))
+            if not path.exists() or not path.stat().st_size:
+                _create(path, configure)
             self.writer = writer = Writer(str(path))
             connections.callback(writer.dispose)
             if writer.run("PRAGMA journal_mode = WAL") != [("wal",)]:
@@ -68,15 +72,21 @@ class Database:
             configure(writer)
             _check_configured(writer)
             writer.run("PRAGMA synchronous = NORMAL")
+            writer.run(
+                "PRAGMA checkpoint_fullfsync = ON"
+            )  # On macOS, fsync leaves data in the drive's cache.
             writer.run("PRAGMA wal_autocheckpoint = 0")
             writer.run(f"PRAGMA journal_size_limit = {_WAL_BYTES_AT_REST}")
             writer.run(f"CREATE TABLE IF NOT EXISTS {METADATA} (key PRIMARY KEY, value) WITHOUT ROWID")
             [(self._page_bytes,)] = writer.run("PRAGMA page_size")
             writer.install_guards()
-            self._file, self._wal, self._shm = (_open(files, f"{path}{end}") for end in ("", "-wal", "-shm"))
+            self._file, self._wal, self._shm = (
+                _open(descriptors, f"{path}{end}") for end in ("", "-wal", "-shm")
+            )
             self._checkpointer = sqlite3.connect(path, timeout=0, check_same_thread=False)
             connections.callback(self._checkpointer.close)
             self._checkpointer.execute("PRAGMA synchronous = NORMAL")
+            self._checkpointer.execute("PRAGMA checkpoint_fullfsync = ON")
             connections.pop_all()
             self._files = files.pop_all()
 
@@ -162,7 +172,7 @@ class View:
             self.connection = sqlite3.connect(read_only_uri(database.path), uri=True, check_same_thread=False)
             undo.enter_context(closing(self.connection))
             if configure is not None:  # Some pragmas fail inside a transaction.
-                configure(self.connection)
+                configure_reader(self.connection, configure)
             cursor = sqlite3.Cursor(self.connection)  # This one ignores the application's row_factory.
             cursor.execute("BEGIN")
             [(self._pages,)] = cursor.execute("PRAGMA page_count").fetchall()
@@ -232,6 +242,40 @@ class View:
     def __del__(self) -> None:
         # The function that digest() returns may never be called.
         self.release()
+
+
+def find_corruption(cursor: sqlite3.Cursor) -> str:
+    """Check the pages and the stored tables of a database, and return the first finding, or "".
+
+    From version 3.44, SQLite also checks virtual tables. Those findings do not count: commands can make a
+    full-text index inconsistent on every member, and the members must still be able to exchange snapshots.
+    """
+
+    def check(argument: str) -> str:
+        verdict = cursor.execute(f"PRAGMA main.quick_check({argument})").fetchone()[0]
+        return "" if verdict == "ok" else " ".join(verdict.split())
+
+    try:
+        finding = check("1")
+        if not finding or finding.startswith(PAGE_FINDING):
+            return finding
+    except sqlite3.Error as error:
+        if is_machine_error(error):
+            raise
+    # An error or a finding that does not come from a virtual table occurs again.
+    tables = cursor.execute("SELECT name FROM sqlite_master WHERE type = 'table' AND rootpage > 0").fetchall()
+    return next(filter(None, (check(quote(name)) for (name,) in tables)), "")
+
+
+def _create(path: Path, configure: Callable[[sqlite3.Connection], None]) -> None:
+    """Write the first page of a database, which fixes the ``auto_vacuum`` and ``page_size`` of ``configure``."""
+    writer = Writer(str(path))
+    try:
+        configure(writer)
+        writer.abandon()
+        writer.run("PRAGMA journal_mode = WAL")
+    finally:
+        writer.dispose()
 
 
 def _check_configured(writer: Writer) -> None:

@@ -9,7 +9,11 @@ import sqlite3
 from collections.abc import Iterator
 from typing import Any
 
+from .statements import quote, tokens
 from .writer import METADATA
+
+FORMAT = "sqlite-2"
+"""The label of this hash. Members compare their hashes only if the labels are equal, so change both together."""
 
 _FULL_TEXT_INDEXES = ("data", "idx", "segdir", "segments", "stat")
 """The suffixes of the tables in which a full-text index keeps segments, whose shape depends on the commits."""
@@ -40,19 +44,21 @@ def _rows(cursor: sqlite3.Cursor) -> Iterator[Any]:
         "SELECT type, name, sql, rootpage > 0 FROM main.sqlite_master WHERE name != ? ORDER BY type, name",
         (METADATA,),
     ).fetchall()
-    yield from schema
+    for kind, name, sql, is_stored in schema:
+        # Members may have been created by releases of the application that format the schema differently.
+        yield kind, name, is_stored, *tokens((sql or b"").decode("latin-1"))
     tables = {name.decode(): is_stored for kind, name, _, is_stored in schema if kind == b"table"}
     for name, is_stored in tables.items():
         owner, _, suffix = name.rpartition("_")
         # The rows of a virtual table are in ordinary tables whose names start with its own.
         if is_stored and not (suffix in _FULL_TEXT_INDEXES and tables.get(owner) == 0):
             yield (name.encode(),)
-            yield from _table_rows(cursor, _quote(name))
+            yield from _table_rows(cursor, quote(name))
 
 
 def _table_rows(cursor: sqlite3.Cursor, table: str) -> sqlite3.Cursor:
     info = cursor.execute(f"PRAGMA main.table_info({table})").fetchall()
-    columns = ", ".join(_quote(column[1].decode()) for column in info)
+    columns = ", ".join(quote(column[1].decode()) for column in info)
     try:
         return cursor.execute(f"SELECT _rowid_, {columns} FROM main.{table} ORDER BY 1")
     except sqlite3.OperationalError as error:
@@ -60,7 +66,3 @@ def _table_rows(cursor: sqlite3.Cursor, table: str) -> sqlite3.Cursor:
             raise
     key = ", ".join(str(position) for _, position in sorted((c[5], n) for n, c in enumerate(info, 1) if c[5]))
     return cursor.execute(f"SELECT {columns} FROM main.{table} ORDER BY {key}")
-
-
-def _quote(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'

@@ -11,8 +11,8 @@ import sqlite3
 import threading
 import weakref
 from abc import abstractmethod
-from collections.abc import Mapping
-from contextlib import ExitStack
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
@@ -21,10 +21,14 @@ from ...errors import ConfigError, CorruptStoreError
 from ...fsm import Digest, FSMSnapshot, OnDiskFSM, SnapshotStream, StreamableSnapshot
 from ...log import Log
 from ...runtime.fs import make_directory, sync_directory, write_durably
-from .database import CHUNK_BYTES, Database, View
-from .digest import hash_contents
-from .reader import Reader
-from .writer import METADATA, has_deferred_key, is_machine_error
+from ..calls import QUERY_ABANDONED
+from ..versions import INITIAL_VERSION, MAX_VERSION, SAFE_DROPS
+from .database import CHUNK_BYTES, Database, View, find_corruption
+from .digest import FORMAT, hash_contents
+from .files import ensure_temporary_directory
+from .reader import Reader, configure_reader
+from .statements import has_deferred_key
+from .writer import METADATA, is_machine_error
 
 if TYPE_CHECKING:
     from ...snapshots.base import SnapshotSink
@@ -54,7 +58,7 @@ class SqliteFSM(OnDiskFSM):
         db: The connection for ``execute``. Use it only on the FSM thread. Foreign keys are enforced. SQL that
             would have different effects on different members raises ``sqlite3.NotSupportedError``:
             transaction control, ``ATTACH``, most pragmas, temporary tables, deferred foreign keys, random
-            numbers and the clock.
+            numbers and the clock. So does a ``DROP TABLE`` that would delete or change rows of another table.
     """
 
     schema: str = ""
@@ -62,6 +66,7 @@ class SqliteFSM(OnDiskFSM):
 
     # These are class attributes so that a subclass's __init__ need not call this class's.
     __files: _Files | None = None
+    _pyraft_cluster_version = MAX_VERSION  # ``Sessions`` sets it. Without that, there is no cluster version.
 
     @abstractmethod
     def execute(self, log: Log) -> Any:
@@ -76,6 +81,7 @@ class SqliteFSM(OnDiskFSM):
         """Prepare a new connection, which is ``db`` or a reader. By default, this method does nothing.
 
         Override it to set ``row_factory`` or ``PRAGMA cache_size``, or to register deterministic functions.
+        ``PRAGMA page_size`` and ``PRAGMA auto_vacuum`` take effect when the database is created.
         """
 
     def reader(self) -> sqlite3.Connection:
@@ -84,6 +90,9 @@ class SqliteFSM(OnDiskFSM):
         The call is cheap, because each thread reuses its connection, and the caller need not close it. A
         connection that is kept follows a restore. Finish cursors and transactions promptly: the write-ahead
         log grows for as long as one is open.
+
+        Within a ``@query``, every call returns the same connection, and all statements see the same state.
+        They are interrupted once the client has stopped waiting for the result.
 
         Raises:
             ConfigError: The state machine is not open.
@@ -116,7 +125,8 @@ class SqliteFSM(OnDiskFSM):
 
     def apply(self, log: Log) -> Any:
         """Call ``execute`` in a savepoint."""
-        return self.__opened().latest.writer.run_command(partial(self.execute, log))
+        writer = self.__opened().latest.writer
+        return writer.run_command(partial(self.execute, log), self._pyraft_cluster_version)
 
     def commit(self, metadata: Mapping[bytes, bytes | None]) -> None:
         """Commit the applied commands, or a restored database, together with ``metadata``."""
@@ -172,6 +182,19 @@ class SqliteFSM(OnDiskFSM):
         """Return whether ``error`` depends on the machine, as a full disk or a corrupt database does."""
         return is_machine_error(error) or isinstance(error, _NotOpenError) or super().is_fatal(error)
 
+    def _digest_schema(self) -> str:
+        return FORMAT
+
+    def _pyraft_query(self) -> AbstractContextManager[None]:
+        """Return the context in which a ``@query`` method runs."""
+        files = self.__files
+        return nullcontext() if files is None else files.query()
+
+    def _pyraft_expected_version(self) -> int:
+        """Return the cluster version that protects the current tables. Thread-safe."""
+        files = self.__files
+        return SAFE_DROPS if files and files.current.writer.has_delete_actions else INITIAL_VERSION
+
     def __opened(self) -> _Files:
         files = self.__files
         if files is None:
@@ -186,7 +209,7 @@ class SqliteFSM(OnDiskFSM):
                 raise CorruptStoreError(
                     f"{self.__opened().current.path} has tables but no pyraft metadata, so the other members "
                     "may not have its rows. Move the directory away. To import an existing database, start "
-                    "the cluster without it and pass the file to Raft.restore(meta, reader)"
+                    "the cluster without it and pass the file to pyraft restore or Raft.restore"
                 )
             try:
                 writer.executescript(self.schema)
@@ -222,6 +245,7 @@ class _Files:
         self._staged: Database | None = None
         self._is_closed = False
         make_directory(directory)
+        ensure_temporary_directory(directory)
         is_new = not (directory / _CURRENT).exists()
         name, self._number = self._find_current()
         path = directory / name
@@ -245,17 +269,35 @@ class _Files:
         """The database that commands change."""
         return self._staged or self.current
 
+    @contextmanager
+    def query(self) -> Iterator[None]:
+        """Keep the calling thread's reader at one commit, from its first use until the outermost block ends."""
+        outer = getattr(self._local, "query", None)
+        with ExitStack() as pins:
+            self._local.query = outer or pins
+            try:
+                yield
+            finally:
+                self._local.query = outer
+
     def reader(self) -> Reader:
         reader: Reader | None = getattr(self._local, "reader", None)
-        if reader is not None and reader.is_reusable():
+        if reader is not None and reader.is_pinned:
             return reader
-        with self._lock:
-            self._check_open()
-            reader = self._local.reader = Reader(self.current.path, self._fsm.reader)
-            self._fsm.configure(reader)
-            # Open the WAL now, because a restore may delete it as soon as the lock is released.
-            reader.execute("PRAGMA schema_version").fetchall()
-            self._readers.add(reader)
+        with self._lock:  # A restore must not retire the reader before it is pinned.
+            if reader is None or not reader.is_reusable():
+                reader = self._local.reader = self._new_reader()
+            if pins := getattr(self._local, "query", None):
+                pins.enter_context(reader.pinned(QUERY_ABANDONED.get()))
+        return reader
+
+    def _new_reader(self) -> Reader:
+        self._check_open()
+        reader = Reader(self.current.path, self._fsm.reader)
+        configure_reader(reader, self._fsm.configure)
+        # Open the WAL now, because a restore may delete it as soon as the lock is released.
+        reader.execute("PRAGMA schema_version").fetchall()
+        self._readers.add(reader)
         return reader
 
     def sync(self) -> None:
@@ -409,10 +451,13 @@ def _copy(source: BinaryIO, path: Path) -> None:
 
 
 def _verify(database: Database) -> None:
-    run = database.writer.run
-    [(verdict,)] = run("SELECT CAST(quick_check AS BLOB) FROM pragma_quick_check LIMIT 1")
-    if verdict != b"ok":
-        raise ValueError(f"the snapshot is a corrupt SQLite database: {verdict.decode(errors='replace')}")
-    for (sql,) in run("SELECT CAST(sql AS BLOB) FROM sqlite_master WHERE type = 'table'"):
-        if has_deferred_key(sql.decode(errors="replace")):
-            raise ValueError("the snapshot has a deferred foreign key, which SqliteFSM does not allow")
+    with database.writer.trusted() as cursor:
+        finding = find_corruption(cursor)
+    if finding:
+        raise ValueError(f"the snapshot is a corrupt SQLite database: {finding}")
+    for name, sql in database.writer.tables():
+        if has_deferred_key(sql):
+            raise ValueError(
+                f"the table {name} has a deferred foreign key, which SqliteFSM does not allow. Create it "
+                "again without DEFERRABLE INITIALLY DEFERRED"
+            )

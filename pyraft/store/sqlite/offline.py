@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from contextlib import closing
 from pathlib import Path
 
 from ...errors import CorruptStoreError, StorageError
+from .database import PAGE_FINDING, find_corruption
 from .fsm import _CURRENT, _FILE
 from .reader import read_only_uri
 from .writer import METADATA
 
 _CORRUPT = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+_UNDEFINED = re.compile(
+    r"no such collation sequence: (?P<collation>.+)|unknown function: (?P<function>.+)\(\)"
+)
 
 
 def read_stopped(directory: Path, *, verify: bool) -> dict[bytes, bytes] | None:
@@ -62,16 +67,24 @@ def _read(path: Path, option: str, verify: bool) -> dict[bytes, bytes]:
 
 
 def _verify(db: sqlite3.Connection, path: Path) -> None:
-    try:
-        [(verdict,)] = db.execute(
-            "SELECT CAST(quick_check AS BLOB) FROM pragma_quick_check LIMIT 1"
-        ).fetchall()
-    except sqlite3.OperationalError as error:
-        if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_ERROR:
-            raise
-        return  # The schema needs a function or collation that only the application registers.
-    if verdict != b"ok":
-        raise CorruptStoreError(f"{path} is corrupt: {' '.join(verdict.decode(errors='replace').split())}")
+    """Check the database, with placeholders for the collations and functions that the application registers."""
+    replaced: set[str] = set()
+    while True:
+        try:
+            finding = find_corruption(db.cursor())
+            break
+        except sqlite3.OperationalError as error:
+            missing = _UNDEFINED.fullmatch(str(error))
+            if missing is None or missing[0] in replaced:
+                raise
+            replaced.add(missing[0])
+            if missing["collation"]:
+                db.create_collation(missing["collation"], lambda *_: 0)
+            else:
+                db.create_function(missing["function"], -1, lambda *_: 0, deterministic=True)
+    # A placeholder's value may violate a constraint.
+    if finding and (not replaced or finding.startswith(PAGE_FINDING)):
+        raise CorruptStoreError(f"{path} is corrupt: {finding}")
 
 
 def _size(path: Path) -> int:

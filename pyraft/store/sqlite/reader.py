@@ -5,14 +5,30 @@ from __future__ import annotations
 import sqlite3
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
+
+from .files import shared_descriptors
 
 
 def read_only_uri(path: Path) -> str:
     """Return the URI that opens the database at ``path`` for reading only."""
     return f"{path.as_uri()}?mode=ro"
+
+
+def configure_reader(connection: sqlite3.Connection, configure: Callable[[sqlite3.Connection], None]) -> None:
+    """Call ``configure`` for a read-only connection, on which setting ``auto_vacuum`` would fail as a write."""
+
+    def skip_auto_vacuum(action: int, name: str | None, value: str | None, *_: object) -> int:
+        is_skipped = action == sqlite3.SQLITE_PRAGMA and value and str(name).lower() == "auto_vacuum"
+        return sqlite3.SQLITE_IGNORE if is_skipped else sqlite3.SQLITE_OK
+
+    # It stays installed, because removing it would also remove an authorizer that configure() has set.
+    connection.set_authorizer(skip_auto_vacuum)
+    configure(connection)
 
 
 class _Cursor(sqlite3.Cursor):
@@ -47,12 +63,46 @@ class Reader(sqlite3.Connection):
 
     def __init__(self, path: Path, successor: Callable[[], sqlite3.Connection]) -> None:
         """Connect to ``path``. ``successor`` returns a connection to the current database."""
-        super().__init__(read_only_uri(path), uri=True, isolation_level=None, check_same_thread=False)
+        with ExitStack() as files:
+            files.enter_context(shared_descriptors(path))
+            super().__init__(read_only_uri(path), uri=True, isolation_level=None, check_same_thread=False)
+            self._files = files.pop_all()
+        self._pin: sqlite3.Cursor | None = None
         self._successor = successor
         self._lock = threading.RLock()
         self._cursors: weakref.WeakSet[sqlite3.Cursor] = weakref.WeakSet()
         self._is_retired = False
         self._is_closed = False
+
+    @property
+    def is_pinned(self) -> bool:
+        """Whether a query is using the connection."""
+        return self._pin is not None
+
+    @contextmanager
+    def pinned(self, abandoned: Future[None] | None) -> Iterator[None]:
+        """Keep the connection at the latest commit, and interrupt its statements once ``abandoned`` is done.
+
+        An unfinished statement holds the read transaction, so that the query can still use ``BEGIN`` and
+        ``COMMIT``. It also keeps an interrupt in effect for statements that start later.
+        """
+
+        def interrupt(_: object) -> None:
+            with self._lock:
+                if self._pin is pin:
+                    self.interrupt()
+
+        pin = self._pin = sqlite3.Cursor(self).execute("SELECT 1 FROM sqlite_master")
+        try:
+            if abandoned is not None:
+                abandoned.add_done_callback(interrupt)
+            yield
+        finally:
+            with self._lock:
+                self._pin = None
+                pin.close()
+                if self._is_retired:
+                    self.retire()
 
     def is_reusable(self) -> bool:
         """Return whether a new statement would see the latest commit.
@@ -71,7 +121,7 @@ class Reader(sqlite3.Connection):
 
     def cursor(self, factory: Any = _Cursor) -> Any:
         with self._lock:
-            if not self._is_retired or (not self._is_closed and self.in_transaction):
+            if not self._is_retired or self.is_pinned or (not self._is_closed and self.in_transaction):
                 cursor = super().cursor(factory)
                 self._cursors.add(cursor)
                 return cursor
@@ -99,13 +149,17 @@ class Reader(sqlite3.Connection):
 
     def close(self) -> None:
         with self._lock:
+            if self.is_pinned:  # The query's next call of reader() must see the same state.
+                self._is_retired = True
+                return
             self._is_closed = True
-            super().close()
+            with self._files:
+                super().close()
 
     def __del__(self) -> None:
         # Callers need not close a reader, so this avoids the ResourceWarning of Python 3.13.
         if not self._is_closed:
-            super().close()
+            self.close()
 
     def _is_idle(self) -> bool:
         return not self._is_closed and not self._cursors and not self.in_transaction

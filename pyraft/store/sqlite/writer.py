@@ -1,21 +1,26 @@
 """The connection on which commands run. It keeps their effects independent of the batch and the member."""
 
-# ruff: noqa: S608  (the interpolated table name is a constant)
+# ruff: noqa: S608  (the interpolated names are constants, or are quoted)
 
 from __future__ import annotations
 
+import logging
 import re
 import sqlite3
 import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from copy import copy
 from functools import partial
 from typing import Any, NoReturn, Self, TypeVar
 
 from ..calls import IN_DISK_QUERY
+from ..versions import SAFE_DROPS
+from .statements import dropped_table, has_deferred_key, has_delete_action, pragma_name, quote
+
+_log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -49,6 +54,7 @@ _SCHEMA_PRAGMAS = frozenset(
 )
 _MODULE_PRAGMAS = frozenset({"data_version", "page_size", "quick_check"})
 """The pragmas that the full-text and R-tree modules and ``ALTER TABLE`` run internally."""
+_MODULE_PRAGMA_TABLES = frozenset(f"pragma_{name}" for name in _MODULE_PRAGMAS)
 _TUNING_PRAGMAS = frozenset({"busy_timeout", "cache_size", "max_page_count", "mmap_size", "page_count"})
 _LAYOUT_TABLES = frozenset({"dbstat", "sqlite_dbpage", "sqlite_stmt"})
 _CREATE = frozenset(
@@ -73,8 +79,17 @@ _TIME_FUNCTIONS = ("date", "time", "datetime", "julianday", "unixepoch", "strfti
 _NO_TRANSACTIONS = (
     "pyraft commits the transaction. Raise an exception to undo the command, or use a SAVEPOINT"
 )
-_QUOTED = re.compile(r"""'[^']*'|"[^"]*"|`[^`]*`|\[[^]]*]|--[^\n]*|/\*.*?\*/""", re.DOTALL)
-_DEFERRED = re.compile(r"(\bNOT\s+)?\bDEFERRABLE\s+INITIALLY\s+DEFERRED\b", re.IGNORECASE)
+_REBUILD_ADVICE = (
+    "To rebuild a table, also rebuild the tables that reference it: create and fill new tables that "
+    "reference each other, drop the old ones (referencing tables first), and rename the new ones"
+)
+_SHRINK_ADVICE = "it concerns one member's file. Set auto_vacuum = FULL in configure() for a new database"
+_PRAGMA_ADVICE = {
+    "foreign_keys": f"it has no effect inside pyraft's transaction. {_REBUILD_ADVICE}",
+    "defer_foreign_keys": "keys would be checked for a whole batch. Write the referenced rows first",
+    "auto_vacuum": _SHRINK_ADVICE,
+    "incremental_vacuum": _SHRINK_ADVICE,
+}
 _READS_ONLY = re.compile(r"\s*(SELECT|PRAGMA(?!.*user_version))\b", re.IGNORECASE)
 
 
@@ -87,12 +102,9 @@ def is_machine_error(error: BaseException) -> bool:
         return str(error) in _MACHINE_ERRORS.values()
     if code == sqlite3.SQLITE_BUSY and str(error).endswith("SQL statements in progress"):
         return False  # The command left a cursor unfinished, as it does on every member.
+    if code == sqlite3.SQLITE_CORRUPT_VTAB:
+        return False  # Commands have made a full-text index disagree with its content, on every member.
     return code & 0xFF in _MACHINE_ERRORS
-
-
-def has_deferred_key(sql: str) -> bool:
-    """Return whether a table definition has a foreign key that is checked only at the commit."""
-    return any(not match[1] for match in _DEFERRED.finditer(_QUOTED.sub(" ", sql)))
 
 
 class Writer(sqlite3.Connection):
@@ -100,6 +112,11 @@ class Writer(sqlite3.Connection):
 
     def __init__(self, path: str) -> None:
         super().__init__(path, timeout=5.0, isolation_level=None, check_same_thread=False)
+        self.has_delete_actions = False
+        """Whether a table may have a foreign key through which ``DROP TABLE`` would change its rows."""
+        self._enforces_keys = False
+        self._cluster_version = 0
+        """The cluster version of the current command."""
         self._is_trusted = False
         self._in_command = False
         self._opening_thread = threading.get_ident()
@@ -120,6 +137,8 @@ class Writer(sqlite3.Connection):
 
     def install_guards(self) -> None:
         """Start rejecting the SQL whose effect would differ between members."""
+        self._enforces_keys = self.run("PRAGMA foreign_keys") == [(1,)]
+        self.has_delete_actions = any(has_delete_action(sql) for _, sql in self.tables())
         self.run("ATTACH ':memory:' AS _pyraft")
         self.run("CREATE TABLE _pyraft._pyraft_reset (unused)")
         self.set_authorizer(self._authorize)
@@ -133,7 +152,7 @@ class Writer(sqlite3.Connection):
 
     def run(self, sql: str, parameters: Any = ()) -> list[Any]:
         """Run one of pyraft's own statements, and return its rows."""
-        # This does what trusted() does at a fraction of the cost, because it runs three times per command.
+        # This does what trusted() does at a fraction of the cost, because it runs four times per command.
         self._is_trusted = True
         try:
             return sqlite3.Cursor(self).execute(sql + _OWN, parameters).fetchall()
@@ -143,8 +162,14 @@ class Writer(sqlite3.Connection):
         finally:
             self._is_trusted = False
 
-    def run_command(self, command: Callable[[], T]) -> T:
+    def tables(self) -> list[tuple[str, str]]:
+        """Return the name and the definition of each table."""
+        with self.trusted() as cursor:
+            return cursor.execute("SELECT name, sql FROM sqlite_master WHERE type = 'table'").fetchall()
+
+    def run_command(self, command: Callable[[], T], cluster_version: int) -> T:
         """Call ``command``, and undo its changes if it raises."""
+        self._cluster_version = cluster_version
         self._begin()
         start = len(self._journal)
         self._run_journaled("SAVEPOINT _pyraft_command")
@@ -155,13 +180,13 @@ class Writer(sqlite3.Connection):
         try:
             result = command()
             self._check_usable()
+            self._end_command()
+            self._release_command()
         except BaseException:
             self._end_command()
             del self._journal[start:]
             self._undo_command()
             raise
-        self._end_command()
-        self._run_journaled("RELEASE _pyraft_command")
         return result
 
     def is_called_by_command(self) -> bool:
@@ -184,10 +209,8 @@ class Writer(sqlite3.Connection):
 
     def abandon(self) -> None:
         """Discard the transaction."""
-        self._close_cursors()
         self._journal.clear()
-        if self.in_transaction:
-            self.run("ROLLBACK")
+        self._roll_back()
 
     def dispose(self) -> None:
         """Close the connection, which discards the transaction."""
@@ -201,13 +224,14 @@ class Writer(sqlite3.Connection):
         """Yield a cursor for pyraft's own statements. Any error in them makes the connection unusable."""
         cursor = sqlite3.Cursor(self)
         self._is_trusted = True
+        text_factory, self.text_factory = self.text_factory, partial(bytes.decode, errors="replace")
         try:
             yield cursor
         except Exception as error:
             self._failure = self._failure or error
             raise
         finally:
-            self._is_trusted = False
+            self._is_trusted, self.text_factory = False, text_factory
             cursor.close()
 
     # The interface for the application
@@ -274,6 +298,25 @@ class Writer(sqlite3.Connection):
         self._in_command = False
         self._close_cursors()
 
+    def _release_command(self) -> None:
+        """End the command's savepoint."""
+        try:
+            # A savepoint makes a full-text index write its buffered rows. If that fails, it must fail this
+            # command, and not the next one or the commit.
+            self._run_journaled("SAVEPOINT _pyraft_flush")
+            self._run_journaled("RELEASE _pyraft_command")
+        except sqlite3.Error as error:
+            if not is_machine_error(error):
+                self._failure = None
+                self._roll_back()
+            raise
+
+    def _roll_back(self) -> None:
+        """End the transaction, but keep its journal for a replay."""
+        self._close_cursors()
+        if self.in_transaction:
+            self.run("ROLLBACK")
+
     def _close_cursors(self) -> None:
         """Close the cursors that are still referenced, as by a traceback. They would block later commands."""
         if self._cursors:
@@ -307,6 +350,8 @@ class Writer(sqlite3.Connection):
         self._sql, self._rejection = sql, ""
         if self._in_command:
             self._check_usable()
+            if self._enforces_keys and (table := dropped_table(sql)) is not None:
+                self._check_drop(table)
         elif not _READS_ONLY.match(sql):  # As in a session_ended() hook, which joins the batch.
             if self._fsm_thread not in (None, threading.get_ident()):
                 self._reject("a write outside a command", "it would not be replicated. Send a command")
@@ -333,7 +378,12 @@ class Writer(sqlite3.Connection):
         Args:
             start: The length of the journal before the statement.
         """
-        if is_machine_error(error) or isinstance(error, MemoryError):
+        if self._is_out_of_ids(error, start):
+            error = sqlite3.IntegrityError(
+                "an AUTOINCREMENT table has used the largest row ID. Delete that row, and lower the table's "
+                "value in sqlite_sequence"
+            )
+        elif is_machine_error(error) or isinstance(error, MemoryError):
             self._failure = self._failure or error
             return error
         if self._rejection:
@@ -353,7 +403,61 @@ class Writer(sqlite3.Connection):
                 self._replay()
         return error
 
+    def _is_out_of_ids(self, error: Exception, start: int) -> bool:
+        """Return whether ``error`` is due to an exhausted ``AUTOINCREMENT``, which SQLite reports as a full disk.
+
+        To tell the two apart, this method repeats the transaction without writing to any file, and then rolls
+        it back. Only a statement that is out of IDs fails again.
+        """
+        failed = self._journal[start:]
+        if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_FULL or not failed or self._failure:
+            return False
+        self._roll_back()
+        del self._journal[start:]
+        with ExitStack() as undo:
+            undo.callback(self.run, "PRAGMA cache_spill = ON")
+            self.run("PRAGMA cache_spill = OFF")
+            for name, value in ("temp_store", "MEMORY"), ("max_page_count", 2**32 - 2):
+                undo.callback(self.run, f"PRAGMA {name} = {self.run(f'PRAGMA {name}')[0][0]}")
+                self.run(f"PRAGMA {name} = {value}")
+            undo.callback(self._roll_back)
+            self._replay()
+            try:
+                if self.run("SELECT 1 FROM sqlite_master WHERE name = 'sqlite_sequence'"):
+                    sqlite3.Cursor(self).execute(*failed[-1][:2]).close()
+            except (sqlite3.Error, MemoryError) as repeated:
+                return getattr(repeated, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL
+        return False
+
     # Guards
+
+    def _check_drop(self, table: str) -> None:
+        """Reject dropping ``table`` if the ``DELETE`` that SQLite runs first would change another table."""
+        conditions: dict[tuple[str, int], list[str]] = {}
+        with self.trusted() as cursor:
+            keys = cursor.execute(
+                'SELECT t.name, k.id, k."from" FROM sqlite_master t, pragma_foreign_key_list(t.name) k '
+                """WHERE t.type = 'table' AND t.name != :table COLLATE NOCASE AND k."table" = :table COLLATE NOCASE """
+                "AND k.on_delete NOT IN ('NO ACTION', 'RESTRICT') ORDER BY 1",
+                {"table": table},
+            ).fetchall()
+        for child, key, column in keys:
+            conditions.setdefault((child, key), []).append(f"{quote(column)} NOT NULL")
+        for (child, _), columns in conditions.items():
+            if not self.run(f"SELECT 1 FROM {quote(child)} WHERE {' AND '.join(columns)} LIMIT 1"):
+                continue
+            if self._cluster_version >= SAFE_DROPS:
+                self._reject(
+                    f"DROP TABLE {table}",
+                    f"it would delete or change the rows of {child} that reference it. {_REBUILD_ADVICE}",
+                )
+            _log.error(
+                "DROP TABLE %s deletes or changes the rows of %s that reference it. From cluster version %d, "
+                "this statement is rejected. If it was part of a table rebuild, restore a backup",
+                table,
+                child,
+                SAFE_DROPS,
+            )
 
     def _reject(self, what: str, reason: str) -> NoReturn:
         raise sqlite3.NotSupportedError(f"SqliteFSM does not allow {what}: {reason}")
@@ -378,23 +482,30 @@ class Writer(sqlite3.Connection):
             return "ATTACH or DETACH: other databases are not replicated"
         if action == sqlite3.SQLITE_ANALYZE:
             return "ANALYZE: members would load its statistics at different times, and order rows differently"
-        if action == sqlite3.SQLITE_PRAGMA and not self._allows_pragma(first):
-            return f"PRAGMA {first}: it concerns one member's connection or file. Use configure()"
+        if action == sqlite3.SQLITE_PRAGMA and not self._allows_pragma(first, second):
+            return _pragma_objection(first)
+        if action == sqlite3.SQLITE_READ and first in _MODULE_PRAGMA_TABLES and first in self._sql.lower():
+            return _pragma_objection(first.removeprefix("pragma_"))
         if action in _CREATE and db != "main":
             return "temporary tables, views or triggers: a restart would lose them"
-        if action in (sqlite3.SQLITE_CREATE_TABLE, sqlite3.SQLITE_ALTER_TABLE) and has_deferred_key(
-            self._sql
-        ):
-            return "deferred foreign keys: they would be checked for a whole batch, not for one command"
+        if action in (sqlite3.SQLITE_CREATE_TABLE, sqlite3.SQLITE_ALTER_TABLE):
+            if has_deferred_key(self._sql):
+                return (
+                    f"deferred foreign keys, as in the table {second or first}: they would be checked for a "
+                    "whole batch, not for one command. Remove DEFERRABLE INITIALLY DEFERRED"
+                )
+            self.has_delete_actions |= has_delete_action(self._sql)
         if first.startswith(_RESERVED) or second.startswith(_RESERVED):
             return f"names that start with {_RESERVED}: they are reserved"
         if not _LAYOUT_TABLES.isdisjoint((first, second)) and action != sqlite3.SQLITE_FUNCTION:
             return "dbstat, sqlite_dbpage or sqlite_stmt: their contents differ between members"
         return ""
 
-    def _allows_pragma(self, name: str) -> bool:
+    def _allows_pragma(self, name: str, value: str) -> bool:
         if name in _MODULE_PRAGMAS:
-            return name not in self._sql.lower()
+            return name != pragma_name(self._sql)
+        if name == "foreign_keys":  # Many schemas start by turning them on.
+            return not self._in_command and self._enforces_keys and value in ("on", "1", "true", "yes")
         return name in _SCHEMA_PRAGMAS or (name in _TUNING_PRAGMAS and not self._in_command)
 
     def _call_volatile(self, name: str, *_: object) -> NoReturn:
@@ -481,6 +592,11 @@ class _Cursor(sqlite3.Cursor):
             return fetch()
         except (sqlite3.Error, MemoryError) as error:
             raise self.connection._translate(error, len(self.connection._journal)) from None
+
+
+def _pragma_objection(name: str) -> str:
+    advice = _PRAGMA_ADVICE.get(name, "it concerns one member's connection or file. Use configure()")
+    return f"PRAGMA {name}: {advice}"
 
 
 def _frozen(parameters: Any) -> Any:

@@ -4,11 +4,14 @@
 
 from __future__ import annotations
 
+import gc
 import io
 import logging
 import random
 import shutil
 import sqlite3
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -16,11 +19,12 @@ from pathlib import Path
 
 import pytest
 
-from pyraft import ConfigError, CorruptStoreError, Log, LogType, Sessions
-from pyraft.fsm import capture_digest, disk_state, stream_of
+from pyraft import ConfigError, CorruptStoreError, Log, LogType, Sessions, StorageError
+from pyraft.fsm import capture_digest, digest_schema, disk_state, stream_of
 from pyraft.store import SqliteFSM, query
 from pyraft.store.extensions import enable_store, open_session
-from pyraft.store.sqlite import database
+from pyraft.store.sqlite import database, files
+from pyraft.store.sqlite.offline import read_stopped
 from pyraft.store.versions import MAX_VERSION, raise_version
 
 
@@ -616,3 +620,191 @@ def test_only_a_commit_runs_a_checkpoint(fsm, tmp_path):
     assert file.stat().st_size == size
     fsm.commit({})
     assert file.stat().st_size > 2_000_000
+
+
+FAMILY = "CREATE TABLE c (p REFERENCES t ON DELETE CASCADE) ;; INSERT INTO t VALUES (1, 1) ;; INSERT INTO c VALUES (1)"
+
+
+@pytest.mark.parametrize(
+    "drop", ["; drop/**/table 'T';", 'ALTER TABLE t RENAME TO "o""ld" ;; DROP TABLE "o""ld"']
+)
+def test_a_drop_is_rejected_while_it_would_change_another_table(fsm, drop):
+    fsm.db.text_factory = bytes
+    run(fsm, FAMILY)
+    with pytest.raises(sqlite3.NotSupportedError, match="the rows of c"):
+        run(fsm, drop)
+    assert run(fsm, f"UPDATE c SET p = NULL ;; {drop} ;; SELECT * FROM c") == [(None,)]
+
+
+@pytest.mark.parametrize(("version", "rows"), [(3, []), (4, [(1,)])])
+def test_a_drop_cascades_as_on_older_members_until_cluster_version_4(tmp_path, caplog, version, rows):
+    fsm = Script()
+    with closing(disk_state(sessions := Sessions(fsm))) as state:
+        state.open(str(tmp_path))
+        sessions.apply(Log(1, 1, LogType.COMMAND, b"", raise_version(version)))
+        run(fsm, FAMILY)
+        state.commit({})
+    with closing(disk_state(Sessions(fsm := Script()))) as state:
+        state.open(str(tmp_path))
+        assert fsm._pyraft_expected_version() == 4
+        with suppress(sqlite3.NotSupportedError):
+            run(fsm, "DROP TABLE t")
+        assert run(fsm, "SELECT * FROM c") == rows
+    assert ("changes the rows of c" in caplog.text) == (not rows)
+
+
+def test_an_exhausted_autoincrement_fails_its_command_but_a_full_disk_stays_fatal(fsm):
+    fsm.db.execute("PRAGMA max_page_count = 20")
+    run(
+        fsm,
+        f"CREATE TABLE a (id INTEGER PRIMARY KEY AUTOINCREMENT, v) ;; INSERT INTO a VALUES ({2**63 - 1}, 1)",
+    )
+    with pytest.raises(sqlite3.IntegrityError, match="AUTOINCREMENT"):
+        run(fsm, "INSERT INTO a VALUES (NULL, 2)")
+    assert run(fsm, "SELECT v FROM a") == [(1,)]
+    with pytest.raises(sqlite3.OperationalError, match="full") as caught:
+        run(fsm, "INSERT INTO a VALUES (5, zeroblob(1000000))")
+    assert fsm.is_fatal(caught.value)
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        "INSERT INTO f (f, rowid, v) VALUES ('delete', 7, 'never indexed')",
+        "INSERT INTO f (f, rowid, v) VALUES ('delete', 1, 'other')",
+        "INSERT INTO f (rowid, v) VALUES (1, 'twice')",
+        "INSERT INTO f (rowid, v) VALUES (2, 'b') ;; DROP TABLE f_idx",
+        "DROP TABLE f_idx ;; INSERT INTO f (rowid, v) VALUES (2, 'b')",
+        "UPDATE f_data SET block = x'00000005ff' WHERE id > 10",
+        "DELETE FROM f_data WHERE id > 10",
+        "DROP TABLE t",
+        "CREATE VIRTUAL TABLE g USING fts5 (v) ;; INSERT INTO g VALUES ('a') ;; DELETE FROM g_content",
+        "CREATE VIRTUAL TABLE g USING fts4 (v, content=t) ;; INSERT INTO t (v) VALUES ('a')",
+    ],
+)
+def test_a_damaged_full_text_index_neither_stops_a_member_nor_prevents_a_snapshot(opened, mistake):
+    fsm, other = opened(), opened("b")
+    run(fsm, "CREATE VIRTUAL TABLE f USING fts5 (v, content=t) ;; INSERT INTO f (rowid, v) VALUES (1, 'a')")
+    errors = []
+    for command in (
+        mistake,
+        "INSERT INTO f (rowid, v) VALUES (3, 'c')",
+        "INSERT INTO f (f) VALUES ('optimize')",
+    ):
+        try:
+            run(fsm, command)
+        except sqlite3.Error as error:
+            errors.append(error)
+    assert not any(map(fsm.is_fatal, errors))
+    fsm.commit({})
+    other.restore(persisted(fsm.snapshot()))
+    assert digest(other) == digest(fsm)
+
+
+def test_a_schema_may_turn_foreign_keys_on_and_a_deferred_key_is_named(opened):
+    class Usual(Script):
+        schema = f"PRAGMA foreign_keys = ON; {Script.schema}"
+
+    fsm = opened(kind=Usual)
+    for command in "CREATE TABLE t2 (p {})", "CREATE TABLE t2 (a) ;; ALTER TABLE t2 ADD p {}":
+        with pytest.raises(sqlite3.NotSupportedError, match="the table t2"):
+            run(fsm, command.format("REFERENCES t DEFERRABLE INITIALLY DEFERRED"))
+
+
+def test_the_digest_ignores_the_layout_of_the_schema_but_not_of_its_strings(opened):
+    machines = [opened(name) for name in "abc"]
+    for fsm, columns in zip(
+        machines, ["a DEFAULT ' '", "\r\n\ta  DEFAULT ' ' -- a\n", "a DEFAULT '  '"], strict=True
+    ):
+        write(fsm, f"CREATE TABLE u ({columns})")
+    assert digest(machines[0]) == digest(machines[1]) != digest(machines[2])
+    assert digest_schema(Sessions(machines[0])) != ""  # The label of members that hash the text as it is.
+
+
+def test_configure_sets_the_layout_of_a_new_database(opened):
+    class Shrinking(Script):
+        def configure(self, connection):
+            connection.execute("PRAGMA page_size = 8192")
+            connection.execute("PRAGMA auto_vacuum = FULL")
+
+    fsm = opened(kind=Shrinking)
+    insert_large(fsm, 1, 2_000_000)
+    write(fsm, "DELETE FROM t")
+    assert len(persisted(fsm.snapshot()).read()) < 100_000
+    assert fsm.reader().execute("PRAGMA page_size").fetchall() == [(8192,)]
+    assert digest(fsm) == digest(opened("plain"))
+
+
+@pytest.mark.parametrize("user", [lambda fsm: fsm.reader().execute("SELECT * FROM t"), Script.snapshot])
+def test_a_read_that_outlives_a_close_does_not_drop_the_locks_of_the_next_open(fsm, tmp_path, user):
+    write(fsm, "INSERT INTO t (v) VALUES (1), (2)")
+    kept = user(fsm)
+    fsm.close()
+    fsm.open(str(tmp_path / "a"))
+    del kept
+    gc.collect()
+    program = (
+        "import sqlite3; db = sqlite3.connect('state-1.sqlite'); db.execute('SELECT * FROM t'); db.close()"
+    )
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path / "a", check=True)
+    assert (tmp_path / "a/state-1.sqlite-wal").exists()
+    fsm.close()
+    assert not [path for path in files._descriptors if path.is_relative_to(tmp_path)]
+
+
+@pytest.mark.parametrize("between", ["nothing", "transaction", "close", "restore"])
+def test_a_query_sees_one_state(opened, between):
+    class Reading(Script):
+        @query
+        def once(self):
+            return values(self)
+
+        @query
+        def twice(self):
+            first = self.once()
+            if between == "transaction":
+                with self.reader() as db:
+                    db.execute("BEGIN")
+            elif between == "close":
+                self.reader().close()
+            with ThreadPoolExecutor(1) as fsm_thread:
+                if between == "restore":
+                    fsm_thread.submit(self.restore, persisted(self.snapshot())).result()
+                fsm_thread.submit(write, self, "INSERT INTO t (v) VALUES (1)").result()
+            return first, values(self)
+
+    fsm = opened(kind=Reading)
+    assert fsm.twice() == ([], [])
+    assert fsm.once() == values(fsm) == [1]
+
+
+def test_the_offline_check_needs_no_function_or_collation_of_the_application(opened, tmp_path):
+    class Custom(Script):
+        schema = """
+            CREATE TABLE t (v COLLATE backward PRIMARY KEY CHECK (same(v) = v), w AS (same(v)) NOT NULL);
+            CREATE INDEX i ON t (same(v));
+            INSERT INTO t VALUES ('a'), ('b');
+        """
+
+        def configure(self, connection):
+            connection.create_collation("backward", lambda a, b: (a < b) - (a > b))
+            connection.create_function("same", 1, lambda value: value, deterministic=True)
+
+    opened(kind=Custom).close()
+    assert read_stopped(tmp_path / "a", verify=True) == {}
+    with (tmp_path / "a/state-1.sqlite").open("r+b") as file:
+        file.seek(-4096, 2)
+        file.write(b"\xff" * 4096)
+    with pytest.raises(CorruptStoreError, match="is corrupt"):
+        read_stopped(tmp_path / "a", verify=True)
+
+
+def test_a_member_without_any_place_for_temporary_files_does_not_start(opened, monkeypatch, tmp_path):
+    monkeypatch.setattr(files, "_temporary_file_error", lambda: sqlite3.OperationalError("disk I/O error"))
+    with closing(sqlite3.connect(":memory:")) as db:
+        try:
+            with pytest.raises(StorageError, match="SQLITE_TMPDIR"):
+                opened()
+            assert db.execute("PRAGMA temp_store_directory").fetchall() == [(str(tmp_path / "a"),)]
+        finally:
+            db.execute("PRAGMA temp_store_directory = ''")

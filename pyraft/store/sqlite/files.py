@@ -1,0 +1,72 @@
+"""The resources that all SQLite connections of a process share: file locks and the temporary directory."""
+
+from __future__ import annotations
+
+import logging
+import sqlite3
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+
+from ...errors import StorageError
+from .statements import quote
+
+_log = logging.getLogger(__name__)
+
+_lock = threading.RLock()  # Reentrant, because the garbage collector may close a reader at any point.
+_users: Counter[Path] = Counter()
+_descriptors: dict[Path, ExitStack] = {}
+
+
+@contextmanager
+def shared_descriptors(database: Path) -> Iterator[ExitStack]:
+    """Yield a stack for descriptors of a database's files, which is closed when its last user has left.
+
+    Closing any descriptor of a file drops all of the process's POSIX locks on it, including SQLite's. Another
+    process would then take itself for the last user, and delete the WAL. Every connection must therefore live
+    inside this block, including a reader that is still in use when the database is closed and opened again.
+    """
+    path = database.resolve()
+    with _lock:
+        _users[path] += 1
+        stack = _descriptors.setdefault(path, ExitStack())
+    try:
+        yield stack
+    finally:
+        with _lock:
+            _users[path] -= 1
+            if not _users[path]:
+                del _users[path]
+                _descriptors.pop(path).close()
+
+
+def ensure_temporary_directory(fallback: Path) -> None:
+    """Make SQLite create its temporary files in ``fallback`` if it cannot create them anywhere else.
+
+    Savepoints and sorts spill into such files. With ``temp_store = MEMORY``, memory would grow with the state.
+
+    Raises:
+        StorageError: SQLite still cannot create a temporary file.
+    """
+    if _temporary_file_error() is None:
+        return
+    with closing(sqlite3.connect(":memory:")) as db:
+        # This setting is for the whole process. SQLite reads SQLITE_TMPDIR only when it is loaded.
+        db.execute(f"PRAGMA temp_store_directory = {quote(str(fallback))}")
+    if error := _temporary_file_error():
+        raise StorageError(
+            f"SQLite cannot create a temporary file: {error}. Set SQLITE_TMPDIR to a writable directory"
+        )
+    _log.info("SQLite has no writable temporary directory; using path=%s", fallback)
+
+
+def _temporary_file_error() -> sqlite3.Error | None:
+    # An unnamed database moves to a temporary file once it outgrows its cache.
+    with closing(sqlite3.connect("")) as db:
+        try:
+            db.executescript("PRAGMA cache_size = 1; CREATE TABLE probe AS SELECT zeroblob(100000)")
+        except sqlite3.OperationalError as error:
+            return error
+    return None

@@ -1,0 +1,56 @@
+"""What the guards and the digest need to know about the text of an SQL statement."""
+
+from __future__ import annotations
+
+import re
+from itertools import pairwise, takewhile
+
+_TOKEN = re.compile(
+    r"""--[^\n]* | /\*.*?(?:\*/|\Z) | \ufeff
+    | ( (?:'[^']*')+ | (?:"[^"]*")+ | (?:`[^`]*`)+ | \[[^]]*] | [\w$\x80-\U0010ffff]+ | \S )""",
+    re.ASCII | re.DOTALL | re.VERBOSE,
+)
+
+
+def tokens(sql: str) -> list[str]:
+    """Return the words, quoted texts and punctuation of a statement, without its comments and semicolons."""
+    return [token for token in _TOKEN.findall(sql) if token and token != ";"]  # noqa: S105
+
+
+def quote(name: str) -> str:
+    """Return ``name`` as an SQL identifier."""
+    return '"' + name.replace('"', '""') + '"'
+
+
+def has_deferred_key(sql: str) -> bool:
+    """Return whether a table definition has a foreign key that is checked only at the commit."""
+    words = tokens(sql.lower())
+    return any(
+        word != "not" and words[n : n + 3] == ["deferrable", "initially", "deferred"]
+        for n, word in enumerate(words, 1)
+    )
+
+
+def has_delete_action(sql: str) -> bool:
+    """Return whether a table definition has a foreign key that changes its row when the parent is deleted."""
+    return not {("delete", "cascade"), ("delete", "set")}.isdisjoint(pairwise(tokens(sql.lower())))
+
+
+def dropped_table(sql: str) -> str | None:
+    """Return the table that a ``DROP TABLE`` statement names, or None for any other statement."""
+    if "drop" not in sql.lower():  # This runs for every statement, and splitting it is much slower.
+        return None
+    words = tokens(sql)
+    return _unquote(words[-1]) if [word.lower() for word in words[:2]] == ["drop", "table"] else None
+
+
+def pragma_name(sql: str) -> str | None:
+    """Return the lowercase name of the pragma that a ``PRAGMA`` statement runs, or None for any other."""
+    words = list(takewhile(lambda word: word not in ("(", "="), tokens(sql.lower())))
+    return _unquote(words[-1]) if words[:1] == ["pragma"] else None
+
+
+def _unquote(name: str) -> str:
+    if name[0] == "[":
+        return name[1:-1]
+    return name[1:-1].replace(2 * name[0], name[0]) if name[0] in "'\"`" else name
