@@ -175,13 +175,18 @@ class ReadBatcher:
         # Leave time to try other servers before the deadline.
         seconds = self._attempt_timeout.start(remaining / 3)
         limit = seconds + _GRACE
-        # A query runs application code, which may be slow.
+        # The fields are the format version, the staleness limit, the minimum log index, and the reads.
+        fields = [
+            1,
+            float(batch[0].max_age),
+            self._endpoints.max_seen_index,
+            [read.operation for read in batch],
+        ]
+        # A query runs application code, which may be slow. The server interrupts it at the end of this attempt.
         if any(read.operation[0] == "query" for read in batch):
             limit = max(limit, remaining / 2)
-        # The fields are the format version, the staleness limit, the minimum log index, and the reads.
-        body = pack(
-            [1, float(batch[0].max_age), self._endpoints.max_seen_index, [read.operation for read in batch]]
-        )
+            fields.append(limit)
+        body = pack(fields)
         request = HttpRequest("POST", f"/v1/read?timeout={seconds:.3f}", body)
         self._last_error = self._last_error or no_response_yet(endpoint)
         try:

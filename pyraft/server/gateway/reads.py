@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from typing import Any
 
@@ -55,7 +55,7 @@ def check_reads(reads: Any) -> list[Any]:
     return reads
 
 
-def run_reads(fsm: FSM, reads: Sequence[Any], ages: KeyAges | None = None) -> list[bytes]:
+def run_reads(fsm: FSM, reads: Iterable[Any], ages: KeyAges | None = None) -> list[bytes]:
     """Return an encoded result or error for each read, omitting those beyond the size limit."""
     results: list[bytes] = []
     size = 0

@@ -25,6 +25,7 @@ _log = logging.getLogger(__name__)
 DIRECT_TARGET = re.compile(rb"/v1/(?:keys/|(?:keys|apply|read|sessions|sessions/[0-9]+)(?:\?|\Z))")
 """The request targets whose handlers need no task and send a response of known length."""
 
+_POLL_SECONDS = 0.1
 _STATUS_LINES = {int(status): f"HTTP/1.1 {status:d} {status.phrase}\r\n".encode() for status in HTTPStatus}
 
 _batches: dict[asyncio.AbstractEventLoop, list[tuple[DirectCycle, dict[str, Any]]]] = {}
@@ -79,7 +80,7 @@ class DirectCycle:
         reads: SharedReads = {}
         for cycle, scope in _batches.pop(loop):
             scope["extensions"][SHARED_READS] = reads
-            cycle._coroutine = cycle._connection.app(scope, _no_more_messages, cycle._send)
+            cycle._coroutine = cycle._connection.app(scope, cycle._receive, cycle._send)
             cycle._context.run(cycle._step)
 
     def cancel(self, msg: str | None = None) -> None:
@@ -112,6 +113,13 @@ class DirectCycle:
             return self._coroutine.throw(error)
         return self._coroutine.send(None)
 
+    async def _receive(self) -> Mapping[str, Any]:
+        """Wait until the client has disconnected, which is the only message, as the scope has the whole body."""
+        # Only slow requests wait here, so polling is cheaper than an event for every request.
+        while not self._connection.transport.is_closing():
+            await asyncio.sleep(_POLL_SECONDS)
+        return {"type": "http.disconnect"}
+
     async def _send(self, message: dict[str, Any]) -> None:
         """Send an ASGI message. The head is held back and written together with the start of the body."""
         connection = self._connection
@@ -137,7 +145,3 @@ class DirectCycle:
             if not self.keep_alive:
                 transport.close()
             connection.on_direct_response()
-
-
-async def _no_more_messages() -> Mapping[str, Any]:
-    raise RuntimeError("a direct request has its whole body in the scope")

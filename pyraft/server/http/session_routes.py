@@ -6,14 +6,12 @@ which clients detect by comparing tickets.
 
 from __future__ import annotations
 
-import asyncio
 import json
 from base64 import b64encode
 from collections.abc import Iterable, Iterator
 from math import inf
 
-from ...errors import ConfigError, ReadTimeoutError, SessionEndedError
-from ...status import RaftState
+from ...errors import ConfigError, SessionEndedError
 from ...store import Grant, Sessions, Store
 from ...store.codec import pack, unpack_request
 from ...store.dispatch import is_store
@@ -22,7 +20,7 @@ from ..gateway.gateway import Gateway
 from ..gateway.reads import check_reads, is_query
 from ..gateway.sessions import MAX_TTL, VERSION, EncodedResults
 from .messages import MAX_BODY_BYTES, HttpError, Receive, Request, Response, Send, await_result
-from .reads import read_fresh
+from .reads import read_fresh, run_queries
 from .watch import Watches
 
 _MSGPACK = {"content-type": "application/msgpack"}
@@ -66,19 +64,17 @@ async def end_session(gateway: Gateway, request: Request, name: str) -> Response
 
 async def read(gateway: Gateway, request: Request, name: str) -> Response:
     match unpack_request(await request.body()):
-        case [1, float() | int() as max_age, int(seen), reads, *_] if 0 <= max_age <= inf and seen >= 0:
+        case [1, float() | int() as max_age, int(seen), reads, *rest] if 0 <= max_age <= inf and seen >= 0:
             reads = check_reads(reads)
         case _:
             raise ConfigError("the body must be [1, max_age, seen, [read, ...]] in msgpack")
+    # The request's timeout only limits the wait for a read index. Clients wait longer for a query.
+    seconds = rest[0] if rest and isinstance(rest[0], float | int) and 0 < rest[0] < inf else None
 
     async def run_reads() -> EncodedResults:
-        if not any(map(is_query, reads)):
-            return gateway.answer_reads(reads)
-        results = await asyncio.to_thread(gateway.answer_reads, reads)
-        # A server that stops closes an on-disk state, and the resulting error is not the query's result.
-        if gateway.raft.state is RaftState.SHUTDOWN:
-            raise ReadTimeoutError("this member stopped during the query; retry on another member")
-        return results
+        if any(map(is_query, reads)):
+            return await run_queries(gateway, request, reads, seconds)
+        return gateway.answer_reads(reads)
 
     return _packed(await read_fresh(gateway, request, run_reads, max_age, seen), {})
 
