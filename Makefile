@@ -19,7 +19,7 @@ VENV_PY_ABS := $(if $(filter /%,$(VENV)),$(VENV_PY),$(CURDIR)/$(VENV_PY))
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-fast test-tcp test-lowest check lint types layers proto-check wheel-check wheel wheel-fast wheel-fast-check simulate-some simulate night mutants planted workloads interop integrations format proto docs bench bench-peers bench-all bench-compare bench-on-disk env clean
+.PHONY: help demo test test-fast test-tcp test-lowest test-newest check lint types layers proto-check wheel-check wheel wheel-fast wheel-fast-check simulate-some simulate night mutants planted workloads interop integrations format proto docs bench bench-peers bench-all bench-compare bench-on-disk env clean
 .SUFFIXES:
 
 help:
@@ -28,6 +28,7 @@ help:
 	@echo 'make test-fast    run the unit tests and a few simulated seeds (about a minute)'
 	@echo 'make test-tcp     run the integration tests over TCP (two minutes)'
 	@echo 'make test-lowest  run some tests with the lowest supported dependency versions (about a minute)'
+	@echo 'make test-newest  run the tests that depend most on the versions of Python and SQLite (set VENV and PYTHON)'
 	@echo 'make check        run the six checks below'
 	@echo '  make lint         check formatting and lint rules'
 	@echo '  make types        run mypy --strict'
@@ -105,6 +106,16 @@ test-lowest:
 	@sh tools/make_env.sh "$(LOWEST_VENV)" "$(PYTHON)" lowest
 	PYTHONPATH="$(CURDIR)" $(LOWEST_VENV)/bin/python -m pytest -n $(WORKERS) --dist worksteal -q -m 'not slow' \
 	    $(LOWEST_TESTS) $(ARGS)
+
+# Files are also selected by what they mention, so that a new test cannot be left out.
+NEWEST_FOLDERS = tests/unit tests/project tests/paper tests/sim/smoke tests/sim/engine tests/integration/client \
+    tests/integration/transport tests/e2e/embedding tests/e2e/docs
+NEWEST_TOPICS = [Ss]qlite|SQLite|Replicated|support\.(orders|shop)|embed|Client\b|\.client\(
+NEWEST_TESTS = $(sort $(shell find $(NEWEST_FOLDERS) -name 'test_*.py'; \
+    grep -rlE '$(NEWEST_TOPICS)' --include='test_*.py' --exclude-dir=adapters tests))
+
+test-newest: $(STAMP)
+	@$(VENV_PY) -m pytest -n $(WORKERS) --dist worksteal -q $(NEWEST_TESTS) $(ARGS)
 
 check: lint types layers proto-check wheel-check simulate-some
 
