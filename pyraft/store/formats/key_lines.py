@@ -25,6 +25,16 @@ from ..table import Cell
 MIN_TTL = 0.1
 _FIELDS = ("key", "value", "value_base64", "ttl", "ephemeral", "revision")
 _EXAMPLE = '{"key": "a", "value": "1"}'
+_FOREIGN_EXPORTS = (
+    ({"flags"}, "Consul, whose values", '.[] | {key, value_base64: (.value // "")}'),
+    ({"Flags"}, "Consul's HTTP API, whose values", '.[] | {key: .Key, value_base64: (.Value // "")}'),
+    (
+        {"kvs", "create_revision", "mod_revision"},
+        "etcd, whose keys and values",
+        '.kvs[] | {key: (.key | @base64d), value_base64: (.value // ""), ephemeral: has("lease")}',
+    ),
+)
+"""The fields that identify another system's export, its description, and the jq program that converts it."""
 
 
 class KeyLine(NamedTuple):
@@ -68,6 +78,7 @@ def parse_line(line: str) -> KeyLine:
         ) from error
     except (ValueError, RecursionError) as error:
         raise ConfigError("the JSON is nested too deeply, or has a number that is too long") from error
+    _reject_foreign_export(fields[0] if isinstance(fields, list) and fields else fields)
     if not isinstance(fields, dict):
         raise ConfigError(f"expected an object such as {_EXAMPLE}; `jq -c '.[]'` converts an array")
     for name in fields:
@@ -85,6 +96,16 @@ def parse_line(line: str) -> KeyLine:
     return KeyLine(
         fields["key"], _value(fields), _ttl(fields["ttl"]) if "ttl" in fields else 0.0, is_ephemeral
     )
+
+
+def _reject_foreign_export(fields: object) -> None:
+    # A user who is only told about an unknown field removes it, and then imports the base64 text as the value.
+    for names, source, program in _FOREIGN_EXPORTS:
+        if isinstance(fields, dict) and not names.isdisjoint(fields):
+            raise ConfigError(
+                f"this looks like an export from {source} are base64. Convert the original export with "
+                f"`jq -c '{program}'`"
+            )
 
 
 def _value(fields: dict[str, Any]) -> bytes:
