@@ -30,6 +30,7 @@ Stamp = tuple[int, int, int, int] | None
 _RELOAD_INTERVAL = 60.0  # Seconds between file checks while no new connections are made.
 _MIN_RELOAD_INTERVAL = 1.0  # Minimum seconds between file checks triggered by new connections.
 _EXPIRY_CHECK_INTERVAL = 60 * 60.0
+_NO_CHECK_TIME = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which the ssl module does not name.
 _HOUR = 60 * 60
 _DAY = 24 * _HOUR
 _EXPIRY_WARNING_DAYS = 21
@@ -45,7 +46,7 @@ class Tls:
 
     Any certificate that ``ca`` signed can act as a member, so give the cluster its own CA and issue client
     certificates from ``client_ca``. A member's certificate must name the host at which other servers and
-    clients reach it.
+    clients reach it. If it has an extendedKeyUsage, that must include both serverAuth and clientAuth.
 
     A client that authenticates with a bearer token needs only ``ca``.
     """
@@ -224,6 +225,33 @@ def _trust(context: ssl.SSLContext, name: str, pem: bytes) -> None:
         raise ConfigError(f"tls: {name} contains no usable certificate ({error})") from error
 
 
+def _handshake_problem(tls: Tls) -> str:
+    """Return why a peer with the same settings would reject this member's certificate, or an empty string.
+
+    A rejected member may see only a closed connection, so it performs a handshake with itself in memory.
+    A failure is not fatal: the member may have no peers, or they may trust another CA.
+    """
+    inbound, outbound = contexts(tls)
+    outbound.check_hostname = False  # Only the peers know which name they dial, and they report a mismatch.
+    for context in (inbound, outbound):
+        context.verify_flags |= _NO_CHECK_TIME  # The result is kept until the files change.
+    requests, responses = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = outbound.wrap_bio(responses, requests)
+    server = inbound.wrap_bio(requests, responses, server_side=True)
+    try:
+        for side in (client, server) * 3:  # A handshake takes at most three round trips.
+            with suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+    except ssl.SSLError as error:
+        where = f" in {tls.files[0]}" if tls.files else ""
+        return (
+            f"other members will reject the certificate{where}: {getattr(error, 'verify_message', error)}. "
+            "Replace it with one that the member CA signed, and whose extendedKeyUsage includes both "
+            "serverAuth and clientAuth"
+        )
+    return ""
+
+
 class Validity(NamedTuple):
     """The validity period of a certificate, in seconds since the Unix epoch."""
 
@@ -264,6 +292,8 @@ class Certificates:
         self._stamp = tls.stamp()
         self._files_checked_at = runtime.now()
         self._reload_error = ""  # Why the latest files could not be loaded.
+        self._for_client = for_client
+        self._rejection = "" if for_client else _handshake_problem(tls)
         self._problems: tuple[str, ...] = ()
         self._expiry_checked_at = -inf
 
@@ -277,7 +307,7 @@ class Certificates:
         return self.tls
 
     def problems(self) -> Sequence[str]:
-        """Return warnings about failed reloads and expiring certificates. Never blocks."""
+        """Return warnings about failed reloads and unsuitable or expiring certificates. Never blocks."""
         now = self._runtime.now()
         if self.tls.files is not None and now - self._files_checked_at >= _RELOAD_INTERVAL:
             self._files_checked_at = now  # Set before the thread runs, so that only one thread is started.
@@ -298,6 +328,7 @@ class Certificates:
             try:
                 new = self.tls.reloaded()
                 build_context(new, "client port")  # This context uses every file.
+                self._rejection = "" if self._for_client else _handshake_problem(new)
             except (ConfigError, OSError) as error:  # An update of several files may be only partly done.
                 self._stamp = ()  # Force a retry: the error may be transient, such as too many open files.
                 self._reload_error = (
@@ -310,6 +341,8 @@ class Certificates:
     def _find_problems(self) -> Iterator[str]:
         if self._reload_error:
             yield self._reload_error
+        if self._rejection:
+            yield self._rejection
         now = self._runtime.wall_time_ns() // 1_000_000_000
         names = ("the certificate", "the CA certificate")
         files = self.tls.files

@@ -15,6 +15,7 @@ from pyraft.messages import AppendEntriesRequest, AppendEntriesResponse, RpcHead
 from pyraft.runtime.threads import ThreadRuntime
 from pyraft.transport import GrpcTransport, TcpTransport, Tls
 from pyraft.transport.tls import Certificates
+from tests.support.authorities import Authority
 from tests.support.certificates import make_tls
 from tests.support.clusters import Cluster, eventually
 
@@ -171,3 +172,36 @@ def test_certificates_in_windows_encodings_are_accepted(tmp_path, encoding):
         file.write_text(file.read_text().replace("\n", "\r\n"), encoding=encoding)
     for transport in (GrpcTransport, TcpTransport):
         transport("127.0.0.1:0", tls=Tls.from_files(*tls.files)).close()
+
+
+@pytest.mark.parametrize("make", [TcpTransport, GrpcTransport])
+@pytest.mark.parametrize("usage", ["serverAuth", "clientAuth"])
+def test_certificate_for_only_one_direction_is_reported(tmp_path, make, usage):
+    ca = Authority(tmp_path, "members")
+    certificate, key = ca.issue("n1", f"extendedKeyUsage={usage}")
+    transport = make("127.0.0.1:0", tls=Tls.from_files(certificate, key, ca.file))
+    try:
+        (problem,) = transport.problems()
+    finally:
+        transport.close()
+
+    assert str(certificate) in problem
+    assert "serverAuth and clientAuth" in problem
+
+
+def test_certificate_from_another_ca_is_reported_only_for_a_member(tmp_path):
+    tls = Tls.from_files(*Authority(tmp_path, "clients").issue("n1"), Authority(tmp_path, "members").file)
+
+    assert "issuer" in Certificates(ThreadRuntime(), tls).problems()[0]
+    assert Certificates(ThreadRuntime(), tls, for_client=True).problems() == ()
+
+
+def test_each_renewed_certificate_is_checked_for_client_auth(tmp_path):
+    ca, runtime = Authority(tmp_path, "members", Authority(tmp_path, "root")), FastForwardRuntime()
+    certificates = Certificates(runtime, ca.tls("n1"))
+
+    for usage, problems in ("serverAuth", 1), ("serverAuth,clientAuth", 0):
+        certificate, _ = ca.issue("n1", f"extendedKeyUsage={usage}")
+        runtime.ahead += 10
+        assert certificates.current().certificate == certificate.read_bytes()
+        assert len(certificates.problems()) == problems
