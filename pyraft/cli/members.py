@@ -40,6 +40,8 @@ def status(options: Namespace) -> int:
         print_json(cluster)
     else:
         _print_status(cluster)
+    for warning in cluster.get("warnings", ()):
+        print_safely(printable(f"pyraft: warning: {warning}"), sys.stderr)
     for member in cluster["members"]:
         for warning in member.get("warnings", ()):
             print_safely(printable(f"pyraft: warning from {member['id']}: {warning}"), sys.stderr)
@@ -65,6 +67,8 @@ def _print_status(cluster: dict[str, Any]) -> None:
             "MEMBERS",
             "TOLERANCE",
             "CLUSTER",
+            "PYTHON",
+            "SQLITE",
             # These two stay last, because scripts count from the end: other cells may contain spaces.
             "PID",
             "VERSION",
@@ -97,7 +101,7 @@ def _row(member: dict[str, Any], last_index: int, tolerance: int | None) -> list
     # The field "answers" is True if the member responded, False if it did not, and None if that is unknown.
     if not member["answers"]:
         role = "no answer" if member["answers"] is False else "unknown"
-        return [member["id"], role, *(None,) * 7, member["address"], tolerance, None, None, None]
+        return [member["id"], role, *(None,) * 7, member["address"], tolerance, *(None,) * 5]
     role = member["role"] if member["suffrage"] == "voter" else f"{member['role']}, {member['suffrage']}"
     since_contact = member.get("heard")
     return [
@@ -114,6 +118,8 @@ def _row(member: dict[str, Any], last_index: int, tolerance: int | None) -> list
         tolerance,
         # The cluster version that the member has applied, and the highest one that it supports.
         f"{member.get('cluster_version', 1)}/{member.get('max_cluster_version', 1)}",
+        member.get("python_version"),
+        member.get("sqlite_version"),
         member.get("pid"),
         member.get("version"),
     ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import logging
 import os
+import platform
 import socket
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -44,6 +45,13 @@ from .reload import CredentialReloader
 from .state_kind import check_state_kind
 from .trust import MemberPortFilter, exposure, shares_ca
 from .verification import PeriodicVerification
+
+try:
+    import sqlite3
+
+    _SQLITE_VERSION: str | None = sqlite3.sqlite_version
+except ImportError:  # Python can be built without SQLite.
+    _SQLITE_VERSION = None
 
 if TYPE_CHECKING:
     import ssl
@@ -362,6 +370,8 @@ class Server:
             # On another machine, the path of a Unix socket would lead to another member or to none.
             "clients": None if self._socket_path else f"{self._advertised_host()}:{port}",
             "version": __version__,
+            "python_version": platform.python_version(),
+            "sqlite_version": _SQLITE_VERSION,
             "pid": os.getpid(),
             "run": self._run_id,
             "tokens": "" if self._rights is None else self._rights.mark,

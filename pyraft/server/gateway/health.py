@@ -98,6 +98,24 @@ def assess(
     return replace(health, diverged=diverged)
 
 
+def sqlite_warnings(members: Sequence[MemberReport]) -> list[str]:
+    """Return a warning if the members report different SQLite versions.
+
+    It does not affect the cluster's health, because the versions differ during any rolling upgrade of the hosts.
+    """
+    ids: dict[str, list[str]] = {}
+    for member in members:
+        if version := member.get("sqlite_version"):
+            ids.setdefault(version, []).append(display_name(member["id"]))
+    if len(ids) < 2:
+        return []
+    versions = "; ".join(f"{version} on {_join_ids(names)}" for version, names in ids.items())
+    return [
+        f"the members have different SQLite versions ({versions}), so a statement can give different results. "
+        "If the state machine uses SQLite, install the same version on all members, then run `pyraft verify`"
+    ]
+
+
 def _availability(
     local_id: str,
     members: Sequence[MemberReport],

@@ -28,7 +28,7 @@ from ...errors import (
 from ...store import Entry, check_command, commands, extensions
 from ...store.codec import command_error
 from ..gateway.gateway import Gateway
-from ..gateway.health import DOWN, assess
+from ..gateway.health import DOWN, assess, sqlite_warnings
 from ..gateway.sessions import MIN_TTL
 from ..gateway.versions import summarize_versions
 from .auth import ADMIN, READ, WRITE
@@ -442,6 +442,7 @@ async def _status(gateway: Gateway, request: Request, name: str) -> Response:
             "asked": local["id"],
             "headline": health.headline,
             "wrong": health.wrong,
+            "warnings": sqlite_warnings(members),
             "diverged": health.diverged,
             "failure_tolerance": health.failure_tolerance,
             **summarize_versions(members),

@@ -150,7 +150,7 @@ def test_update_keeps_the_lifetime_of_a_key_and_status_shows_the_version(tmp_pat
         other.update("plain", lambda old: old + b"2").result()
         assert send_http(server, "GET", "/v1/status").json["cluster_version"] == 1
         assert main(["status", "--servers", server.clients]) == 0
-        assert capsys.readouterr().out.splitlines()[1].split()[-3] == f"1/{MAX_VERSION}"
+        assert capsys.readouterr().out.splitlines()[1].split()[-5] == f"1/{MAX_VERSION}"
         before = set(server.fsm.open)
         owner.put("service", b"1", **lifetime).result()
         session = max(set(server.fsm.open) - before)

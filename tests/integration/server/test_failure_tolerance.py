@@ -48,7 +48,7 @@ def test_the_tolerance_falls_when_a_voter_stops(tmp_path, capsys):
             next(one for one in servers if one is not leader).raft.status().failure_tolerance,
             leader.raft.status().failure_tolerance,
             send_http(servers[0], "GET", "/v1/status").json["failure_tolerance"],
-            row and row[0].split()[-4],
+            row and row[0].split()[-6],
             metric and metric[1],
         )
 
