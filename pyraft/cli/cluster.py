@@ -6,6 +6,7 @@ They use the client's HTTP layer and retry policy. Failures are translated into 
 from __future__ import annotations
 
 import json
+import os
 import re
 import sys
 import time
@@ -48,6 +49,9 @@ DEFAULT_SERVERS = "127.0.0.1:7100,127.0.0.1:7101,127.0.0.1:7102"
 """The client addresses of ``pyraft dev``."""
 
 DEFAULT_SECONDS = 10.0
+
+TLS_VARIABLES = {"ca": "PYRAFT_CA", "certificate": "PYRAFT_CERTIFICATE", "private_key": "PYRAFT_KEY"}
+"""The environment variable that provides the default for each TLS option of a client command."""
 
 _RETRY_DELAY = 0.2
 _GRACE_SECONDS = 2.0
@@ -645,6 +649,19 @@ def tls_contexts(options: Namespace) -> Callable[[], ssl.SSLContext] | None:
     Raises:
         ExitError: The TLS options or files are invalid.
     """
+    try:
+        return _load_tls(options)
+    except ExitError as error:
+        # The message names options that the user may not have typed.
+        used = [
+            name for dest, name in TLS_VARIABLES.items() if getattr(options, dest) == os.environ.get(name, "")
+        ]
+        if not used:
+            raise
+        raise ExitError(error.code, f"{error} (the environment sets {', '.join(used)})") from error
+
+
+def _load_tls(options: Namespace) -> Callable[[], ssl.SSLContext] | None:
     try:
         is_https = needs_tls(strip_quotes(options.servers), "--ca" if options.ca else None)
     except ConfigError as error:

@@ -13,7 +13,7 @@ from typing import Any
 
 from .. import __version__
 from ..runtime.durations import EXAMPLES, parse_seconds
-from .cluster import DEFAULT_SERVERS
+from .cluster import DEFAULT_SERVERS, TLS_VARIABLES
 from .exit_codes import UNKNOWN, ExitError
 from .output import discard_output, ensure_standard_streams, print_safely, printable
 
@@ -165,6 +165,12 @@ def _client_options(
         help="bearer token; prefer $PYRAFT_TOKEN, because other users can see command-line arguments",
     )
     _add_tls(options, "CA certificate that signed the servers' certificates; enables TLS")
+    # `serve` ignores these variables: a member started from an operator's shell must not take that identity.
+    for action in options._actions:
+        if variable := TLS_VARIABLES.get(action.dest):
+            action.default = os.environ.get(variable)
+            action.type = partial(_path, hint=f" or an empty ${variable}")
+            action.help = f"{action.help} (default: ${variable})"
     return options
 
 
@@ -639,13 +645,13 @@ def _without_defaults(
     return options
 
 
-def _path(text: str) -> str:
+def _path(text: str, hint: str = "") -> str:
     """Return ``text`` unless it is empty.
 
     An empty path would select the working directory, or silently disable TLS or authentication.
     """
     if not text.strip():
-        raise argparse.ArgumentTypeError("the path is empty; check for an unset variable")
+        raise argparse.ArgumentTypeError(f"the path is empty; check for an unset variable{hint}")
     return text
 
 
