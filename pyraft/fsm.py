@@ -236,6 +236,18 @@ class BackupRewriter(FSM):
             index: The log index that the restored state will have.
         """
 
+    def is_partial(self, open_snapshot: Callable[[], BinaryIO]) -> bool:
+        """Return whether raw snapshot data, which is not from a backup file, replaces only part of the state.
+
+        This method is called on the snapshot thread. If it returns True, the leader applies its entire log
+        and then calls ``restore_partial`` instead of ``restore_backup``.
+        """
+        return False
+
+    def restore_partial(self, source: BinaryIO, index: int) -> bool:
+        """Do as ``restore_backup`` does, but keep the state that ``source`` cannot contain."""
+        return self.restore_backup(source, index)
+
     def rewritten_backup(self, open_backup: Callable[[], BinaryIO]) -> FSMSnapshot | bytes:
         """Return the snapshot to store in place of a backup that ``restore_backup`` has just adjusted.
 

@@ -11,6 +11,8 @@ import os
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
 from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar, overload
 
@@ -49,7 +51,7 @@ from .errors import (
     RaftShutdownError,
     WouldDeadlockError,
 )
-from .fsm import FSM, check_plain_methods, disk_state
+from .fsm import FSM, BackupRewriter, check_plain_methods, disk_state
 from .futures import (
     ApplyFuture,
     ConfigurationFuture,
@@ -963,15 +965,20 @@ class Raft:
         reader: BinaryIO | None = None,
         timeout: float | None = None,
     ) -> RaftFuture[None]:
-        """Replace the state of the entire cluster with a backup.
+        """Replace the state of the entire cluster with a backup, or import an SQLite database.
 
-        Call this method on the leader, and only for disaster recovery. The membership does not change.
+        Call this method on the leader, and only for disaster recovery or an import. The membership stays.
         Commands in flight fail with AbortedByRestoreError, and later commands wait for the restore.
 
         The leader's state machine loads the backup first. If it raises, its previous state is restored and
         nothing changes. Otherwise the leader sends the snapshot to every follower. If the leader fails before
         a quorum has the snapshot, the cluster may continue without it. This server then stops with an error
         that explains how to bring it back.
+
+        With an ``SqliteFSM``, the path or open file may be an ordinary SQLite database. SQLite copies it,
+        including its write-ahead log, and determines its size. Prefer the path: closing a file drops the
+        locks of this process's connections to it. A database, like any ``reader`` with only the state
+        machine's own data, leaves the keys, locks and queues beside the state machine unchanged.
 
         Args:
             meta: A path or an open binary file that contains a backup written by ``backup``; it is verified
@@ -1005,7 +1012,7 @@ class Raft:
         if self._state.role is not RaftState.LEADER:
             future.try_set_exception(self._rejection_error())
         else:
-            self._node.snapshotter.restore(request)
+            self._node.snapshotter.restore(_allow_import(request, self._fsm, self._node.context.fsm.disk))
         return future
 
     # Waiting
@@ -1420,6 +1427,17 @@ def _build_restore_request(
             f"continue after it, got {meta.index!r}"
         )
     return UserRestoreRequest(meta, reader, future, deadline)
+
+
+def _allow_import(request: UserRestoreRequest, fsm: FSM, disk: DiskFsm | None) -> UserRestoreRequest:
+    if isinstance(fsm, BackupRewriter):
+        request = replace(request, is_partial=fsm.is_partial)
+    try:
+        from .store.sqlite.importing import open_database
+    except ImportError:  # Python can be built without sqlite3, and must still restore backups.
+        return request
+    directory, has_meta = None if disk is None else disk.directory, request.meta is not None
+    return replace(request, open_database=partial(open_database, fsm, directory, request.source, has_meta))
 
 
 def _check_change(change: MembershipChange) -> None:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 from argparse import Namespace
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, BinaryIO
 from urllib.parse import urlencode
 
 from ..client.http.retry import error_text
-from ..errors import ConfigError, SnapshotFailedError
+from ..errors import ConfigError, SnapshotFailedError, StoreFullError
 from ..snapshots.backup_file import check_backup, read_backup, save_backup
 from ..snapshots.base import SnapshotMeta
 from .cluster import EXIT_CODES, ClusterClient, exit_code_for
@@ -63,8 +63,14 @@ def _check_target(path: str) -> None:
 
 
 def restore(options: Namespace) -> int:
-    """Replace the state of the entire cluster with a backup."""
-    meta = _verify_file(options.file)
+    """Replace the state of the entire cluster with a backup, or import an SQLite database."""
+    copy_database = _database_copier(options.file)
+    if copy_database is None:
+        meta = _verify_file(options.file)
+        summary = f"is intact: {_describe(meta)}.\nThe restore replaces all data"
+    else:
+        meta = None
+        summary = "is an SQLite database.\nThe import keeps keys, locks and queues, and replaces all tables"
     client = ClusterClient(options)
     cluster, endpoint = client.find_leader()
     leader_id = cluster["leader"]
@@ -72,29 +78,51 @@ def restore(options: Namespace) -> int:
     commit_index = max(member.get("commit_index", 0) for member in cluster["members"])
     confirm(
         options,
-        f"{printable(options.file)} is intact: {_describe(meta)}.\nThe restore replaces all data in the "
+        f"{printable(options.file)} {summary} in the "
         f"cluster of {printable(', '.join(members))}, which has committed {commit_index} entries. The membership "
         "does not change. To be able to undo the restore, take a backup "
         f"first.{_version_warning(cluster['members'])}",
         "Replace the data?",
     )
-    size = os.path.getsize(options.file)
 
     @contextmanager
     def open_backup() -> Iterator[BinaryIO]:
-        with open(options.file, "rb") as file, ProgressLine("restore", size) as progress:
+        file.seek(0)
+        with ProgressLine("restore", size) as progress:
             yield progress.wrap(file)
 
-    response = client.upload_to_leader(
-        cluster, endpoint, "/v1/backup?forward=true", open_backup, size, _IDLE_TIMEOUT
-    )
+    with open(options.file, "rb") if copy_database is None else copy_database() as file:
+        size = os.fstat(file.fileno()).st_size
+        response = client.upload_to_leader(
+            cluster, endpoint, "/v1/backup?forward=true", open_backup, size, _IDLE_TIMEOUT
+        )
     if response.status >= 300:
         raise ExitError(exit_code_for(response.status, _RESTORE_EXIT_CODES), error_text(response))
     if options.json:
-        print_json({"file": options.file, "index": meta.index, "bytes": meta.size, "leader": leader_id})
+        index, state_bytes = (0, size) if meta is None else (meta.index, meta.size)
+        print_json({"file": options.file, "index": index, "bytes": state_bytes, "leader": leader_id})
     else:
         print_out("done: a quorum has the restored state, and the remaining members will catch up")
     return SUCCESS
+
+
+def _database_copier(name: str) -> Callable[[], BinaryIO] | None:
+    """Return a function that copies the SQLite database ``name``, or None if the file is not a database."""
+    try:
+        from ..store.sqlite.importing import copy_database, find_database
+    except ImportError:  # Python can be built without sqlite3, and must still restore backups.
+        return None
+    path = find_database(name)
+    if path is None:
+        return None
+
+    def copy() -> BinaryIO:
+        try:
+            return copy_database(path, None)
+        except (SnapshotFailedError, StoreFullError) as error:
+            raise ExitError(NOT_APPLIED, str(error)) from error
+
+    return copy
 
 
 def check_file(options: Namespace) -> int:

@@ -587,7 +587,12 @@ def _add_backups(add: _Add) -> None:
         help="acceptable staleness; inf uses one member's local state and works without a leader (default: 0)",
     )
     restore = add("restore", "backup:restore", "replace the state of the entire cluster with a backup")
-    restore.add_argument("file", type=_path, metavar="FILE", help="file written by pyraft backup")
+    restore.add_argument(
+        "file",
+        type=_path,
+        metavar="FILE",
+        help="file written by pyraft backup, or an SQLite database to import",
+    )
     restore.add_argument("--yes", action="store_true", help="skip the confirmation prompt")
 
 

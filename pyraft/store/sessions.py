@@ -41,7 +41,7 @@ from .formats import side_store
 from .formats.digests import capture_both, capture_sessions
 from .formats.outcomes import Fallback, comparable_answer, comparable_answers
 from .formats.session_metadata import PREFIX, StoredSessionTable
-from .formats.session_snapshot import InnerSnapshot, read, wrap_snapshot
+from .formats.session_snapshot import InnerSnapshot, has_table, read, wrap_snapshot
 from .semaphores import delay_grants
 from .session_table import CLIENT, MAX_RESULT_BYTES, SILENCE, ResultSlot, SessionState, SessionTable
 from .store import Store
@@ -289,6 +289,24 @@ class Sessions(ConfigurationStore, BackupRewriter):
         semaphores = delay_grants(restored, table, replaced, replaced_ttls, index, store._delay_state().clock)
         store._replace_semaphores(semaphores)
         return has_other_version or had_reports or bool(clients) or semaphores != restored
+
+    def is_partial(self, open_snapshot: Callable[[], BinaryIO]) -> bool:
+        """Return whether there is a store beside ``fsm``, and the data is for ``fsm`` alone. Internal."""
+        if self._side is None:
+            return False
+        with open_snapshot() as source:
+            return not has_table(source)
+
+    def restore_partial(self, source: BinaryIO, index: int) -> bool:
+        """Replace the inner state, and keep the store and the sessions, which own its locks. Internal."""
+        if self._enabled_side is None:
+            return self.restore_backup(source, index)
+        self._epoch += 1
+        self.fsm.restore(source)
+        if isinstance(self._table, StoredSessionTable):
+            self._table.mark_uncommitted()
+            self._journal = self._new_journal()
+        return True
 
     def rewritten_backup(self, open_backup: Callable[[], BinaryIO]) -> FSMSnapshot | bytes:
         """Return the snapshot to store in place of the backup. This method is internal."""

@@ -49,6 +49,7 @@ class StagedRestore:
         meta: SnapshotMeta,
         staged: StagedSnapshot,
         callback: Callable[[RaftError | None], None],
+        is_partial: bool = False,
     ) -> None:
         """Initialize the staged restore.
 
@@ -57,12 +58,14 @@ class StagedRestore:
             callback: Called with the error from loading the snapshot, or with None on success. After a
                 rollback it is called again once the old state is restored. It runs on the FSM thread and must
                 not block.
+            is_partial: The result of ``BackupRewriter.is_partial`` for the snapshot.
         """
         self.meta = meta
         self.callback = callback
         self.decision = RestoreDecision.STOPPED
         self.rewritten: FSMSnapshot | bytes | None = None
         self._staged = staged
+        self._is_partial = is_partial
         self._previous: FSMSnapshot | bytes | None = None
         self._rollback_error = ""
         self._open_previous: Callable[[], BinaryIO] | None = None
@@ -93,7 +96,9 @@ class StagedRestore:
             with open_source() as source:
                 if not isinstance(fsm, BackupRewriter):
                     fsm.restore(source)
-                elif fsm.restore_backup(source, self.meta.index):
+                elif (fsm.restore_partial if self._is_partial else fsm.restore_backup)(
+                    source, self.meta.index
+                ):
                     self.rewritten = fsm.rewritten_backup(self._staged.read_back)
                     if not isinstance(self.rewritten, FSMSnapshot | bytes):
                         raise TypeError(f"FSM.snapshot returned {type(self.rewritten).__name__}")

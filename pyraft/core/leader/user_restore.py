@@ -99,6 +99,7 @@ class UserRestore:
                     configurations.latest,
                     configurations.latest_index,
                     state.log.checksum.encode_for_restore(position, state.commit_index),
+                    state.log.last.index,
                 )
             )
 

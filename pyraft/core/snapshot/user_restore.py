@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
+from ...configuration import Configuration
 from ...errors import EnqueueTimeoutError, RaftError, RaftShutdownError, SnapshotFailedError
 from ...fsm import FSMSnapshot
 from ...futures import RaftFuture
@@ -20,6 +23,7 @@ if TYPE_CHECKING:
 
 MAX_RESTORE_INDEX = 1 << 62
 """The highest index that a restored snapshot may have. It leaves enough indexes for the entries that follow."""
+_POLL_SECONDS = 0.01
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,12 +33,19 @@ class UserRestoreRequest:
     Attributes:
         meta: The metadata of ``source``, or None if ``source`` is a backup file, which contains its own.
         deadline: The time on the runtime's clock by which the snapshot must have been read, or None.
+        open_database: Opens a seekable file to import in place of ``source``, if that is a database. Its
+            argument raises once the restore is aborted.
+        is_partial: ``BackupRewriter.is_partial``, if the FSM has it.
     """
 
     meta: SnapshotMeta | None
     source: Source
     future: RaftFuture[None]
     deadline: float | None
+    open_database: Callable[[Callable[[], None]], AbstractContextManager[BinaryIO | None]] = lambda check: (
+        nullcontext()
+    )
+    is_partial: Callable[[Callable[[], BinaryIO]], bool] = lambda open_snapshot: False
 
 
 class UserRestoreWriter:
@@ -74,8 +85,15 @@ class UserRestoreWriter:
 
         self.is_reading = True
         try:
+            with event.open_database(lambda: self._raise_if_late(event)) as database:
+                if database is not None:
+                    meta = event.meta or SnapshotMeta("import", 0, 0, Configuration(), 0, 0)
+                    self._restore(
+                        event, replace(meta, size=_remaining_bytes(database)), database, is_raw=True
+                    )
+                    return
             if event.meta is not None:
-                self._restore(event, event.meta, cast(BinaryIO, event.source))
+                self._restore(event, event.meta, cast(BinaryIO, event.source), is_raw=True)
                 return
             with opened(event.source) as file:
                 self._verify_backup(file, event.future)
@@ -98,7 +116,9 @@ class UserRestoreWriter:
             check_backup(file, lambda: self._raise_if_aborted(future))
             file.seek(offset)
 
-    def _restore(self, event: UserRestoreRequest, meta: SnapshotMeta, source: BinaryIO) -> None:
+    def _restore(
+        self, event: UserRestoreRequest, meta: SnapshotMeta, source: BinaryIO, is_raw: bool = False
+    ) -> None:
         position = self._call_leader(
             lambda respond: RestoreRequested(respond, meta, event.future, event.deadline)
         )
@@ -120,7 +140,13 @@ class UserRestoreWriter:
             )
             if event.deadline is not None and self._node.runtime.now() >= event.deadline:
                 raise EnqueueTimeoutError("timed out reading the snapshot. Nothing was changed")
-            self._stage(event, position, meta, sink)
+            is_partial = is_raw and event.is_partial(sink.read_back)
+            # Entries in flight can still commit, and followers then expose their effects. The state that is
+            # kept must include them. The leader appends no more, and aborts the restore if it steps down.
+            while is_partial and self._node.fsm.applied_index < position.last_index:
+                self._raise_if_aborted(event.future)
+                self._node.runtime.signal().wait(_POLL_SECONDS)
+            self._stage(event, position, meta, sink, is_partial)
         except BaseException:
             cancel(sink)
             raise
@@ -136,11 +162,16 @@ class UserRestoreWriter:
         )
 
     def _stage(
-        self, event: UserRestoreRequest, position: RestorePosition, meta: SnapshotMeta, staged: StagedSnapshot
+        self,
+        event: UserRestoreRequest,
+        position: RestorePosition,
+        meta: SnapshotMeta,
+        staged: StagedSnapshot,
+        is_partial: bool,
     ) -> None:
         """Load the snapshot into the FSM and pass it to the leader. Roll back the FSM if either step fails."""
         self._call_leader(lambda respond: RestoreReceived(respond, event.future))
-        restore = StagedRestore(self._node.runtime, meta, staged, self._post_result)
+        restore = StagedRestore(self._node.runtime, meta, staged, self._post_result, is_partial)
         self._node.fsm.stage(restore)
         sink: SnapshotSink = staged
         try:
@@ -203,6 +234,12 @@ class UserRestoreWriter:
         if future.done():
             raise SnapshotFailedError("the restore was aborted")
 
+    def _raise_if_late(self, event: UserRestoreRequest) -> None:
+        """Also enforce the deadline, for work that precedes the request to the leader."""
+        self._raise_if_aborted(event.future)
+        if event.deadline is not None and self._node.runtime.now() >= event.deadline:
+            raise EnqueueTimeoutError("timed out copying the database. Nothing was changed")
+
     def _call_leader(self, make_request: Callable[[Callable[[Any], None]], LeaderQuery]) -> Any:
         """Send a request to the leader role on the main thread, and wait for the result.
 
@@ -211,3 +248,9 @@ class UserRestoreWriter:
         """
         self._node.inbox.put(make_request(self._post_result))
         return self._wait()
+
+
+def _remaining_bytes(file: BinaryIO) -> int:
+    start, end = file.tell(), file.seek(0, os.SEEK_END)
+    file.seek(start)
+    return end - start

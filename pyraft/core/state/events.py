@@ -154,6 +154,8 @@ class RestorePosition:
     configuration_index: int
     lineage: bytes
     """The encoded checksums of the log that continues from this position."""
+    last_index: int
+    """The last entry of the log that the restore replaces."""
 
 
 @dataclass(frozen=True, slots=True)

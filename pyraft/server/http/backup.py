@@ -41,6 +41,9 @@ from ..gateway.gateway import Gateway
 from ..gateway.proposals import OK, VERSION, ProposalOutcome, classify_error
 from .messages import HttpError, Request, Response, json_response
 
+with suppress(ImportError):  # Raft.restore needs this module, and must not import it on a server thread.
+    from ...store.sqlite import importing  # noqa: F401
+
 MAX_TRANSFERS = 4
 _CHUNK_BYTES = 512 * 1024
 _SPARE_BYTES = 256 * 1024 * 1024

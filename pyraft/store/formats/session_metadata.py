@@ -88,6 +88,11 @@ class StoredSessionTable(SessionTable):
             session = self.open.get(id)
             self._touched[id] = None if session is None else session.stored_numbers()
 
+    def mark_uncommitted(self) -> None:
+        """Include the entire table in the next changes, because a restore has emptied the metadata."""
+        self._committed_settings = _DEFAULTS
+        self._touched = dict.fromkeys(self.open)
+
     def pop_changes(self) -> dict[bytes, bytes | None]:
         """Return the metadata that has changed since the previous call. None marks a key to delete."""
         changes: dict[bytes, bytes | None] = {}

@@ -189,6 +189,11 @@ def read(
     return table, source
 
 
+def has_table(source: BinaryIO) -> bool:
+    """Read the start of a custom state machine's snapshot, and return whether it is a session table."""
+    return _read_up_to(source, len(MAGIC)) == MAGIC
+
+
 def read_store(source: BinaryIO) -> tuple[SessionTable, BinaryIO]:
     """Return the session table and a stream of the ``Store``, whether or not it runs beside another state machine.
 

@@ -1,0 +1,155 @@
+"""Reading an application's own SQLite database, so that a restore can import it.
+
+Only SQLite may open such a file. Closing any other descriptor of it would drop the POSIX locks of the
+application's connections in this process, after which another process can corrupt the database.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import sqlite3
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from typing import Any, BinaryIO
+
+from ...errors import SnapshotFailedError, StoreFullError
+from ...fsm import FSM
+from ..sessions import Sessions
+from .fsm import _MAGIC, SqliteFSM
+from .reader import read_only_uri
+
+_HEADER_BYTES = 100
+_FORMAT_OFFSET = 18
+_WITHOUT_WAL, _WITH_WAL = b"\1\1", b"\2\2"
+_PAGES_PER_STEP = 1024
+
+
+@contextmanager
+def open_database(
+    fsm: FSM, directory: str | None, source: Any, has_meta: bool, check: Callable[[], None]
+) -> Iterator[BinaryIO | None]:
+    """Yield the database that ``Raft.restore`` imports from ``source``, or None to restore ``source`` as it is.
+
+    Args:
+        has_meta: Whether the caller has declared ``source`` to be a snapshot. Any state machine may use an
+            SQLite file as its snapshot format. See ``copy_database`` for the other arguments and the errors.
+    """
+    inner = fsm.fsm if isinstance(fsm, Sessions) else fsm
+    path = find_database(source) if isinstance(inner, SqliteFSM) or not has_meta else None
+    header = b"" if path or has_meta else _peek_header(source)
+    if path is None and not header.startswith(_MAGIC):
+        yield None
+    elif not isinstance(inner, SqliteFSM):
+        raise SnapshotFailedError(
+            f"cannot import an SQLite database: the cluster's state machine is {type(inner).__name__}, not an "
+            "SqliteFSM. Nothing was changed. Use a cluster that runs an SqliteFSM, or a file that pyraft "
+            "backup wrote"
+        )
+    elif path is not None:
+        with copy_database(path, directory, check) as copy:
+            yield copy
+    elif header.startswith(_WITH_WAL, _FORMAT_OFFSET):
+        raise SnapshotFailedError(
+            "cannot import an SQLite database in WAL mode from a stream, which lacks the rows in its -wal "
+            "file. Nothing was changed. Pass its path to pyraft restore or Raft.restore"
+        )
+    else:
+        yield source
+
+
+def find_database(source: Any) -> Path | None:
+    """Return the real path of ``source``, a path or an open file, if it is an SQLite database."""
+    with suppress(OSError, ValueError):
+        name = source if isinstance(source, str) else _name_of(source)
+        # SQLite would take an empty file for an empty database, and would consume the start of a pipe.
+        if name and os.path.isfile(name) and os.path.getsize(name) >= _HEADER_BYTES:
+            path = Path(name).resolve()
+            if _probe(path, "immutable=1") not in (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CANTOPEN):
+                return path
+    return None
+
+
+def copy_database(path: Path, directory: str | None, check: Callable[[], None] = lambda: None) -> BinaryIO:
+    """Return an unnamed file with every committed transaction of the database at ``path``.
+
+    Args:
+        directory: The directory for the copy, or None for the system's temporary directory.
+        check: Called after each step. It raises to abort the copy.
+
+    Raises:
+        SnapshotFailedError: The database is corrupt, locked or unreadable, or the copy cannot be written.
+        StoreFullError: There is no space for the copy.
+    """
+    try:
+        with ExitStack() as undo, ExitStack() as connections:
+            # The name is removed before the copy starts, so that a killed process leaves no data behind.
+            with NamedTemporaryFile(dir=directory, prefix="import-") as named:
+                copy = undo.enter_context(open(named.name, "rb+"))
+                target = connections.enter_context(closing(sqlite3.connect(named.name)))
+                target.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
+            _back_up(path, target, check)
+            os.pwrite(copy.fileno(), _WITHOUT_WAL, _FORMAT_OFFSET)  # The server rejects uploads in WAL mode.
+            undo.pop_all()
+    except (OSError, sqlite3.Error) as error:
+        place = directory or "the temporary directory (TMPDIR)"
+        failure = f"failed to copy the SQLite database {str(path)!r} to {place}: {error}. Nothing was changed"
+        if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL:
+            raise StoreFullError(f"{failure}. Free some space there") from error
+        if isinstance(error, sqlite3.Error):
+            failure += ". Stop its application, run PRAGMA quick_check on it with write access, and retry"
+        raise SnapshotFailedError(failure) from error
+    return copy
+
+
+def _back_up(path: Path, target: sqlite3.Connection, check: Callable[[], None]) -> None:
+    before = path.stat()
+    # For a closed database in WAL mode, even a reader creates -wal and -shm files and leaves them behind, or
+    # fails in a read-only directory. WAL mode is the one that SQLite cannot open without locks.
+    is_closed = not os.path.exists(f"{path}-wal") and _probe(path, "nolock=1") == sqlite3.SQLITE_CANTOPEN
+    with _connect(path, f"immutable={is_closed:d}") as source:
+        # Without a read transaction, every commit by the application would restart the copy.
+        source.executescript("BEGIN; PRAGMA schema_version")
+        [(page_bytes,)] = source.execute("PRAGMA page_size")
+        if before.st_size % page_bytes:  # SQLite would fill the last page with zeros.
+            raise sqlite3.DatabaseError("it is truncated")
+        source.backup(target, pages=_PAGES_PER_STEP, progress=lambda *_: check())
+    if is_closed and path.stat().st_mtime_ns != before.st_mtime_ns:
+        raise sqlite3.OperationalError("it was opened and changed during the copy")
+
+
+def _connect(path: Path, option: str) -> closing[sqlite3.Connection]:
+    return closing(sqlite3.connect(f"{read_only_uri(path)}&{option}", uri=True))
+
+
+def _probe(path: Path, option: str) -> int:
+    """Return SQLite's primary result code for reading the header of ``path``."""
+    try:
+        with _connect(path, option) as connection:
+            connection.execute("PRAGMA schema_version").fetchall()
+    except sqlite3.Error as error:
+        return error.sqlite_errorcode & 0xFF
+    return sqlite3.SQLITE_OK
+
+
+def _name_of(file: Any) -> str | None:
+    """Return the current name of a plain file that is positioned at its start."""
+    if isinstance(getattr(file, "raw", file), io.FileIO) and not file.tell():
+        # The file's own name may be a descriptor, or relative to an earlier working directory.
+        for name in (file.name, f"/proc/self/fd/{file.fileno()}"):
+            with suppress(OSError, TypeError):
+                real = os.path.realpath(os.fsdecode(name))
+                if os.path.samestat(os.stat(real), os.fstat(file.fileno())):
+                    return real
+    return None
+
+
+def _peek_header(file: Any) -> bytes:
+    with suppress(Exception):  # A user-provided file may raise anything, which the restore then reports.
+        if file.seekable():
+            offset, header = file.tell(), file.read(_HEADER_BYTES)
+            file.seek(offset)
+            return bytes(header)
+    return b""
