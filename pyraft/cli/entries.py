@@ -138,6 +138,15 @@ def _describe_queue_command(command: list[Any]) -> str:
             return f"acquire an item of queue {abbreviate(name)}, max_attempts {max_attempts}"
         case ["fail", name, ticket, error]:
             return f"release ticket {ticket} of {abbreviate(name)}, error {abbreviate(error)}"
+        case ["take_job", name, max_attempts, backoff]:
+            suffix = f", max_attempts {max_attempts}" if max_attempts else ""
+            suffix += "" if backoff is None else f", backoff {backoff / 1000:.10g} s"
+            return f"acquire an item of queue {abbreviate(name)}{suffix}"
+        case ["received", name, ticket]:
+            return f"confirm the receipt of ticket {ticket} of {abbreviate(name)}"
+        case ["retry", name, ticket, error, delay]:
+            details = f"error {abbreviate(error)}, delay {delay / 1000:.10g} s"
+            return f"release ticket {ticket} of {abbreviate(name)}, {details}"
         case ["withdraw", name, ticket]:
             return f"withdraw ticket {ticket} of {abbreviate(name)}"
         case ["purge", name]:

@@ -460,7 +460,14 @@ class Client:
         self._context.check_usable()
         return Lock(self, self._grants, name, slots, note, timeout, self._timeout)
 
-    def queue(self, name: str, *, max_attempts: int | None = None, max_size: int | None = None) -> Queue:
+    def queue(
+        self,
+        name: str,
+        *,
+        max_attempts: int | None = None,
+        max_size: int | None = None,
+        backoff: Duration | None = None,
+    ) -> Queue:
         """Return the distributed work queue called ``name``. The first ``put`` creates it.
 
         The limits apply to the calls that are made through the returned object.
@@ -472,9 +479,12 @@ class Client:
                 have different limits, the lower one applies.
             max_size: The number of items at which ``put`` fails with ``QueueFullError``. Dead letters do not
                 count.
+            backoff: The delay after the first failure of an item that was taken through this object. It doubles
+                with each further failure, up to 60 times this value. By default, the first retry is immediate,
+                and the delay then doubles from 0.5 up to 30 seconds.
         """
         self._context.check_usable()
-        return Queue(self, self._grants, name, self._timeout, max_attempts, max_size)
+        return Queue(self, self._grants, name, self._timeout, max_attempts, max_size, backoff)
 
     # ── Custom state machines ──
 

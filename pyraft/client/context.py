@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakSet
@@ -187,6 +188,7 @@ class ClientContext:
         ttl: float = 0.0,
         on_late_result: Callable[[Any], None] | None = None,
         any_state_machine: bool = False,
+        preferred: bytes = b"",
     ) -> None:
         """Submit the command ``data``, and call ``done`` with its result or error.
 
@@ -202,6 +204,7 @@ class ClientContext:
                 ttl=ttl,
                 on_late_result=on_late_result,
                 any_state_machine=any_state_machine,
+                preferred=preferred,
             )
         )
 
@@ -408,12 +411,20 @@ def checked_ttl(ttl: Any, maximum: float = _MAX_SESSION_TTL) -> float:
 
 
 def checked_delay(delay: Any) -> float:
-    """Validate the delay of a queue item and return it in seconds.
+    """Validate the delay of a queue item and return it in seconds. A time in the past means no delay.
 
     Raises:
         ConfigError: ``delay`` is not a duration in the range that servers accept.
     """
+    with suppress(RaftError):
+        if (checked_timeout(delay) or 0) < 0:
+            return 0.0
     return _checked_seconds("delay", delay, 0, MAX_DELAY)
+
+
+def checked_backoff(backoff: Any) -> float | None:
+    """Validate the backoff of a queue and return it in seconds, or None for the default."""
+    return None if backoff is None else _checked_seconds("backoff", backoff, 0, MAX_DELAY)
 
 
 def _checked_seconds(name: str, value: Any, minimum: float, maximum: float) -> float:

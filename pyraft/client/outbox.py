@@ -22,6 +22,7 @@ from ..errors import (
     UnsupportedProtocolError,
 )
 from ..store import commands
+from ..store.versions import QUEUE_OPTIONS
 from .futures import run_safely
 from .http.codec import decode_result
 
@@ -107,6 +108,15 @@ class Command:
         self.is_in_flight = False
         self.is_reported = False
         self.error: BaseException | None = None  # The error that was reported, if any.
+
+    def encode_preferred(self) -> bytes | list[bytes]:
+        """Return the preferred form as a batch contains it.
+
+        A leader that supports only cluster version 3 would choose an unknown verb and then reject it. It ignores
+        a form that is wrapped in a list.
+        """
+        is_newer = commands.required_version(self.preferred) > QUEUE_OPTIONS
+        return [self.preferred] if is_newer else self.preferred
 
 
 class Outbox:

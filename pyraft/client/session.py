@@ -253,7 +253,7 @@ class ClientSession:
         # awaits a result, the commands, the ttl that identifies the session, and optionally the
         # preferred forms of commands by sequence number.
         fields = [1, number, number, data, self.session_ttl]
-        preferred = {command.number: command.preferred for command in batch if command.preferred}
+        preferred = {command.number: command.encode_preferred() for command in batch if command.preferred}
         body = pack([*fields, preferred] if preferred else fields)
         try:
             response = self._request_traced(

@@ -21,7 +21,7 @@ from ..config import MAX_MESSAGE_BYTES
 from ..errors import CommandTooLargeError, ConfigError
 from .codec import pack, unpack
 from .limits import check_limits
-from .versions import INITIAL_VERSION, KEY_LIFETIMES, KEY_OPTIONS, QUEUE_OPTIONS
+from .versions import INITIAL_VERSION, KEY_LIFETIMES, KEY_OPTIONS, QUEUE_OPTIONS, QUEUE_RETRIES
 
 VERSION = 1
 # The maximum sizes and counts in one command.
@@ -45,10 +45,12 @@ VERB_VERSIONS = {
         QUEUE_OPTIONS,
     ),
     **dict.fromkeys(("add_bound", "delete_prefix", "ttl_elapsed"), KEY_OPTIONS),
+    **dict.fromkeys(("take_job", "received", "retry"), QUEUE_RETRIES),
 }
 """The cluster version that each verb requires, if it is above 1."""
 _PREFIX_VERSIONS = {pack(VERSION) + pack(verb): version for verb, version in VERB_VERSIONS.items()}
 _PREFIXES = tuple(_PREFIX_VERSIONS)
+_LIMIT_PREFIXES = tuple(pack(VERSION) + pack(verb) for verb in ("put_item", "take_item"))
 
 
 def write(
@@ -185,7 +187,7 @@ def fail(name: str, ticket: int, error: str) -> bytes:
 
     If the item becomes a dead letter, it keeps the first 2,000 characters of ``error``.
     """
-    return _encode("fail", name, ticket, error[:MAX_ERROR_LENGTH].encode(errors="replace").decode())
+    return _encode("fail", name, ticket, _stored_error(error))
 
 
 def withdraw(name: str, ticket: int) -> bytes:
@@ -218,6 +220,29 @@ def purge_dead(name: str, id: int | None = None) -> bytes:
     The result of the command is the number of dead letters removed.
     """
     return _encode("purge_dead", name, _optional("id", id))
+
+
+def _take_job(name: str, max_attempts: int | None = None, backoff: float | None = None) -> bytes:
+    """Encode a ``take_item`` with a backoff in seconds, for a consumer that sends receipts.
+
+    If the request has to wait, its result has a fifth field, True.
+    """
+    milliseconds = None if backoff is None else ceil(backoff * 1000)
+    return _encode("take_job", name, _optional("max_attempts", max_attempts), milliseconds)
+
+
+def _receipt(name: str, ticket: int) -> bytes:
+    """Encode a consumer's confirmation that a granted item has reached it. The result is whether it holds it."""
+    return _encode("received", name, ticket)
+
+
+def _retry(name: str, ticket: int, error: str, delay: float) -> bytes:
+    """Encode a ``fail`` that sets the item aside for ``delay`` seconds instead of its backoff."""
+    return _encode("retry", name, ticket, _stored_error(error), ceil(delay * 1000))
+
+
+def _stored_error(error: str) -> str:
+    return error[:MAX_ERROR_LENGTH].encode(errors="replace").decode()
 
 
 def _report_time(previous: int, milliseconds: int) -> bytes:
@@ -255,6 +280,11 @@ def required_version(data: bytes) -> int:
     if not data.startswith(_PREFIXES, 1):  # The first byte is the header of the array.
         return INITIAL_VERSION
     return next(version for prefix, version in _PREFIX_VERSIONS.items() if data.startswith(prefix, 1))
+
+
+def _preferred_version(data: bytes) -> int:
+    """Return the cluster version at which a command works best. Limits on attempts benefit from receipts."""
+    return QUEUE_RETRIES if data.startswith(_LIMIT_PREFIXES, 1) else INITIAL_VERSION
 
 
 def check_cost(data: bytes) -> None:
@@ -409,6 +439,19 @@ def _check_fail(command: list[Any]) -> None:
         raise ConfigError(f"error must be a str of at most {MAX_ERROR_LENGTH} characters")
 
 
+def _check_take_job(command: list[Any]) -> None:
+    _expect_fields(command, 5)
+    _check_queue_and_number(command[:4])
+    if command[4] is not None:
+        _check_number("the backoff in milliseconds", command[4], 0, MAX_DELAY * 1000)
+
+
+def _check_retry(command: list[Any]) -> None:
+    _expect_fields(command, 6)
+    _check_fail(command[:5])
+    _check_number("the delay in milliseconds", command[5], 0, MAX_DELAY * 1000)
+
+
 def _check_purge(command: list[Any]) -> None:
     _expect_fields(command, 3)
     check_key(_NAME, command[2])
@@ -439,6 +482,9 @@ _CHECKS: dict[str, Callable[[list[Any]], None]] = {
     "add_bound": _check_add,
     "delete_prefix": _check_delete_prefix,
     "ttl_elapsed": _check_report,
+    "take_job": _check_take_job,
+    "received": _check_ticket,
+    "retry": _check_retry,
 }
 
 

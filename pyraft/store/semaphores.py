@@ -10,6 +10,9 @@ the queue. At its old position, a few items that fail slowly could occupy every 
 
 From cluster version 3 on, a producer can delay an item, and an item that has used up its attempts becomes a dead
 letter. A queue has no stored settings: the limit on attempts belongs to an item or to a consumer's request.
+
+From cluster version 4 on, a consumer can replace the backoff with a delay of its own. It also sends a receipt for an
+item that it had to wait for. A consumer may die while it waits, so a delivery without a receipt is not an attempt.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from math import ceil
 from typing import Any, NamedTuple
 
 from .changes import OVERHEAD
+from .commands import MAX_DELAY
 from .session_table import SessionState, SessionTable
 from .versions import QUEUE_BACKOFF
 
@@ -30,6 +34,9 @@ MAX_TICKETS = 100_000
 
 FIRST_DELAYED_ATTEMPT = 3
 """The first delivery of a queue item that is preceded by a backoff."""
+
+_MAX_BACKOFF_FACTOR = 60
+"""How far a consumer's backoff grows. The delays are replicated state, so a change needs a cluster version."""
 
 # The errors of dead letters whose consumer reported none. They are replicated state, so never change them.
 SESSION_ENDED = "the consumer's session ended before it acknowledged the item"
@@ -151,7 +158,7 @@ class DelayClock(NamedTuple):
 
 
 class Delay(NamedTuple):
-    """The delay that a producer gave to an item.
+    """The delay that a producer or a consumer gave to an item.
 
     Attributes:
         length: The delay in milliseconds.
@@ -187,14 +194,18 @@ class SemaphoreSnapshot(NamedTuple):
     item_limits: dict[int, int]
     ticket_limits: dict[int, int]
     dead: list[DeadLetter]
+    backoffs: dict[int, int]
+    unseen: set[int]
 
     def extras(self) -> dict[str, list[Any]]:
-        """Return the records that require cluster version 3, sorted, without the kinds that have none."""
+        """Return the records that require cluster version 3 or 4, sorted, without the kinds that have none."""
         records: dict[str, list[Any]] = {
             "delays": [(position, *delay) for position, delay in sorted(self.delays.items())],
             "item_limits": sorted(self.item_limits.items()),
             "ticket_limits": sorted(self.ticket_limits.items()),
             "dead": sorted(self.dead),
+            "backoffs": sorted(self.backoffs.items()),
+            "unseen": [(ticket,) for ticket in sorted(self.unseen)],
         }
         return {kind: values for kind, values in records.items() if values}
 
@@ -203,10 +214,12 @@ class SemaphoreSnapshot(NamedTuple):
         return bool(self.free or self.granted or self.delayed or self.dead)
 
     def after_restore(self) -> SemaphoreSnapshot:
-        """Return this state without backoffs, which the cluster's version may not support, or ticket limits."""
+        """Return this state without backoffs, which the cluster's version may not support, or ticket options."""
         backing_off = [item for item in self.delayed if item.position not in self.delays]
         delayed = [item for item in self.delayed if item.position in self.delays]
-        return self._replace(free=self.free + backing_off, delayed=delayed, ticket_limits={})
+        return self._replace(
+            free=self.free + backing_off, delayed=delayed, ticket_limits={}, backoffs={}, unseen=set()
+        )
 
     def sessions(self) -> Iterator[int]:
         """Yield the session of every holder and every waiter."""
@@ -216,11 +229,14 @@ class SemaphoreSnapshot(NamedTuple):
     def with_grants_of(self, other: SemaphoreSnapshot) -> SemaphoreSnapshot:
         """Return a copy of this queue in which each free item that ``other`` has granted is also granted."""
         grants = {(grant.item.position, grant.item.content): grant for _, grant in other.granted}
-        # An item that has backed off has changed its position, so only its content identifies it.
+        # An item that has backed off has changed its position, so only its content identifies it. With a
+        # consumer's own delay, that can happen before the second attempt.
+        positions = {item.position for item in self.free}
         moved = {
             grant.item.content: grant
             for grant in grants.values()
             if grant.item.attempt >= FIRST_DELAYED_ATTEMPT
+            or (grant.item.attempt > 1 and grant.item.position not in positions)
         }
         free, granted = [], [*self.granted]
         for item in self.free:
@@ -263,6 +279,8 @@ class Semaphore:
         self.item_limits: dict[int, int] = {}  # The producer's max_attempts, by position.
         self.ticket_limits: dict[int, int] = {}  # The consumer's max_attempts, by ticket.
         self.dead: dict[int, DeadLetter] = {}  # By id, which is the item's last position.
+        self.backoffs: dict[int, int] = {}  # The consumer's first backoff in milliseconds, by ticket.
+        self.unseen: set[int] = set()  # The tickets whose delivery counts only after a receipt.
 
     def grant_available(self, index: int) -> list[int]:
         """Grant available items in FIFO order, with ``index`` as the fencing token, and return the tickets."""
@@ -276,7 +294,18 @@ class Semaphore:
             ticket, requester = self.waiters.popitem(last=False)
             self.granted[ticket] = _GrantState(requester, item, index)
             tickets.append(ticket)
+            if not (
+                ticket in self.ticket_limits or ticket in self.backoffs or item.position in self.item_limits
+            ):
+                self.unseen.discard(ticket)  # A wasted attempt is harmless, and a receipt costs a commit.
         return tickets
+
+    def backoff(self, ticket: int, item: Item) -> int | None:
+        """Return the milliseconds for which a failed item is delayed, or None for the default backoff."""
+        if ticket not in self.backoffs:
+            return None
+        factor = min((1 << min(item.attempt, 32)) // 2, _MAX_BACKOFF_FACTOR)
+        return min(self.backoffs[ticket] * factor, MAX_DELAY * 1000)
 
     def is_last_attempt(self, ticket: int, item: Item) -> bool:
         """Return whether a granted item has reached the limit of its producer or that of its consumer."""
@@ -396,6 +425,25 @@ class SemaphoreTable:
         self.tickets += 1
         self._grant_or_delete(name, index)
 
+    def set_retry_options(self, name: str, ticket: int, backoff: int | None) -> None:
+        """Give a new ticket its consumer's backoff, and expect a receipt if it is waiting."""
+        semaphore = self._semaphores[name]
+        if backoff is not None:
+            semaphore.backoffs[ticket] = backoff
+        if ticket in semaphore.waiters:
+            semaphore.unseen.add(ticket)
+
+    def needs_receipt(self, name: str, ticket: int) -> bool:
+        """Return whether the delivery to a ticket counts as an attempt only after a receipt."""
+        return name in self._semaphores and ticket in self._semaphores[name].unseen
+
+    def record_receipt(self, name: str, ticket: int, session: int) -> bool:
+        """Count the delivery to a ticket as an attempt. Return False if the session does not hold the item."""
+        if (name, ticket) not in self._grants_by_session.get(session, ()):
+            return False
+        self._semaphores[name].unseen.discard(ticket)
+        return True
+
     def end(
         self,
         name: str,
@@ -405,11 +453,15 @@ class SemaphoreTable:
         is_acked: bool,
         version: int,
         error: str | None,
+        delay: int | None = None,
     ) -> bool:
-        """End a ticket as ``Semaphore.end`` does. Return False if the session no longer has it."""
+        """End a ticket as ``Semaphore.end`` does. Return False if the session no longer has it.
+
+        ``delay``, in milliseconds, replaces the item's backoff.
+        """
         if (name, ticket) not in self._tickets_by_session.get(session, ()):
             return False
-        self._end_ticket(name, ticket, session, index, is_acked, version, error)
+        self._end_ticket(name, ticket, session, index, is_acked, version, error, delay)
         self._grant_or_delete(name, index)
         return True
 
@@ -575,22 +627,32 @@ class SemaphoreTable:
         is_acked: bool,
         version: int,
         error: str | None,
+        delay: int | None = None,
     ) -> None:
         semaphore, backs_off = self._semaphores[name], False
         grant = None if semaphore.slots else semaphore.granted.get(ticket)
-        if grant is not None and grant.item.attempt + 1 >= FIRST_DELAYED_ATTEMPT:
+        if ticket in semaphore.unseen:
+            error = None
+        if grant is not None:
             key = name, grant.item.position
             self.failing.discard(key)
             is_retried = (
                 not is_acked and error is not None and not semaphore.is_last_attempt(ticket, grant.item)
             )
-            backs_off = is_retried and version >= QUEUE_BACKOFF
+            if delay is None:
+                delay = semaphore.backoff(ticket, grant.item)
+            should_wait = grant.item.attempt + 1 >= FIRST_DELAYED_ATTEMPT if delay is None else delay > 0
+            backs_off = is_retried and should_wait and version >= QUEUE_BACKOFF
             if backs_off:
                 self._delayed[key] = index
-            elif is_retried:
+                if delay:
+                    self._add_delay(*key, Delay(delay))
+            elif is_retried and should_wait:
                 self.failing.add(key)
         self.bytes -= semaphore.end(ticket, is_acked, backs_off, error)
         semaphore.ticket_limits.pop(ticket, None)
+        semaphore.backoffs.pop(ticket, None)
+        semaphore.unseen.discard(ticket)
         tickets = self._tickets_by_session[session]
         tickets.remove((name, ticket))
         if session in self._grants_by_session:
@@ -627,6 +689,8 @@ class SemaphoreTable:
                 {**semaphore.item_limits},
                 {**semaphore.ticket_limits},
                 [*semaphore.dead.values()],
+                {**semaphore.backoffs},
+                {*semaphore.unseen},
             )
             for name, semaphore in self._semaphores.items()
         ]
@@ -658,12 +722,20 @@ class SemaphoreTable:
             self.bytes += sum(map(_size, [*semaphore.free, *semaphore.delayed.values(), *held]))
 
     def _restore_extras(
-        self, name: str, delays: Any = (), item_limits: Any = (), ticket_limits: Any = (), dead: Any = ()
+        self,
+        name: str,
+        delays: Any = (),
+        item_limits: Any = (),
+        ticket_limits: Any = (),
+        dead: Any = (),
+        backoffs: Any = (),
+        unseen: Any = (),
     ) -> None:
         semaphore = self._semaphores[name]
         for position, length, due in delays:
             self._add_delay(name, position, Delay(length, due))
         semaphore.item_limits, semaphore.ticket_limits = dict(item_limits), dict(ticket_limits)
+        semaphore.backoffs, semaphore.unseen = dict(backoffs), {ticket for (ticket,) in unseen}
         for id, content, attempts, error in dead:
             semaphore.dead[id] = DeadLetter(id, content, attempts, error)
             self.bytes += len(content) + len(error) + OVERHEAD

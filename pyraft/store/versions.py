@@ -35,7 +35,7 @@ SAFE_DROPS = 4
 """The version from which ``SqliteFSM`` rejects a ``DROP TABLE`` that would change the rows of another table."""
 
 QUEUE_RETRIES = 4
-"""The version from which the application can choose when a failed queue item is retried."""
+"""The version that adds a consumer's own backoff or delay for a failed item, and receipts for items."""
 
 MAX_VERSION = 4
 """The highest cluster version that this code supports."""

@@ -59,9 +59,11 @@ class GrantRequest:
     __slots__ = (
         "_future",
         "_pinned",
+        "is_confirming",
         "is_settled",
         "make_hold",
         "name",
+        "sends_receipt",
         "session",
         "ticket",
         "timeout_error",
@@ -93,6 +95,8 @@ class GrantRequest:
         self.ticket = 0
         self.session = ""  # The path of the session to which the ticket belongs.
         self.is_settled = False  # The thread that sets this must complete the future.
+        self.sends_receipt = False  # Whether the cluster may expect a receipt for the grant.
+        self.is_confirming = False  # Whether that receipt is in flight.
 
     @property
     def is_take(self) -> bool:
@@ -176,13 +180,18 @@ class GrantTracker:
             return sorted({hold._name for hold in self._holds.values()})
 
     def _cancel_takes(self) -> None:
-        """Withdraw the waiting requests for queue items, because the client is closing.
+        """Withdraw the requests for queue items that are waiting or unclaimed, because the client is closing.
 
         An item may be granted to one of them until the session ends, which would count as a failed attempt.
         """
         with self._lock:
             self._is_closing = True
             requests = [*self._waiting.values()]
+            unclaimed = [hold for hold in self._holds.values() if hold._is_unclaimed_item]
+        for hold in unclaimed:
+            if hold.lose():
+                timeout = min(self.context.timeout, _MIN_ACQUIRE_TIMEOUT)
+                self.withdraw(hold._name, hold._ticket, hold._session, _ignore_result, timeout)
         session = self._session.id
         for request in requests:
             if request.is_take and self.cancel(request):
@@ -209,10 +218,12 @@ class GrantTracker:
         command: bytes,
         timeout: float | None,
         call_timeout: float | None,
+        preferred: bytes = b"",
     ) -> None:
         """Send the acquire command ``command``, and wait in the queue for up to ``timeout`` seconds.
 
-        ``call_timeout``, if set, replaces the client's timeout for the response to the command.
+        ``call_timeout``, if set, replaces the client's timeout for the response to the command. See ``Command``
+        for ``preferred``.
         """
         until = inf if timeout is None else self.context.deadline(timeout)
         response_timeout = call_timeout or self.context.timeout
@@ -223,6 +234,7 @@ class GrantTracker:
             partial(self._on_acquire_result, request, until),
             deadline=self.context.deadline(response_timeout),
             on_late_result=partial(self._on_late_result, request.name),
+            preferred=preferred,
         )
         future.request = request  # Set it last: if ``send`` raises, the finalizer has nothing to do.
 
@@ -337,7 +349,8 @@ class GrantTracker:
             return
         grant: GrantState | None = GrantState(*value)
         assert grant is not None
-        ticket = grant.ticket
+        ticket, request.sends_receipt = grant.ticket, grant.needs_receipt
+        announced = None
         # The item was granted but is too large for the response, so allow time for it to arrive separately.
         if grant.attempt and not grant.token:
             until = max(until, self.context.deadline())
@@ -345,6 +358,8 @@ class GrantTracker:
             self._last_ticket = ticket
             if not grant.token:
                 grant = self._early.pop(ticket, None)
+                if request.sends_receipt:
+                    grant, announced = None, grant
             self._early = {
                 early_ticket: early for early_ticket, early in self._early.items() if early_ticket > ticket
             }
@@ -363,6 +378,8 @@ class GrantTracker:
             return
         if grant is not None:
             self._grant(request, grant)
+        elif announced is not None:
+            self.on_grant(announced)
         # This also covers a grant that is held back until the session is confirmed.
         if until < inf and not request.is_settled:
             is_fresh = grant is None and until <= self.context.runtime.now()
@@ -415,16 +432,38 @@ class GrantTracker:
     def on_grant(self, grant: GrantState) -> None:
         """Handle a notification that a ticket was granted."""
         with self._lock:
-            request = self._waiting.pop(grant.ticket, None)
+            request = self._waiting.get(grant.ticket)
             if request is None:
                 # The notification overtook the response to the acquire command.
                 if grant.ticket > self._last_ticket:
                     self._early[grant.ticket] = grant
                 return
-            # Register the hold under the same lock. If the session ended in between, the holder would never
-            # be notified.
-            action = self._accept(request, grant)
+            if not (request.sends_receipt and grant.needs_receipt):
+                del self._waiting[grant.ticket]
+                # Register the hold under the same lock. If the session ended in between, the holder would
+                # never be notified.
+                action = self._accept(request, grant)
+            elif request.is_confirming:
+                return
+            else:
+                request.is_confirming = True
+                action = partial(self._send_receipt, request, grant)
         action()
+
+    def _send_receipt(self, request: GrantRequest, grant: GrantState) -> None:
+        """Make a delivery count as an attempt, and only then deliver the item.
+
+        In the other order, an item that kills its consumers at once would never use up its attempts.
+        """
+
+        def on_result(is_held: Any, error: BaseException | None) -> None:
+            if is_held is True:
+                self.on_grant(grant._replace(needs_receipt=False))
+            request.is_confirming = False  # After a failure, the next poll tries again.
+
+        receipt = commands._receipt(request.name, grant.ticket)
+        with suppress(NotAppliedError):  # The client is closing, which withdraws the request.
+            self._session.send(Command(receipt, inf, on_result, session=request.session))
 
     def _grant(self, request: GrantRequest, grant: GrantState) -> None:
         """Accept and deliver a grant. Runs on the session thread, so the session cannot end concurrently."""
@@ -445,6 +484,7 @@ class GrantTracker:
             return partial(self._withdraw_request, request, grant.ticket, self.session_path)
         request.is_settled = True
         hold = self._holds[grant.ticket] = request.make_hold(self, request.name, grant)
+        hold._is_unclaimed_item = request.is_take
         return partial(self._deliver, request, hold)
 
     def _deliver(self, request: GrantRequest, hold: Hold) -> None:
@@ -491,7 +531,8 @@ class GrantTracker:
             return
         try:
             for _, *fields in grants:
-                self.on_grant(GrantState(*fields))
+                # A poll does not say whether a receipt is needed, but an extra one is harmless.
+                self.on_grant(GrantState(*fields)._replace(needs_receipt=True))
         except (TypeError, ValueError):
             pass  # The response is not from a pyraft server.
 
@@ -561,9 +602,8 @@ class GrantStream(EventStream):
             self._check_session()
             return
         for grant in data["loans"]:
-            self._on_grant(
-                GrantState(grant["ticket"], grant["token"], b64decode(grant["item"]), grant["attempt"])
-            )
+            item, needs_receipt = b64decode(grant["item"]), grant.get("needs_receipt", False)
+            self._on_grant(GrantState(grant["ticket"], grant["token"], item, grant["attempt"], needs_receipt))
 
     def on_rejection(self, error: RaftError) -> bool:
         """Request a keepalive and retry.
@@ -585,6 +625,7 @@ class GrantState(NamedTuple):
     """
     item: bytes
     attempt: int
+    needs_receipt: bool = False
 
 
 class Hold:
@@ -630,6 +671,7 @@ class Hold:
         self._ticket = lent.ticket
         self._session = loans.session_path
         self._was_released = False
+        self._is_unclaimed_item = False
         self._loss_callbacks: list[Callable[[], None]] = []
 
     def __repr__(self) -> str:
@@ -736,7 +778,13 @@ class Hold:
         if self.lost.done():
             call()
 
-    def _end(self, command: bytes, transform: Callable[[Any], T], preferred: bytes = b"") -> ClientFuture[T]:
+    def _end(
+        self,
+        command: bytes,
+        transform: Callable[[Any], T],
+        preferred: bytes = b"",
+        on_error: Callable[[], None] = _noop,
+    ) -> ClientFuture[T]:
         # In a forked child, raise: the grant belongs to the parent process, which may still rely on it.
         self._tracker.context.check_process()
         future: ClientFuture[T] = self._tracker.context.new_future("release")
@@ -744,9 +792,14 @@ class Hold:
         if not self.is_gone:
             self._was_released = True
             self.lose()  # Mark it first: no thread may rely on the grant once the command is sent.
-        self._tracker.send_release(
-            command, self._session, future.map_callback(transform), preferred=preferred
-        )
+        finish = future.map_callback(transform)
+
+        def done(value: Any, error: BaseException | None) -> None:
+            if error is not None:
+                on_error()
+            finish(value, error)
+
+        self._tracker.send_release(command, self._session, done, preferred=preferred)
         return future
 
 
@@ -785,6 +838,8 @@ class AcquireFuture(ClientFuture[T]):
         if self._is_abandoned:
             raise _canceled_error()  # The grant has already been released.
         self._is_claimed = True
+        if isinstance(value, Hold):
+            value._is_unclaimed_item = False
         return value
 
     def finish(self, value: Any, error: BaseException | None = None) -> None:

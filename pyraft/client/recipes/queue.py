@@ -10,7 +10,8 @@ from ...errors import ConfigError, LockLostError
 from ...futures import RaftFuture
 from ...runtime.durations import Duration
 from ...store import DeadLetter, QueueSize, commands
-from ..context import checked_delay
+from ...store.semaphores import NO_ERROR
+from ..context import checked_backoff, checked_delay
 from ..reads import checked_max_age
 from .grants import GrantRequest, GrantState, GrantTracker, Hold
 from .lock import checked_wait
@@ -50,19 +51,31 @@ class Job(Hold):
 
         return self._end(commands.ack(self._name, self._ticket), check)
 
-    def requeue(self, error: str | BaseException | None = None) -> RaftFuture[None]:
+    def requeue(
+        self, error: str | BaseException | None = None, *, delay: Duration | None = None
+    ) -> RaftFuture[None]:
         """Return the item to the queue, so that it is delivered again.
 
-        After its first delivery, the item returns to its original position immediately. After each later one,
-        it returns to the end of the queue after a delay that doubles from 0.5 up to 30 seconds. The delay
-        requires cluster version 2. An item that has used up ``max_attempts`` becomes a dead letter instead.
+        The item joins the end of the queue after its backoff (see ``Client.queue``), or returns to its position
+        at once if there is none. An item that has used up ``max_attempts`` becomes a dead letter instead.
 
         Args:
             error: The reason for the failure. A dead letter keeps its first 2,000 characters.
+            delay: The time to wait instead of the backoff. It requires cluster version 4. If the cluster cannot
+                reach that version, the future fails, and the item is requeued with the default backoff.
         """
-        if error is None:
-            return self.release()
-        return self._release(commands.fail(self._name, self._ticket, _describe(error)))
+        reason = NO_ERROR if error is None else _describe(error)
+        failure = b"" if error is None else commands.fail(self._name, self._ticket, reason)
+        if delay is None:
+            return self._release(failure)
+
+        def release_if_rejected() -> None:
+            # Otherwise the item would stay in progress for as long as the session lasts.
+            release = commands.release(self._name, self._ticket)
+            self._tracker.send_release(release, self._session, preferred=failure)
+
+        retry = commands._retry(self._name, self._ticket, reason, checked_delay(delay))
+        return self._end(retry, lambda _: None, on_error=release_if_rejected)
 
     def give_back(self) -> RaftFuture[None]:
         """Alias of ``requeue``."""
@@ -107,7 +120,7 @@ class Queue:
     """A FIFO work queue with at-least-once delivery.
 
     Each item is granted to one consumer at a time, and stays in the queue until a consumer acknowledges it.
-    Delays, limits, ``purge`` and the changes to dead letters require cluster version 3.
+    Delays, limits, ``purge`` and the changes to dead letters require cluster version 3, and ``backoff`` version 4.
     """
 
     def __init__(
@@ -118,13 +131,16 @@ class Queue:
         call_timeout: float | None = None,
         max_attempts: int | None = None,
         max_size: int | None = None,
+        backoff: Duration | None = None,
     ) -> None:
         """Create a queue handle. Use ``Client.queue`` instead of calling this directly.
 
         ``loans`` is the tracker of the client's grants. ``call_timeout`` replaces the client's timeout.
         """
         self._make_job = partial(Job, client=client)
-        self._command = commands.take_item(name, max_attempts)
+        self._command, self._preferred = commands._take_job(name, max_attempts, checked_backoff(backoff)), b""
+        if backoff is None:  # The request must also work below cluster version 4.
+            self._command, self._preferred = commands.take_item(name, max_attempts), self._command
         self._enqueue = partial(commands.enqueue, name, max_attempts=max_attempts, max_size=max_size)
         self._enqueue(b"")  # Report an invalid limit now rather than at the first ``put``.
         self._first_tracker = loans
@@ -141,7 +157,7 @@ class Queue:
         Args:
             item: The item.
             delay: The time after which the item joins the end of the queue.
-                It may do so later, but never earlier.
+                It may do so later, but never earlier. A negative delay counts as 0.
 
         Raises:
             QueueFullError: Through the future, if the queue already has ``max_size`` items.
@@ -236,5 +252,5 @@ class Queue:
         seconds = checked_wait(timeout)
         future = self._tracker.new_future(f"take from queue {self._name!r:.200}")
         request = GrantRequest(self._tracker, self._name, self._make_job, future, None)
-        self._tracker.acquire(future, request, self._command, seconds, self._call_timeout)
+        self._tracker.acquire(future, request, self._command, seconds, self._call_timeout, self._preferred)
         return future

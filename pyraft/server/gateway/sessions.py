@@ -21,7 +21,9 @@ from ...runtime import Runtime
 from ...store import Sessions, check_command, extensions, pack_answer, pack_refusal
 from ...store.codec import pack, unpack_request, was_not_admitted
 from ...store.commands import check as check_store_command
-from ...store.dispatch import is_store, required_version
+from ...store.commands import required_version as required_store_version
+from ...store.dispatch import is_store
+from ...store.versions import INITIAL_VERSION, SIDE_STORE
 from .futures import when_all_done
 from .key_ages import KeyAges
 from .proposals import (
@@ -107,6 +109,11 @@ class _CommandBatch(NamedTuple):
         numbered = enumerate(self.commands, self.number)
         return [command for number, (command, _) in numbered if number not in self.for_store]
 
+    def store_version(self) -> int:
+        """Return the cluster version that the commands for the side store need, if enabling it is not enough."""
+        versions = (required_store_version(self.commands[n - self.number][0]) for n in self.for_store)
+        return max((version for version in versions if version > SIDE_STORE), default=INITIAL_VERSION)
+
     @property
     def size(self) -> int:
         return sum(len(command) for command, _ in self.commands)
@@ -178,7 +185,7 @@ class SessionHandler:
                 if not request.commands:
                     self._keep_alive(session, request, done)
                 elif self._belongs_to_client(session, request.session_ttl):
-                    return self._apply(session, self._with_preferred_forms(request), done)
+                    return self._apply(session, request, done)
                 else:
                     self._reject(session, request.session_ttl, done)
             case EndSession(session, ttl) if not self._belongs_to_client(session, ttl):
@@ -325,7 +332,11 @@ class SessionHandler:
         for number, (command, ttl) in enumerate(request.commands, request.number):
             form = request.preferred.get(number, command)
             is_usable = (
-                len(form) <= max_bytes and required_version(self._sessions, form) <= self.versions.current
+                form is not command
+                and (number in request.for_store or is_store(self._sessions))
+                and len(form) <= max_bytes
+                and required_store_version(form) <= self.versions.current
+                and _is_store_command(form)  # A later release may prefer a verb that this one lacks.
             )
             commands.append((form if is_usable else command, ttl))
         return request._replace(commands=commands)
@@ -347,7 +358,7 @@ class SessionHandler:
     def _prepare_and_submit(
         self, session: int, request: _CommandBatch, done: OutcomeCallback
     ) -> list[RaftFuture[bytes]]:
-        attempt = self.versions.prepare(request.inner_commands())
+        attempt = self.versions.prepare(request.inner_commands(), request.store_version())
         if attempt is None or attempt.done():
             return self._submit(session, request, done, attempt)
         self._expiry.record_activity(session)
@@ -380,6 +391,7 @@ class SessionHandler:
                 for number, (command, ttl) in enumerate(request.commands, request.number)
             ]
             request = request._replace(commands=commands)
+        request = self._with_preferred_forms(request)
         # Record the activity first: an expiry that was decided earlier then precedes these commands in the
         # log. A resend that is rejected counts too, because a batch may take longer than the TTL to apply.
         self._expiry.record_activity(session)
@@ -497,6 +509,14 @@ def _session_ended(session: int) -> ProposalOutcome:
     return ProposalOutcome(OK, pack_refusal(SessionEndedError(session)))
 
 
+def _is_store_command(data: bytes) -> bool:
+    try:
+        check_store_command(data)
+    except (ConfigError, CommandTooLargeError):
+        return False
+    return True
+
+
 def _has_result(outcome: ProposalOutcome) -> bool:
     return outcome.kind == OK and not was_not_admitted(outcome.data)
 
@@ -541,6 +561,8 @@ def _decode_batch(body: bytes) -> _CommandBatch:
     for_store = frozenset(n for n, field in enumerate(commands, number) if type(field) is list and field[2:])
     request = _CommandBatch(number, answered_below, decoded, ttl, for_store=for_store)
     if preferred:
+        # A form in a list is one that the leaders of earlier releases must ignore.
+        preferred = {at: form[0] if type(form) is list and form else form for at, form in preferred.items()}
         request = request._replace(
             preferred={at: form for at, form in preferred.items() if type(form) is bytes}
         )

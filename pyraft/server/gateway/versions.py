@@ -28,6 +28,7 @@ from ...runtime import Runtime
 from ...store import Sessions, extensions, pack_refusal
 from ...store.calls import pack_migration
 from ...store.codec import command_error, pack, unpack
+from ...store.commands import _preferred_version
 from ...store.dispatch import (
     class_versions,
     expected_version,
@@ -82,12 +83,12 @@ class ClusterVersions:
         """The cluster version that this server has applied."""
         return self._sessions.cluster_version
 
-    def require(self, version: int) -> RaftFuture[Any]:
+    def require(self, version: int, preferred: int = INITIAL_VERSION) -> RaftFuture[Any]:
         """Return a future that resolves once this server has applied at least ``version``.
 
         Call this method on the leader. If the cluster version is lower, the leader probes all members,
         including non-voters, and raises the cluster version if they all support ``version``. Concurrent calls
-        share one attempt.
+        share one attempt. If the version has to rise and they all support ``preferred``, it rises that far.
 
         Raises:
             UnsupportedProtocolError: Through the future, if members are too old or do not respond. The
@@ -104,25 +105,28 @@ class ClusterVersions:
                 return attempt
             self._attempts[version] = future
         try:
-            self._poll_and_raise(version, future)
+            self._poll_and_raise(version, preferred, future)
         except RaftError as error:  # The server is shut down.
             future.try_set_exception(error)
         return future
 
-    def prepare(self, commands: Sequence[bytes]) -> RaftFuture[Any] | None:
+    def prepare(self, commands: Sequence[bytes], minimum: int = INITIAL_VERSION) -> RaftFuture[Any] | None:
         """Raise the cluster version and the class version as far as ``commands`` require.
+
+        Args:
+            minimum: The cluster version that accompanying commands for the store beside the state machine need.
 
         Returns:
             None if they need only the initial versions, and otherwise a future like that of ``require``. If it
             fails, pass each command through ``harmless`` before appending it.
         """
-        version = max(
-            (required_version(self._sessions, command) for command in commands), default=INITIAL_VERSION
-        )
+        version = max([minimum, *(required_version(self._sessions, command) for command in commands)])
         if version == INITIAL_VERSION:
             return self.first_attempt()
-        attempt = self.require(version)
-        class_version = max(required_class_version(self._sessions, command) for command in commands)
+        attempt = self.require(version, max(map(_preferred_version, commands), default=INITIAL_VERSION))
+        class_version = max(
+            (required_class_version(self._sessions, command) for command in commands), default=0
+        )
         if not class_version:
             return attempt
         future: RaftFuture[Any] = RaftFuture(self._runtime)
@@ -364,7 +368,7 @@ class ClusterVersions:
 
         when_all_done(list(probes.values()), evaluate)
 
-    def _poll_and_raise(self, version: int, future: RaftFuture[Any]) -> None:
+    def _poll_and_raise(self, version: int, preferred: int, future: RaftFuture[Any]) -> None:
         members = self._raft.status().configuration.servers
         probes = self._probe_all(members)
 
@@ -377,8 +381,9 @@ class ClusterVersions:
                     f"cluster version {version} is required, but the cluster is at version "
                     f"{self.current}: {advice}"
                 )
-            _log.info("raising the cluster version to %d, which every member supports", version)
-            return self._raft.apply_log(Log(extensions=raise_version(version)), 0)
+            target = version if _advise_on_members(preferred, reports) else max(version, preferred)
+            _log.info("raising the cluster version to %d, which every member supports", target)
+            return self._raft.apply_log(Log(extensions=raise_version(target)), 0)
 
         start_after(list(probes.values()), propose, future)
 

@@ -131,14 +131,14 @@ async def _follow(
             await send(_event({"ended": True}))
             return
         if grants or is_first:
-            for event in _grant_events(grants, is_full=is_first):
+            for event in _grant_events(store, grants, is_full=is_first):
                 await send(event)
         is_first = False
         if not await watches.wait_for_change(changed, send):
             return
 
 
-def _grant_events(grants: Iterable[Grant], is_full: bool) -> Iterator[dict[str, object]]:
+def _grant_events(store: Store, grants: Iterable[Grant], is_full: bool) -> Iterator[dict[str, object]]:
     """Yield the grants as one event, or as several if they are large.
 
     In an event, ``loans`` lists the grants, and ``whole`` is true if the client must first discard the grants
@@ -151,6 +151,8 @@ def _grant_events(grants: Iterable[Grant], is_full: bool) -> Iterator[dict[str, 
             yield _event({"whole": is_full, "loans": batch})
             batch, size, is_full = [], 0, False
         batch.append({**grant._asdict(), "item": b64encode(grant.item).decode()})
+        if store._needs_receipt(grant):
+            batch[-1]["needs_receipt"] = True
         size += len(grant.item) + len(grant.shelf) + 100
     yield _event({"whole": is_full, "loans": batch})
 

@@ -52,6 +52,7 @@ class JobModel:
         self.faults: list[str] = []
         self._items: dict[bytes, _Observed] = {}
         self._ticket_limits: dict[int, int] = {}
+        self._unseen: set[int] = set()  # The tickets that had to wait, and have sent no receipt.
 
     @property
     def size(self) -> int:
@@ -70,8 +71,12 @@ class JobModel:
         """
         items, removed = _observe(store), []
         verb = command[0] if command[1:2] == [JOBS] else ""
-        if verb == "take_item":
+        if verb in ("take_item", "take_job"):
             self._ticket_limits[log.index] = command[2]
+            if verb == "take_job" and all(item.ticket != log.index for item in items.values()):
+                self._unseen.add(log.index)
+        elif verb == "received":
+            self._unseen.discard(command[2])
         elif verb == "put_item" and command[2] in items:
             _, _, content, delay, max_attempts, max_size = command
             if content in self.jobs:
@@ -101,7 +106,7 @@ class JobModel:
         if before.state == "dead" and verb == "requeue_dead":
             self.jobs[content].was_revived = True
             return False, 0, ""
-        if before.ticket in (0, after.ticket) or verb == "withdraw":
+        if before.ticket in (0, after.ticket) or verb == "withdraw" or before.ticket in self._unseen:
             return before.state == "dead", before.failures, before.error
         limits = self.jobs[content].max_attempts, self._ticket_limits.get(before.ticket, 0)
         if not any(0 < limit <= before.failures + 1 for limit in limits):

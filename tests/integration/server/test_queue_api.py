@@ -126,7 +126,9 @@ def test_dead_letters_are_read_in_pages(client):
     [
         (lambda client: client.queue("q", max_attempts=0), "max_attempts must be an integer between 1"),
         (lambda client: client.queue("q", max_size="9"), "max_size must be an integer between 1"),
-        (lambda client: client.queue("q").put(b"", delay=timedelta(-1)), "delay must be between 0 and"),
+        (lambda client: client.queue("q").put(b"", delay=timedelta(400)), "delay must be between 0 and"),
+        (lambda client: client.queue("q", backoff=-1), "backoff must be between 0 and"),
+        (lambda client: client.queue("q", backoff="5"), "backoff must be .* Text needs a unit"),
         (lambda client: client.queue("q").put(b"", delay=None), "delay must be between 0 and"),
         (lambda client: client.queue("q").requeue_dead(0), "id must be an integer between 1"),
         (lambda client: client.queue("q").dead_letters(limit=0), "limit must be an integer of at least 1"),

@@ -21,6 +21,11 @@ def put(sim):
     sim.wait(sim.gateway().apply(commands.enqueue("q", b"job", delay=DELAY)))
 
 
+def fail_with_a_backoff(sim):
+    batch = [commands.enqueue("q", b"job"), commands._take_job("q", backoff=DELAY)]
+    sim.wait(sim.gateway().do(sim.open_session(0.1), 1, 1, batch))  # The session expires with the item.
+
+
 def is_ready(sim):
     return sim.gateway().store.queue_size("q").ready
 
@@ -28,10 +33,11 @@ def is_ready(sim):
 @pytest.mark.parametrize(
     ("disturb", "latest"), [(nothing, 1), (change_the_leader, 1), (restart_all, 2 * DELAY)]
 )
-def test_delay_ends_despite_a_disturbance_every_three_seconds(disturb, latest):
+@pytest.mark.parametrize("delay", [put, fail_with_a_backoff])
+def test_delay_ends_despite_a_disturbance_every_three_seconds(delay, disturb, latest):
     with scenario() as sim:
         started = disturbed = sim.cluster.now
-        put(sim)
+        delay(sim)
         while not is_ready(sim):
             assert sim.cluster.now < started + DELAY + latest
             sim.cluster.run(0.1)

@@ -10,7 +10,7 @@ from pyraft.store import DeadLetter, QueueSize, commands
 from pyraft.store.extensions import end_session
 from pyraft.store.semaphores import NO_ERROR, SESSION_ENDED
 from pyraft.store.store import StoreCursor
-from pyraft.store.versions import QUEUE_OPTIONS, raise_version
+from pyraft.store.versions import QUEUE_OPTIONS, QUEUE_RETRIES, raise_version
 from pyraft.testing.service.derived_state import find_difference
 from tests.unit.store.logs import state_of
 from tests.unit.store.test_semaphores import Clients
@@ -149,15 +149,18 @@ def test_backup_without_new_state_keeps_the_version_of_the_cluster(queue):
 @pytest.mark.parametrize("seed", range(3))
 def test_snapshot_restores_every_state_and_the_digest_follows_it(queue, seed):
     rng = random.Random(seed)
+    queue.ask(raise_version(QUEUE_RETRIES))
     for _ in range(150):
         tickets = [grant.ticket for grant in queue.store.grants(queue.session)] or [1]
         delayed = [one.item.position for one in queue.store._new_delayed_items(StoreCursor())[0]] or [1]
         limit, ticket = rng.choice([None, 1, 3]), rng.choice(tickets)
         own = [
             commands.enqueue("q", b"x", delay=rng.choice([0, 2]), max_attempts=limit),
-            commands.take_item("q", limit),
-            commands.fail("q", ticket, "é"),
-            rng.choice([commands.ack, commands.withdraw, commands.release])("q", ticket),
+            rng.choice(
+                [commands.take_item("q", limit), commands._take_job("q", limit, rng.choice([None, 0, 2]))]
+            ),
+            rng.choice([commands.fail("q", ticket, "é"), commands._retry("q", ticket, "", 1)]),
+            rng.choice([commands.ack, commands.withdraw, commands.release, commands._receipt])("q", ticket),
             rng.choice([commands.purge, commands.purge_dead, *[commands.requeue_dead] * 3])("q"),
         ]
         queue.do(rng.choices(own, [3, 2, 3, 1, 1])[0])
@@ -183,3 +186,35 @@ def test_digest_covers_limits_delays_and_errors():
         queue.report(elapsed)
         digests.add(queue.store.digest()())
     assert len(digests) == len(variants)
+
+
+def test_backoff_doubles_from_the_first_failure_up_to_its_limit(queue):
+    with pytest.raises(CommandFailedError, match="BadCommand"):
+        queue.do(commands._take_job("q"))
+    queue.ask(raise_version(QUEUE_RETRIES))
+    queue.put()
+    for seconds in 10, 20, 40, 80, 160, 320, 600, 600:
+        queue.do(commands.release("q", queue.do(commands._take_job("q", backoff=10))[0]))
+        (delayed,), _ = queue.store._new_delayed_items(StoreCursor())
+        assert delayed.remaining == seconds
+        queue.send(0, commands.release("q", delayed.item.position))
+
+
+def test_backup_with_waiting_consumers_needs_no_newer_version(queue):
+    queue.ask(raise_version(QUEUE_RETRIES))
+    queue.do(commands._take_job("q", backoff=10))
+    queue.put()
+    new = Clients()
+    new.fsm.restore_backup(io.BytesIO(state_of(queue.fsm)), 100)
+    assert (new.fsm.cluster_version, new.store._capture_semaphores()[0].extras()) == (1, {})
+
+
+def test_restore_withholds_an_item_that_is_in_progress_after_a_delayed_retry(queue):
+    queue.ask(raise_version(QUEUE_RETRIES))
+    position = queue.put()
+    backup = state_of(queue.fsm)
+    queue.do(commands._retry("q", queue.take(), "busy", 1))
+    queue.send(0, commands.release("q", position))
+    queue.take()
+    queue.fsm.restore_backup(io.BytesIO(backup), 100)
+    assert queue.size == QueueSize(in_progress=1)

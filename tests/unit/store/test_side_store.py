@@ -62,8 +62,9 @@ def digest(fsm):
     return capture_digest(fsm)()
 
 
-def test_enabling_the_store_covers_the_version_of_every_verb():
-    assert max(commands.VERB_VERSIONS.values()) <= SIDE_STORE
+def test_enabling_the_store_covers_the_version_of_every_verb_that_needs_no_session():
+    later = {verb for verb, version in commands.VERB_VERSIONS.items() if version > SIDE_STORE}
+    assert later == {"take_job", "received", "retry"}
 
 
 def test_only_the_extension_decides_which_part_receives_a_command():
