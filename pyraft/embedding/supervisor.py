@@ -89,7 +89,9 @@ class Supervisor:
         self._selector.register(listener, selectors.EVENT_READ)
 
     def run(self) -> None:
-        """Supervise until the last user has gone, the directory is deleted, or SIGTERM arrives."""
+        """Supervise until the last user has gone or the directory is deleted. SIGTERM cancels the lingering."""
+        # systemd signals every process once and waits for all of them. If this one exited at once, a worker that
+        # is finishing a request would start another supervisor, which would miss the signal and linger.
         signal.signal(signal.SIGTERM, lambda number, frame: setattr(self, "_is_stopping", True))
         try:
             while not self._is_done():
@@ -107,8 +109,8 @@ class Supervisor:
                         os.unlink(os.path.join(self._directory, name))
 
     def _is_done(self) -> bool:
-        is_unused = not self._users and time.monotonic() >= self._used_at + self._linger
-        return self._is_stopping or is_unused or not self._has_lock_file()
+        has_lingered = self._is_stopping or time.monotonic() >= self._used_at + self._linger
+        return (has_lingered and not self._users) or not self._has_lock_file()
 
     def _has_lock_file(self) -> bool:
         try:
@@ -185,7 +187,7 @@ class Supervisor:
     def _reconcile(self) -> None:
         """Start or replace the member if necessary, and respond to the callers of ``embed``."""
         users, member, now = [*self._users.values()], self._member, time.monotonic()
-        if not users or self._is_stopping:
+        if not users:
             return
         callers = [user for user in users if user.is_waiting]
         # Of the users with the same key, prefer the latest: its environment and paths are the most recent.

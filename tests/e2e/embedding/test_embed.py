@@ -261,3 +261,16 @@ def test_three_machines_with_tls_forward_everything_and_start_without_a_quorum(m
     assert [(member["id"], member.get("clients")) for member in status["members"]] == [
         (id, None) for id in members
     ]
+
+
+def test_sigterm_for_every_process_serves_the_last_requests_and_does_not_linger(machine):
+    client, directory = machine.embed(linger=600), machine.directory
+    for pid in (supervisor := pid_of(directory, "supervisor"), pid_of(directory, "member")):
+        os.kill(pid, signal.SIGTERM)
+    eventually(lambda: starts(directory) == 2, "the member is back for the remaining worker")
+
+    assert client.add("n").result() == 1
+    assert pid_of(directory, "supervisor") == supervisor
+    machine.embed(linger=600).close()  # A worker that was still starting must not bring the lingering back.
+    client.close()
+    wait_until_gone(directory)
