@@ -38,15 +38,17 @@ if hasattr(os, "register_at_fork"):
 class ForkGuard:
     """A detector for use after ``fork``. A child process inherits an object's memory but not its threads."""
 
-    __slots__ = ("_forks_at_creation",)
+    __slots__ = ("_forks_at_creation", "_pid")
 
     def __init__(self) -> None:
         self._forks_at_creation = _forks
+        self._pid = os.getpid()
 
     @property
     def is_child(self) -> bool:
         """Whether the current process was forked after this guard was created."""
-        return _forks != self._forks_at_creation
+        # uWSGI forks in C and runs no hooks. The PID alone is not enough, because a descendant may reuse it.
+        return _forks != self._forks_at_creation or os.getpid() != self._pid
 
     def check(self, what: str) -> None:
         """Raise ForkedProcessError in a forked child. ``what`` names the guarded object in the message."""
