@@ -7,9 +7,10 @@ collected. Its finalizer then stops the threads.
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakSet
 
@@ -21,8 +22,9 @@ from ..errors import (
     RaftError,
     TransportError,
 )
-from ..runtime import ForkGuard, Signal, ThreadRuntime, checked_timeout
+from ..runtime import ForkGuard, Signal, Task, ThreadRuntime, checked_timeout
 from ..runtime.durations import EXAMPLES, Duration
+from ..runtime.process import is_before_uwsgi_fork
 from ..store.commands import MAX_DELAY
 from ..store.extensions import LONGEST_TTL
 from . import exit as exit_hooks
@@ -52,8 +54,25 @@ class ClientRuntime(ThreadRuntime):
     The default runtime wakes callers through a ``WakeupChain``, which needs a thread that only servers run.
     """
 
+    before_spawn: Callable[[], None] | None = None
+
     def caller_signal(self, is_command: bool = False) -> Signal:
         return self.signal()
+
+    def spawn(self, name: str, run: Callable[[], None]) -> Task:
+        if is_before_uwsgi_fork():
+            _warn_once_about_uwsgi()
+        if self.before_spawn is not None:
+            self.before_spawn()
+        return super().spawn(name, run)
+
+
+@cache
+def _warn_once_about_uwsgi() -> None:
+    logging.getLogger(__name__).warning(
+        "a client was used before uWSGI has forked its workers. A worker may hang if it is forked while one of "
+        "the client's threads is running. Start uWSGI with --lazy-apps, or make no calls at import time"
+    )
 
 
 class Closeable(Protocol):

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 from weakref import finalize
 
 from .._addresses import split_address
@@ -19,10 +19,12 @@ from ..errors import ConfigError
 from ..runtime import checked_timeout
 from ..runtime.durations import Duration, to_seconds
 from ..runtime.fs import check_directory_path
+from ..runtime.process import is_before_uwsgi_fork
 from .attachment import MemberAttachment
 from .protocol import MEMBER_SOCKET, Message, Request
 
 if TYPE_CHECKING:
+    from ..client.context import ClientRuntime
     from ..fsm import FSM
     from ..transport.tls import Tls
 
@@ -98,6 +100,10 @@ def embed(
         attachment = MemberAttachment(path, request)
         attachment.open(start_timeout)
         client._context.attachment = attachment
+        if is_before_uwsgi_fork():  # Wait for the first use: without a master, this process becomes a worker.
+            cast("ClientRuntime", client._context.runtime).before_spawn = attachment.resume
+        else:
+            attachment.resume()
         # A client that was never used has no thread that would close it after garbage collection.
         finalize(client, attachment.close).atexit = False
     return client

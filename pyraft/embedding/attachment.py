@@ -71,7 +71,6 @@ class MemberAttachment:
             os.path.join(self._directory, MEMBER_SOCKET),
             log_path(self._directory),
         )
-        self.resume()
 
     def resume(self) -> None:
         """Start this process's thread, unless it is running."""

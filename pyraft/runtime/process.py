@@ -60,6 +60,18 @@ class ForkGuard:
             )
 
 
+def is_before_uwsgi_fork() -> bool:
+    """Return whether uWSGI is going to fork workers from this process without telling Python.
+
+    Such a process should run no other thread. If one holds or awaits the GIL at the fork, the worker hangs.
+    """
+    uwsgi = sys.modules.get("uwsgi")
+    if uwsgi is None or not hasattr(uwsgi, "worker_id") or uwsgi.worker_id() != 0:
+        return False
+    # Mules and spoolers have no worker ID either. Without a master, the first worker forks the others.
+    return bool(uwsgi.masterpid() == os.getpid() if uwsgi.masterpid() else uwsgi.numproc > 1)
+
+
 def check_threads_not_patched() -> None:
     """Raise ConfigError if gevent or eventlet has monkey-patched Python's threads."""
     library = patching_library(_thread.start_new_thread, threading.Lock, queue.SimpleQueue)

@@ -96,13 +96,14 @@ class Site:
         # After USR2, `python -m gunicorn` would run again with gunicorn's own directory on sys.path.
         (self.home / "run.py").write_text("from gunicorn.app.wsgiapp import run\nrun()\n")
         command = ["run.py"] if server == "gunicorn" else ["-m", server]
+        command = [server] if os.path.isabs(server) else [sys.executable, *command]
         (self.home / "web.py").write_text(source)
         environment = {**os.environ, "PYTHONPATH": str(ROOT), "MEMBER": self.member, "LINGER": str(linger)}
         environment["HOME"] = environment["XDG_RUNTIME_DIR"] = str(self.home)  # gunicorn's control socket
         environment |= variables
         with (self.home / "web.log").open("wb") as log:
             process = subprocess.Popen(
-                [sys.executable, *command, *options, "web:app"],
+                [*command, *options, "web:app"],
                 cwd=self.home,
                 env=environment,
                 stdout=log,

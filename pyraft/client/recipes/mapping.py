@@ -16,6 +16,7 @@ from ...errors import (
     ReadTimeoutError,
     WouldDeadlockError,
 )
+from ...runtime.process import is_before_uwsgi_fork
 from ...store import commands
 from ...store.changes import Changes, Entry
 from .watch import ChangeStream
@@ -122,8 +123,10 @@ class ReplicatedDict(MutableMapping[str, Any]):
         self._codec = codec
         self._max_age = max_age
         self._is_closed = False
-        self._caches = {core: MappingCache(core, prefix)}  # A forked child adds its own.
-        self._caches[core].start()
+        self._caches: dict[ClientContext, MappingCache] = {}  # A forked child adds its own.
+        if not is_before_uwsgi_fork():
+            self._caches[core] = MappingCache(core, prefix)
+            self._caches[core].start()
 
     @property
     def _cache(self) -> MappingCache:
