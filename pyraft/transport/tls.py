@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import re
@@ -13,7 +14,7 @@ import tempfile
 from base64 import b64decode
 from calendar import timegm
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from math import inf
 from pathlib import Path
@@ -203,12 +204,14 @@ def build_context(tls: Tls, purpose: Literal["connect", "member port", "client p
         _trust(context, "ca", tls.ca)
         return context
     try:
-        # load_cert_chain accepts only files.
-        with tempfile.TemporaryDirectory(prefix="pyraft-tls-") as directory:
-            pem = Path(directory) / "pem"
-            pem.touch(mode=0o600)
-            pem.write_bytes(tls.private_key + b"\n" + tls.certificate)
-            context.load_cert_chain(pem, password="")  # With a password given, OpenSSL never prompts.
+        pem = tls.private_key + b"\n" + tls.certificate
+        with _as_file(pem) as chain, _as_file(pem) as key:
+            try:
+                context.load_cert_chain(chain, key, password="")  # With a password, OpenSSL never prompts.
+            except OSError as error:
+                if error.errno != errno.ESPIPE:  # A harmless seek on a pipe hides OpenSSL's own error.
+                    raise
+                raise ValueError("OpenSSL rejected them") from error
         context.load_verify_locations(cadata="\n".join(certificate_blocks(tls.ca)))
     except (ssl.SSLError, ValueError) as error:
         raise ConfigError(
@@ -216,6 +219,25 @@ def build_context(tls: Tls, purpose: Literal["connect", "member port", "client p
             f"or ca cannot be parsed ({error})"
         ) from error
     return context
+
+
+@contextmanager
+def _as_file(pem: bytes) -> Iterator[str]:
+    """Yield a path from which ``pem`` can be read once, because ``load_cert_chain`` accepts only files."""
+    with ExitStack() as stack:
+        try:
+            path = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="pyraft-tls-")), "pem")
+            path.touch(mode=0o600)
+            path.write_bytes(pem)
+        except OSError:  # The file system is read-only or full. Some builds of Python lack memfd_create.
+            reader, writer = os.pipe()
+            stack.callback(os.close, reader)
+            with open(writer, "wb", buffering=0) as pipe:
+                os.set_blocking(writer, False)
+                if pipe.write(pem) != len(pem):
+                    raise
+            path = Path(f"/dev/fd/{reader}")
+        yield str(path)
 
 
 def _trust(context: ssl.SSLContext, name: str, pem: bytes) -> None:
