@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import wait
 from contextlib import suppress
+from copy import copy
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from math import inf
@@ -538,7 +539,23 @@ def _keeps_run_time(job: Job, stored: dict[str, Any]) -> bool:
     if new is None or old is None or repr(job.trigger) != repr(stored["trigger"]):
         return False
     # A worker that starts during a failover adds its jobs again, with run times that skip the overdue ones.
-    return bool(old.timestamp() <= min(time.time(), new.timestamp()))
+    if old.timestamp() <= min(time.time(), new.timestamp()):
+        return True
+    # The trigger also skips a run that jitter has delayed, so only a time that the caller chose replaces it.
+    trigger, jitter = _without_jitter(job.trigger)
+    nominal = trigger.get_next_fire_time(None, datetime.now(UTC))
+    return nominal is not None and bool(0 <= new.timestamp() - nominal.timestamp() <= jitter)
+
+
+def _without_jitter(trigger: Any) -> tuple[Any, float]:
+    """Return a copy of ``trigger`` that has no jitter, and the most seconds that the original adds."""
+    plain, jitter = copy(trigger), getattr(trigger, "jitter", None) or 0
+    if jitter:
+        plain.jitter = None
+    if parts := [*map(_without_jitter, getattr(trigger, "triggers", ()))]:
+        plain.triggers = [part for part, _ in parts]
+        jitter += max(seconds for _, seconds in parts)
+    return plain, jitter
 
 
 def _next_run(entry: Entry) -> float:

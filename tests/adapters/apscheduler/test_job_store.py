@@ -13,6 +13,7 @@ from apscheduler.events import EVENT_JOB_EXECUTED
 from apscheduler.executors.pool import ProcessPoolExecutor
 from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.schedulers.background import BackgroundScheduler
+from apscheduler.triggers.combining import OrTrigger
 from apscheduler.triggers.interval import IntervalTrigger
 
 from pyraft import Client, ConfigError, ConflictError, OutcomeUnknownError, RaftError
@@ -169,6 +170,20 @@ def test_adding_a_job_again_keeps_its_overdue_run(start):
     assert idle.get_job("hourly").next_run_time == START
     idle.add_job("time:time", IntervalTrigger(hours=2, start_date=START), id="hourly", replace_existing=True)
     assert idle.get_job("hourly").next_run_time == START + 2 * HOUR
+
+
+@pytest.mark.parametrize("is_combined", [False, True])
+def test_adding_a_job_again_keeps_a_run_that_jitter_has_delayed(start, is_combined):
+    idle, trigger = start(paused=True), IntervalTrigger(days=1, start_date=START, jitter=7200)
+    trigger = OrTrigger([trigger]) if is_combined else trigger
+
+    def add(**options):
+        idle.add_job("time:time", trigger, id="daily", replace_existing=True, **options)
+        return idle.get_job("daily").next_run_time
+
+    assert add(next_run_time=START + HOUR) == add() == START + HOUR
+    for explicit in (START + 3 * HOUR, START + 30 * HOUR):
+        assert add(next_run_time=explicit) == explicit
 
 
 def test_a_job_can_be_run_ahead_of_its_schedule(start, runs):
