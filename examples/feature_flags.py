@@ -1,13 +1,14 @@
 """Serve feature flags from a Flask application that has several workers on each of three machines.
 
 Requests read the flags from memory, so they keep working without a quorum. To try it on one machine, start
-n1, n2 and n3 in separate terminals, each with its own port:
+n1, n2 and n3 in separate terminals, each with its own directory and port:
 
-    MEMBER_ID=n1 gunicorn --pythonpath examples --workers 4 --bind 127.0.0.1:8001 feature_flags:app
+    export MEMBER_ID=n1 DATA=~/flags/n1
+    gunicorn --pythonpath examples --workers 4 --bind 127.0.0.1:8001 feature_flags:app
 
 Then change a flag through any member:
 
-    pyraft put --servers unix:data/n1/member.sock flags/new-checkout true
+    pyraft put --servers unix:$HOME/flags/n1/member.sock flags/new-checkout true
     curl http://127.0.0.1:8002/checkout
 """
 
@@ -23,7 +24,7 @@ ADDRESSES = os.environ.get("MEMBERS", "127.0.0.1:7221,127.0.0.1:7222,127.0.0.1:7
 MEMBERS = {f"n{number}": address for number, address in enumerate(ADDRESSES, 1)}
 
 app = Flask(__name__)
-client = pyraft.embed(f"data/{ID}", id=ID, members=MEMBERS)
+client = pyraft.embed(os.environ["DATA"], id=ID, members=MEMBERS)
 flags = client.mapping("flags/", max_age=math.inf)
 
 

@@ -1,9 +1,10 @@
 """A Flask application with typed, replicated state and a lock, for several workers on each of three machines.
 
-To try it on one machine, start n1, n2 and n3 in separate terminals, each with its own port:
+To try it on one machine, start n1, n2 and n3 in separate terminals, each with its own directory and port:
 
     export MEMBERS='{"n1": "127.0.0.1:7231", "n2": "127.0.0.1:7232", "n3": "127.0.0.1:7233"}'
-    MEMBER_ID=n1 gunicorn --pythonpath examples/box_office --workers 4 --bind 127.0.0.1:8001 web:app
+    export MEMBER_ID=n1 DATA=~/box-office/n1
+    gunicorn --pythonpath examples/box_office --workers 4 --bind 127.0.0.1:8001 web:app
 
 Then buy a ticket from one of them, and list the tickets on another:
 
@@ -21,7 +22,7 @@ from state import BoxOffice, SeatTakenError
 import pyraft
 
 ID, MEMBERS = os.environ["MEMBER_ID"], json.loads(os.environ["MEMBERS"])
-client = pyraft.embed(f"data/{ID}", id=ID, members=MEMBERS, fsm=BoxOffice, ttl=5)
+client = pyraft.embed(os.environ["DATA"], id=ID, members=MEMBERS, fsm=BoxOffice, ttl=5)
 app = Flask(__name__)
 
 

@@ -92,7 +92,7 @@ class Site:
     def running(
         self, source: str, server: str, *options: str, linger: float = 0, wait: bool = True, **variables: str
     ):
-        """Serve ``source``, which finds ``variables``, MEMBER and LINGER in its environment."""
+        """Serve ``source``, which finds ``variables``, DATA, MEMBER and LINGER in its environment."""
         # After USR2, `python -m gunicorn` would run again with gunicorn's own directory on sys.path.
         (self.home / "run.py").write_text("from gunicorn.app.wsgiapp import run\nrun()\n")
         command = ["run.py"] if server == "gunicorn" else ["-m", server]
@@ -100,7 +100,7 @@ class Site:
         (self.home / "web.py").write_text(source)
         environment = {**os.environ, "PYTHONPATH": str(ROOT), "MEMBER": self.member, "LINGER": str(linger)}
         environment["HOME"] = environment["XDG_RUNTIME_DIR"] = str(self.home)  # gunicorn's control socket
-        environment |= variables
+        environment |= {"DATA": str(self.directory), **variables}
         with (self.home / "web.log").open("wb") as log:
             process = subprocess.Popen(
                 [*command, *options, "web:app"],

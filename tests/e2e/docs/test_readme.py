@@ -80,6 +80,7 @@ def test_the_embed_example_runs_with_one_member(tmp_path):
     members = {"n1": free_addresses(1)[0]}
     program = EMBED_PROGRAM.replace("members=members", f"members={members}, timeout={WAIT_TIMEOUT}")
     assert program != EMBED_PROGRAM
+    program = program.replace("/var/lib/myapp", str(tmp_path / "data"))
     try:
         assert run_program(program, tmp_path) == "visits: 1\n"
     finally:

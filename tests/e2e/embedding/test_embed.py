@@ -5,6 +5,7 @@ import json
 import os
 import py_compile
 import re
+import shutil
 import signal
 import socket
 import stat
@@ -82,6 +83,7 @@ def test_program_of_the_how_to_page_exits_while_its_member_lingers(machine, tmp_
     page = (ROOT / "docs" / "how-to" / "run-under-gunicorn.md").read_text(encoding="utf-8")
     (program,) = (block for block in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if ":7555" in block)
     program = program.replace("127.0.0.1:7555", machine.members["n1"])
+    program = program.replace("/var/lib/myapp", str(machine.directory))
     program = program.replace("members=members", "members=members, timeout=40, linger=600")
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     try:
@@ -274,3 +276,33 @@ def test_sigterm_for_every_process_serves_the_last_requests_and_does_not_linger(
     machine.embed(linger=600).close()  # A worker that was still starting must not bring the lingering back.
     client.close()
     wait_until_gone(directory)
+
+
+def test_deploy_flips_a_symlink_deletes_the_old_release_and_rolls_back(machine, tmp_path, monkeypatch):
+    current = tmp_path / "current"
+    monkeypatch.syspath_prepend(current)
+
+    def deploy(version):
+        (release := tmp_path / version).mkdir()
+        (release / "released_state.py").write_text(STATE.format(version=version))
+        (release / "data").symlink_to(machine.directory)
+        current.unlink(missing_ok=True)
+        current.symlink_to(release)
+        monkeypatch.chdir(current)
+        importlib.invalidate_caches()
+        return machine.embed(current / "data", fsm="released_state:Counter")
+
+    client, previous = deploy("1"), "1"
+    counter = importlib.import_module("released_state").Counter
+    for total, version in enumerate(["2", "1"], 1):
+        with client:
+            assert client.call(counter.add, 1).result() == total
+            client = deploy(version)
+        shutil.rmtree(tmp_path / previous)
+        previous = version
+        assert client.call(counter.version).result() == version
+
+    kill_all(machine.directory)
+    assert client.call(counter.add, 1).result() == 3
+    client.close()
+    wait_until_gone(machine.directory)
