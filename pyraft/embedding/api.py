@@ -6,7 +6,7 @@ import hashlib
 import json
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, cast
@@ -26,6 +26,7 @@ from .protocol import MEMBER_SOCKET, Message, Request
 if TYPE_CHECKING:
     from ..client.context import ClientRuntime
     from ..fsm import FSM
+    from ..server import AccessList
     from ..transport.tls import Tls
 
 own_directory: str | None = None
@@ -42,7 +43,11 @@ def embed(
     address: str | None = None,
     advertise: str | None = None,
     join: str | None = None,
+    clients: str | None = None,
     tls: Tls | None = None,
+    rights: AccessList | None = None,
+    insecure: bool = False,
+    hosts: Iterable[str] = (),
     config: Config | None = None,
     verify_interval: Duration = 300.0,
     ttl: Duration = 10.0,
@@ -53,7 +58,7 @@ def embed(
     """Start this machine's member unless it is running, and return a client that is connected to it.
 
     Every worker process of an application makes the same call. The member runs in its own process, is
-    restarted if it dies, and serves only this user, through the Unix socket ``member.sock`` in ``directory``.
+    restarted if it dies, and serves this user through the Unix socket ``member.sock`` in ``directory``.
     Its log is ``member.log`` in ``directory``. The call waits for the member to start, but not for a quorum.
 
     If the settings or the source files of the state machine have changed, the call restarts the member. A
@@ -70,7 +75,10 @@ def embed(
         address: The "host:port" to listen on for other members. Defaults to this member's in ``members``.
         advertise: The address at which other members reach this one. Defaults to this member's in ``members``.
         join: The "host:port" of a member of a running cluster to join, instead of bootstrapping one.
-        tls: Certificates for the member port.
+        clients: A "host:port" on which the member also serves HTTP, for the dashboard, Prometheus and remote
+            clients. An address other than loopback requires ``tls``, ``rights`` or ``insecure``.
+        tls: Certificates for the member port and for ``clients``.
+        rights, insecure, hosts: As for ``pyraft.server.Server``. They apply to ``clients``, not to the socket.
         config, verify_interval: As for ``pyraft.server.Server``.
         ttl, timeout: As for ``Client``.
         linger: Seconds that the member keeps running after its last client was closed or has exited.
@@ -93,6 +101,10 @@ def embed(
         "tls": _encode_tls(tls),
         "config": _encode_config(config),
     }
+    if clients is not None:
+        settings["port"] = _encode_client_port(clients, tls, rights, insecure, hosts)
+    elif rights is not None or insecure or hosts:
+        raise ConfigError('rights, insecure and hosts apply only to a client port: pass clients="host:port"')
     request = _request(settings, _checked_seconds("linger", linger))
     start_timeout = _checked_seconds("start_timeout", start_timeout)
     client = Client([f"unix:{os.path.join(path, MEMBER_SOCKET)}"], ttl=ttl, timeout=timeout, follow=False)
@@ -172,8 +184,29 @@ def _encode_tls(tls: object) -> Message | None:
     if not isinstance(tls, Tls):
         raise ConfigError(f"tls must be a pyraft.transport.Tls, got {type(tls).__name__}: use Tls.from_files")
     if tls.files is not None:
-        return {"files": [None if file is None else os.path.abspath(file) for file in tls.files]}
-    return {"pem": [pem.decode("latin-1") for pem in (tls.certificate, tls.private_key, tls.ca)]}
+        *files, client_ca = (file and os.path.abspath(file) for file in (*tls.files, tls.client_ca_file))
+        return {"files": files, "client_ca": client_ca}
+    return {
+        "pem": [pem.decode("latin-1") for pem in (tls.certificate, tls.private_key, tls.ca)],
+        "client_ca": tls.client_ca and tls.client_ca.decode("latin-1"),
+    }
+
+
+def _encode_client_port(
+    clients: str, tls: Tls | None, rights: AccessList | None, insecure: bool, hosts: Iterable[str]
+) -> Message:
+    """Return the arguments of ``Server`` for a client port. A mistake must fail before a running member stops."""
+    from ..server.http.auth import LEVELS, checked_hosts
+    from ..server.server import _check_access_control, _check_security_types
+
+    _check_security_types(tls, rights, insecure)
+    _check_access_control(split_address(clients, "clients")[0], clients, tls, rights, insecure)
+    port: Message = {"clients": clients, "insecure": insecure, "hosts": sorted(checked_hosts(hosts))}
+    if rights is not None and rights.file is not None:
+        port["rights"] = os.path.abspath(rights.file)
+    elif rights is not None:
+        port["rights"] = [(name, LEVELS[level], digest) for name, level, digest in rights._tokens]
+    return port
 
 
 def _request(settings: Message, linger: float) -> Request:

@@ -25,7 +25,7 @@ from ..errors import ConfigError, RaftError
 from ..fsm import FSM
 from ..runtime import ThreadRuntime
 from ..runtime.fs import write_durably
-from ..server import Server
+from ..server import AccessList, Server
 from ..server.verification import PeriodicVerification
 from ..status import RaftState
 from ..store.dispatch import is_store
@@ -96,11 +96,17 @@ def _load(directory: str, settings: Message) -> dict[str, Any]:
     PeriodicVerification(ThreadRuntime(), settings["server"]["verify_interval"])  # This only validates it.
     tls = settings["tls"]
     if tls is not None and "files" in tls:
-        tls = Tls.from_files(*tls["files"])
+        tls = Tls.from_files(*tls["files"], client_ca=tls.get("client_ca"))
     elif tls is not None:
-        tls = Tls(*(pem.encode("latin-1") for pem in tls["pem"]))
+        client_ca = (tls.get("client_ca") or "").encode("latin-1") or None
+        tls = Tls(*(pem.encode("latin-1") for pem in tls["pem"]), client_ca=client_ca)
+    port = settings.get("port", {})
+    if (rights := port.get("rights")) is not None:
+        rights = AccessList.load(rights) if isinstance(rights, str) else AccessList(rights)
     return {
         **settings["server"],
+        **port,
+        "rights": rights,
         "tls": tls,
         "config": None if settings["config"] is None else Config(**settings["config"]),
         "fsm": fsm,
@@ -173,11 +179,15 @@ def _serve(
     # Do not set the event in the handler: the interrupted thread may be holding its lock.
     signal.signal(signal.SIGTERM, lambda number, frame: signals.append(number))
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
-    with Server(directory, clients=f"unix:{os.path.join(directory, MEMBER_SOCKET)}", **arguments) as server:
+    path = os.path.join(directory, MEMBER_SOCKET)
+    with Server(directory, **{"clients": f"unix:{path}", **arguments}) as server:
+        if "clients" in arguments:
+            server._serve_owner(path)
         _record_fsm(directory, fsm_name)
         _log.info("%s serves clients at %s pid=%s", arguments["id"], server.clients, os.getpid())
+        warnings = [*_ignored_settings(server, arguments["bootstrap"]), *filter(None, [server._exposure])]
         with suppress(OSError):
-            channel.send({"warnings": _ignored_settings(server, arguments["bootstrap"])})
+            channel.send({"warnings": warnings})
         while (
             not signals and not stopping.wait(_POLL_INTERVAL) and server.raft.state is not RaftState.SHUTDOWN
         ):

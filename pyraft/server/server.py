@@ -207,6 +207,7 @@ class Server:
         self._clients: WeakSet[Client] = WeakSet()
         self._http: uvicorn.Server | None = None
         self._task: Task | None = None
+        self._local: tuple[App, uvicorn.Server, Task] | None = None
         self._joining: Task | None = None
         self._join_problem: str | None = None
         # Distinguishes members of different clusters that have the same id.
@@ -228,6 +229,20 @@ class Server:
         self._task = self._runtime.spawn(f"pyraft-{id}-http", self._serve)
         if self._join is not None:
             self._joining = self._runtime.spawn_for_program(f"pyraft-{id}-join", self._join_cluster)
+
+    def _serve_owner(self, path: str) -> None:
+        """Make a started server also serve a Unix socket, without TLS or tokens. Only this user can open it."""
+        assert self._app is not None
+        app = App(self.raft, self.fsm, gateway=self._app.gateway)
+        app._hints_at_leader = False  # These clients have no credentials for the leader's client port.
+        http, listener = _http_server(app, None), _listen_unix(path, self._directory)
+        register_listener(listener)
+
+        def serve() -> None:
+            with listener:
+                http.run([listener])
+
+        self._local = app, http, self._runtime.spawn(f"pyraft-{self.raft.status().id}-socket", serve)
 
     def stop(self) -> None:
         """Let in-flight requests finish, and shut down. Calling this method again has no effect.
@@ -253,6 +268,11 @@ class Server:
             self._app.close()
         if self._http is not None:
             self._http.should_exit = True
+        if self._local is not None:
+            app, http, task = self._local
+            app.close()
+            http.should_exit = True
+            task.join(_STOP_SECONDS)
         if self._task is not None:
             self._task.join(_STOP_SECONDS)
         self._socket.close()
