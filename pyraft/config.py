@@ -50,8 +50,9 @@ class Config:
     leader_lease_timeout: float = 0.5
     """How long a leader waits without responses from a quorum before it steps down.
 
-    etcd calls this mechanism CheckQuorum. The value must not exceed ``heartbeat_timeout``. A leader whose
-    own process was paused first waits for one more round of heartbeats.
+    etcd calls this mechanism CheckQuorum. The value must not exceed ``heartbeat_timeout``. The leader waits
+    for at least half of ``heartbeat_timeout``, so this setting need not be raised with it. A leader whose own
+    process was paused first waits for one more round of heartbeats. A read lease never outlasts this value.
     """
 
     commit_timeout: float = 0.05

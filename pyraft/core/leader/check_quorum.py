@@ -1,4 +1,4 @@
-"""CheckQuorum: the leader steps down if a quorum of voters has not responded within ``leader_lease_timeout``.
+"""CheckQuorum: the leader steps down if a quorum of voters has not responded within ``check_quorum_timeout``.
 
 A leader whose own process was paused, for example by a call that held the GIL, could not send heartbeats, so
 the silence says nothing about its peers. It gets one grace period in which to reach them. Safety does not
@@ -15,11 +15,11 @@ from collections.abc import Callable
 from math import inf
 
 from ..context import NodeContext
-from ..rules.timing import check_quorum_deadline, pause_grace_period, quorum_contact
+from ..rules.timing import check_quorum_deadline, check_quorum_timeout, pause_grace_period, quorum_contact
 
 _MIN_CHECK_INTERVAL = 0.01  # seconds
 _PAUSE_FRACTION = 0.1
-"""A check that is late by this fraction of ``leader_lease_timeout`` shows that the leader was paused."""
+"""A check that is late by this fraction of ``check_quorum_timeout`` shows that the leader was paused."""
 
 
 class CheckQuorum:
@@ -41,6 +41,7 @@ class CheckQuorum:
         self._node = node
         self._contacts = contacts
         self._beat_now = beat_now
+        self._timeout = check_quorum_timeout(node.config)
         self.check_at = 0.0
         self._grace_ends_at = -inf
         self._grace_started_at = -inf
@@ -48,8 +49,16 @@ class CheckQuorum:
     def schedule(self) -> None:
         """Schedule the next check for the time when quorum would be lost if no more responses arrived."""
         now = self._node.runtime.now()
-        timeout = self._node.config.leader_lease_timeout
-        self.check_at = min(max(self._expires_at(now), now + _MIN_CHECK_INTERVAL), now + timeout)
+        self.check_at = min(max(self._expires_at(now), now + _MIN_CHECK_INTERVAL), now + self._timeout)
+
+    def on_reload(self) -> None:
+        """Adopt the reloaded settings, and make the next check due now."""
+        now, timeout = self._node.runtime.now(), check_quorum_timeout(self._node.config)
+        if timeout < self._timeout:
+            # The heartbeats so far were spaced for the longer timeout, so the shorter one counts from now.
+            self._grace_ends_at = min(self._expires_at(now), now + timeout)
+            self._beat_now()
+        self._timeout, self.check_at = timeout, now
 
     def has_lost_quorum(self) -> bool:
         """Return whether the leader must step down because no quorum has responded recently.
@@ -63,25 +72,24 @@ class CheckQuorum:
             return False
         self._node.log.info(
             "stepping down: no response from a quorum of voters for %.3f s",
-            self._node.config.leader_lease_timeout,
+            self._timeout,
         )
         return True
 
     def _start_grace_period(self, now: float) -> bool:
         """Start one more round of heartbeats if the leader was paused, and return whether it did."""
         config, late = self._node.config, now - self.check_at
-        if late < _PAUSE_FRACTION * config.leader_lease_timeout:
+        if late < _PAUSE_FRACTION * self._timeout:
             return False
         # Without this limit, an isolated leader that is always late would never step down.
         if quorum_contact(self._contacts()) < self._grace_started_at:
             return False
         self._grace_started_at = now
-        self._grace_ends_at = now + pause_grace_period(config.heartbeat_timeout, config.leader_lease_timeout)
+        self._grace_ends_at = now + pause_grace_period(config.heartbeat_timeout, self._timeout)
         self._node.log.info("the quorum check is %.3f s late; waiting for one more round of heartbeats", late)
         self._beat_now()
         return True
 
     def _expires_at(self, now: float) -> float:
-        timeout = self._node.config.leader_lease_timeout
-        deadline = check_quorum_deadline([min(contact, now) for contact in self._contacts()], timeout)
+        deadline = check_quorum_deadline([min(contact, now) for contact in self._contacts()], self._timeout)
         return max(deadline, self._grace_ends_at)

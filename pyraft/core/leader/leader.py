@@ -184,7 +184,8 @@ class Leader:
                         node, event, f"cannot bootstrap {node.id}: it is the leader of an existing cluster"
                     )
                 case ConfigReloaded():
-                    wake_at = self._check_quorum.check_at = node.runtime.now()
+                    self._check_quorum.on_reload()
+                    wake_at = self._check_quorum.check_at
                 case NodeFailed():
                     raise_failure(event)
                 case StopRequested():

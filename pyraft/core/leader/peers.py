@@ -25,6 +25,7 @@ from ..replication.heartbeat import Heartbeat
 from ..replication.outcomes import PeerComparison
 from ..replication.replicator import Replicator
 from ..rules.election import LogPosition
+from ..rules.timing import check_quorum_timeout
 from ..state.leadership import Leadership, PeerReplication
 from ..state.problems import address_change_call
 
@@ -69,12 +70,9 @@ class Peers:
         return 0 if replication is None else replication.match_index
 
     def is_responsive(self, server_id: str) -> bool:
-        """Return whether the peer has responded within ``leader_lease_timeout``."""
-        replication = self.replication(server_id)
-        return (
-            replication is not None
-            and self._node.runtime.now() - replication.contact <= self._node.config.leader_lease_timeout
-        )
+        """Return whether the peer has responded within ``check_quorum_timeout``."""
+        replication, timeout = self.replication(server_id), check_quorum_timeout(self._node.config)
+        return replication is not None and self._node.runtime.now() - replication.contact <= timeout
 
     def contacts(self) -> list[float]:
         """Return, for each voter, the send time of the latest request that it responded to.
@@ -277,7 +275,7 @@ def check_new_address(node: NodeContext, member: Server, address: str) -> Config
     Blocks, so it runs on a separate thread.
     """
     # Short enough that a partitioned leader still appends the change before it steps down.
-    timeout = node.config.leader_lease_timeout / 2
+    timeout = check_quorum_timeout(node.config) / 2
     try:
         with transport_errors(node.transport):
             response = node.transport.call(Server(member.id, address), StandingRequest(node.header), timeout)

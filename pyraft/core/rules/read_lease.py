@@ -28,7 +28,7 @@ def lease_seconds(granted: float, limit: float) -> float:
 
     Args:
         granted: The duration of the grant in seconds.
-        limit: The number of seconds without a response after which the leader steps down.
+        limit: The longest lease, which is ``leader_lease_timeout``.
     """
     return min(granted * CLOCK_DRIFT_FACTOR, limit)
 

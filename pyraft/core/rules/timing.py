@@ -10,6 +10,8 @@ from .election import majority
 if TYPE_CHECKING:
     import random
 
+    from ...config import Config
+
 MIN_BACKOFF = 0.01
 """The delay in seconds before the first retry of a failed request."""
 
@@ -25,6 +27,15 @@ def randomized(minimum: float, rng: random.Random) -> float:
 def heartbeat_interval(heartbeat_timeout: float, rng: random.Random) -> float:
     """Return the seconds until the next heartbeat: between a tenth and a fifth of the heartbeat timeout."""
     return randomized(heartbeat_timeout / 10, rng)
+
+
+def check_quorum_timeout(config: Config) -> float:
+    """Return the seconds for which a peer's response counts as recent.
+
+    This must outlast the heartbeat interval and the round trips on both sides of it, or an idle leader would
+    step down between two heartbeats. It is not stored in ``Config``, so it also follows a lowered timeout.
+    """
+    return max(config.leader_lease_timeout, config.heartbeat_timeout / 2)
 
 
 def backoff_delay(failures: int, maximum: float) -> float:

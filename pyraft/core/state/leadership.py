@@ -134,7 +134,7 @@ class PeerReplication:
         self.in_flight_bytes: Callable[[], int] = int
         self.is_foreign = False
         self.is_leaving = False
-        self.contact = now  # Gives a new leader one leader_lease_timeout to reach the peer.
+        self.contact = now  # Gives a new leader one check_quorum_timeout to reach the peer.
         self.lease_granted_until = -inf
         self.is_released = False
         self._alive = True

@@ -14,7 +14,7 @@ from functools import lru_cache
 from typing import Protocol
 
 from ...core.rules.election import majority
-from ...core.rules.timing import pause_grace_period
+from ...core.rules.timing import check_quorum_timeout, pause_grace_period
 from ...core.state.node_state import RaftState
 from ...messages import (
     AnyRequest,
@@ -209,7 +209,7 @@ class TimingChecker:
     def _allowed_silence(self, leader: str) -> float:
         """Return the lease timeout, plus one grace period if the leader was delayed during its silence."""
         config = self._cluster.config
-        lease = config.leader_lease_timeout
+        lease = check_quorum_timeout(config)
         was_delayed = self.instant(leader).excused > self._quorum_response(leader).excused
         return lease + (pause_grace_period(config.heartbeat_timeout, lease) if was_delayed else 0.0)
 

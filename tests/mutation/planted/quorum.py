@@ -79,7 +79,7 @@ PAUSED_LEADER = Suite(
         (
             "pause-grace-without-pause",
             "core/leader/check_quorum.py",
-            "        if late < _PAUSE_FRACTION * config.leader_lease_timeout:\n            return False\n",
+            "        if late < _PAUSE_FRACTION * self._timeout:\n            return False\n",
             "",
         ),
         (

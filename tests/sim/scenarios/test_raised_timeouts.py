@@ -1,0 +1,43 @@
+"""The quorum check follows ``heartbeat_timeout``, however that is set."""
+
+from __future__ import annotations
+
+import pytest
+
+from pyraft import Config, RaftState, ReloadableConfig
+from pyraft.testing import SimCluster
+
+RAISED = Config(heartbeat_timeout=10, election_timeout=10)
+
+
+@pytest.fixture
+def cluster():
+    with SimCluster(3, 1, config=RAISED) as cluster:
+        cluster.run(25)
+        yield cluster
+
+
+def reload(server, seconds):
+    server.raft.reload_config(ReloadableConfig(heartbeat_timeout=seconds, election_timeout=seconds))
+
+
+@pytest.mark.parametrize("reloads", [(), (1, 10, 0.5, 10, 1, 5)])
+def test_an_idle_cluster_keeps_its_leader(cluster, reloads):
+    leader = cluster.leader()
+    term = leader.raft.term
+    cluster.run(10)
+    for seconds in reloads:
+        reload(leader, seconds)
+        cluster.run(4)
+    assert (leader.raft.state, leader.raft.term) == (RaftState.LEADER, term)
+
+
+def test_reloads_do_not_keep_an_isolated_leader_in_office(cluster):
+    leader = cluster.leader()
+    for server in cluster.servers.values():
+        if server is not leader:
+            cluster.crash(server)
+    for step in range(6):
+        reload(leader, 9 - step / 10)
+        cluster.run(0.9)
+    assert leader.raft.state is not RaftState.LEADER
