@@ -505,8 +505,9 @@ class Raft:
         """Add a server as a voter, or promote a non-voter.
 
         Call this method on the leader. The leader first lets the server catch up with the log (see
-        ``Config.catch_up_rounds``), so that commits do not have to wait for it. If the server is already a
-        voter, only its address is updated. See sections 4.1 and 4.2.1 of the Raft dissertation.
+        ``Config.catch_up_rounds``), so that commits do not have to wait for it. The server must also have applied
+        the state without diverging. If the server is already a voter, only its address is updated. See
+        sections 4.1 and 4.2.1 of the Raft dissertation.
 
         Args:
             id: The server's ID.
@@ -516,7 +517,8 @@ class Raft:
             timeout: Seconds to wait for earlier membership changes and for the server to catch up. With None
                 there is no limit, but the leader gives up on an unreachable server after ten election
                 timeouts.
-            force: Whether to make the change even if it would otherwise fail with QuorumLossError.
+            force: Whether to make the change even if it would otherwise fail with QuorumLossError, and without
+                checking the server's state machine.
 
         Returns:
             A future that resolves once the change is committed.
@@ -524,7 +526,8 @@ class Raft:
         Raises:
             ConfigError: If an argument has the wrong type or, through the future, if the change is invalid.
             NotLeaderError: Through the future, if this server is not the leader.
-            EnqueueTimeoutError: Through the future, if the timeout expired. Nothing was changed.
+            EnqueueTimeoutError: Through the future, if the timeout expired or the server has diverged. Nothing
+                was changed.
             ForeignLogError: Through the future, if the server has the log of another cluster.
             QuorumLossError: Through the future, if the server does not respond at ``address`` and the other
                 reachable voters are not a quorum. A cluster of two voters may move either one.
@@ -662,15 +665,16 @@ class Raft:
 
         Args:
             id: The ID of the target. If both ``id`` and ``address`` are None, the leader chooses the most
-                up-to-date voter.
+                up-to-date voter that has not diverged.
             address: The address of the target, as an alternative to ``id``.
 
         Returns:
             A future that resolves once this server learns that the target is the leader.
 
         Raises:
-            TransferFailedError: Through the future, if the transfer timed out or another server won the
-                election. This server may then remain or again become the leader.
+            TransferFailedError: Through the future, if the transfer timed out, the target has diverged from
+                the majority, or another server won the election. This server may then remain or again become the
+                leader.
             NotLeaderError: Through the future, if this server is not the leader.
             NotVoterError, ConfigError: Through the future, if the target is not a valid successor.
         """

@@ -15,7 +15,7 @@ from ...errors import RaftError, RaftShutdownError, UnsupportedProtocolError
 from ...futures import RaftFuture
 from ...status import RaftState
 from ..context import NodeContext
-from ..leader.availability import available_members
+from ..leader.availability import fit_members
 from ..state.events import TransferRequested
 from .channel import Channel, Message
 
@@ -145,7 +145,7 @@ class LeaderPriority:
         node, id, priority = self._node, request["id"], request["priority"]
         now, run = node.runtime.now(), (node.state.hard_state.term, request["started_at"])
         lapsed_before = now - _MAX_GAP_TIMEOUTS * node.config.election_timeout
-        is_eligible = id in (available_members(node) or ()) and node.state.configuration.is_voter(id)
+        is_eligible = id in fit_members(node) and node.state.configuration.is_voter(id)
         if not is_eligible or priority <= node.config.leader_priority:
             self._claims.pop(id, None)
             return False

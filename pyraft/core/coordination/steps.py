@@ -6,7 +6,7 @@ of its own, and every wait is bounded.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import astuple
 from typing import Any
 
@@ -28,8 +28,8 @@ from ...errors import (
 from ...futures import IndexFuture
 from ...transport.base import check_newcomers
 from ..context import NodeContext
-from ..leader.availability import available_members
-from ..rules.membership_plan import as_change, plan_change
+from ..leader.availability import available_members, why_unfit
+from ..rules.membership_plan import as_change, plan_change, spare_voters
 from ..state.events import MembershipRequested, TransferRequested
 from ..state.foreign_logs import FOREIGN_LOG_ADVICE, describe_foreign
 from ..state.leadership import Leadership, PeerReplication
@@ -79,10 +79,18 @@ class StepRunner:
         check_newcomers(node.transport.check_address, Configuration.of_voters(target), current)
         successors, unreachable = self._greet(target, current)
         available = self._survey(leadership, current)
+        unfit = {id: why for id in target if id in available and (why := why_unfit(node, id))}
+        successors.sort(key=lambda id: id in unfit)
+        successors = [id for id in successors if id not in unfit or not unfit[id].has_diverged]
         plan = plan_change(current, target, node.id, available, successors, request["min_tolerance"])
         if node.state.commit_index < configurations.latest_index or not leadership.is_readable:
             raise NotAppliedError("an earlier membership change or election has not been committed yet")
         response: Message = {"min_tolerance": plan.min_tolerance, "remaining": []}
+        diverged = [id for id in unfit if unfit[id].has_diverged]
+        down = [id for id in target if id not in available and current.is_voter(id)]
+        for step in plan.steps:
+            if blocker := _find_blocker(step, target, diverged, down, available):
+                raise NotAppliedError(unfit[blocker].reason)
         if request["dry_run"] or not plan.steps:
             return {**response, "steps": [astuple(step) for step in plan.steps]}
         if unreachable:
@@ -91,6 +99,9 @@ class StepRunner:
             )
         done: list[MembershipStep] = []
         for step in plan.steps:
+            if blocker := _find_blocker(step, target, list(unfit), down, available):
+                response["waiting"] = unfit[blocker].reason
+                break
             if step.action != "catch_up":
                 self._take(step, configurations.latest_index, deadline)
                 done.append(step)
@@ -197,3 +208,19 @@ class StepRunner:
             raise NotAppliedError("another membership change came first")
         if error is not None:
             raise error
+
+
+def _find_blocker(
+    step: MembershipStep,
+    target: Collection[str],
+    unfit: Sequence[str],
+    down: Collection[str],
+    available: Collection[str],
+) -> str | None:
+    """Return one of the ``unfit`` future voters if ``step`` would make the cluster rely on it."""
+    if step.action in ("catch_up", "transfer") and step.id in unfit:
+        return step.id
+    if step.action in ("transfer", "remove") and step.id in available and unfit:
+        fit = [id for id in target if id not in unfit and id not in down]
+        return unfit[0] if spare_voters(target, fit) < 0 else None
+    return None

@@ -1,7 +1,13 @@
-"""The leader's view of which members are available. The functions may be called from any thread."""
+"""The leader's view of which members are available, and which are fit to vote or lead.
+
+The functions may be called from any thread.
+"""
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
+from ..._addresses import display_name
 from ...configuration import Configuration
 from ..context import NodeContext
 from ..rules.election import majority
@@ -25,6 +31,52 @@ def available_members(node: NodeContext) -> frozenset[str] | None:
         and node.problems.failure_reason(id) is None
     ]
     return frozenset([node.id, *peers])
+
+
+class Unfit(NamedTuple):
+    """Why a server should not be promoted or given leadership."""
+
+    reason: str
+    has_diverged: bool = False  # If so, waiting does not help.
+
+
+def fit_members(node: NodeContext) -> set[str]:
+    """Return the members that are fit to vote or lead: they respond, have applied the state and have not diverged."""
+    return {id for id in available_members(node) or () if why_unfit(node, id) is None}
+
+
+def why_unfit(node: NodeContext, id: str, *, needs_majority: bool = False) -> Unfit | None:
+    """Return what is wrong with a server's state machine. A server that reports nothing about it passes.
+
+    Args:
+        needs_majority: Whether to ignore a divergence in which no majority agrees, so none is known to be wrong.
+    """
+    name, leadership = display_name(id), node.leadership
+    for divergence in node.divergences.current():
+        if id in divergence.members and (divergence.has_majority or not (needs_majority or id == node.id)):
+            return Unfit(str(divergence), has_diverged=True)
+    if id == node.id:
+        return None
+    peer = None if leadership is None else leadership.peers.get(id)
+    if peer is None:
+        return Unfit(f"{name} has not responded")
+    if peer.differs_at and node.state.configuration.find(id) is None:  # Only members are reported.
+        return Unfit(
+            f"{name} diverged from the leader at log index {peer.differs_at}: commands had different results "
+            "or exceptions. Start it with the cluster's state machine and an empty directory",
+            has_diverged=True,
+        )
+    if peer.checked_index < 0 or any(
+        id in dispute.members and not (needs_majority and dispute.is_due and dispute.agreed is None)
+        for dispute in node.outcome_check.disputes
+    ):
+        return Unfit(f"the results of {name} have not been compared yet")
+    if peer.checked_index < peer.required_index:
+        return Unfit(
+            f"{name} has not applied the state yet (its state machine is at entry {peer.checked_index} of "
+            f"{node.state.commit_index})"
+        )
+    return None
 
 
 def failure_tolerance(node: NodeContext, configuration: Configuration) -> int | None:

@@ -41,6 +41,7 @@ class _CatchUpRound(NamedTuple):
     round: int  # In round 0 the server need not catch up; the leader only waits for its first response.
     target: int  # the leader's last index at the start of the round
     started_at: float
+    waiting_for: str = ""  # Why the server is not fit to vote, once it has caught up with the log.
 
 
 class MembershipChanges:
@@ -93,8 +94,8 @@ class MembershipChanges:
             self._is_advancing = False
 
     def peer_responded(self) -> None:
-        """Continue a change that is waiting for responses from the remaining voters."""
-        if self._probe is not None:
+        """Continue a change that is waiting for responses from the remaining voters or the new one."""
+        if self._probe is not None or (self._catching_up is not None and self._catching_up.waiting_for):
             self.advance()
 
     def wake_at(self) -> float:
@@ -153,7 +154,7 @@ class MembershipChanges:
             if deadline is not None and deadline <= now:
                 self._finish_catch_up(current)
         elif deadline is not None and deadline <= now:
-            reason = self._node.problems.failure_reason(current.request.change.id)
+            reason = self._node.problems.failure_reason(current.request.change.id) or current.waiting_for
             self._abort_catch_up(
                 current,
                 "it did not catch up before the timeout" + (f": {reason}" if reason else ""),
@@ -275,12 +276,24 @@ class MembershipChanges:
             return
         if replication.match_index < current.target:
             return
-        if node.runtime.now() - current.started_at < node.config.election_timeout:
-            self._finish_catch_up(current)
+        if current.waiting_for or node.runtime.now() - current.started_at < node.config.election_timeout:
+            self._promote_if_fit(current)
         elif current.round >= node.config.catch_up_rounds:
             self._abort_catch_up(current, f"it is still too far behind after {current.round} rounds")
         else:
             self._start_round(current.request, current.round + 1)
+
+    def _promote_if_fit(self, current: _CatchUpRound) -> None:
+        change = current.request.change
+        unfit = None if change.force else self._peers.poll_fitness(change.id)
+        if unfit is None:
+            self._finish_catch_up(current)
+        elif unfit.has_diverged:
+            self._catching_up = None
+            self._fail(current.request, f"{change} was rejected: {unfit.reason}. Nothing was changed")
+            self._sync_peers()
+        else:  # Loading a large state takes long, so this wait does not use up the rounds.
+            self._catching_up = current._replace(waiting_for=unfit.reason)
 
     def _finish_catch_up(self, current: _CatchUpRound) -> None:
         self._catching_up = None

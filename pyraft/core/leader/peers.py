@@ -28,6 +28,7 @@ from ..rules.election import LogPosition
 from ..rules.timing import check_quorum_timeout
 from ..state.leadership import Leadership, PeerReplication
 from ..state.problems import address_change_call
+from .availability import Unfit, why_unfit
 
 
 class PeerHandle(NamedTuple):
@@ -96,6 +97,18 @@ class Peers:
     def beat_now(self) -> None:
         for peer in self.by_id.values():
             peer.heartbeat.beat_now()
+
+    def poll_fitness(self, server_id: str, *, needs_majority: bool = False) -> Unfit | None:
+        """Return ``why_unfit``. If waiting may help, the peer's next responses wake the main thread."""
+        node, peer = self._node, self.by_id.get(server_id)
+        unfit, now = why_unfit(node, server_id, needs_majority=needs_majority), node.runtime.now()
+        if peer is not None:
+            was_awaited = now < peer.replication.awaited_until
+            is_awaited = unfit is not None and not unfit.has_diverged
+            peer.replication.awaited_until = now + node.config.election_timeout if is_awaited else -inf
+            if is_awaited and not was_awaited:
+                peer.heartbeat.beat_now()
+        return unfit
 
     def expedite_commit(self, server_id: str) -> None:
         """Send the commit index to a peer now, because a caller on that peer is waiting for it."""

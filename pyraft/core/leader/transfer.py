@@ -24,6 +24,7 @@ from ...transport.base import transport_errors
 from ..context import NodeContext
 from ..rules.election import majority
 from ..state.events import TransferRequested, TransferResponded
+from .availability import Unfit, why_unfit
 
 
 class LeadershipTransfer:
@@ -35,6 +36,7 @@ class LeadershipTransfer:
         term: int,
         match_index: Callable[[str], int],
         is_responsive: Callable[[str], bool],
+        poll_fitness: Callable[[str], Unfit | None],
         beat_now: Callable[[], None] = lambda: None,
     ) -> None:
         """Initialize with no active transfer.
@@ -42,12 +44,14 @@ class LeadershipTransfer:
         Args:
             match_index: Returns the highest index known to be durable on a peer.
             is_responsive: Returns whether a peer has responded recently.
+            poll_fitness: Returns why a peer cannot lead, and has ``advance`` called when that may change.
             beat_now: Makes every heartbeat thread send a heartbeat immediately.
         """
         self._node = node
         self._term = term
         self._match_index = match_index
         self._is_responsive = is_responsive
+        self._poll_fitness = poll_fitness
         self._beat_now = beat_now
         self._future: RaftFuture[None] | None = None
         self._target: Server | None = None
@@ -73,16 +77,21 @@ class LeadershipTransfer:
         node.log.info("transferring leadership target=%s", target.id)
         self._future, self._target, self._sent_timeout_now = request.future, target, False
         self._deadline = node.runtime.now() + node.config.election_timeout
+        unfit = self._poll_fitness(target.id)
+        if unfit is not None and unfit.has_diverged:
+            self._fail(unfit.reason)
         self.advance()
 
     def advance(self) -> None:
-        """Send TimeoutNow once the target has the entire log and enough voters are free to vote for it."""
+        """Send TimeoutNow once the target has the entire log, is fit to lead, and a quorum may vote for it."""
         target = self._target
         if (
             target is None
             or self._sent_timeout_now
             or self._match_index(target.id) < self._node.state.log.last.index
         ):
+            return
+        if self._poll_fitness(target.id) is not None:
             return
         if not self._release_lease(target):
             return
@@ -104,6 +113,10 @@ class LeadershipTransfer:
         assert target is not None
         if self._sent_timeout_now:
             self._fail(f"{target.id} was sent TimeoutNow but did not become leader in time")
+        elif self._match_index(target.id) >= self._node.state.log.last.index and (
+            unfit := why_unfit(self._node, target.id, needs_majority=True)
+        ):
+            self._fail(unfit.reason)
         else:
             self._fail(
                 f"{target.id} did not catch up in time: it has entries up to {self._match_index(target.id)} "
@@ -165,9 +178,7 @@ class LeadershipTransfer:
                 raise ConfigError(
                     f"cannot transfer leadership: {node.id} is the only voter; add another voter first"
                 )
-            return max(
-                other_voters, key=lambda voter: (self._is_responsive(voter.id), self._match_index(voter.id))
-            )
+            return max(other_voters, key=self._rank)
         member = self._find_target(request)
         if member.id == node.id:
             raise ConfigError(f"cannot transfer leadership to itself: {node.id} is already the leader")
@@ -181,6 +192,11 @@ class LeadershipTransfer:
                 "omit the address"
             )
         return member
+
+    def _rank(self, voter: Server) -> tuple[bool, bool, bool, int]:
+        unfit = why_unfit(self._node, voter.id, needs_majority=True)
+        has_diverged = unfit is not None and unfit.has_diverged
+        return not has_diverged, self._is_responsive(voter.id), unfit is None, self._match_index(voter.id)
 
     def _find_target(self, request: TransferRequested) -> Server:
         """Return the member that the request identifies, by ID or otherwise by address."""

@@ -42,6 +42,8 @@ _MAX_LEASE_DENIALS = 10
 
 An occasional denial is normal while the voter takes part in an election.
 """
+_AWAITED_INTERVAL = 0.02
+"""The seconds between heartbeats while a promotion or a transfer waits for the peer's state machine."""
 
 
 class _Stop:
@@ -134,7 +136,8 @@ class Heartbeat:
             self._wakeup.clear()
             if self._replication.may_send(self._runtime.now(), self._config.election_timeout):
                 self._beat()
-            if isinstance(self._inbox.take(self._runtime.now() + self._next_delay()), _Stop):
+            now = self._runtime.now()
+            if isinstance(self._inbox.take(now + self._next_delay(now)), _Stop):
                 return
 
     def _beat(self) -> None:
@@ -175,7 +178,7 @@ class Heartbeat:
             self._to_main(HigherTermSeen(replication, response.term))
         elif response.term == replication.leadership.term:
             is_released = request.lease and self._record_grant(request, requested_at, response)
-            if replication.record_response(sent_at) or is_released:
+            if replication.record_response(sent_at) or is_released or sent_at < replication.awaited_until:
                 self._to_main(PeerResponded(replication))
             self._on_confirmed(self._request)
 
@@ -188,9 +191,11 @@ class Heartbeat:
         try:
             response = ask_peer(self._transport, peer, replace(request, outcomes=question), timeout)
         except RaftError:
-            comparison.finish(b"")
+            comparison.finish(None)
             raise
-        comparison.finish(response.outcomes if isinstance(response, AppendEntriesResponse) else b"")
+        comparison.finish(
+            response.outcomes if isinstance(response, AppendEntriesResponse) and response.success else None
+        )
         return response
 
     def _with_lease(self) -> tuple[AppendEntriesRequest, float]:
@@ -227,6 +232,8 @@ class Heartbeat:
             self._on_lease_grants(True)
         self._denials = 0
 
-    def _next_delay(self) -> float:
+    def _next_delay(self, now: float) -> float:
         interval = heartbeat_interval(self._config.heartbeat_timeout, self._rng)
+        if now < self._replication.awaited_until:
+            interval = min(interval, _AWAITED_INTERVAL)
         return max(interval, backoff_delay(self._failures, self._config.heartbeat_timeout / 2))

@@ -11,6 +11,7 @@ changes, and ends when the member has been rebuilt. See docs/design/state-machin
 from __future__ import annotations
 
 import json
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from itertools import pairwise
@@ -33,6 +34,8 @@ _RESPONSE = Struct(">BBQQQ")
 """The format and the ``Extent``. The digests of the ranges and then of the disputes follow, with -1 for none."""
 _FAN_OUT = 32
 """The most parts into which one heartbeat divides a range. BLOCK must be a power of it."""
+_MAX_LAG_TIMEOUTS = 3
+"""The election timeouts by which a peer's state machine may trail the leader's, including two comparisons."""
 
 Disputes = tuple[Dispute, ...]
 
@@ -149,11 +152,18 @@ class PeerComparison:
         self._sent: Disputes = ()  # likewise
         self._sent_since = -inf  # since when the requests have carried these disputes
         self._next_at = -inf
+        self._covered = -1  # the peer's checked index if the request in flight finds no difference
+        self._own_progress: deque[tuple[float, int]] = deque()  # recent times and applied indexes
 
     def request(self, now: float) -> bytes:
         """Return the request for the next heartbeat, or nothing if none is due."""
-        if now < self._next_at and self._suspect is None and not self._check.disputes:
+        is_due = now >= self._next_at or now < self._replication.awaited_until
+        if not is_due and self._suspect is None and not self._check.disputes:
             return b""
+        self._raise_required_index(now)
+        self._covered = -1
+        if self._extent is not None and self._suspect is None:
+            self._covered = min(self._extent.end, self._replication.acked_index)
         self._next_at = now + self._node.config.heartbeat_timeout / 4
         disputes = self._review(now) if self._check.disputes else ()
         if disputes != self._sent:
@@ -166,22 +176,36 @@ class PeerComparison:
         header = _REQUEST.pack(_FORMAT, self._node.fsm.outcomes.scheme, len(bounds))
         return header + pack(f">{len(bounds)}Q", *bounds) + _encode(disputes)
 
-    def finish(self, response: bytes) -> None:
-        """Process the response to the latest request. It is empty if the peer failed or does not take part."""
-        sent, bounds = self._sent, self._bounds
+    def finish(self, response: bytes | None) -> None:
+        """Process the response to the latest request: None if it failed, empty if the peer does not take part."""
+        sent, bounds, replication = self._sent, self._bounds, self._replication
         self._suspect = self._extent = None
+        if response is None:
+            return
         ranges = max(len(bounds) - 1, 0)
         if len(response) != _RESPONSE.size + 8 * (ranges + len(sent)) or response[0] != _FORMAT:
+            replication.checked_index = inf
             return
         extent = Extent(*_RESPONSE.unpack_from(response)[1:])
         if extent.scheme != self._node.fsm.outcomes.scheme:
+            replication.checked_index = extent.end
             return
         self._extent = extent
         values = unpack_from(f">{ranges + len(sent)}q", response, _RESPONSE.size)
         digests = [None if value < 0 else value for value in values]
         if sent:
             self._record({d[:2]: digest for d, digest in zip(sent, digests[ranges:], strict=True)})
-        self._compare(extent, bounds, digests[:ranges])
+        is_equal = self._compare(extent, bounds, digests[:ranges])
+        replication.checked_index = min(self._covered, extent.end) if is_equal else -1
+
+    def _raise_required_index(self, now: float) -> None:
+        """Require the state that the leader had a moment ago. Under load, no peer has the current one."""
+        history, progress, replication = self._node.fsm.outcomes, self._own_progress, self._replication
+        progress.append((now, history.end))
+        index = history.start
+        while now - progress[0][0] > _MAX_LAG_TIMEOUTS * self._node.config.election_timeout:
+            index = max(index, progress.popleft()[1])
+        replication.required_index = max(replication.required_index, index)
 
     def _review(self, now: float) -> Disputes:
         """Return the current disputes, and stop waiting for members that have not responded in time."""
@@ -213,20 +237,22 @@ class PeerComparison:
             lambda known: [d.with_digest(peer, digests.get(d[:2], d.digests.get(peer))) for d in known]
         )
 
-    def _compare(self, peer: Extent, bounds: Sequence[int], digests: Sequence[int | None]) -> None:
-        """Find the first range that differs, and narrow it down further or open a dispute about it."""
+    def _compare(self, peer: Extent, bounds: Sequence[int], digests: Sequence[int | None]) -> bool:
+        """Return whether all ranges are equal. Narrow down the first that differs, or open a dispute about it."""
         history = self._node.fsm.outcomes
         for (after, last), digest in zip(pairwise(bounds), digests, strict=True):
             own = history.digest(after, last)
             if own is None or digest is None or after < peer.start:
-                return  # A restart, a restore or the passage of time has changed an extent. Start over.
+                return False  # A restart, a restore or the passage of time has changed an extent. Start over.
             if own != digest:
                 is_exact = after >= max(history.extent().exact_from, peer.exact_from)
                 if last - after > (1 if is_exact else BLOCK):
                     self._suspect = (after, last)
                 else:
                     self._open(Dispute(after + 1, last, {self._replication.peer.id: digest}))
-                return
+                    self._replication.differs_at = last
+                return False
+        return True
 
     def _open(self, dispute: Dispute) -> None:
         pair = (self._node.id, self._replication.peer.id)

@@ -100,14 +100,23 @@ class PeerReplication:
             (``Runtime.through_sleep``). Written by the heartbeat thread.
         is_released: Whether the peer knows that its lease grant is no longer needed. Written by the heartbeat
             thread.
+        checked_index: The index up to which the peer has applied the log with no sign of other outcomes. It is
+            -1 while that is unknown, and infinity if the peer does not report it. Written by the heartbeat
+            thread, like the next two.
+        required_index: The ``checked_index`` below which the peer's state machine is too far behind.
+        differs_at: An index at which the peer's outcome has differed from the leader's, or 0.
+        awaited_until: Until when the main thread wants prompt updates of ``checked_index``.
     """
 
     __slots__ = (
         "_alive",
         "acked_commit",
         "acked_index",
+        "awaited_until",
         "awaits_commit",
+        "checked_index",
         "contact",
+        "differs_at",
         "in_flight",
         "in_flight_bytes",
         "is_foreign",
@@ -118,6 +127,7 @@ class PeerReplication:
         "match_index",
         "next_index",
         "peer",
+        "required_index",
         "state",
     )
 
@@ -137,6 +147,10 @@ class PeerReplication:
         self.contact = now  # Gives a new leader one check_quorum_timeout to reach the peer.
         self.lease_granted_until = -inf
         self.is_released = False
+        self.checked_index: float = -1
+        self.required_index = leadership.commit_index
+        self.differs_at = 0
+        self.awaited_until = -inf
         self._alive = True
 
     @property

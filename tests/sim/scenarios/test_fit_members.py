@@ -1,0 +1,147 @@
+"""Only a member that has applied the state and has not diverged is promoted or given leadership."""
+
+from __future__ import annotations
+
+import pytest
+
+from pyraft import FSM, Config, NotAppliedError, OutcomeUnknownError, TransferFailedError
+from pyraft.testing import SimCluster
+
+QUICK = Config(
+    heartbeat_timeout=0.2,
+    election_timeout=0.2,
+    leader_lease_timeout=0.1,
+    leader_priority_delay=2,
+    trailing_logs=0,
+)
+
+
+class Counter(FSM):
+    def __init__(self):
+        self.value, self.hook = 0, lambda: None
+
+    def apply(self, log):
+        self.hook()
+        self.value += 1
+
+    def snapshot(self):
+        return b"%d" % self.value
+
+    digest = snapshot
+
+    def restore(self, source):
+        self.hook()
+        self.value = int(source.read())
+
+
+@pytest.fixture
+def cluster():
+    with SimCluster(3, 1, Counter, QUICK) as cluster:
+        cluster.checker.expects_divergence = True
+        cluster.apply(b"first")
+        cluster.run(0.5)
+        yield cluster
+
+
+def roles(cluster):
+    leader = cluster.leader()
+    return leader, *[server for server in cluster.servers.values() if server is not leader]
+
+
+def addresses(*servers):
+    return {server.id: server.address for server in servers}
+
+
+def reject():
+    raise ValueError("unknown command")
+
+
+def stall(server):
+    """Block the server's state machine until the returned signal is set."""
+    signal = server.raft._runtime.signal()
+    server.fsm.hook = lambda: signal.wait(60)
+    return signal
+
+
+def make_unfit(cluster, server, fault):
+    if fault == "state":
+        server.fsm.value += 1
+        cluster.leader().raft.verify_state(4).result(5)
+    elif fault == "results":
+        server.fsm.hook = reject
+    else:
+        stall(server)
+    cluster.apply(b"second")
+    cluster.run(1)
+
+
+def promote(cluster, server, call):
+    raft = cluster.leader().raft
+    if call == "add_voter":
+        return raft.add_voter(server.id, server.address)
+    return raft.change_members(addresses(server))
+
+
+calls = pytest.mark.parametrize("call", ["add_voter", "change_members"])
+faults = pytest.mark.parametrize("fault", ["state", "results", "stalled"])
+
+
+@calls
+def test_a_server_is_promoted_only_after_it_has_loaded_the_snapshot(cluster, call):
+    cluster.leader().raft.snapshot().result(5)
+    new = cluster.add_server()
+    loaded = stall(new)
+    change = promote(cluster, new, call)
+    cluster.run(4)
+    assert not cluster.checker.members.is_voter(new.id)
+
+    loaded.set()
+    change.result(10)
+    assert cluster.checker.members.is_voter(new.id)
+
+
+@calls
+def test_a_server_with_other_results_is_not_promoted(cluster, call):
+    new, before = cluster.add_server(), cluster.checker.members.voters
+    new.fsm.hook = reject
+    with pytest.raises((NotAppliedError, OutcomeUnknownError), match=f"{new.id} .*diverged"):
+        promote(cluster, new, call).result(10)
+    assert cluster.checker.members.voters == before
+    cluster.leader().raft.add_voter(new.id, new.address, force=True).result(5)
+
+
+@calls
+def test_a_server_that_reports_no_outcomes_is_promoted(cluster, call):
+    new = cluster.add_server()
+    new.raft._node.context.outcome_check.respond = lambda request: b""
+    promote(cluster, new, call).result(10)
+
+
+@faults
+def test_an_unfit_voter_is_not_given_leadership(cluster, fault):
+    leader, unfit, healthy = roles(cluster)
+    unfit.settings = {"leader_priority": 1}
+    cluster.crash(unfit)
+    cluster.restart(unfit)
+    cluster.run(0.5)
+    make_unfit(cluster, unfit, fault)
+    cluster.run(3)
+    assert cluster.leader() is leader
+
+    with pytest.raises(TransferFailedError, match=r"diverged|has not applied"):
+        leader.raft.leadership_transfer(unfit.id).result(5)
+    leader.raft.leadership_transfer().result(5)
+    assert cluster.leader() is healthy
+
+
+@faults
+def test_the_cluster_is_not_left_to_an_unfit_voter_which_can_be_replaced(cluster, fault):
+    leader, unfit, healthy = roles(cluster)
+    make_unfit(cluster, unfit, fault)
+    with pytest.raises(NotAppliedError, match=r"diverged|has not applied"):
+        leader.raft.change_members(addresses(unfit), 3).result(10)
+
+    new = cluster.add_server()
+    leader.raft.change_members(addresses(unfit, healthy, new)).result(10)
+    assert cluster.leader() is not unfit
+    healthy.raft.change_members(addresses(healthy, new)).result(10)
