@@ -202,7 +202,7 @@ def set_voters(options: Namespace) -> int:
     if not voters:
         raise ExitError(USAGE, "the list of voters is empty; check for an unset variable")
     try:
-        steps = ClusterClient(options).post_idempotent(
+        steps, obstacles = ClusterClient(options).post_idempotent(
             "/v1/members?dry_run=true" if options.dry_run else "/v1/members",
             json.dumps(voters).encode(),
             _decode_steps,
@@ -219,9 +219,17 @@ def set_voters(options: Namespace) -> int:
         raise ExitError(UNKNOWN, f"{error}. Repeat the command to continue") from error
     if options.json:
         print_json({"steps": steps, "done": not options.dry_run})
+    else:
+        for number, step in enumerate(steps, 1):
+            print_out(printable(f"{number}. {step['text']}"))
+    if obstacles:
+        raise ExitError(
+            NOT_APPLIED,
+            f"this plan would be rejected now: {printable('; '.join(obstacles))}. Check that each new server is "
+            "running and that its address is correct. Nothing was changed",
+        )
+    if options.json:
         return SUCCESS
-    for number, step in enumerate(steps, 1):
-        print_out(printable(f"{number}. {step['text']}"))
     names = printable(", ".join(voters))
     if not steps:
         print_out(f"nothing to do: the voters are {names}")
@@ -230,11 +238,10 @@ def set_voters(options: Namespace) -> int:
     return SUCCESS
 
 
-def _decode_steps(endpoint: Endpoint, response: HttpResponse) -> list[dict[str, str]]:
+def _decode_steps(endpoint: Endpoint, response: HttpResponse) -> tuple[list[dict[str, str]], list[str]]:
     if "steps" not in response.details:
         raise ExitError(USAGE, f"{endpoint} sent an unexpected response; check that it is a pyraft server")
-    steps: list[dict[str, str]] = response.details["steps"]
-    return steps
+    return response.details["steps"], response.details.get("obstacles", [])
 
 
 def move(options: Namespace) -> int:

@@ -35,9 +35,7 @@ class Channel:
         self._node = node
         self.rpc = AppRpc(node, CHANNEL, ("members-call", "members-answer"))
         self.rpc.handler = self._handle
-        self.handlers: dict[str, Callable[[Message], Message]] = {
-            "hello": lambda request: {"priority": node.config.leader_priority}
-        }
+        self.handlers: dict[str, Callable[[Message], Message]] = {"hello": self._on_hello}
 
     def send(self, server: Server, request: Message, seconds: float) -> RaftFuture[bytes]:
         """Send ``request`` and return a future to pass to ``response``."""
@@ -78,6 +76,12 @@ class Channel:
                 return False
             timer.wait(min(remaining, node.config.election_timeout / _POLLS_PER_TIMEOUT, 0.1))
         return True
+
+    def _on_hello(self, request: Message) -> Message:
+        response: Message = {"priority": self._node.config.leader_priority}
+        if self._node.foreign_logs.checksum_mismatch(bytes.fromhex(request.get("lineage", ""))):
+            response["is_foreign"] = True
+        return response
 
     def _handle(self, data: bytes) -> bytes:
         request = json.loads(data)

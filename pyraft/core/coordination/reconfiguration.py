@@ -6,7 +6,7 @@ Each call runs on a ``members-<n>`` thread.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import count
 from math import inf
@@ -38,6 +38,12 @@ _MAX_CONCURRENT = 8
 _GIVE_UP_TIMEOUTS = 10
 """The election timeouts for which a change retries after failures without making progress."""
 _JOIN_SECONDS = 1.0
+
+
+class _Steps(list[MembershipStep]):
+    """The result of a change. A dry run may precede the start of the new servers, so it only lists them."""
+
+    obstacles: Sequence[str] = ()
 
 
 class Reconfigurations:
@@ -115,7 +121,7 @@ class _Reconfiguration:
         self._channel = channel
         self._request: Message = {"kind": "step", "target": target, "dry_run": dry_run, "min_tolerance": None}
         self._deadline = node.runtime.now() + timeout
-        self._steps: list[MembershipStep] = []
+        self._steps = _Steps()
         self._remaining: list[str] = []
         self._may_have_changed = False
         self._hint: Server | None = None  # The leader according to the latest response.
@@ -185,6 +191,7 @@ class _Reconfiguration:
     def _record(self, response: Message) -> None:
         self._request["min_tolerance"] = response["min_tolerance"]
         self._remaining = response["remaining"]
+        self._steps.obstacles = response.get("obstacles", ())
         for step in [MembershipStep(*fields) for fields in response["steps"]]:
             self._may_have_changed |= step.action != "catch_up" and not self._request["dry_run"]
             if step in self._steps and as_change(step) is not None:

@@ -29,6 +29,8 @@ from ...futures import IndexFuture
 from ...transport.base import check_newcomers
 from ..context import NodeContext
 from ..leader.availability import available_members, why_unfit
+from ..leader.peers import check_new_address
+from ..rpc_handlers import committed_position
 from ..rules.membership_plan import as_change, plan_change, spare_voters
 from ..state.events import MembershipRequested, TransferRequested
 from ..state.foreign_logs import FOREIGN_LOG_ADVICE, describe_foreign
@@ -91,11 +93,14 @@ class StepRunner:
         for step in plan.steps:
             if blocker := _find_blocker(step, target, diverged, down, available):
                 raise NotAppliedError(unfit[blocker].reason)
+        if request["dry_run"]:
+            response["obstacles"] = self._rehearse(plan.steps, leadership, current, unreachable)
         if request["dry_run"] or not plan.steps:
             return {**response, "steps": [astuple(step) for step in plan.steps]}
         if unreachable:
             raise NotAppliedError(
-                f"{'; '.join(unreachable)}. Check that each new server is running and that its address is correct"
+                f"{'; '.join(unreachable.values())}. Check that each new server is running and that its "
+                "address is correct"
             )
         done: list[MembershipStep] = []
         for step in plan.steps:
@@ -113,34 +118,74 @@ class StepRunner:
         response["remaining"] = [str(step) for step in plan.steps[len(done) :]]
         return {**response, "steps": [astuple(step) for step in done]}
 
-    def _greet(self, target: Mapping[str, str], current: Configuration) -> tuple[list[str], list[str]]:
+    def _greet(self, target: Mapping[str, str], current: Configuration) -> tuple[list[str], dict[str, str]]:
         """Contact the servers at new addresses and, if this leader must go, its possible successors.
 
         Returns:
-            The successors, best first, and a message for each new address at which nothing responds.
+            The successors, best first, and a message for each new address at which nothing responds, by ID.
+
+        Raises:
+            ForeignLogError: If a server at a new address has the log of another cluster.
         """
         node, timeout = self._node, self._node.config.election_timeout
         known = {server.id: server.address for server in current.servers}
+        hello = {
+            "kind": "hello",
+            "lineage": node.state.log.checksum.encode_prefix(committed_position(node)).hex(),
+        }
         calls = {
-            id: self._channel.send(Server(id, address), {"kind": "hello"}, timeout)
+            id: self._channel.send(Server(id, address), hello, timeout)
             for id, address in target.items()
             if known.get(id) != address or node.id not in target
         }
         self._channel.wait_until(lambda: all(call.done() for call in calls.values()), timeout)
         priorities: dict[str, int] = {}
-        unreachable = []
+        unreachable = {}
         for id, call in calls.items():
             try:
-                priorities[id] = self._channel.response(call)["priority"]
+                response = self._channel.response(call)
             except UnsupportedProtocolError:
                 pass  # It can vote, but as the leader it could not remove this server.
             except RaftError as error:
                 priorities[id] = -1
                 if known.get(id) != target[id]:
-                    unreachable.append(
+                    unreachable[id] = (
                         f"{display_name(id)} ({display_name(target[id])}) is unreachable: {error}"
                     )
+            else:
+                if response.get("is_foreign") and known.get(id) != target[id]:
+                    raise ForeignLogError(
+                        f"{describe_foreign(Server(id, target[id]), node.id)}. {FOREIGN_LOG_ADVICE}"
+                    )
+                priorities[id] = response["priority"]
         return sorted(priorities, key=lambda id: -priorities[id]), unreachable
+
+    def _rehearse(
+        self,
+        steps: Sequence[MembershipStep],
+        leadership: Leadership,
+        current: Configuration,
+        unreachable: Mapping[str, str],
+    ) -> list[str]:
+        """Run the checks that ``steps`` would meet, and return a message for each server that must start first.
+
+        Raises:
+            ConfigError: If a step would be rejected for another reason.
+        """
+        obstacles = list(unreachable.values())
+        for step in steps:
+            member = current.find(step.id)
+            if member is None or step.id in unreachable:
+                continue
+            if step.action == "move":
+                if isinstance(rejection := check_new_address(self._node, member, step.address), ConfigError):
+                    raise rejection
+            elif step.action == "catch_up" and member.address == step.address:
+                try:
+                    self._describe_lag(leadership, step.id)
+                except NotAppliedError as error:
+                    obstacles.append(str(error))
+        return obstacles
 
     def _survey(self, leadership: Leadership, current: Configuration) -> set[str]:
         """Return the members that are available now, after waiting up to an election timeout for each.

@@ -77,7 +77,7 @@ class ForeignLogFilter:
             case AppendEntriesRequest() | InstallSnapshotRequest():
                 reason = self._check_leader(request)
             case RequestVoteRequest() | RequestPreVoteRequest():
-                reason = self._checksum_mismatch(request.lineage)
+                reason = self.checksum_mismatch(request.lineage)
             case _:
                 return None
         if reason is None:
@@ -93,7 +93,7 @@ class ForeignLogFilter:
         if self._rejected == (sender, request.term):
             # Keep rejecting. Otherwise the leader would back up to where the logs match and resend the rest.
             return "its log was already rejected in this term"
-        reason = self._checksum_mismatch(request.lineage)
+        reason = self.checksum_mismatch(request.lineage)
         if reason is None and isinstance(request, AppendEntriesRequest):
             reason = self._entry_mismatch(request)
         # A stale leader may legitimately lack committed entries.
@@ -106,7 +106,8 @@ class ForeignLogFilter:
                 self._state.leader = None
         return reason
 
-    def _checksum_mismatch(self, lineage: bytes) -> str | None:
+    def checksum_mismatch(self, lineage: bytes) -> str | None:
+        """Describe where ``lineage`` contradicts the local log, if it does. May be called from any thread."""
         if not lineage:
             return None
         log = self._state.log

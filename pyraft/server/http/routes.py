@@ -395,7 +395,10 @@ async def _set_voters(gateway: Gateway, request: Request, name: str) -> Response
     except (QuorumLossError, EnqueueTimeoutError, OutcomeUnknownError) as error:
         status = 504 if isinstance(error, OutcomeUnknownError) else 503
         raise HttpError(status, to_cli_advice(str(error)), stopped=True) from error
-    return json_response(200, {"steps": [{**asdict(step), "text": str(step)} for step in steps]})
+    body = {"steps": [{**asdict(step), "text": str(step)} for step in steps]}
+    if obstacles := getattr(steps, "obstacles", None):
+        body["obstacles"] = obstacles
+    return json_response(200, body)
 
 
 def _parse_voters(body: bytes) -> dict[str, str]:

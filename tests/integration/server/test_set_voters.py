@@ -65,3 +65,25 @@ def test_a_standby_server_rejects_the_request_without_waiting_for_a_leader(tmp_p
         response = send_http(server, "POST", "/v1/members?timeout=1", b'{"n4": "127.0.0.1:%d"}' % port)
     assert (response.status, "stopped" in response.json) == (503, False)
     assert "n4 is not a member of a cluster yet" in response.json["error"]
+
+
+def dry_run(server, voter):
+    return main(["members", "set", voter, "--servers", server.clients, "--dry-run"])
+
+
+def test_a_dry_run_prints_but_does_not_approve_a_plan_with_an_unreachable_server(server, capsys):
+    (port,) = free_ports(1)
+    assert dry_run(server, f"n2=127.0.0.1:{port}") == 3
+    output = capsys.readouterr()
+    assert "1. add n2" in output.out
+    assert f"n2 (127.0.0.1:{port}) is unreachable" in output.err
+
+
+def test_a_dry_run_rejects_a_server_of_another_cluster(server, tmp_path, capsys):
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    with Server(
+        tmp_path, id="n2", address=address, clients="127.0.0.1:0", bootstrap={"n2": address}
+    ) as other:
+        other.raft.wait_for_leader(30)
+        assert dry_run(server, f"n2={address}") != 0
+    assert "belongs to another cluster" in capsys.readouterr().err

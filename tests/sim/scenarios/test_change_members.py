@@ -131,6 +131,26 @@ def test_a_server_that_is_not_running_can_be_planned_for_but_not_added(cluster):
     assert cluster.checker.members == before
 
 
+@pytest.mark.parametrize("dry_run", [True, False])
+def test_a_voter_cannot_move_to_an_empty_disk(cluster, dry_run):
+    leader, other, moved = roles(cluster)
+    cluster.crash(moved)
+    impostor = cluster.add_server()
+    context = impostor.raft._node.context
+    context.id, context.header = moved.id, replace(context.header, id=moved.id)
+    target = {**addresses(leader, other), moved.id: impostor.address}
+    with pytest.raises(ConfigError, match="has an empty disk"):
+        leader.raft.change_members(target, dry_run=dry_run).result(10)
+
+
+def test_a_dry_run_names_a_non_voter_that_is_down(cluster):
+    leader, down = cluster.leader(), cluster.add_server()
+    leader.raft.add_nonvoter(down.id, down.address).result(5)
+    cluster.crash(down)
+    plan = leader.raft.change_members(addresses(leader, down), dry_run=True).result(5)
+    assert f"{down.id} cannot catch up" in plan.obstacles[0]
+
+
 def test_a_target_without_a_quorum_is_rejected(cluster):
     leader, _, paused = roles(cluster)
     cluster.freeze(paused)
