@@ -591,6 +591,7 @@ class Gateway:
             "max_cluster_version": INITIAL_VERSION if self.versions is None else MAX_VERSION,
             **dict(zip(("class_version", "max_class_version"), class_versions(self.fsm), strict=True)),
             "has_store": self.store is not None,
+            "is_store": self._sole_store is not None,
             "problems": [to_cli_advice(text) for text in (*status.problems, *about.get("problems", ()))],
             "diverged": sorted({id for report in status.divergences for id in report.members}),
             "unreachable": {id: to_cli_advice(text) for id, text in unreachable.items()},

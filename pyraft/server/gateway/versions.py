@@ -283,10 +283,12 @@ class ClusterVersions:
         A server that does not respond is added, because it may be started later.
 
         Raises:
-            ConfigError: Through the future, if a server reports a version that is too low.
+            ConfigError: Through the future, if a server reports a version that is too low, or lacks the
+                cluster's state machine.
         """
         version, others = self.current, [id for id in addresses if id != self._id]
-        if version == INITIAL_VERSION or not others:
+        is_custom = not is_store(self._sessions)
+        if (version == INITIAL_VERSION and not is_custom) or not others:
             return add()
         probes = {id: self._probe(id, addresses[id]) for id in others}
 
@@ -300,6 +302,12 @@ class ClusterVersions:
                         f"supports only version {supported}. Upgrade pyraft on that server"
                     )
                 about = _description(probe)
+                # Comparing results misses this if the leader has applied no command since it started.
+                if is_custom and about and about.get("is_store"):
+                    raise ConfigError(
+                        f"cannot add {id!r}: the cluster has its own state machine, but the server at {address!r} "
+                        "runs the key-value store. Start it with the same fsm (pyraft serve --fsm)"
+                    )
                 if (
                     self._has_side_store
                     and self._sessions.is_store_enabled

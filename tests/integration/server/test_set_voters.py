@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from pyraft import ConfigError
+from pyraft import ConfigError, Replicated
 from pyraft.cli import main
 from pyraft.server import Server
 from tests.support.clusters import eventually
@@ -87,3 +87,19 @@ def test_a_dry_run_rejects_a_server_of_another_cluster(server, tmp_path, capsys)
         other.raft.wait_for_leader(30)
         assert dry_run(server, f"n2={address}") != 0
     assert "belongs to another cluster" in capsys.readouterr().err
+
+
+def test_a_server_without_the_clusters_state_machine_is_rejected(tmp_path, capsys):
+    class Custom(Replicated):
+        pass
+
+    old, new = (f"127.0.0.1:{port}" for port in free_ports(2))
+    with (
+        Server(
+            tmp_path / "n1", id="n1", address=old, clients="127.0.0.1:0", bootstrap={"n1": old}, fsm=Custom()
+        ) as server,
+        Server(tmp_path / "n2", id="n2", address=new, clients="127.0.0.1:0", standby=True),
+    ):
+        assert dry_run(server, f"n2={new}") == 2
+        assert main(["members", "add", "n2", new, "--servers", server.clients]) == 2
+    assert capsys.readouterr().err.count("--fsm") == 2
