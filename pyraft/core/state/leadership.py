@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from math import inf
 
 from ...config import Config
-from ...configuration import Server
+from ...configuration import Server, Suffrage
 from ...messages import AppendEntriesRequest
 
 
@@ -147,7 +147,8 @@ class PeerReplication:
         self.contact = now  # Gives a new leader one check_quorum_timeout to reach the peer.
         self.lease_granted_until = -inf
         self.is_released = False
-        self.checked_index: float = -1
+        # As with ``contact``, a new leader trusts a voter until the first heartbeat has ended.
+        self.checked_index: float = inf if peer.suffrage is Suffrage.VOTER else -1
         self.required_index = leadership.commit_index
         self.differs_at = 0
         self.awaited_until = -inf
