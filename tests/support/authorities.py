@@ -11,16 +11,19 @@ _NEW_KEY = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes
 
 
 class Authority:
-    """A root CA, or an intermediate CA if ``parent`` is given. A root has no keyUsage extension."""
+    """A root CA, or an intermediate CA if ``parent`` is given. Only a strict root has a keyUsage extension."""
 
-    def __init__(self, home: Path, name: str, parent: Authority | None = None) -> None:
+    def __init__(
+        self, home: Path, name: str, parent: Authority | None = None, *, strict: bool = False
+    ) -> None:
         self.home = home / name
         self.home.mkdir()
         self.file, self._key = self.home / "ca.pem", self.home / "ca.key"
         self._chain = b""
         if parent is None:
             files = ["-keyout", str(self._key), "-out", str(self.file)]
-            _openssl("req", "-x509", *_NEW_KEY, *files, "-subj", f"/CN={name}", "-days", "90")
+            usage = ["-addext", "keyUsage=critical,keyCertSign"] if strict else []
+            _openssl("req", "-x509", *_NEW_KEY, *files, *usage, "-subj", f"/CN={name}", "-days", "90")
         else:
             self.file, self._key = parent.issue(name, "basicConstraints=critical,CA:TRUE")
             self._chain = self.file.read_bytes()

@@ -99,7 +99,7 @@ def test_client_http_and_cli_accept_the_same_forms(tmp_path, capsys):
 
 
 def test_https_verifies_the_server_against_the_system_cas(tmp_path, monkeypatch, capsys):
-    ca = Authority(tmp_path, "members")
+    ca = Authority(tmp_path, "members", strict=True)  # From Python 3.13, the default context requires it.
     with running(tmp_path, 1, tls=ca.tls("n1"), rights=RIGHTS) as (server,):
         url = f"https://{server.clients}"
         with Client(url, token="secret", timeout=1) as client, pytest.raises(ReadTimeoutError):
