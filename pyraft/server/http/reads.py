@@ -63,7 +63,7 @@ async def run_queries(
     context = copy_context()
     context.run(QUERY_ABANDONED.set, abandoned)
     results = loop.run_in_executor(None, context.run, gateway.answer_reads, in_time())
-    disconnected = loop.create_task(request.wait_for_disconnect())
+    disconnected: asyncio.Future[Any] = loop.create_task(request.wait_for_disconnect())
     try:
         await asyncio.wait([results, disconnected], timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
     finally:
