@@ -63,3 +63,63 @@ def test_a_released_member_is_unchecked_until_it_is_upgraded(tmp_path, capsys, r
     finally:
         for server in servers:
             server.kill()
+
+
+SQL_APPLICATION = """
+from pyraft.store import SqliteFSM
+
+class Sql(SqliteFSM):
+    def execute(self, log):
+        return [self.db.execute(sql).fetchall() for sql in log.data.decode().split(";")][-1]
+"""
+
+
+@pytest.mark.slow
+def test_sqlite_members_of_two_releases_apply_a_cascading_drop_alike(tmp_path, capsys):
+    ports = free_ports(6)
+    members = dict(zip(IDS, ports[:3], strict=True))
+    released = code_of("f95b1a6c", tmp_path / "old")
+    servers = [
+        Process(tmp_path, id, port, members, released) for id, port in zip(IDS, ports[3:], strict=True)
+    ]
+    current = tmp_path / "new"
+    current.mkdir()
+    (current / "pyraft").symlink_to(PROJECT / "pyraft")
+    for code in released, current:
+        (code / "application.py").write_text(SQL_APPLICATION)
+    family = b"CREATE TABLE p (id PRIMARY KEY); INSERT INTO p VALUES (1); INSERT INTO c VALUES (1)"
+
+    def run(*arguments):
+        capsys.readouterr()
+        return main([*arguments, "--servers", servers[0].clients]), capsys.readouterr().out
+
+    def upgrade(server):
+        server.kill()
+        server.code = current
+        server.start()
+        eventually(lambda: all(map(is_ready, servers)), "the cluster is ready")
+
+    def equal_members():
+        code, output = run("verify", "--json")
+        return code == 0 and sorted(json.loads(output)["digests"])
+
+    for server in servers:
+        server.command += ["--fsm", "application:Sql"]
+        server.start()
+    try:
+        with Client([server.clients for server in servers], timeout=WAIT_TIMEOUT, ttl=WAIT_TIMEOUT) as client:
+            client.apply(b"CREATE TABLE c (p REFERENCES p ON DELETE CASCADE);" + family).result()
+            upgrade(servers[0])
+            upgrade(servers[1])
+            eventually(lambda: run("members", "lead", "n1")[0] == 0, "a new member leads")
+            assert client.apply(b"DROP TABLE p; SELECT * FROM c").result() == []
+            eventually(lambda: equal_members() == ["n1", "n2"], "the old member is left out")
+            eventually(lambda: run("status")[0] == 0, "the cluster is healthy")
+
+            upgrade(servers[2])
+            eventually(lambda: run("status")[1].count("4/4") == 3, "the cluster version rises")
+            assert "the rows of c" in str(client.apply(family + b"; DROP TABLE p").exception())
+            eventually(lambda: equal_members() == list(IDS), "all members are equal")
+    finally:
+        for server in servers:
+            server.kill()
