@@ -405,7 +405,7 @@ class ClientContext:
             )
             if not self.endpoints.record_members_version(response.headers.get("pyraft-members")):
                 self.endpoints.schedule_discovery()  # The server is lagging or was removed.
-            elif response.status == 200:
+            elif response.status == 200 and response.headers.get("pyraft-follow") != "0":
                 members = json.loads(response.body).get("members")
                 self.endpoints.update_members(self._identity_check.without_foreign(members, transport))
                 self.endpoints.verified = self._identity_check.verified

@@ -234,7 +234,7 @@ class Server:
         """Make a started server also serve a Unix socket, without TLS or tokens. Only this user can open it."""
         assert self._app is not None
         app = App(self.raft, self.fsm, gateway=self._app.gateway)
-        app._hints_at_leader = False  # These clients have no credentials for the leader's client port.
+        app._allows_following = False  # These clients have no credentials for the client ports.
         http, listener = _http_server(app, None), _listen_unix(path, self._directory)
         register_listener(listener)
 

@@ -76,7 +76,7 @@ class App:
         if self.gateway.transfers is None:  # Applications that share a gateway also share the transfer limit.
             self.gateway.transfers = BackupStreams(self.gateway.upload_directory)
         self._guard = Authorizer() if guard is None else guard
-        self._hints_at_leader = True
+        self._allows_following = True
         self._budget = MemoryBudget()
         self._watches: Watches | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -190,7 +190,10 @@ class App:
         if not is_authorized:
             return
         response.headers["pyraft-members"] = str(self.gateway.members_index())
-        leader = self.gateway.leader_clients() if self._hints_at_leader else None
+        if not self._allows_following:
+            response.headers["pyraft-follow"] = "0"
+            return
+        leader = self.gateway.leader_clients()
         if leader is not None and leader.isascii() and leader.isprintable():
             response.headers["pyraft-leader"] = leader
 

@@ -85,11 +85,11 @@ def test_ports_use_tls_while_the_sockets_need_no_credentials(start, tmp_path):
 
     for id, port in zip(members, ports, strict=True):
         with Client(f"unix:{tmp_path / id}/member.sock", timeout=WAIT_TIMEOUT) as script:
-            assert [script.add(id).result() for _ in range(20)] == [*range(1, 21)]
-            assert script._context.endpoints.leader is None
-            kill_all(tmp_path / id)
-            assert script.add(id).result() == 21
+            assert script.add(id).result() == 1
+            endpoints = script._context.endpoints
+            script._context._discover_members(endpoints.first())
+            assert [endpoint.is_unix for endpoint in endpoints.all] == [True]
         assert [status(port, "/v1/overview", token, tls=own) for token in ("", "token")] == [401, 200]
         tls = Tls(other.certificate, other.private_key, own.ca)
         with Client(port, tls=tls, follow=False, timeout=WAIT_TIMEOUT) as remote:
-            assert remote.get(id).result().value == b"21"
+            assert remote.get(id).result().value == b"1"
