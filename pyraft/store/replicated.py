@@ -7,10 +7,11 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial, wraps
 from itertools import count
 from threading import RLock
-from types import EllipsisType, FrameType
+from types import EllipsisType, FrameType, FunctionType
 from typing import Any, BinaryIO, ClassVar, Self
 
 from ..configuration import Configuration
@@ -69,6 +70,8 @@ _log = logging.getLogger(__name__)
 
 _ATOMS = (type(None), bool, int, float, str, bytes)
 _direct_calls = count(1)
+_MISSING = object()
+_in_override: ContextVar[bool] = ContextVar("pyraft_in_override", default=False)
 
 
 class UpdateNeededError(Exception):
@@ -197,6 +200,8 @@ class Replicated(FSM):
         if version is not None or previous is not ... or compatible_with is not None:
             schema.declare_version(version, previous, compatible_with)
         _adopt_methods(cls, schema)
+        if schema.previous is not None and base.previous is None:
+            _forward_reads(cls)
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Reject values that a snapshot cannot store, because they would be lost or altered by a restart."""
@@ -255,8 +260,10 @@ class Replicated(FSM):
             except (ValueError, TypeError) as error:
                 raise CorruptStoreError(f"the snapshot is truncated or corrupt: {error}") from error
             attributes = holder._attach()
-            attributes.replace(holder, state)
+            if holder is not self and bookkeeping.older is None:
+                self._attach().replace(self, {})  # Reads must not find the state that this one replaces.
             _set_holder(self, holder)
+            attributes.replace(holder, state)
             bookkeeping.clock, bookkeeping.has_history = clock, True
             drift = describe_drift(type(holder), attributes.initial_types, state)
         if drift:
@@ -319,8 +326,10 @@ class Replicated(FSM):
             schema = self.__pyraft_schema__
             if schema.previous is not None:
                 bookkeeping.previous = _create_previous(schema, schema.previous)
+            attributes = Attributes(self, schema)  # Before reads are forwarded to the older object.
+            if bookkeeping.previous is not None:
                 bookkeeping.older = _holder(bookkeeping.previous)
-            bookkeeping.state = Attributes(self, schema)
+            bookkeeping.state = attributes
         return bookkeeping.state
 
 
@@ -534,6 +543,112 @@ def _check_caller(holder: Replicated, version: int) -> None:
             f"the caller uses class version {version}, but the state has version {schema.version}. Nothing was "
             "changed. Upgrade the caller",
         )
+
+
+# Reads and hooks before the migration
+
+_OWN_NAMES = frozenset(dir(Replicated)) - {"digest", "__dict__"}
+_OVERRIDABLE = frozenset({"apply", "snapshot", "restore", "is_fatal", "store_configuration"})
+
+
+def find_hook(fsm: FSM, name: str) -> Any:
+    """Return the optional method ``name`` of the object that holds the state of ``fsm``, or None."""
+    if isinstance(fsm, Replicated) and class_version(fsm) < fsm.__pyraft_schema__.version:
+        fsm = _holder(fsm)
+    return getattr(fsm, name, None)
+
+
+def _forward_reads(cls: type[Replicated]) -> None:
+    """Make the instances of ``cls`` show the state while an older object holds it.
+
+    This slows down every attribute access, so only classes with a previous version get it. ``__getattr__``
+    would miss the attributes that have a default in the class body.
+    """
+    lookup: Callable[[Any, str], Any] = cls.__getattribute__
+
+    def forward(self: Replicated, name: str) -> Any:
+        if name not in _OWN_NAMES:
+            bookkeeping = lookup(self, "_replicated")
+            if bookkeeping.older is not None and not _in_override.get():
+                with bookkeeping.lock:
+                    if bookkeeping.older is not None:
+                        return _read_unmigrated(self, name, lookup)
+        elif name in _OVERRIDABLE:
+            if name == "store_configuration":
+                return partial(_store_configuration, self, lookup(self, name))
+            if getattr(type(self), name) is not getattr(Replicated, name):
+                return partial(_run_override, lookup(self, name))
+        return lookup(self, name)
+
+    setattr(cls, "__getattribute__", forward)  # noqa: B010
+
+
+def _run_override(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Run ``method`` on its own object, because new code must not change the state before the migration."""
+    token = _in_override.set(True)
+    try:
+        return method(*args, **kwargs)
+    finally:
+        _in_override.reset(token)
+
+
+def _store_configuration(
+    owner: Replicated, own: Callable[..., Any], index: int, configuration: Configuration
+) -> None:
+    Replicated.store_configuration(owner, index, configuration)
+    older = owner._replicated.older
+    if older is None or type(older).store_configuration is Replicated.store_configuration:
+        _run_override(own, index, configuration)
+    else:
+        older.store_configuration(index, configuration)
+
+
+def _read_unmigrated(owner: Replicated, name: str, lookup: Callable[[Any, str], Any]) -> Any:
+    """Return an attribute of ``owner``, or raise an error if only the migration can determine it."""
+    holder, member = _holder(owner), getattr(type(owner), name, None)
+    version = holder.__pyraft_schema__.version
+    is_compatible = owner.__pyraft_schema__.compatible_with <= version
+    if name == "__dict__":
+        return dict(vars(holder))  # A copy, because cached_property writes to it.
+    if name in ("session_ended", "set_limit") and hasattr(
+        holder, name
+    ):  # An application's wrapper may call them.
+        return getattr(holder, name)
+    if callable(member) or isinstance(member, property):
+        # As with queries, the older code is the one that understands the older state.
+        is_plain = isinstance(member, FunctionType | property) and not hasattr(member, MARK)
+        is_shared = (
+            type(getattr(type(holder), name, None)) is type(member) and member is not Replicated.digest
+        )
+        return getattr(holder, name) if is_compatible and is_plain and is_shared else lookup(owner, name)
+    own = _MISSING
+    with suppress(AttributeError):
+        own = lookup(owner, name)
+    if holder._attach().is_state(holder, name):
+        value = getattr(holder, name)
+        if is_compatible or value == own:
+            return value
+    elif not _may_migrate(owner, name, own):
+        return lookup(owner, name)
+    if not owner._replicated.has_history:
+        return lookup(owner, name)
+    kind = type(owner).__name__
+    raise CommandFailedError(
+        MIGRATION_PENDING,
+        f"cannot read {kind}.{name}: the state still has class version {version}. Upgrade all members, and then "
+        f"submit encode_migration({kind}) or any command of that class",
+    )
+
+
+def _may_migrate(owner: Replicated, name: str, initial: Any) -> bool:
+    """Return whether a pending migration may change a new attribute from its ``initial`` value."""
+    for version in range(class_version(owner), owner.__pyraft_schema__.version):
+        use = _object_for(owner, version + 1, "the state").__pyraft_schema__.migration
+        if name in use.written:
+            return True
+        if initial is not _MISSING and (use.is_dynamic or (name in use.read and type(initial) not in _ATOMS)):
+            return True
+    return False
 
 
 # Running calls

@@ -109,6 +109,12 @@ class Attributes:
         """Return the attributes that make up the state of ``owner``."""
         return {**self._modified_class_attributes(), **dict(_instance_attributes(owner))}
 
+    def is_state(self, owner: object, name: str) -> bool:
+        """Return whether ``name`` is in ``current(owner)``, without serializing anything if possible."""
+        if name in dict(_instance_attributes(owner)):
+            return True
+        return name in self._class_defaults and name in self._modified_class_attributes()
+
     def pack_for_digest(self, owner: object) -> bytes:
         """Serialize the current state of ``owner`` in a form that does not reveal whether it was restored.
 

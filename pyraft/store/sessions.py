@@ -42,6 +42,7 @@ from .formats.digests import capture_both, capture_sessions
 from .formats.outcomes import Fallback, comparable_answer, comparable_answers
 from .formats.session_metadata import PREFIX, StoredSessionTable
 from .formats.session_snapshot import InnerSnapshot, has_table, read, wrap_snapshot
+from .replicated import find_hook
 from .semaphores import delay_grants
 from .session_table import CLIENT, MAX_RESULT_BYTES, SILENCE, ResultSlot, SessionState, SessionTable
 from .store import Store
@@ -481,7 +482,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
             if self._journal is not None:
                 self._journal.record_session_end(session, log)
             side.session_ended(session, log)
-        notify = getattr(self.fsm, "session_ended", None)
+        notify = find_hook(self.fsm, "session_ended")
         if notify is not None:
             try:
                 notify(session, log)
@@ -503,7 +504,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
             if self._journal is not None:
                 self._journal.record_limit(name, value)
             return pack_answer(True)
-        set_limit = getattr(self.fsm, "set_limit", None)
+        set_limit = find_hook(self.fsm, "set_limit")
         return pack_answer(bool(set_limit and set_limit(name, value)))
 
     def _switch_version(self, version: int) -> None:

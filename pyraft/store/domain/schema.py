@@ -20,7 +20,14 @@ from types import ModuleType
 from typing import Any
 
 from ...errors import ConfigError
-from ...runtime.introspection import annotations_of, referenced_classes, referenced_objects, signature
+from ...runtime.introspection import (
+    AttributeUse,
+    annotations_of,
+    attribute_use,
+    referenced_classes,
+    referenced_objects,
+    signature,
+)
 from .context import command_context
 from .values import (
     TypeCodec,
@@ -100,6 +107,11 @@ class Schema:
             raise ConfigError(f"compatible_with must be between 1 and {version}, got {compatible_with!r:.80}")
         self.version, self.previous, self.compatible_with = version, previous, compatible_with
         self.is_declared = True
+
+    @cached_property
+    def migration(self) -> AttributeUse:
+        """The attributes that ``migrate`` uses."""
+        return attribute_use(self.cls, "migrate")
 
     @cached_property
     def types(self) -> TypeTable:

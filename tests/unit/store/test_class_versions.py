@@ -1,13 +1,14 @@
 """The class version of a ``Replicated`` object, and its migration."""
 
+from dataclasses import dataclass
 from decimal import Decimal
 from io import BytesIO
 
 import pytest
 
-from pyraft import CommandFailedError, ConfigError, Log, Replicated, command
+from pyraft import CommandFailedError, ConfigError, Configuration, Log, Replicated, command
 from pyraft.fsm import capture_digest
-from pyraft.store import check_command, encode_call, encode_migration
+from pyraft.store import Sessions, check_command, encode_call, encode_migration, extensions
 from pyraft.testing import check_fsm
 from tests.support.shop import TEA, CompatibleShopV2, Shop, ShopV2
 
@@ -174,3 +175,117 @@ def test_attributes_that_are_defined_on_the_class_are_migrated(is_restored):
 
     for copy in fsm, replay(define()[1](), [], fsm.snapshot()):
         assert (copy.total, copy.names, copy.pending) == (1, ["ann"], ["new default"])
+
+
+class Wallet(Replicated):
+    balance = 0
+
+    @command
+    def deposit(self, amount):
+        self.balance += amount
+
+    @property
+    def dollars(self):
+        return self.balance
+
+    def describe(self):
+        return f"${self.balance}"
+
+
+class WalletV2(Wallet, version=2, previous=Wallet, compatible_with=1):
+    RATE = 100
+
+    def __init__(self):
+        self.notes = []
+        self.history = []
+
+    def migrate(self, old):
+        self.balance = old.balance * self.RATE
+        self.record()
+
+    def record(self):
+        self.history.append(self.balance)
+
+    @property
+    def dollars(self):
+        return self.balance // self.RATE
+
+    def describe(self):
+        return f"${self.balance // self.RATE}"
+
+
+DEPOSIT = Log(1, data=encode_call(Wallet.deposit, 5))
+
+
+def test_local_reads_see_the_state_before_the_migration():
+    wallet = replay(WalletV2(), [DEPOSIT])
+    assert (wallet.balance, wallet.dollars, wallet.describe()) == (5, 5, "$5")
+    assert (wallet.notes, wallet.RATE, vars(wallet)) == ([], 100, {"balance": 5})
+    backup = wallet.snapshot()
+
+    wallet.apply(Log(2, data=encode_migration(WalletV2)))
+    assert (wallet.balance, wallet.dollars, wallet.describe()) == (500, 5, "$5")
+
+    wallet.notes.append("newer than the backup")
+    replay(wallet, [], backup)
+    assert (wallet.balance, wallet.notes) == (5, [])
+
+
+def test_local_read_that_needs_the_migration_fails():
+    shop = replay(ShopV3(), LOG[:2])
+    for fsm, name in (shop, "orders"), (shop, "migrated_at"), (replay(WalletV2(), [DEPOSIT]), "history"):
+        with pytest.raises(CommandFailedError, match=f"MigrationPending.*{name}.*encode_migration"):
+            getattr(fsm, name)
+
+
+def test_new_cluster_shows_the_initial_state():
+    shop = ShopV2()
+    shop.store_configuration(1, Configuration())
+    assert (shop.orders, shop.total) == ({}, 0)
+
+
+def test_slots_are_read_before_and_after_the_migration():
+    @dataclass(slots=True)
+    class Slotted(Replicated, version=2, previous=Wallet, compatible_with=1):
+        balance: int = 0
+
+        def migrate(self, old):
+            self.balance += 1
+
+    wallet = replay(Slotted(), [DEPOSIT])
+    assert wallet.balance == 5
+    wallet.apply(Log(2, data=encode_migration(Slotted)))
+    assert replay(Slotted(), [], wallet.snapshot()).balance == 6
+
+
+def test_new_apply_override_does_not_reach_the_older_state():
+    class Clearing(CompatibleShopV2):
+        def apply(self, log):
+            self.orders.clear()
+            self.total += 1
+            return super().apply(log)
+
+    assert replay(Clearing(), LOG[:2]).snapshot() == replay(Shop(), LOG[:2]).snapshot()
+
+
+@pytest.mark.parametrize("hook", ["session_ended", "set_limit", "store_configuration"])
+def test_hooks_run_on_the_version_that_holds_the_state(hook):
+    class First(Replicated):
+        def __init__(self):
+            self.calls = []
+
+    class Second(First, version=2, previous=First):
+        def migrate(self, old):
+            pass
+
+    setattr(First, hook, lambda self, *_: self.calls.append(1))
+    setattr(Second, hook, lambda self, *_: self.calls.append(2))
+    sessions = Sessions(Second())
+    for index in 10, 20:
+        sessions.apply(Log(index, extensions=extensions.open_session(10)))
+        sessions.apply(Log(index + 1, extensions=extensions.end_session(index)))
+        sessions.apply(Log(index + 2, extensions=extensions.set_limit("calls", 1)))
+        sessions.store_configuration(index + 3, Configuration())
+        sessions.apply(Log(index + 4, data=encode_migration(Second)))
+
+    assert sessions.fsm.calls == [1, 2]
