@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ast
 import inspect
+import logging
 import re
 import sys
 import typing
@@ -23,6 +24,7 @@ from ...errors import ConfigError
 from ...runtime.introspection import (
     AttributeUse,
     annotations_of,
+    assigned_attributes,
     attribute_use,
     referenced_classes,
     referenced_objects,
@@ -41,6 +43,8 @@ from .values import (
 )
 
 Types = Iterable[type | TypeCodec[Any]] | Mapping[str, type | TypeCodec[Any]]
+
+_log = logging.getLogger(__name__)
 
 _DOTTED_NAME = re.compile(r"[^\W\d][\w.]*")
 
@@ -107,6 +111,41 @@ class Schema:
             raise ConfigError(f"compatible_with must be between 1 and {version}, got {compatible_with!r:.80}")
         self.version, self.previous, self.compatible_with = version, previous, compatible_with
         self.is_declared = True
+        if previous is not None and "migrate" not in vars(self.cls):
+            self._check_inherited_migration()
+
+    def _check_inherited_migration(self) -> None:
+        """Reject or report a ``migrate`` that an earlier version has already run.
+
+        It cannot be skipped, because a log may contain the repetition, and older releases would still run it.
+        """
+        migrate = getattr(self.cls, "migrate", None)
+        users = {
+            base.__pyraft_schema__.version: base.__name__
+            for base in self.cls.__mro__[1:]
+            if hasattr(base, "__pyraft_schema__") and getattr(base, "migrate", None) is migrate
+        }
+        # Version 1 has nothing to migrate, so a method that it defines is meant for all later versions.
+        if (
+            not users
+            or users.keys() & {1, self.version}
+            or getattr(self.previous, "migrate", migrate) is not migrate
+        ):
+            return
+        name, base, use = self.cls.__name__, users[min(users)], self.migration
+        problem = (
+            f"{name} inherits migrate from {base}, so that migration would run again for version {self.version}. "
+            f"If a cluster has already reached version {self.version}, or the repetition is intended, add "
+            f"'migrate = {base}.migrate' to {name}, and correct any damage in a later version. Otherwise define "
+            "migrate(self, old), which may be empty"
+        )
+        resets = any(object not in kinds for kinds in assigned_attributes([migrate])[0].values())
+        if resets or use.may_mutate or use.is_dynamic or use.read & use.written:
+            raise ConfigError(problem)
+        if (
+            use.written
+        ):  # Computing attributes from others again is usually harmless, and released programs do it.
+            _log.warning("%s", problem)
 
     @cached_property
     def migration(self) -> AttributeUse:

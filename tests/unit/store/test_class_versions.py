@@ -289,3 +289,56 @@ def test_hooks_run_on_the_version_that_holds_the_state(hook):
         sessions.apply(Log(index + 4, data=encode_migration(Second)))
 
     assert sessions.fsm.calls == [1, 2]
+
+
+def convert(self, old):
+    self.balance *= 100
+
+
+def convert_items(self, old):
+    for name in self.balances:
+        self.balances[name] *= 100
+
+
+def append(self, old):
+    self.history.append("migrated")
+
+
+def reset(self, old):
+    self.bonus = 0
+
+
+@pytest.mark.parametrize("function", [convert, convert_items, append, reset, WalletV2.migrate])
+def test_inherited_migration_that_would_change_the_state_again_is_rejected(function):
+    class Second(Wallet, version=2, previous=Wallet):
+        migrate = function
+
+    with pytest.raises(ConfigError, match=r"Third inherits.*migrate = Second\.migrate"):
+
+        class Third(Second, version=3, previous=Second): ...
+
+
+def test_declared_repetition_replays_a_migration_that_was_inherited():
+    class Third(WalletV2, version=3, previous=WalletV2):
+        migrate = WalletV2.migrate
+
+    assert replay(Third(), [DEPOSIT, Log(2, data=encode_migration(Third))]).balance == 50_000
+
+
+def test_migration_that_is_empty_or_only_derives_attributes_may_be_inherited(caplog):
+    class Second(Wallet, version=2, previous=Wallet):
+        def migrate(self, old):
+            pass
+
+    class Third(Second, version=3, previous=Second): ...
+
+    assert not caplog.text
+
+    class Fourth(Third, version=4, previous=Third):
+        def migrate(self, old):
+            self.cents = sum(100 for _ in range(old.balance))
+
+    class Fifth(Fourth, version=5, previous=Fourth): ...
+
+    assert "Fifth inherits" in caplog.text
+    assert replay(Fifth(), [DEPOSIT, Log(2, data=encode_migration(Fifth))]).cents == 500
