@@ -155,12 +155,21 @@ class Schema:
     @cached_property
     def types(self) -> TypeTable:
         """All types that the class can encode or raise."""
+        return self._find_types(ignored=())
+
+    @cached_property
+    def _layout_types(self) -> TypeTable:
+        # Python 3.14 compiles annotations into a function, which also names the types of class variables. They
+        # stay in ``types``, because a snapshot may contain them.
+        return self._find_types(ignored=("__annotate__", "__annotate_func__"))
+
+    def _find_types(self, ignored: tuple[str, ...]) -> TypeTable:
         table = TypeTable(self.cls.__name__)
         for name, item in self._registered:
             if isinstance(item, TypeCodec):
                 table.codecs.setdefault(item.cls, item)
             table.add(item.cls if isinstance(item, TypeCodec) else item, name)
-        named = [item for base in self.cls.__mro__ for item in vars(base).items()]
+        named = [item for base in self.cls.__mro__ for item in vars(base).items() if item[0] not in ignored]
         members = [member for name, member in named if name != "migrate"]
         pending = [
             *table.names,
@@ -169,17 +178,17 @@ class Schema:
             *filter(is_record_type, map(type, members)),
         ]
         pending += [kind for method in self.methods for kind in self._signature_types(method)]
-        for kind in self._reachable_types(pending):
+        for kind in self._reachable_types(pending, ignored):
             table.add(kind)
         # A migration may name the old class of a type that has kept its name. Only the new class is stored.
         taken = set(table.names.values())
         migrations = [member for name, member in named if name == "migrate"]
-        for kind in self._reachable_types([*referenced_classes(migrations)]):
+        for kind in self._reachable_types([*referenced_classes(migrations)], ignored):
             if default_name(kind) not in taken:
                 table.add(kind)
         return table
 
-    def _reachable_types(self, pending: list[type]) -> Iterator[type]:
+    def _reachable_types(self, pending: list[type], ignored: tuple[str, ...]) -> Iterator[type]:
         """Yield the application's types in ``pending``, and those that their fields and methods name."""
         seen: set[type] = set()
         while pending:
@@ -192,7 +201,9 @@ class Schema:
                 pending += self._attribute_types(kind)
                 if not is_pydantic(kind):
                     # @dataclass(slots=True) creates a second class, whose methods still refer to the first.
-                    named = referenced_classes(vars(kind).values())
+                    named = referenced_classes(
+                        item for name, item in vars(kind).items() if name not in ignored
+                    )
                     pending += [other for other in named if repr(other) != repr(kind)]
 
     @cached_property
@@ -216,7 +227,7 @@ class Schema:
 
     def layout(self) -> list[str]:
         """Describe the fields of the types. Members can compare their states only if these are equal."""
-        names = self.types.names.items() if self.is_typed else ()
+        names = self._layout_types.names.items() if self.is_typed else ()
         return sorted(f"{name}({','.join(fields)})" for kind, name in names if (fields := field_names(kind)))
 
     def _signature_types(self, method: Callable[..., Any]) -> Iterator[type]:

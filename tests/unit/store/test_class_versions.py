@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from decimal import Decimal
 from io import BytesIO
+from typing import ClassVar
 
 import pytest
 
@@ -342,3 +343,20 @@ def test_migration_that_is_empty_or_only_derives_attributes_may_be_inherited(cap
 
     assert "Fifth inherits" in caplog.text
     assert replay(Fifth(), [DEPOSIT, Log(2, data=encode_migration(Fifth))]).cents == 500
+
+
+def test_layout_leaves_out_a_type_that_only_a_class_variable_names():
+    @dataclass
+    class Rate:
+        percent: int
+
+    @dataclass
+    class Item:
+        rates: ClassVar[tuple[Rate, ...]] = ()
+        name: str
+
+    class Catalog(Replicated):
+        rates: ClassVar[tuple[Rate, ...]] = ()
+        items: list[Item]
+
+    assert Catalog.__pyraft_schema__.layout() == ["Item(name)"]
