@@ -9,7 +9,7 @@ from contextlib import suppress
 from dis import Instruction, get_instructions
 from itertools import pairwise
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, NamedTuple
+from typing import Any
 
 _DYNAMIC_NAMES = frozenset({"setattr", "vars", "__dict__"})
 """Code that uses one of these names can assign attributes whose names do not appear in it."""
@@ -92,41 +92,6 @@ def assigned_attributes(members: Iterable[object]) -> tuple[dict[str, set[type]]
                     _stored_type(*instructions[index - 2 : index + 1])
                 )
     return assigned, is_dynamic
-
-
-class AttributeUse(NamedTuple):
-    """What a method does with attributes, of any object.
-
-    Attributes:
-        is_dynamic: Whether it can also use attributes that it does not name.
-        may_mutate: Whether it assigns or deletes an item, or makes a call only for its effect.
-    """
-
-    read: set[str]
-    written: set[str]
-    is_dynamic: bool
-    may_mutate: bool
-
-
-def attribute_use(kind: type, method: str) -> AttributeUse:
-    """Inspect a method of ``kind``, together with the functions and the other methods that it names."""
-    read, written, pending = {method}, set(), [method]
-    is_dynamic = may_mutate = False
-    while pending:
-        name = pending.pop()
-        definitions = [vars(base)[name] for base in kind.__mro__ if name in vars(base)]
-        extends = any(name in code.co_names for code in _reachable_code(definitions[:1]))
-        for code in _reachable_code(definitions if extends else definitions[:1]):
-            is_dynamic |= not _DYNAMIC_NAMES.isdisjoint(code.co_names)
-            for before, step in pairwise(get_instructions(code)):
-                if step.opname in ("STORE_ATTR", "DELETE_ATTR"):
-                    written.add(step.argval)
-                elif step.opname in ("LOAD_ATTR", "LOAD_METHOD") and step.argval not in read:
-                    read.add(step.argval)
-                    pending.append(step.argval)
-                may_mutate |= step.opname in ("STORE_SUBSCR", "STORE_SLICE", "DELETE_SUBSCR")
-                may_mutate |= step.opname == "POP_TOP" and before.opname.startswith("CALL")
-    return AttributeUse(read, written, is_dynamic, may_mutate)
 
 
 def _stored_type(value: Instruction, owner: Instruction, store: Instruction) -> type:

@@ -70,7 +70,6 @@ _log = logging.getLogger(__name__)
 
 _ATOMS = (type(None), bool, int, float, str, bytes)
 _direct_calls = count(1)
-_MISSING = object()
 _in_override: ContextVar[bool] = ContextVar("pyraft_in_override", default=False)
 
 
@@ -548,7 +547,8 @@ def _check_caller(holder: Replicated, version: int) -> None:
 # Reads and hooks before the migration
 
 _OWN_NAMES = frozenset(dir(Replicated)) - {"digest", "__dict__"}
-_OVERRIDABLE = frozenset({"apply", "snapshot", "restore", "is_fatal", "store_configuration"})
+_OVERRIDABLE = frozenset({"apply", "snapshot", "restore", "is_fatal"})
+_OPTIONAL_HOOKS = frozenset({"session_ended", "set_limit"})
 
 
 def find_hook(fsm: FSM, name: str) -> Any:
@@ -571,13 +571,15 @@ def _forward_reads(cls: type[Replicated]) -> None:
             bookkeeping = lookup(self, "_replicated")
             if bookkeeping.older is not None and not _in_override.get():
                 with bookkeeping.lock:
-                    if bookkeeping.older is not None:
-                        return _read_unmigrated(self, name, lookup)
-        elif name in _OVERRIDABLE:
-            if name == "store_configuration":
-                return partial(_store_configuration, self, lookup(self, name))
-            if getattr(type(self), name) is not getattr(Replicated, name):
-                return partial(_run_override, lookup(self, name))
+                    holder = _holder(self)
+                    if holder is not self and _is_forwarded(self, holder, name):
+                        # A copy, because cached_property writes to it.
+                        return dict(vars(holder)) if name == "__dict__" else getattr(holder, name)
+                    return lookup(self, name)
+        elif name == "store_configuration":
+            return partial(_store_configuration, self, lookup(self, name))
+        elif name in _OVERRIDABLE and getattr(type(self), name) is not getattr(Replicated, name):
+            return partial(_run_override, lookup(self, name))
         return lookup(self, name)
 
     setattr(cls, "__getattribute__", forward)  # noqa: B010
@@ -603,51 +605,26 @@ def _store_configuration(
         older.store_configuration(index, configuration)
 
 
-def _read_unmigrated(owner: Replicated, name: str, lookup: Callable[[Any, str], Any]) -> Any:
-    """Return an attribute of ``owner``, or raise an error if only the migration can determine it."""
-    holder, member = _holder(owner), getattr(type(owner), name, None)
-    version = holder.__pyraft_schema__.version
+def _is_forwarded(owner: Replicated, holder: Replicated, name: str) -> bool:
+    """Return whether the older ``holder`` answers a read of ``name``, or raise an error if neither object can."""
+    if name == "__dict__" or name in _OPTIONAL_HOOKS:  # An application's wrapper may call the hooks.
+        return hasattr(holder, name)
+    kind, version = type(owner), holder.__pyraft_schema__.version
     is_compatible = owner.__pyraft_schema__.compatible_with <= version
-    if name == "__dict__":
-        return dict(vars(holder))  # A copy, because cached_property writes to it.
-    if name in ("session_ended", "set_limit") and hasattr(
-        holder, name
-    ):  # An application's wrapper may call them.
-        return getattr(holder, name)
-    if callable(member) or isinstance(member, property):
+    member = getattr(kind, name, None)
+    if isinstance(member, FunctionType | property):
         # As with queries, the older code is the one that understands the older state.
-        is_plain = isinstance(member, FunctionType | property) and not hasattr(member, MARK)
-        is_shared = (
-            type(getattr(type(holder), name, None)) is type(member) and member is not Replicated.digest
+        is_shared = type(getattr(type(holder), name, None)) is type(member)
+        return is_compatible and is_shared and not hasattr(member, MARK) and member is not Replicated.digest
+    is_old_state = holder._attach().is_state(holder, name)
+    if is_old_state and is_compatible:
+        return True
+    if owner._replicated.has_history and (is_old_state or name in owner._attach().initial_types):
+        raise CommandFailedError(
+            MIGRATION_PENDING,
+            f"cannot read {kind.__name__}.{name}: the state still has class version {version}. Upgrade all "
+            f"members, and then submit encode_migration({kind.__name__}) or any command of that class",
         )
-        return getattr(holder, name) if is_compatible and is_plain and is_shared else lookup(owner, name)
-    own = _MISSING
-    with suppress(AttributeError):
-        own = lookup(owner, name)
-    if holder._attach().is_state(holder, name):
-        value = getattr(holder, name)
-        if is_compatible or value == own:
-            return value
-    elif not _may_migrate(owner, name, own):
-        return lookup(owner, name)
-    if not owner._replicated.has_history:
-        return lookup(owner, name)
-    kind = type(owner).__name__
-    raise CommandFailedError(
-        MIGRATION_PENDING,
-        f"cannot read {kind}.{name}: the state still has class version {version}. Upgrade all members, and then "
-        f"submit encode_migration({kind}) or any command of that class",
-    )
-
-
-def _may_migrate(owner: Replicated, name: str, initial: Any) -> bool:
-    """Return whether a pending migration may change a new attribute from its ``initial`` value."""
-    for version in range(class_version(owner), owner.__pyraft_schema__.version):
-        use = _object_for(owner, version + 1, "the state").__pyraft_schema__.migration
-        if name in use.written:
-            return True
-        if initial is not _MISSING and (use.is_dynamic or (name in use.read and type(initial) not in _ATOMS)):
-            return True
     return False
 
 

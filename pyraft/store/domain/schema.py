@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import ast
 import inspect
-import logging
 import re
 import sys
 import typing
@@ -21,15 +20,7 @@ from types import ModuleType
 from typing import Any
 
 from ...errors import ConfigError
-from ...runtime.introspection import (
-    AttributeUse,
-    annotations_of,
-    assigned_attributes,
-    attribute_use,
-    referenced_classes,
-    referenced_objects,
-    signature,
-)
+from ...runtime.introspection import annotations_of, referenced_classes, referenced_objects, signature
 from .context import command_context
 from .values import (
     TypeCodec,
@@ -43,8 +34,6 @@ from .values import (
 )
 
 Types = Iterable[type | TypeCodec[Any]] | Mapping[str, type | TypeCodec[Any]]
-
-_log = logging.getLogger(__name__)
 
 _DOTTED_NAME = re.compile(r"[^\W\d][\w.]*")
 
@@ -115,42 +104,27 @@ class Schema:
             self._check_inherited_migration()
 
     def _check_inherited_migration(self) -> None:
-        """Reject or report a ``migrate`` that an earlier version has already run.
+        """Reject a ``migrate`` that an earlier version has already run.
 
         It cannot be skipped, because a log may contain the repetition, and older releases would still run it.
         """
         migrate = getattr(self.cls, "migrate", None)
         users = {
-            base.__pyraft_schema__.version: base.__name__
-            for base in self.cls.__mro__[1:]
-            if hasattr(base, "__pyraft_schema__") and getattr(base, "migrate", None) is migrate
+            kind.__pyraft_schema__.version: kind.__name__
+            for kind in (*self.cls.__mro__[1:], *getattr(self.previous, "__mro__", ()))
+            if hasattr(kind, "__pyraft_schema__") and getattr(kind, "migrate", None) is migrate
         }
-        # Version 1 has nothing to migrate, so a method that it defines is meant for all later versions.
-        if (
-            not users
-            or users.keys() & {1, self.version}
-            or getattr(self.previous, "migrate", migrate) is not migrate
-        ):
+        earlier = [version for version in users if 1 < version < self.version]
+        # A base of the same version has already passed this check.
+        if not earlier or self.version in users or _names_nothing(migrate):
             return
-        name, base, use = self.cls.__name__, users[min(users)], self.migration
-        problem = (
-            f"{name} inherits migrate from {base}, so that migration would run again for version {self.version}. "
+        name, base = self.cls.__name__, users[min(earlier)]
+        raise ConfigError(
+            f"{name} inherits the migrate of {base}, so that migration would run again for version {self.version}. "
             f"If a cluster has already reached version {self.version}, or the repetition is intended, add "
             f"'migrate = {base}.migrate' to {name}, and correct any damage in a later version. Otherwise define "
             "migrate(self, old), which may be empty"
         )
-        resets = any(object not in kinds for kinds in assigned_attributes([migrate])[0].values())
-        if resets or use.may_mutate or use.is_dynamic or use.read & use.written:
-            raise ConfigError(problem)
-        if (
-            use.written
-        ):  # Computing attributes from others again is usually harmless, and released programs do it.
-            _log.warning("%s", problem)
-
-    @cached_property
-    def migration(self) -> AttributeUse:
-        """The attributes that ``migrate`` uses."""
-        return attribute_use(self.cls, "migrate")
 
     @cached_property
     def types(self) -> TypeTable:
@@ -312,3 +286,11 @@ def _is_application_type(kind: type) -> bool:
 def _is_domain_type(kind: type) -> bool:
     # A named tuple does not count, because the plain encoding accepts it as a list.
     return is_standard_type(kind) or (is_model_type(kind) and not issubclass(kind, tuple))
+
+
+def _names_nothing(function: object) -> bool:
+    """Return whether ``function`` names no attribute, outer variable or inner function, as with ``pass``."""
+    if not inspect.isfunction(function):
+        return False
+    code = function.__code__
+    return not (code.co_names or code.co_freevars or any(map(inspect.iscode, code.co_consts)))

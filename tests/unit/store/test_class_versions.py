@@ -195,16 +195,14 @@ class Wallet(Replicated):
 
 class WalletV2(Wallet, version=2, previous=Wallet, compatible_with=1):
     RATE = 100
+    COINS: ClassVar = [1, 5]
 
     def __init__(self):
-        self.notes = []
         self.history = []
+        self.notes = []
 
     def migrate(self, old):
         self.balance = old.balance * self.RATE
-        self.record()
-
-    def record(self):
         self.history.append(self.balance)
 
     @property
@@ -221,20 +219,21 @@ DEPOSIT = Log(1, data=encode_call(Wallet.deposit, 5))
 def test_local_reads_see_the_state_before_the_migration():
     wallet = replay(WalletV2(), [DEPOSIT])
     assert (wallet.balance, wallet.dollars, wallet.describe()) == (5, 5, "$5")
-    assert (wallet.notes, wallet.RATE, vars(wallet)) == ([], 100, {"balance": 5})
+    assert (wallet.COINS, wallet.RATE, vars(wallet)) == ([1, 5], 100, {"balance": 5})
     backup = wallet.snapshot()
 
     wallet.apply(Log(2, data=encode_migration(WalletV2)))
     assert (wallet.balance, wallet.dollars, wallet.describe()) == (500, 5, "$5")
 
-    wallet.notes.append("newer than the backup")
+    wallet.remark = "newer than the backup"
     replay(wallet, [], backup)
-    assert (wallet.balance, wallet.notes) == (5, [])
+    assert wallet.balance == 5
+    assert not hasattr(wallet, "remark")
 
 
 def test_local_read_that_needs_the_migration_fails():
-    shop = replay(ShopV3(), LOG[:2])
-    for fsm, name in (shop, "orders"), (shop, "migrated_at"), (replay(WalletV2(), [DEPOSIT]), "history"):
+    shop, wallet = replay(ShopV3(), LOG[:2]), replay(WalletV2(), [DEPOSIT])
+    for fsm, name in (shop, "orders"), (shop, "migrated_at"), (wallet, "history"), (wallet, "notes"):
         with pytest.raises(CommandFailedError, match=f"MigrationPending.*{name}.*encode_migration"):
             getattr(fsm, name)
 
@@ -292,25 +291,20 @@ def test_hooks_run_on_the_version_that_holds_the_state(hook):
     assert sessions.fsm.calls == [1, 2]
 
 
-def convert(self, old):
-    self.balance *= 100
+def derive(self, old):
+    self.cents = old.balance * 100
 
 
-def convert_items(self, old):
-    for name in self.balances:
-        self.balances[name] *= 100
+def nested(self, old):
+    (lambda: self.history.clear())()
 
 
-def append(self, old):
-    self.history.append("migrated")
+def decorate(function):
+    return lambda *args: function(*args)
 
 
-def reset(self, old):
-    self.bonus = 0
-
-
-@pytest.mark.parametrize("function", [convert, convert_items, append, reset, WalletV2.migrate])
-def test_inherited_migration_that_would_change_the_state_again_is_rejected(function):
+@pytest.mark.parametrize("function", [WalletV2.migrate, derive, nested, decorate(derive)])
+def test_inherited_migration_is_rejected(function):
     class Second(Wallet, version=2, previous=Wallet):
         migrate = function
 
@@ -323,26 +317,37 @@ def test_declared_repetition_replays_a_migration_that_was_inherited():
     class Third(WalletV2, version=3, previous=WalletV2):
         migrate = WalletV2.migrate
 
-    assert replay(Third(), [DEPOSIT, Log(2, data=encode_migration(Third))]).balance == 50_000
+    class Variant(Third, version=3, previous=WalletV2): ...
+
+    assert replay(Variant(), [DEPOSIT, Log(2, data=encode_migration(Third))]).balance == 50_000
 
 
-def test_migration_that_is_empty_or_only_derives_attributes_may_be_inherited(caplog):
+@pytest.mark.parametrize("base", [object, Replicated])
+def test_migration_of_a_common_base_may_be_inherited_once(base):
+    class Common(base):
+        migrate = derive
+
+    class Second(Common, Wallet, version=2, previous=Wallet): ...
+
+    with pytest.raises(ConfigError, match=r"migrate = Second\.migrate"):
+
+        class Third(Common, Wallet, version=3, previous=Second): ...
+
+
+def test_empty_migration_may_be_inherited():
     class Second(Wallet, version=2, previous=Wallet):
         def migrate(self, old):
             pass
 
     class Third(Second, version=3, previous=Second): ...
 
-    assert not caplog.text
-
     class Fourth(Third, version=4, previous=Third):
         def migrate(self, old):
-            self.cents = sum(100 for _ in range(old.balance))
+            """Keep the state."""
 
     class Fifth(Fourth, version=5, previous=Fourth): ...
 
-    assert "Fifth inherits" in caplog.text
-    assert replay(Fifth(), [DEPOSIT, Log(2, data=encode_migration(Fifth))]).cents == 500
+    assert replay(Fifth(), [DEPOSIT, Log(2, data=encode_migration(Fifth))]).balance == 5
 
 
 def test_layout_leaves_out_a_type_that_only_a_class_variable_names():
