@@ -76,7 +76,7 @@ DISSERTATION = Suite(
         (
             "slow-catch-up-round-accepted",
             "core/leader/membership.py",
-            "if node.runtime.now() - current.started_at < node.config.election_timeout:",
+            "if current.waiting_for or node.runtime.now() - current.started_at < node.config.election_timeout:",
             "if True:",
         ),
         (
@@ -157,7 +157,7 @@ DISSERTATION = Suite(
         (
             "transfer-target-ignores-progress",
             "core/leader/transfer.py",
-            "key=lambda voter: (self._is_responsive(voter.id), self._match_index(voter.id))",
+            "key=self._rank",
             "key=lambda voter: voter.id == 's2'",
         ),
         (
