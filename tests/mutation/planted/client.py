@@ -23,8 +23,9 @@ CLIENT_SESSION = Suite(
         (
             "grant-matched-to-wrong-ticket",
             "client/recipes/grants.py",
-            "            request = self._waiting.pop(grant.ticket, None)\n            if request",
+            "            request = self._waiting.get(grant.ticket)\n            if request",
             "            request = self._waiting.pop(next(iter(self._waiting), 0), None)\n"
+            "            self._waiting.update({grant.ticket: request} if request else {})\n"
             "            if request",
         ),
         (
