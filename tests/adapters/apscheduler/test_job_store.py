@@ -217,6 +217,7 @@ def test_a_shutdown_that_waits_for_a_long_job_does_not_hold_up_other_jobs(start,
     first = start()
     first.add_job(long_job)
     assert has_started.wait(WAIT_TIMEOUT)
+    first.get_jobs()  # This waits for the pass that started the job. APScheduler fails it on a shutdown.
     second = start()
     stopping = threading.Thread(target=first.shutdown)
     stopping.start()
