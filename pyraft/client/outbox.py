@@ -215,9 +215,14 @@ class Outbox:
         return command.session not in ("", self.session)
 
     @property
-    def next_number(self) -> int:
-        """The next sequence number. If no command is in flight, all lower numbers have been applied."""
-        return self._next_number
+    def has_unanswered(self) -> bool:
+        """Whether a command has a sequence number, but no result yet."""
+        return bool(self._numbered)
+
+    @property
+    def first_unanswered(self) -> int:
+        """The lowest sequence number that has no result. All lower numbers have been applied."""
+        return self._numbered[0].number if self._numbered else self._next_number
 
     # ── Session thread only ──
 

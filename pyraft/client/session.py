@@ -7,6 +7,7 @@ The session runs on one thread. It does all I/O through an ``HttpTransport`` and
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from copy import copy
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -57,6 +58,7 @@ class ClientSession:
         alive_until: The time before which the session cannot expire, so that no other client can receive its
             grants. It refers to the suspend-aware clock, ``Runtime.through_sleep``.
         is_close_confirmed: Whether a server responded to the final request to close the session.
+        has_grants: Returns whether the client holds a lock or a queue item.
     """
 
     def __init__(
@@ -79,6 +81,7 @@ class ClientSession:
         self.path = ""
         self.alive_until = -inf
         self.is_close_confirmed = False
+        self.has_grants: Callable[[], bool] = lambda: False
         self._runtime = runtime
         self._transport = transport
         self._endpoints = endpoints
@@ -219,6 +222,13 @@ class ClientSession:
                 return False
             self._keepalive_requested = False
             self._send_batch(batch)
+            is_overdue = self._outbox.has_unanswered and self._runtime.now() >= self._keepalive_at
+            if is_overdue and self.has_grants() and not self._is_done:
+                # A batch may take longer than the ttl to apply, and only a success renews the grants. The quick
+                # response to a keepalive must not shorten the next attempt of the batch.
+                attempt_timeout = copy(self._attempt_timeout)
+                self._send_batch([])
+                self._attempt_timeout = attempt_timeout
         return True
 
     def _open(self) -> None:
@@ -247,7 +257,7 @@ class ClientSession:
     def _send_batch(self, batch: list[Command]) -> None:
         """Send a batch of commands. An empty batch is a keepalive."""
         sent_at, endpoint = self._runtime.through_sleep(), self._retry.endpoint
-        number = batch[0].number if batch else self._outbox.next_number
+        number = batch[0].number if batch else self._outbox.first_unanswered
         data = [self._outbox.encode(command) for command in batch]
         # The fields are the format version, the first sequence number, the lowest number that still
         # awaits a result, the commands, the ttl that identifies the session, and optionally the

@@ -147,6 +147,7 @@ class GrantTracker:
         self._poll_at = -inf
         context.on_alive.append(self._on_session_alive)
         context.on_end.append(self._on_session_end)
+        self._session.has_grants = lambda: bool(self._holds)
         context.held_names = self._held_names
         context.before_close = self._cancel_takes
         self._successors: list[GrantTracker] = []
