@@ -68,6 +68,12 @@ class SimLoop(asyncio.BaseEventLoop):
     def time(self) -> float:
         return self._runtime.clock.read()
 
+    def call_soon_threadsafe(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:
+        # From Python 3.14, the inherited method creates a real lock. Simulated threads never run in parallel.
+        handle = self.call_soon(callback, *args, context=context)
+        self._write_to_self()
+        return handle
+
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         task = super().create_task(coro, **options)
         self._unfinished[task] = None
