@@ -185,7 +185,7 @@ class ReadBatcher:
         # A query runs application code, which may be slow. The server interrupts it at the end of this attempt.
         if any(read.operation[0] == "query" for read in batch):
             limit = max(limit, remaining / 2)
-            fields.append(limit)
+            fields.append(0.95 * limit)  # This leaves time for a response that names the cause.
         body = pack(fields)
         request = HttpRequest("POST", f"/v1/read?timeout={seconds:.3f}", body)
         self._last_error = self._last_error or no_response_yet(endpoint)
