@@ -21,6 +21,7 @@ from typing import Any
 
 from ...configuration import Server
 from ...errors import CommandFailedError, ConfigError, NotAppliedError, RaftError, UnsupportedProtocolError
+from ...fsm import disk_state
 from ...futures import RaftFuture
 from ...log import Log
 from ...raft import Raft
@@ -74,7 +75,7 @@ class ClusterVersions:
         self._responded: set[str] = set()  # The members whose gateway has responded to a probe.
         self._retry_at = -inf
         self._logged_errors: dict[str, str] = {}
-        self._poll_at = runtime.now() + _POLL_SECONDS
+        self._polled_at = runtime.now()
         self._supported_since: dict[int, float] = {}  # Since when all members have supported each version.
         sessions._check_upgrade = self._check_restore
 
@@ -214,7 +215,7 @@ class ClusterVersions:
         """
         self._responded.update(id for id, probe in probes.items() if probe.exception() is None)
         is_needed = self._has_side_store or expected_version(self._sessions) > INITIAL_VERSION
-        if not is_needed or self._raft._state.log.term_at(_FIRST_LEADER_ENTRY) != self._raft.term:
+        if not is_needed or not self._is_first_term:
             return probes
         status = self._raft.status()
         # A follower may have been upgraded during the first term, under a leader of an older release.
@@ -224,6 +225,10 @@ class ClusterVersions:
             absent = ", ".join(sorted(voters - present))
             raise NotAppliedError(f"the leader is waiting for {absent} to report the supported features")
         return {id: probe for id, probe in probes.items() if id in present}
+
+    @property
+    def _is_first_term(self) -> bool:
+        return self._raft._state.log.term_at(_FIRST_LEADER_ENTRY) == self._raft.term
 
     @property
     def _has_side_store(self) -> bool:
@@ -264,9 +269,13 @@ class ClusterVersions:
             max(self._sessions.wanted_version, expected_version(self._sessions)),
             self._runtime.now(),
         )
-        if self.current < MAX_VERSION and now >= self._poll_at:
-            self._poll_at = now + _POLL_SECONDS
-            self._poll_support(now)
+        if self.current < MAX_VERSION:
+            # A new cluster has no release to roll back to. If it waited, a member might go down meanwhile, and
+            # leave its tables without safe drops for as long as that lasts.
+            is_urgent = disk_state(self._sessions) is not None and self._is_first_term
+            if now >= self._polled_at + (_RETRY_SECONDS if is_urgent else _POLL_SECONDS):
+                self._polled_at = now
+                self._poll_support(now, 0 if is_urgent else _ROLLBACK_SECONDS)
         wants_store = self._has_side_store and not self._sessions.is_store_enabled
         if (wanted > self.current or wants_store) and now >= self._retry_at:
             self._retry_at = now + _RETRY_SECONDS
@@ -359,8 +368,8 @@ class ClusterVersions:
     def _probe_all(self, members: Iterable[Server]) -> dict[str, RaftFuture[bytes]]:
         return {member.id: self._probe(member.id) for member in members if member.id != self._id}
 
-    def _poll_support(self, now: float) -> None:
-        """Raise the version if every poll during the rollback period found that all members support it."""
+    def _poll_support(self, now: float, period: float) -> None:
+        """Raise the version if every poll during the rollback ``period`` found that all members support it."""
         try:
             probes = self._probe_all(self._raft.status().configuration.servers)
         except RaftError:  # The server is shut down.
@@ -371,7 +380,7 @@ class ClusterVersions:
             common = min([MAX_VERSION, *(_reported_version(probe) or 0 for probe in probes.values())])
             since = {version: self._supported_since.get(version, now) for version in range(1, common + 1)}
             self._supported_since = since
-            if due := [version for version in since if now - since[version] >= _ROLLBACK_SECONDS]:
+            if due := [version for version in since if now - since[version] >= period]:
                 self.require(max(due))
 
         when_all_done(list(probes.values()), evaluate)
