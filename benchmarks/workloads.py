@@ -169,7 +169,10 @@ def tasks(raft: Any, *, size: int, seconds: float, warm_up: float, clients: int)
         try:
             while not stats.is_stopped:
                 start = clock()
-                await awaitable(call())
+                future = call()
+                if future.done():  # Awaiting it need not yield, and the task that ends the run would starve.
+                    await asyncio.sleep(0)
+                await awaitable(future)
                 stats.counts[number] += 1
                 if stats.is_counting:
                     times.append(clock() - start)

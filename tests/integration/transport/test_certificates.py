@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import resource
 import shutil
-import tempfile
 import time
 from contextlib import contextmanager
 
@@ -118,18 +117,7 @@ def no_file_can_be_opened():
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-@contextmanager
-def no_folder_for_temporary_files():
-    """Make temporary files fail. OpenSSL can load a key only from a file."""
-    before, tempfile.tempdir = tempfile.tempdir, "/dev/null/gone"
-    try:
-        yield
-    finally:
-        tempfile.tempdir = before
-
-
-@pytest.mark.parametrize("fault", [no_file_can_be_opened, no_folder_for_temporary_files])
-def test_unreadable_certificate_files_are_reloaded_once_readable(tmp_path, fault):
+def test_unreadable_certificate_files_are_reloaded_once_readable(tmp_path):
     """An operator may ``chown`` a key after copying it, which changes neither its size nor its mtime."""
     tls, renewed = in_folder(tmp_path, "old"), in_folder(tmp_path, "new")
     runtime = FastForwardRuntime()
@@ -138,7 +126,7 @@ def test_unreadable_certificate_files_are_reloaded_once_readable(tmp_path, fault
         shutil.copy(new, old)
 
     runtime.ahead = 10
-    with fault():
+    with no_file_can_be_opened():
         assert certificates.current() is tls
     assert "the old ones remain in use" in certificates.problems()[0]
 

@@ -131,8 +131,8 @@ MUTANTS = [
     Mutant(
         "restored-store-keeps-its-version",
         "store/sessions.py",
-        "        if self.store is not None:\n            self.store._cluster_version = table.version\n",
-        "",
+        "        self._announce_version()\n\n    def _announce_version",
+        "\n    def _announce_version",
         "a member that skips the entry that raised the cluster version learns it from the snapshot",
         workload="service",
     ),
