@@ -10,13 +10,15 @@ from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 from .files import shared_descriptors
 
 
 def read_only_uri(path: Path) -> str:
     """Return the URI that opens the database at ``path`` for reading only."""
-    return f"{path.as_uri()}?mode=ro"
+    # On Python 3.14, Path.as_uri() imports modules, which a server's threads must not do.
+    return f"file://{quote(bytes(path))}?mode=ro"
 
 
 def configure_reader(connection: sqlite3.Connection, configure: Callable[[sqlite3.Connection], None]) -> None:

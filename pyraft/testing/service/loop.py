@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVarTuple
 
 from ...runtime.waiters import new_loop_waiter
 from ...server.http.deadlines import _new_deadlines
 from ..sim.line_preemption import never_preempt
 from ..sim.runtime import SimRuntime, SimSignal
 from ..sim.tasks import Killed, SimulationError, TaskWorker
+
+Ts = TypeVarTuple("Ts")
 
 never_preempt(new_loop_waiter, _new_deadlines)  # Both cache objects for the event loops of all runs.
 
@@ -68,7 +71,9 @@ class SimLoop(asyncio.BaseEventLoop):
     def time(self) -> float:
         return self._runtime.clock.read()
 
-    def call_soon_threadsafe(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:
+    def call_soon_threadsafe(
+        self, callback: Callable[[*Ts], object], *args: *Ts, context: Any = None
+    ) -> asyncio.Handle:
         # From Python 3.14, the inherited method creates a real lock. Simulated threads never run in parallel.
         handle = self.call_soon(callback, *args, context=context)
         self._write_to_self()

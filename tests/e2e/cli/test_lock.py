@@ -187,7 +187,7 @@ def test_lock_is_held_until_a_step_has_finished_handling_sigterm(server, setup):
 signal.signal(signal.SIGTERM, lambda *_: os.write(1, b"terminating\\n"))
 signal.signal(signal.SIGUSR1, lambda *_: sys.exit())
 print(os.getpid(), os.getppid(), flush=True)
-time.sleep(100)"""
+for _ in range(1000): time.sleep(0.1)  # A signal just before a sleep is handled only after it."""
     with start(server, "slow", "--", *script(step)) as process:
         pid, shell = process.stdout.readline().split()
         process.terminate()

@@ -85,6 +85,7 @@ def test_broken_pipe_does_not_change_the_exit_code(monkeypatch):
     with proxy(200, body=json.dumps(STATUS).encode()) as address, broken_pipe() as output:
         monkeypatch.setattr("sys.stdout", output)
         assert main(["status", "--servers", address]) == 1
+    monkeypatch.undo()  # From Python 3.14, argparse inspects stdout, which is now closed.
     with broken_pipe() as output:
         monkeypatch.setattr("sys.stderr", output)
         assert main(["get", ""]) == 2

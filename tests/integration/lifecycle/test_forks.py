@@ -80,33 +80,35 @@ def leave(how):
     if how == "status": sys.exit(3)
     if how == "exception": raise KeyError("mine")
 
+from contextlib import contextmanager
+
+@contextmanager
+def child_exits():  # It must not return to the event loop, which hangs after a fork on Python 3.14.
+    parent = os.getpid()
+    try: yield
+    except SystemExit as error: os._exit(error.code)
+    except KeyError as error: os._exit(4)
+    except BaseException: os._exit(9)
+    if os.getpid() != parent: os._exit(5)
+
 def in_with(how):
-    with raft:
+    with child_exits(), raft:
         child = os.fork()
         if not child: leave(how)
         else: return status_of(child)
 
 async def in_async_with(how):
-    async with raft:
-        child = os.fork()
-        if not child: leave(how)
-        else: return status_of(child)
-
-def caught(call):
-    parent = os.getpid()
-    try:
-        found = call()
-    except SystemExit as error: os._exit(error.code)
-    except KeyError as error: os._exit(4)
-    except BaseException: os._exit(9)
-    if os.getpid() != parent: os._exit(5)
-    return found
+    with child_exits():
+        async with raft:
+            child = os.fork()
+            if not child: leave(how)
+            else: return status_of(child)
 
 for how in ("status", "exception", "end"):
     raft = open_server()
-    print(how, caught(lambda: in_with(how)))
+    print(how, in_with(how))
     raft = open_server()
-    print(how, caught(lambda: asyncio.run(in_async_with(how))))
+    print(how, asyncio.run(in_async_with(how)))
 """
     expected = "status 3\nstatus 3\nexception 4\nexception 4\nend 5\nend 5\n"
     assert run(program, tmp_path) == expected
