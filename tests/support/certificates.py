@@ -12,7 +12,7 @@ def make_tls(home: Path, name: str, days: int = 2) -> Tls:
     """Create a CA and a certificate for 127.0.0.1 and localhost. Skip the test if openssl is missing."""
     ec = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
     ca = ["-keyout", f"{home}/ca.key", "-out", f"{home}/ca.pem", "-subj", f"/CN={name}"]
-    _openssl("req", "-x509", *ec, *ca, "-days", str(days))
+    _openssl("req", "-x509", *ec, *ca, "-days", str(days), "-addext", "keyUsage=critical,keyCertSign")
     _openssl("req", *ec, "-keyout", f"{home}/key.pem", "-out", f"{home}/csr", "-subj", "/CN=server")
     (home / "ext").write_text("subjectAltName=IP:127.0.0.1,DNS:localhost\n")
     sign(home, "cert.pem", days)

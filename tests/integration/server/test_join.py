@@ -36,6 +36,8 @@ def test_server_joins_and_rejoins_with_and_without_its_disk(tmp_path, port):
         (own,) = free_ports(1)
         for home in (tmp_path, tmp_path, tmp_path / "new disk"):
             with member(home, "n2", where, own) as second:
+                # A wiped member may receive its old membership before the leader removes it and adds it again.
+                assert second._joining.join(WAIT_TIMEOUT)
                 eventually(
                     lambda second=second: second.raft.status().configuration.is_voter("n2"),
                     "the server is a voter",
