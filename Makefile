@@ -109,7 +109,8 @@ test-lowest:
 
 # Files are also selected by what they mention, so that a new test cannot be left out.
 NEWEST_PATHS = tests/unit tests/integration/client tests/e2e/embedding tests/project/test_imports.py \
-    tests/sim/smoke/test_digests.py tests/sim/faults/test_request_faults.py
+    tests/sim/smoke/test_digests.py tests/integration/server/test_forked_children.py \
+    tests/integration/server/test_stopping_leader.py
 NEWEST_TOPICS = [Ss]qlite|SQLite|Replicated|support\.(orders|shop)|embed|\bClient\b|ServiceCluster|(server|leader|follower|])\.client\(
 NEWEST_TESTS = $(sort $(shell find $(NEWEST_PATHS) -name 'test_*.py'; \
     grep -rlE '$(NEWEST_TOPICS)' --include='test_*.py' --exclude-dir=adapters tests))
