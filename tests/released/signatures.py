@@ -1,7 +1,7 @@
 """What a user's program can name and call, as plain data.   python tests/released/signatures.py FILE
 
 Writes the API of the ``pyraft`` that Python finds; set PYTHONPATH to the checkout of a release.
-``signatures.json`` pins 2e38a56 and ``signatures-3a9a34c.json`` pins 3a9a34c. Never regenerate them from later code.
+``signatures.json`` pins 2e38a56 and ``signatures-COMMIT.json`` a later release. Never regenerate them from later code.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ MODULES = [
     "pyraft.testing.sim_kv",
     "pyraft.testing.scenario",
     "pyraft.testing.faults",
+    "pyraft.testing.faults.recovering",
     "pyraft.cli",
     "pyraft.client",
     "pyraft.errors",
@@ -45,18 +46,19 @@ MODULES = [
     "pyraft.store.extensions",
     "pyraft.transport.base",
 ]
-DOCUMENTED = {"pyraft.testing.faults.recovering": ["recover"]}
-"""Names that the docs import from modules which are otherwise private."""
 COMMAND_LINES = {"python -m pyraft.testing": "pyraft.testing.__main__", "python -m pyraft": "pyraft.cli"}
 RETURNED = "result of"
 """The section for classes that are not exported. Their names may change, so each is pinned by an access path."""
+IMPORTED = "import * from"
+"""The section for what a module without ``__all__`` imports from the rest of pyraft. Only the names are pinned."""
 PROTOCOL = re.compile(r"__(a?enter|a?exit|await|a?iter|a?next|call|len|contains|(get|set|del)item)__")
 
 
 def everything() -> dict[str, dict[str, Any]]:
     """Describe the whole public API, for pinning."""
-    names = {module: sorted(public_names(importlib.import_module(module))) for module in MODULES} | DOCUMENTED
+    names = {module: sorted(public_names(importlib.import_module(module))) for module in MODULES}
     found = offered({**names, RETURNED: []})
+    found[IMPORTED] = {module: imported for module in MODULES if (imported := imported_names(module))}
     exported = {
         f"{module}:{name}": getattr(sys.modules[module], name) for module in names for name in names[module]
     }
@@ -85,6 +87,8 @@ def offered(released: dict[str, Any]) -> dict[str, dict[str, Any]]:
     for section, names in released.items():
         if section == RETURNED:
             found[section] = {path: describe_result(kinds) for path in names if (kinds := classes_at(path))}
+        elif section == IMPORTED:
+            found[section] = {module: list(exports(module)) for module in names}
         elif section not in COMMAND_LINES:
             exported = exports(section)
             found[section] = {name: describe(exported[name]) for name in names if name in exported}
@@ -173,6 +177,15 @@ def public_names(module: Any) -> list[str]:
         elif isinstance(node, ast.ClassDef | ast.FunctionDef):
             names.append(node.name)
     return [name for name in names if not name.startswith("_")]
+
+
+def imported_names(name: str) -> list[str]:
+    """Return the names that ``from name import *`` provides only because the module imports them from pyraft."""
+    module = sys.modules[name]
+    nodes = ast.parse(inspect.getsource(module)).body
+    imports = [node for node in nodes if isinstance(node, ast.ImportFrom) and node.level]
+    imported = {one.asname or one.name for node in imports for one in node.names}
+    return [] if hasattr(module, "__all__") else sorted(one for one in imported if not one.startswith("_"))
 
 
 def describe(value: Any) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""A cluster still serves every JSON key and metric of the release. New ones may be added."""
+"""A cluster still serves every JSON key and metric of each release. New ones may be added."""
 
 from __future__ import annotations
 
@@ -9,12 +9,19 @@ import pytest
 
 from tests.released.http_keys import collect
 
-RELEASED = json.loads((Path(__file__).parent / "http-3a9a34c.json").read_text())
+RELEASES = [
+    json.loads((Path(__file__).parent / f"http-{commit}.json").read_text())
+    for commit in ("3a9a34c", "f95b1a6c")
+]
 
 
 def missing(found):
     return [
-        f"{source}: {key}" for source, keys in RELEASED.items() for key in keys if key not in found[source]
+        f"{source}: {key}"
+        for release in RELEASES
+        for source, keys in release.items()
+        for key in keys
+        if key not in found[source]
     ]
 
 

@@ -32,6 +32,9 @@ def code_of(commit, folder):
     with tarfile.open(fileobj=io.BytesIO(found.stdout)) as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, path: member)
         tar.extractall(folder)  # noqa: S202  (our own)
+    if commit == "f95b1a6c":  # As released, it cannot be imported on Python 3.13.16, 3.14.8 and later.
+        module = folder / "pyraft/store/domain/exceptions.py"
+        module.write_text(module.read_text().replace("Context().traps", "DefaultContext.traps"))
     return folder
 
 
@@ -63,9 +66,10 @@ def test_rolling_upgrade_of_embedded_raft_servers(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_rolling_upgrade_of_key_value_store_members(tmp_path):
+@pytest.mark.parametrize("release", ["589908f", "f95b1a6c"])
+def test_rolling_upgrade_of_key_value_store_members(tmp_path, release):
     """Each client command is applied exactly once, whichever version the leader runs."""
-    old, ports = code_of("589908f", tmp_path / "old"), free_ports(6)
+    old, ports = code_of(release, tmp_path / "old"), free_ports(6)
     members = dict(zip(IDS, ports[:3], strict=True))
     servers = [Process(tmp_path, id, port, members, old) for id, port in zip(IDS, ports[3:], strict=True)]
     for server in servers:

@@ -16,9 +16,13 @@ from pyraft import RaftError
 from pyraft.runtime.compiled import is_compiled
 from pyraft.store import commands
 from pyraft.testing import SimCluster
-from tests.released.signatures import RETURNED, classes_at, offered
+from tests.released.signatures import IMPORTED, RETURNED, classes_at, offered
 
-FILES = {"2e38a56": "signatures.json", "3a9a34c": "signatures-3a9a34c.json"}
+FILES = {
+    "2e38a56": "signatures.json",
+    "3a9a34c": "signatures-3a9a34c.json",
+    "f95b1a6c": "signatures-f95b1a6c.json",
+}
 RELEASES = {commit: json.loads((Path(__file__).parent / file).read_text()) for commit, file in FILES.items()}
 
 
@@ -60,6 +64,15 @@ def test_removed_function_is_reported_and_alias_is_accepted(monkeypatch):
     assert breaking_changes_to("pyraft.store.commands", "take") == []
 
 
+def test_a_name_that_a_star_import_no_longer_provides_is_reported(monkeypatch):
+    released = {IMPORTED: {"pyraft.store.commands": ["ConfigError"]}}
+    monkeypatch.setattr(commands, "__all__", ["write"], raising=False)
+
+    assert breaking_changes(released, offered(released)) == [
+        "import * from pyraft.store.commands no longer provides ConfigError"
+    ]
+
+
 def test_a_base_class_may_be_renamed_if_its_old_name_stays():
     with renamed(RaftError):
         assert breaking_changes_to("pyraft", "NotLeaderError") == []
@@ -92,7 +105,8 @@ def breaking_changes(released, offered):
             if now is None:
                 found.append(f"{place} is gone")
             elif isinstance(before, list):
-                found += [f"{place} no longer accepts {flag}" for flag in before if flag not in now]
+                verb = "provides" if module == IMPORTED else "accepts"
+                found += [f"{place} no longer {verb} {word}" for word in before if word not in now]
             else:
                 found += [f"{place}{what}" for what in changes(before, now)]
     return found

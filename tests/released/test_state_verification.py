@@ -82,8 +82,6 @@ def test_sqlite_members_of_two_releases_apply_a_cascading_drop_alike(tmp_path, c
     servers = [
         Process(tmp_path, id, port, members, released) for id, port in zip(IDS, ports[3:], strict=True)
     ]
-    module = released / "pyraft/store/domain/exceptions.py"  # As released, a current Python cannot import it.
-    module.write_text(module.read_text().replace("Context().traps", "DefaultContext.traps"))
     current = tmp_path / "new"
     current.mkdir()
     (current / "pyraft").symlink_to(PROJECT / "pyraft")

@@ -1,0 +1,89 @@
+"""The directories and backups of released servers open intact and accept writes. make_server_data.py wrote them."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import tarfile
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from pyraft.store import commands, extensions
+from tests.released.make_server_data import APPLICATIONS, ROUNDS, TIMEOUT, make_server
+from tests.released.make_store_data import apply
+from tests.support.ports import free_addresses
+
+
+@pytest.fixture(params=["f95b1a6c"])
+def root(request, tmp_path, kind):
+    """Unpack the files of one kind of server, and return their folder."""
+    with tarfile.open(Path(__file__).parent / "data" / "server" / f"{request.param}.tar.xz") as tar:
+        tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, path: member)
+        tar.extractall(tmp_path, (one for one in tar if one.name.startswith(kind)))  # noqa: S202  (our own)
+    return tmp_path / kind
+
+
+@contextmanager
+def opened(root, source):
+    """Start a server from the released directory or backup, and check that it has the recorded state."""
+    if source == "backup":
+        shutil.rmtree(root / "n1")
+    with started(root) as (raft, client):
+        if source == "backup":
+            raft.restore(root / "backup").result(TIMEOUT)
+        recorded = json.loads((root / "released.json").read_text())
+        assert APPLICATIONS[root.name].read(client, ROUNDS) == recorded[source]
+        yield raft, client
+
+
+@contextmanager
+def started(root):
+    with make_server(APPLICATIONS[root.name], root / "n1", *free_addresses(1)) as server:
+        server.raft.wait_for_leader(TIMEOUT)
+        yield server.raft, server.client(ttl=3600, timeout=TIMEOUT)
+
+
+@pytest.mark.parametrize("source", ["directory", "backup"])
+@pytest.mark.parametrize("kind", APPLICATIONS)
+def test_state_is_complete_and_new_writes_survive_a_snapshot_and_a_restart(root, kind, source):
+    application = APPLICATIONS[kind]
+    with opened(root, source) as (raft, client):
+        before = application.read(client, ROUNDS)
+        application.write(client, "new")
+        after = application.read(client, ROUNDS)
+        raft.snapshot().result(TIMEOUT)
+
+    assert len(after) > len(before)
+    assert [row for row in after if row in before] == before
+    with started(root) as (_, client):
+        assert application.read(client, ROUNDS) == after
+
+
+@pytest.mark.parametrize("kind", ["sqlite"])
+def test_a_database_that_lost_its_commits_after_the_checkpoint_recovers_them_from_the_log(root):
+    shutil.rmtree(root / "n1" / "state")
+    (root / "state-at-checkpoint").rename(root / "n1" / "state")
+
+    with opened(root, "directory") as (_, client):
+        assert APPLICATIONS["sqlite"].read(client, ROUNDS)[-1][1] == "in-log/é"
+
+
+@pytest.mark.parametrize(("source", "names"), [("directory", ROUNDS), ("backup", ROUNDS[:1])])
+@pytest.mark.parametrize(("kind", "do"), [("queues", extensions.do), ("replicated", extensions.do_in_store)])
+def test_delayed_and_dead_items_are_delivered_and_keep_their_attempt_limit(root, do, source, names):
+    with opened(root, source) as (raft, client):
+        for name in names:
+            queue, position = client.queue(name), client.get(name).result()
+            assert position.ttl > 3600
+            # The leader submits this command once the delay has passed.
+            apply(raft, commands.release(name, int(position.value)), do())
+            assert queue.requeue_dead().result() == 1
+
+            for item in (b"dead", b"ready", b"delayed"):
+                job = queue.take(TIMEOUT).result()
+                assert job.item == item
+                job.requeue().result()
+
+            assert queue.size().result().dead == 3
