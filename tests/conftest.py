@@ -3,7 +3,10 @@
 import gc
 import signal
 
+import pytest
 from hypothesis import settings
+
+pytest.register_assert_rewrite("tests.support")
 
 # These tests need other projects' packages. `make integrations` installs those and names the folders.
 collect_ignore = ["adapters"]

@@ -9,10 +9,10 @@ import pytest
 
 from pyraft import Client
 from pyraft.server import Rights
-from tests.e2e.cli.test_serve_processes import servers  # noqa: F401  (a fixture)
 from tests.support.authorities import Authority
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
+from tests.support.serve_processes import servers  # noqa: F401  (a fixture)
 
 
 @pytest.fixture

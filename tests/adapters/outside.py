@@ -7,7 +7,8 @@ import re
 import subprocess
 import sys
 
-from tests.e2e.docs.test_docs import PROJECT, blocks_of
+from tests.support.markdown import blocks_of
+from tests.support.project import PROJECT
 
 
 def run_python(*arguments, cwd, **environment) -> str:

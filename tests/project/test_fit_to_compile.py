@@ -11,11 +11,11 @@ import ast
 import runpy
 from collections import defaultdict
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-PROJECT = Path(__file__).parents[2]
+from tests.support.project import PROJECT
+
 MODULES = runpy.run_path(str(PROJECT / "tools" / "build_compiled.py"))["modules"]()
 
 INTROSPECTION_ATTRIBUTES = {

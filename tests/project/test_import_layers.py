@@ -8,15 +8,14 @@ from __future__ import annotations
 
 import ast
 import graphlib
-import os
-import subprocess
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
+
+from tests.support.project import run_python
 
 PACKAGE = Path(__file__).parents[2] / "pyraft"
 
@@ -281,19 +280,6 @@ def check_for_cycles(package: Path) -> None:
         for module, path in paths.items()
     }
     graphlib.TopologicalSorter(graph).prepare()
-
-
-def run_python(program: str) -> str:
-    done = subprocess.run(
-        [sys.executable, "-c", program],
-        cwd=PACKAGE.parent,
-        env={**os.environ, "PYTHONPATH": str(PACKAGE.parent)},
-        capture_output=True,
-        text=True,
-        timeout=60,
-    )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
 
 
 def test_imports_follow_the_layers():

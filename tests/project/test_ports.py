@@ -5,14 +5,12 @@ import json
 import socket
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from tests.support import ports
 from tests.support.ports import PORTS, free_ports
-
-PROJECT = Path(__file__).parents[2]
+from tests.support.project import PROJECT
 
 OTHER = """
 import itertools, sys

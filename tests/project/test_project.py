@@ -14,8 +14,7 @@ from pathlib import Path
 import pytest
 
 import pyraft
-
-PROJECT = Path(__file__).parents[2]
+from tests.support.project import PROJECT
 
 FILES = [
     ".ci/run",

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import pyraft
-from tests.project.test_import_layers import run_python
+from tests.support.project import run_python
 
 SLOW = {"asyncio", "ssl", "subprocess", "grpc", "lmdb", "msgpack"}
 

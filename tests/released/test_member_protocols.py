@@ -11,13 +11,14 @@ import pytest
 
 from pyraft import Client
 from pyraft.transport import Tls
-from tests.e2e.cli.test_serve_processes import Process
 from tests.released.make_data import IDS
-from tests.released.test_rolling_upgrade import PROJECT, code_of
 from tests.support.authorities import Authority
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import send_http
 from tests.support.ports import free_ports
+from tests.support.project import PROJECT
+from tests.support.releases import code_of
+from tests.support.serve_processes import Process
 
 
 @pytest.mark.slow

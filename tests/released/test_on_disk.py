@@ -12,9 +12,9 @@ import pytest
 from pyraft.core.state.checkpoint import CHECKPOINT_KEY
 from pyraft.core.state.node_state import HARD_STATE_KEY
 from pyraft.logstore import LMDBStore
-from tests.integration.snapshots.test_on_disk import ADDRESS, run, state_after_restart
-from tests.released.test_rolling_upgrade import code_of
 from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.disk_recorder import ADDRESS, run, state_after_restart
+from tests.support.releases import code_of
 
 pytestmark = pytest.mark.slow
 

@@ -8,9 +8,9 @@ import msgpack
 import pytest
 
 from tests.released import replay
-from tests.released.test_rolling_upgrade import code_of
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.random_logs import RandomLog
+from tests.support.releases import code_of
 
 
 @pytest.fixture(scope="module")

@@ -8,10 +8,11 @@ import pytest
 
 from pyraft import Client
 from pyraft.cli.main import main
-from tests.e2e.cli.test_serve_processes import Process, is_ready
-from tests.released.test_rolling_upgrade import PROJECT, code_of
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_ports
+from tests.support.project import PROJECT
+from tests.support.releases import code_of
+from tests.support.serve_processes import Process, is_ready
 
 IDS = ("n1", "n2", "n3")
 

@@ -14,12 +14,13 @@ import pytest
 
 from pyraft import Client, CommandFailedError, Replicated, command, query
 from pyraft.cli.main import main
-from tests.e2e.cli.test_serve_processes import Process, is_ready
 from tests.released.make_data import IDS
-from tests.released.test_rolling_upgrade import PROJECT, code_of
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import send_http
 from tests.support.ports import free_addresses, free_ports
+from tests.support.project import PROJECT
+from tests.support.releases import code_of
+from tests.support.serve_processes import Process, is_ready
 
 
 class Ledger(Replicated):

@@ -49,3 +49,8 @@ def _claim(port: int) -> bool:
     except OSError:
         return False
     return True
+
+
+def free_base() -> int:
+    """Return the first of 13 consecutive free ports."""
+    return free_ports(13)[0]

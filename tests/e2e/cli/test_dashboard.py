@@ -5,10 +5,9 @@ from __future__ import annotations
 import pytest
 
 from pyraft import Client
-from tests.e2e.cli.test_queues import find_leader
-from tests.e2e.cli.test_serve_processes import is_ready, servers  # noqa: F401
 from tests.support.browser import running_browser
 from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.serve_processes import find_leader, is_ready
 
 KEYS = "#keys td:first-child"
 STALE = "may be stale"
@@ -21,7 +20,7 @@ def browser(tmp_path_factory):
 
 
 @pytest.mark.slow
-def test_browsing_continues_after_the_leader_is_killed_and_after_the_quorum_is_lost(browser, servers):  # noqa: F811
+def test_browsing_continues_after_the_leader_is_killed_and_after_the_quorum_is_lost(browser, servers):
     def open_view(name):
         browser.click(f"a[href='#{name}']")
 

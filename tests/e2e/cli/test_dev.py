@@ -20,11 +20,10 @@ from pyraft.cli.dev import check_existing_cluster
 from pyraft.logstore import LMDBStore
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.e2e.docs.test_docs import blocks_of
 from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.markdown import blocks_of
 from tests.support.ports import free_ports
-
-PROJECT = Path(__file__).parents[3]
+from tests.support.project import PROJECT
 
 
 @contextmanager

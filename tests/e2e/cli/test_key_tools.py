@@ -17,10 +17,10 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from pyraft import Client
-from tests.e2e.cli.test_queues import find_leader
-from tests.e2e.cli.test_serve_processes import environment, is_ready, pyraft, servers  # noqa: F401
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import send_http
+from tests.support.project import environment
+from tests.support.serve_processes import find_leader, is_ready, pyraft
 
 KEYS = {f"data/{number:05}": f"{number}" * 20 for number in range(20_000)}
 
@@ -69,7 +69,7 @@ def balancer_that_kills(victim, survivor):
 
 
 @pytest.mark.slow
-def test_key_tools_survive_the_loss_of_the_leader(servers, tmp_path):  # noqa: F811
+def test_key_tools_survive_the_loss_of_the_leader(servers, tmp_path):
     eventually(lambda: all(map(is_ready, servers)), "all members are ready")
     urls = ",".join(f"http://{server.clients}/" for server in servers)
     options = ["--servers", urls, "--timeout", "1m"]

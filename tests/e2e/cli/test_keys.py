@@ -7,17 +7,16 @@ import time
 import pytest
 
 from pyraft import Client
-from tests.e2e.cli.test_queues import find_leader
-from tests.e2e.cli.test_serve_processes import is_ready, pyraft, servers  # noqa: F401
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import send_http
+from tests.support.serve_processes import find_leader, is_ready, pyraft
 
 SHORT, LONG = 2.0, 3600.0
 TERM_SECONDS = SHORT / 3
 
 
 @pytest.mark.slow
-def test_ttls_run_on_and_a_prefix_is_deleted_once_when_the_leader_is_killed(servers):  # noqa: F811
+def test_ttls_run_on_and_a_prefix_is_deleted_once_when_the_leader_is_killed(servers):
     def remaining(member):
         return float(send_http(member, "GET", "/v1/keys/hits").headers.get("pyraft-ttl", LONG))
 

@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import itertools
 import json
-import posixpath
 import socket
 import threading
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from urllib.parse import quote, unquote, urlencode
+from urllib.parse import urlencode
 
 import pytest
 
 from pyraft import Client
 from pyraft.cli import cluster, main
 from pyraft.server.http import backup
-from tests.e2e.cli.test_proxy_loses_a_response import BODIES, Proxy
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
+from tests.support.http_proxies import BODIES, NormalizingProxy, Proxy
 from tests.support.ports import free_ports
 
 KEYS = [
@@ -53,14 +52,6 @@ def follower(servers, leader):
 def value_of(server, key):
     response = send_http(server, "GET", f"/v1/keys?{urlencode({'key': key})}")
     return response.body if response.status == 200 else None
-
-
-class NormalizingProxy(Proxy):
-    """A proxy that decodes the path, merges slashes and resolves dots, as nginx does."""
-
-    def respond(self, method, path, body, headers):
-        path, mark, query = path.partition("?")
-        return super().respond(method, quote(posixpath.normpath(unquote(path))) + mark + query, body, headers)
 
 
 @pytest.mark.parametrize("allows_sessions", [True, False])

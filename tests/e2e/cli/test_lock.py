@@ -12,10 +12,11 @@ import pytest
 
 from pyraft.cli.main import main
 from pyraft.testing import KvFsm
-from tests.e2e.cli.test_serve_processes import environment
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
+from tests.support.lock_command import has_ended, start
 from tests.support.ports import free_ports
+from tests.support.project import environment
 from tests.support.terminals import in_terminal
 
 
@@ -26,24 +27,10 @@ def server(tmp_path_factory):
         yield server
 
 
-def start(server, *arguments):
-    command = [sys.executable, "-m", "pyraft", "lock", *arguments]
-    environ = environment(PYRAFT_SERVERS=server.clients)
-    return subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-
-
 def run(server, *arguments):
     with start(server, *arguments) as process:
         out, error = process.communicate(timeout=WAIT_TIMEOUT)
         return process.returncode, out, error
-
-
-def has_ended(pid):
-    try:
-        os.kill(int(pid), 0)
-    except ProcessLookupError:
-        return True
-    return False
 
 
 def test_child_runs_without_a_shell_and_receives_the_fencing_token(server):

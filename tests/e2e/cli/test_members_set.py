@@ -9,10 +9,10 @@ from http.client import HTTPException
 import pytest
 
 from pyraft.cli import main
-from tests.e2e.cli.test_serve_processes import Process, Writer, is_ready
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import send_http
 from tests.support.ports import free_ports
+from tests.support.serve_processes import Process, Writer, is_ready
 
 pytestmark = pytest.mark.slow
 

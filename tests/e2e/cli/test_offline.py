@@ -16,7 +16,6 @@ from types import SimpleNamespace
 import pytest
 
 from pyraft import FSM, Config, Configuration, Log, LogType, Raft, bootstrap_cluster
-from pyraft.cli import main
 from pyraft.logstore import LMDBStore
 from pyraft.logstore.offline import StoppedStore
 from pyraft.server import Server
@@ -25,6 +24,7 @@ from pyraft.store import commands, extensions
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import send_http
+from tests.support.offline_commands import directory_state, pyraft
 from tests.support.ports import free_ports
 from tests.unit.snapshots.helpers import begin
 
@@ -60,23 +60,6 @@ def make_directory(folder, members=None, logs=None, close=True):
     if close:
         store.close()
     return store
-
-
-def pyraft(capsys, *arguments, code=0):
-    assert main(list(map(str, arguments))) == code, capsys.readouterr()
-    return capsys.readouterr()
-
-
-def directory_state(folder):
-    """Return the names, contents and modification times of everything in ``folder``."""
-    found = {}
-    for parent, _, names in os.walk(folder):
-        found[parent] = os.stat(parent).st_mtime_ns
-        for name in names:
-            path = os.path.join(parent, name)
-            with open(path, "rb") as file:
-                found[path] = file.read(), os.stat(path).st_mtime_ns
-    return found
 
 
 def copy_of_killed(tmp_path):

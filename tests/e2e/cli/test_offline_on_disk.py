@@ -14,8 +14,8 @@ from pyraft.log import LogType
 from pyraft.logstore import LMDBStore
 from pyraft.snapshots import FileSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.e2e.cli.test_offline import directory_state, pyraft
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
+from tests.support.offline_commands import directory_state, pyraft
 from tests.support.orders import Orders
 
 ADDRESS = "10.0.0.1:7000"

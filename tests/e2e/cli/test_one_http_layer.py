@@ -9,10 +9,9 @@ import pytest
 
 from pyraft import Client, OutcomeUnknownError
 from pyraft.cli import main
-from tests.e2e.cli.test_proxy_loses_a_response import BODIES, Proxy
-from tests.e2e.cli.test_requests import REFUSAL, proxy
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
+from tests.support.http_proxies import BODIES, REFUSAL, Proxy, proxy
 from tests.support.ports import free_ports
 
 

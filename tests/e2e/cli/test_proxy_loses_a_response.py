@@ -3,27 +3,16 @@
 from __future__ import annotations
 
 import json
-import re
-import threading
-from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
 from pyraft.cli import main
 from pyraft.server.http import protocol
 from tests.support.http_clusters import running, send_http
+from tests.support.http_proxies import BODIES, Proxy
 
 STATUSES = [200, 202, 302, 307, 400, 401, 403, 404, 405, 408, 409, 410, 412, 413, 421, 422, 429, 499]
 STATUSES += [500, 501, 502, 503, 504, 507, 524]
-BODIES = {
-    "empty": b"",
-    "page": b"<html>error</html>",
-    "gateway": b'{"error": "Service Unavailable", "message": "upstream reset"}',
-    "list": b'["error"]',
-    "imitation": b'{"error": "nothing was changed"}\n',
-    "replay": b'{"error": "nothing was changed", "receipt": "0123456789abcdef 503"}\n',
-}
 WRITES = [
     ["put", "colour", "red"],
     ["put", "colour", "red", "--expect", "0"],
@@ -38,72 +27,6 @@ WRITES = [
     ["members", "lead", "n1"],
     ["restore", "a.backup", "--yes"],
 ]
-
-
-class Proxy:
-    """A proxy to ``server`` that replaces the response to each write with ``error``, a status and a body.
-
-    Attributes:
-        forwards_writes: If false, drop writes, which the client cannot distinguish from a lost response.
-        is_old: Whether to strip the receipt parameter, so that the server responds like the first release.
-        allows_sessions: If false, reject sessions, so that the CLI cannot retry a write.
-    """
-
-    allows_sessions = True
-
-    def __init__(self, server):
-        self.server, self.writes = server, []
-        self.error, self.forwards_writes, self.is_old = None, True, False
-
-    def respond(self, method, path, body, headers):
-        if self.is_old:
-            path = re.sub(r"receipt=\w+", "", path)
-        if path.startswith("/v1/sessions") and not self.allows_sessions:
-            return 404, b"", {}
-        is_write = method != "GET"
-        if is_write:
-            self.writes.append(path)
-        if self.forwards_writes or not is_write:
-            answer = send_http(self.server, method, path, body, **headers)
-        if is_write and self.error:
-            return *self.error, {"content-type": "application/json", "x-content-type-options": "nosniff"}
-        kept = ("etag", "content-type", "pyraft-receipts", "pyraft-state")
-        return (
-            answer.status,
-            answer.body,
-            {name: answer.headers[name] for name in kept if name in answer.headers},
-        )
-
-    @contextmanager
-    def running(self):
-        proxy = self
-
-        class Handler(BaseHTTPRequestHandler):
-            def do_GET(self):
-                body = self.rfile.read(int(self.headers.get("content-length", 0)))
-                conditions = {name: value for name, value in self.headers.items() if name.startswith("if-")}
-                status, content, headers = proxy.respond(self.command, self.path, body, conditions)
-                self.send_response(status)
-                for name, value in {**headers, "content-length": str(len(content))}.items():
-                    self.send_header(name, value)
-                self.end_headers()
-                self.wfile.write(content)
-
-            do_PUT = do_POST = do_DELETE = do_GET
-
-            def log_message(self, *arguments):
-                pass
-
-        with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as listener:
-            threading.Thread(target=listener.serve_forever, args=(0.01,), daemon=True).start()
-            self.address = f"127.0.0.1:{listener.server_port}"
-            try:
-                yield self
-            finally:
-                listener.shutdown()
-
-    def run(self, *arguments):
-        return main([*arguments, "--servers", self.address])
 
 
 @pytest.fixture(scope="module")

@@ -9,22 +9,15 @@ import pytest
 
 from pyraft import Client, QueueFullError
 from pyraft.client import QueueSize
-from tests.e2e.cli.test_serve_processes import is_ready, pyraft, servers  # noqa: F401
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import send_http
+from tests.support.serve_processes import find_leader, is_ready, pyraft
 
 DELAY = 3.0
 
 
-def find_leader(members):
-    for member in members:
-        if send_http(member, "GET", "/v1/status?alone").json["role"] == "leader":
-            return member
-    return None
-
-
 @pytest.mark.slow
-def test_queue_keeps_its_items_attempts_and_limits_when_the_leader_is_killed(servers):  # noqa: F811
+def test_queue_keeps_its_items_attempts_and_limits_when_the_leader_is_killed(servers):
     def cli(*arguments):
         output = pyraft(*arguments, "--json", "--timeout", str(WAIT_TIMEOUT), servers=servers)
         return [json.loads(line) for line in output.splitlines()]

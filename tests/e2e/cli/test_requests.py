@@ -5,10 +5,6 @@ from __future__ import annotations
 import io
 import json
 import os
-import re
-import threading
-from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
@@ -19,53 +15,8 @@ from pyraft.cli.main import make_parser
 from pyraft.configuration import Configuration
 from pyraft.snapshots.backup_file import save_backup
 from pyraft.snapshots.base import SnapshotMeta
+from tests.support.http_proxies import REFUSAL, proxy
 from tests.support.ports import free_ports
-
-
-@contextmanager
-def proxy(*statuses, body=b"", kind="application/json", length=None, missing=0):
-    """Run a fake proxy that responds with each status in turn and then repeats the last. Yield its address.
-
-    With the body ``REFUSAL`` it acts as a cluster member, and adds a receipt if the request asks for one. It
-    has no sessions, and health checks do not use up a status.
-    """
-    remaining = [*statuses]
-
-    class Handler(BaseHTTPRequestHandler):
-        def do_PUT(self):
-            self.rfile.read(int(self.headers["content-length"]))
-            self.do_GET()
-
-        def do_DELETE(self):
-            self.do_GET()
-
-        def do_GET(self):
-            if self.path == "/v1/health":
-                return self.send_error(503)
-            status, content = remaining.pop(0) if len(remaining) > 1 else remaining[0], body
-            if body is REFUSAL and (nonce := re.search(r"receipt=(\w+)", self.path)):
-                content = json.dumps(json.loads(body) | {"receipt": f"{nonce[1]} {status}"}).encode()
-            self.send_response(status)
-            self.send_header("location", "https://127.0.0.1/")
-            self.send_header("content-type", kind)
-            if length is None:
-                self.send_header("content-length", str(len(content) + missing))
-            else:
-                self.send_header("transfer-encoding", length)
-            self.end_headers()
-            self.wfile.write(content)
-
-        def log_message(self, *arguments):
-            pass
-
-    with HTTPServer(("127.0.0.1", 0), Handler) as server:
-        thread = threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True)
-        thread.start()
-        try:
-            yield f"127.0.0.1:{server.server_port}"
-        finally:
-            server.shutdown()
-            thread.join()
 
 
 @pytest.mark.parametrize(
@@ -144,9 +95,6 @@ def test_terminal_escapes_in_responses_are_escaped(capsys):
     printed = capsys.readouterr()
     assert printed.out.endswith("- n1 has stopped by itself: \\x1b[2J\n")
     assert printed.err == "pyraft: two\nlines \\x1b[2J\n"
-
-
-REFUSAL = b'{"error": "it says no"}'
 
 
 @pytest.mark.parametrize("status", [401, 403, 405, 421])

@@ -15,11 +15,11 @@ import pytest
 
 from pyraft.cli import main, serve
 from pyraft.cli.main import make_parser
-from tests.e2e.docs.test_docs import blocks_of
 from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.markdown import blocks_of
 from tests.support.ports import free_ports
+from tests.support.project import PROJECT
 
-PROJECT = Path(__file__).parents[3]
 PAGES = {
     "backup-and-restore.md": {},
     "change-membership.md": {

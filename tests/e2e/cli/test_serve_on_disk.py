@@ -13,11 +13,11 @@ from pyraft.cli import main
 from pyraft.server.gateway.sessions import pack_request
 from pyraft.store import read_answer
 from pyraft.store.codec import unpack
-from tests.e2e.cli.test_serve_processes import Process, is_ready
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import send_http
 from tests.support.orders import Orders
 from tests.support.ports import free_ports
+from tests.support.serve_processes import Process, is_ready
 
 OPTIONS = ["--fsm", "tests.support.orders:Orders", "--set", "snapshot_threshold=8"]
 OPTIONS += ["--set", "snapshot_interval=0.1", "--set", "trailing_logs=2"]

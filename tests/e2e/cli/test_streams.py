@@ -14,9 +14,9 @@ import pytest
 from pyraft.cli import main
 from pyraft.cli.output import confirm, print_safely
 from pyraft.config import MAX_MESSAGE_BYTES
-from tests.e2e.cli.test_requests import proxy
-from tests.integration.client.test_failures import Mock
+from tests.support.http_proxies import proxy
 from tests.support.ports import free_ports
+from tests.support.scripted_http import Mock
 
 STATUS = {"healthy": False, "members": [], "headline": "nobody leads", "wrong": ["a", "b"]}
 

@@ -6,15 +6,14 @@ import shlex
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from pyraft.snapshots.backup_file import check_backup
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
+from tests.support.project import PROJECT
 
-PROJECT = Path(__file__).parents[3]
 PAGE = (PROJECT / "docs/operations/backup-and-restore.md").read_text(encoding="utf-8")
 UNITS = {
     name: text.replace("/opt/pyraft/bin/pyraft", f"{shlex.quote(sys.executable)} -m pyraft")

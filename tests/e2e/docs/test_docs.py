@@ -19,91 +19,19 @@ import re
 import shlex
 import subprocess
 import sys
-import textwrap
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
-PROJECT = Path(__file__).parents[3]
-REQUIRED = ["README.md", "ARCHITECTURE.md"]
+from tests.support.doc_pages import BLOCKS, FRAGMENTS, PROGRAMS, REQUIRED, programs
+from tests.support.markdown import Block, blocks_of
+from tests.support.project import PROJECT
+
 PROGRAM_TIMEOUT = 60
 
-FENCE = re.compile(r"^(?P<indent>[ ]*)(?P<fence>`{3,})[ ]*(?P<language>[\w+-]*)[^`\n]*$")
-MARK = re.compile(r"<!--\s*(?P<kind>\w+)\s*:\s*(?P<why>.*?)\s*-->")
 SHELLS = ("console", "sh", "bash", "shell", "make")
 
 
-@dataclass(frozen=True)
-class Block:
-    place: str
-    """The location of the first line of code, such as ``README.md:12``."""
-    language: str
-    code: str
-    mark: str
-    """``fragment``, ``continues`` or empty."""
-
-
-def blocks_of(text: str, name: str) -> list[Block]:
-    """Return the fenced code blocks of a page, in order."""
-    found = []
-    lines = text.splitlines()
-    number = 0
-    while number < len(lines):
-        opening = FENCE.match(lines[number])
-        if opening is None:
-            number += 1
-            continue
-        start = number + 1
-        closing = re.compile(rf"^ *`{{{len(opening['fence'])},}} *$")
-        end = next((i for i in range(start, len(lines)) if closing.match(lines[i])), None)
-        if end is None:
-            raise ValueError(f"{name}:{start}: this block is never closed")
-        mark = MARK.search(lines[number - 1]) if number else None
-        if mark and not mark["why"]:
-            raise ValueError(
-                f"{name}:{number}: the marker needs a reason, as in <!-- {mark['kind']}: why -->"
-            )
-        code = textwrap.dedent("\n".join(lines[start:end])) + "\n"
-        found.append(
-            Block(f"{name}:{start + 1}", opening["language"].lower(), code, mark["kind"] if mark else "")
-        )
-        number = end + 1
-    return found
-
-
-def pages() -> list[Path]:
-    named = [PROJECT / name for name in (*REQUIRED, "CONTRIBUTING.md")]
-    found = [path for path in [*named, *sorted((PROJECT / "docs").rglob("*.md"))] if path.is_file()]
-    # The code blocks of generated pages are signatures, not programs.
-    return [path for path in found if "<!-- Generated from" not in path.read_text(encoding="utf-8")]
-
-
-def programs(blocks: list[Block]) -> list[tuple[Block, str]]:
-    """Return the programs formed by the Python blocks, each paired with its last block.
-
-    A block marked ``continues`` is appended to the preceding program.
-    """
-    found: list[tuple[Block, str]] = []
-    for block in blocks:
-        if block.language != "python" or block.mark == "fragment":
-            continue
-        before = found.pop()[1] + "\n" if block.mark == "continues" else ""
-        found.append((block, before + block.code))
-    return found
-
-
-BLOCKS = [
-    block
-    for page in pages()
-    for block in blocks_of(page.read_text(encoding="utf-8"), page.relative_to(PROJECT).as_posix())
-]
-PROGRAMS = [
-    pair
-    for page in pages()
-    for pair in programs(blocks_of(page.read_text(encoding="utf-8"), page.relative_to(PROJECT).as_posix()))
-]
-FRAGMENTS = [block for block in BLOCKS if block.language == "python" and block.mark == "fragment"]
 SHELL_BLOCKS = [block for block in BLOCKS if block.language in SHELLS]
 
 

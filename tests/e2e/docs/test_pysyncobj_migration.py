@@ -5,14 +5,12 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-from tests.e2e.docs.test_docs import blocks_of
 from tests.support.clusters import WAIT_TIMEOUT
-
-PROJECT = Path(__file__).parents[3]
+from tests.support.markdown import blocks_of
+from tests.support.project import PROJECT
 
 
 def test_the_state_is_copied(tmp_path):

@@ -4,7 +4,6 @@ import re
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -12,8 +11,8 @@ from pyraft.server import Server
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.embedded import kill_all
 from tests.support.ports import free_addresses, free_ports
+from tests.support.project import PROJECT
 
-PROJECT = Path(__file__).parents[3]
 README = (PROJECT / "README.md").read_text(encoding="utf-8")
 PROGRAM, CLIENT_PROGRAM, EMBED_PROGRAM = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 TUTORIAL = (PROJECT / "docs" / "tutorial" / "1-replicated-counter.md").read_text(encoding="utf-8")

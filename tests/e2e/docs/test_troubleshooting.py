@@ -5,11 +5,11 @@ from __future__ import annotations
 import ast
 import re
 from functools import cache
-from pathlib import Path
 
 import pytest
 
-PROJECT = Path(__file__).parents[3]
+from tests.support.project import PROJECT
+
 PAGE = (PROJECT / "docs" / "operations" / "troubleshooting.md").read_text(encoding="utf-8")
 FIRST_CELLS = re.findall(r"^\| (.*?) \|", PAGE, flags=re.MULTILINE)
 # A single word is a name, such as that of an exception class. "..." stands for the variable part of a message.

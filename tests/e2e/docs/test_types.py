@@ -8,7 +8,8 @@ import sys
 
 import pytest
 
-from tests.e2e.docs.test_docs import FRAGMENTS, PROGRAMS, PROJECT
+from tests.support.doc_pages import FRAGMENTS, PROGRAMS
+from tests.support.project import PROJECT
 
 # Fragments use names from the surrounding text, and may import packages that are not installed.
 PARTIAL = '# mypy: disable-error-code="name-defined, import-not-found, import-untyped"\n'

@@ -32,7 +32,7 @@ from tests.support.ports import free_addresses
 
 pytestmark = pytest.mark.slow
 
-QUICK = Config(heartbeat_timeout=0.5, election_timeout=0.5, leader_lease_timeout=0.5)
+CONFIG = Config(heartbeat_timeout=0.5, election_timeout=0.5, leader_lease_timeout=0.5)
 
 
 @pytest.fixture
@@ -230,7 +230,7 @@ def test_newest_settings_stay_until_their_users_have_gone(machine, caplog):
     old = machine.embed()
     old.put("key", b"value").result()
 
-    new = machine.embed(config=QUICK, members={**machine.members, "n2": free_addresses(1)[0]})
+    new = machine.embed(config=CONFIG, members={**machine.members, "n2": free_addresses(1)[0]})
     assert "has no effect, because it only bootstraps" in caplog.text
     recycled = machine.embed()
     old.close()

@@ -21,8 +21,8 @@ from pyraft.cli.serve import parse_members
 from pyraft.server import Server
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_addresses, free_ports
+from tests.support.project import PROJECT
 
-PROJECT = Path(__file__).parents[3]
 DEPLOY = PROJECT / "examples" / "deploy"
 UNIT = (DEPLOY / "pyraft.service").read_text()
 IMAGE = (DEPLOY / "Dockerfile").read_text()

@@ -20,9 +20,9 @@ from types import ModuleType
 import pytest
 
 from pyraft import Entry, Log, LogType
-from tests.support.ports import free_ports
+from tests.support.ports import free_base
+from tests.support.project import PROJECT
 
-PROJECT = Path(__file__).parents[3]
 COUNTER = PROJECT / "examples" / "counter.py"
 LIFE = PROJECT / "examples" / "life_of_a_cluster.py"
 DEMO = PROJECT / "examples" / "failover_demo"
@@ -106,11 +106,6 @@ def test_cluster_lifecycle_with_snapshot_membership_changes_and_transfer(tmp_pat
 # key_value_server.py
 
 SERVER = PROJECT / "examples" / "key_value_server.py"
-
-
-def free_base() -> int:
-    """Return the first of 13 consecutive free ports."""
-    return free_ports(13)[0]
 
 
 def test_value_with_unicode_line_breaks_survives_snapshot():

@@ -7,14 +7,13 @@ import signal
 import subprocess
 import sys
 from http.client import HTTPConnection
-from pathlib import Path
 
 import pytest
 
-from tests.e2e.examples.test_examples import free_base
 from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.ports import free_base
+from tests.support.project import PROJECT
 
-PROJECT = Path(__file__).parents[3]
 NAMES = ("n1", "n2", "n3")
 
 

@@ -8,15 +8,14 @@ import sqlite3
 import subprocess
 import sys
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 
 from pyraft import Client, CommandFailedError
-from tests.e2e.examples.test_examples import free_base
 from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.ports import free_base
+from tests.support.project import PROJECT
 
-PROJECT = Path(__file__).parents[3]
 EXAMPLE = PROJECT / "examples/orders.py"
 NAMES = ("n1", "n2", "n3")
 

@@ -9,14 +9,13 @@ import subprocess
 import sys
 from contextlib import ExitStack
 from http.client import HTTPConnection, HTTPException
-from pathlib import Path
 
 import pytest
 
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_ports
+from tests.support.project import PROJECT
 
-PROJECT = Path(__file__).parents[3]
 EXAMPLE = PROJECT / "examples" / "raftexample"
 README = (EXAMPLE / "README.md").read_text()
 ALL_BYTES = bytes(range(256))

@@ -18,6 +18,8 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
+from tests.support.project import PROJECT
+
 from .links import Links
 
 TIMEOUT = 60.0
@@ -25,7 +27,6 @@ TIMEOUT = 60.0
 
 _BUILD_SECONDS = 400
 
-PROJECT = Path(__file__).parents[3]
 GO_MODULES = Path(__file__).parent / "go"
 
 SETTINGS = {

@@ -8,8 +8,8 @@ import pytest
 
 from pyraft.transport._grpc import codec as grpc_codec
 from tests.e2e.interop.markers import built_or_skip
-from tests.unit.transport import test_golden_tcp_full as tcp
-from tests.unit.transport import test_grpc_codec as grpc
+from tests.support import grpc_messages as grpc
+from tests.support import tcp_messages as tcp
 
 pytestmark = [pytest.mark.interop, pytest.mark.slow, pytest.mark.timeout(600)]
 

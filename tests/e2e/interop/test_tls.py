@@ -10,8 +10,8 @@ from pyraft.configuration import Server
 from pyraft.errors import TransportError
 from pyraft.transport import TcpTransport
 from tests.e2e.interop.markers import built_or_skip
-from tests.integration.transport.test_tcp_transport import GRANTED, VOTE, Answering, append, snapshot
 from tests.support.certificates import make_tls
+from tests.support.rpcs import GRANTED, VOTE, Answering, append, snapshot
 
 pytestmark = [pytest.mark.interop, pytest.mark.slow, pytest.mark.timeout(600)]
 

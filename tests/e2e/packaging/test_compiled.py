@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-PROJECT = Path(__file__).parents[3]
+from tests.support.project import PROJECT
+
 TOOLS = PROJECT / "tools"
 
 # An excerpt in the format of mypyc's ops.txt. The function casts `self.stream` to its narrowed type without

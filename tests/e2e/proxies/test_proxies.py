@@ -13,11 +13,12 @@ import pytest
 
 from pyraft import Client
 from pyraft.cli import main
-from tests.e2e.cli.test_serve_processes import Process, environment, is_ready
 from tests.e2e.proxies.proxies import find_program, running_proxy
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import send_http
 from tests.support.ports import free_ports
+from tests.support.project import environment
+from tests.support.serve_processes import Process, is_ready
 
 pytestmark = pytest.mark.slow
 

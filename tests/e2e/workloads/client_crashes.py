@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any
 
 from pyraft import Client, OutcomeUnknownError
-from tests.e2e.cli.test_serve_processes import environment
 from tests.e2e.workloads.checkers import Held, Taken, check_queue, check_transfers, check_watch, drain_timeout
 from tests.e2e.workloads.killable_client import TTL
 from tests.e2e.workloads.kinds import Workload
 from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.project import environment
 
 
 class CrashingWorkload(Workload):

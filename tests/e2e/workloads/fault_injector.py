@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.e2e.cli.test_serve_processes import Process, is_ready
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_ports
+from tests.support.serve_processes import Process, is_ready
 
 
 @contextmanager

@@ -21,7 +21,6 @@ from pyraft import (
     OutcomeUnknownError,
     ReadTimeoutError,
 )
-from tests.e2e.cli.test_serve_processes import environment
 from tests.e2e.workloads.checkers import (
     Held,
     Taken,
@@ -31,6 +30,7 @@ from tests.e2e.workloads.checkers import (
     drain_timeout,
 )
 from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.project import environment
 
 TTL = 3.0
 _EXPECTED_ERRORS = (NotAppliedError, OutcomeUnknownError, LockLostError, ReadTimeoutError)

@@ -10,7 +10,7 @@ from pyraft import ForeignLogError, Raft
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Recorder, config, eventually
 
-QUICK = config(0.3)
+CONFIG = config(0.3)
 
 
 class Servers:
@@ -21,7 +21,7 @@ class Servers:
         self.network = InmemNetwork()
         self.running = {}
 
-    def open(self, id, folder=None, settings=QUICK, **options):
+    def open(self, id, folder=None, settings=CONFIG, **options):
         transport = InmemTransport(self.network, id)
         fsm = Recorder()
         raft = Raft.open(
@@ -179,7 +179,7 @@ def test_diverged_copy_of_cluster_does_not_overwrite_the_original(servers):
     """The copy shares the first entries, but its log is longer and has been fully compacted into a snapshot."""
     pair = {id: id for id in ("n1", "n2")}
 
-    def run_cluster(count, word, folder="", settings=QUICK):
+    def run_cluster(count, word, folder="", settings=CONFIG):
         # Only n1 campaigns, so both copies continue in the same term. With different terms, neither would
         # elect the other or report why.
         slow = replace(settings, heartbeat_timeout=5.0, election_timeout=5.0)
@@ -190,7 +190,7 @@ def test_diverged_copy_of_cluster_does_not_overwrite_the_original(servers):
                 b"%d %s" % (number, word)
             ).result(WAIT_TIMEOUT)
         for id in pair:
-            if settings is not QUICK:
+            if settings is not CONFIG:
                 servers.running[id].snapshot().result(WAIT_TIMEOUT)
         for id in pair:
             servers.close(id)

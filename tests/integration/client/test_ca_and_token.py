@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import ssl
 
 import pytest
@@ -10,14 +9,13 @@ import pytest
 from pyraft import Client, ConfigError, RaftError
 from pyraft.client.http.tls import TlsContexts
 from pyraft.runtime.threads import ThreadRuntime
-from pyraft.server import Rights, Server
+from pyraft.server import Server
 from pyraft.transport import GrpcTransport, TcpTransport, Tls
 from pyraft.transport import tls as certificates
 from tests.support.authorities import Authority
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
-
-RIGHTS = Rights([("app", "write", hashlib.sha256(b"secret").hexdigest())])
+from tests.support.tokens import RIGHTS
 
 
 def ssl_context(file):

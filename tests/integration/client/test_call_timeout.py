@@ -15,10 +15,10 @@ from pyraft import (
     ReadTimeoutError,
 )
 from pyraft.store.codec import pack
-from tests.integration.client.test_failures import Mock, opened
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
 from tests.support.ports import free_addresses
+from tests.support.scripted_http import Mock, opened
 
 LONGER_THAN_THE_TEST = 3600
 

@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import threading
-from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-
 import pytest
 
 from pyraft import (
@@ -16,9 +12,10 @@ from pyraft import (
     SessionEndedError,
     StateFullError,
 )
-from pyraft.store.codec import pack, unpack
-from tests.e2e.cli.test_serve_processes import servers  # noqa: F401  (a fixture)
+from pyraft.store.codec import pack
 from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.scripted_http import Mock, commands_sent, opened
+from tests.support.serve_processes import servers  # noqa: F401  (a fixture)
 
 
 def leader_of(client, processes):
@@ -44,59 +41,6 @@ def test_writes_are_applied_exactly_once_when_the_leader_is_killed(servers):  # 
         assert [future.result() for future in futures[::2]] == list(range(201, 801))
         assert len({future.result() for future in futures[1::2]}) == 600  # a duplicate would cause a conflict
         assert len(client.list("key/").result()) == 600
-
-
-class Mock:
-    """A scripted HTTP server.
-
-    ``answer(method, path, body)`` returns the status and body of the response, or None to never respond.
-    """
-
-    def __init__(self, answer):
-        self.answer, self.heard, self.is_over = answer, [], threading.Event()
-
-    @contextmanager
-    def running(self):
-        mock = self
-
-        class Handler(BaseHTTPRequestHandler):
-            protocol_version = "HTTP/1.1"
-
-            def do_POST(self):
-                body = self.rfile.read(int(self.headers.get("content-length", 0)))
-                batch = unpack(body) if body else None
-                has_commands = batch is not None and batch[3]  # a request without commands is a keepalive
-                request = self.command, self.path.partition("?")[0], batch if has_commands else None
-                if self.command != "GET":
-                    mock.heard.append(request)
-                status, answer = mock.answer(*request) or (0, b"")
-                if not status:
-                    mock.is_over.wait(WAIT_TIMEOUT)
-                    return
-                self.send_response(status)
-                self.send_header("content-length", str(len(answer)))
-                self.end_headers()
-                self.wfile.write(answer)
-
-            do_GET = do_DELETE = do_POST
-
-            def log_message(self, *arguments):
-                pass
-
-        with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-            threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-            try:
-                yield f"127.0.0.1:{server.server_port}"
-            finally:
-                self.is_over.set()
-                server.shutdown()
-
-
-def opened(method, path, body):
-    """Respond to requests that open or close a session, and to no others."""
-    if (method, path) == ("POST", "/v1/sessions"):
-        return 200, pack([1, 17, 1 << 20])
-    return (204, b"") if method == "DELETE" else None
 
 
 def test_timed_out_command_has_unknown_outcome_and_is_not_resent():
@@ -170,10 +114,6 @@ def test_proxy_error_response_means_unknown_outcome(response):
     for _, number, _, (first, *_), _ in commands_sent(mock):
         assert number == 1
         assert b"second" not in first  # it would receive the first command's result
-
-
-def commands_sent(mock):
-    return [body for _, _, body in mock.heard if body is not None]
 
 
 def test_rejected_command_is_reported_as_not_applied():

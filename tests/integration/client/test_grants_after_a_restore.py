@@ -9,9 +9,9 @@ import pytest
 
 from pyraft import LockLostError, SessionEndedError
 from pyraft.client import Client
-from tests.e2e.cli.test_lock import has_ended, start
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
+from tests.support.lock_command import has_ended, start
 
 
 @pytest.fixture

@@ -11,11 +11,11 @@ from pyraft.cli.main import _parse, main
 from pyraft.client.http.endpoints import parse_endpoints
 from pyraft.runtime.durations import parse_seconds
 from pyraft.server import Server
-from tests.integration.client.test_ca_and_token import RIGHTS
 from tests.support.authorities import Authority
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import running, send_http
 from tests.support.ports import free_addresses
+from tests.support.tokens import RIGHTS
 
 
 def test_durations():

@@ -10,10 +10,10 @@ import pytest
 from pyraft import Client, ConfigError, NotAppliedError, ReadTimeoutError
 from pyraft.server import Rights
 from pyraft.store.codec import pack
-from tests.integration.client.test_failures import Mock, commands_sent, opened
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 from tests.support.ports import free_ports
+from tests.support.scripted_http import Mock, commands_sent, opened
 
 CLOSED = (401, 403, 404, 405, 421)
 

@@ -32,8 +32,8 @@ from pyraft.client.recipes.grants import GrantState
 from pyraft.errors import NotDeliveredError, TransportError
 from pyraft.store import commands
 from pyraft.store.codec import pack
-from tests.integration.client.test_failures import Mock, commands_sent, opened
 from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.scripted_http import Mock, commands_sent, opened
 from tests.support.threads import in_thread
 
 TTL = 10.0

@@ -13,8 +13,8 @@ from pyraft.cli.output import ProgressLine
 from pyraft.server import Rights
 from pyraft.server.http import backup
 from pyraft.snapshots.backup_file import check_backup
-from tests.integration.server.test_cluster_version import report_old_version
 from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.gateways import report_old_version
 from tests.support.http_clusters import running, send_http
 
 MEGABYTE = bytes(1 << 20)

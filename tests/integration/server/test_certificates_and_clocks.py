@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.cli.test_serve_processes import PROJECT, Process, pyraft
 from tests.support.certificates import make_tls, sign
 from tests.support.clusters import eventually
 from tests.support.ports import free_ports
+from tests.support.project import PROJECT
+from tests.support.serve_processes import Process, pyraft
 
 TWO_HOURS_LATE = """
 import time

@@ -10,20 +10,9 @@ from pyraft import Client, CommandFailedError, ConfigError, Log, Store, Unsuppor
 from pyraft.cli.main import main
 from pyraft.store import commands, extensions, read_answer
 from pyraft.store.versions import MAX_VERSION
-from tests.integration.server.test_session_expiry import scenario
 from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.gateways import followers, report_old_version, scenario
 from tests.support.http_clusters import running, send_http
-
-
-def report_old_version(gateway):
-    """Make a member describe itself as a release without cluster versions does. Return the undo function."""
-    describe = gateway.describe
-    gateway.describe = lambda: {name: value for name, value in describe().items() if "version" not in name}
-    return lambda: delattr(gateway, "describe")
-
-
-def followers(sim):
-    return [server for server in sim.cluster.servers.values() if server is not sim.cluster.leader()]
 
 
 def versions(sim):

@@ -12,22 +12,15 @@ from pathlib import Path
 import pytest
 
 from pyraft.errors import ConfigError
-from pyraft.server import Rights, Server, reload
+from pyraft.server import Rights, Server
 from pyraft.transport import Tls
-from pyraft.transport import tls as certificates
 from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
-
-
-@pytest.fixture(autouse=True)
-def reload_often(monkeypatch):
-    monkeypatch.setattr(reload, "_POLL_SECONDS", 0.1)
-    monkeypatch.setattr(certificates, "_MIN_RELOAD_INTERVAL", 0.1)
-
-
-def line(token, right="read"):
-    return f"{token} {right} {hashlib.sha256(token.encode()).hexdigest()}\n"
+from tests.support.tokens import (
+    line,
+    reload_often,  # noqa: F401  (a fixture)
+)
 
 
 def status(server, token):

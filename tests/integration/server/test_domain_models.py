@@ -6,52 +6,13 @@ from uuid import UUID
 
 import pytest
 
-from pyraft import Client, CommandFailedError, Sessions
-from pyraft.store import encode_call, read_answer
-from pyraft.store.calls import MARK
-from pyraft.testing import SimCluster
-from tests.integration.server.test_cluster_version import followers, report_old_version
-from tests.integration.server.test_session_expiry import QUICK, Scenario
+from pyraft import Client, CommandFailedError
+from pyraft.store import encode_call
 from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.deployments import Deployment
+from tests.support.gateways import followers, report_old_version
 from tests.support.http_clusters import running
 from tests.support.shop import CAVIAR, TEA, CompatibleShopV2, Shop, ShopV2, TooExpensiveError
-
-
-class Deployment(Scenario):
-    """A simulated cluster whose servers start with the class in ``code``."""
-
-    def __init__(self, store=False):
-        super().__init__(3, 7, QUICK)
-        self.code, self.store = Shop, store
-        self.cluster = SimCluster(
-            servers=3, seed=7, config=QUICK, fsm=lambda: Sessions(self.code(), store=self.store)
-        )
-        self.number = 0
-
-    def upgrade(self, server, code):
-        self.code = code
-        self.cluster.crash(server)
-        self.cluster.restart(server)
-        self.cluster.run(2)
-        self.open_all()
-
-    def call(self, method, *args, retry=False):
-        self.number += not retry
-        data = encode_call(method, *args)
-        answer = self.wait(self.gateway().do(self.session, self.number, 1, [data])).answers[0]
-        try:
-            outcome = read_answer(answer), None
-        except CommandFailedError as error:
-            outcome = None, error
-        value, error = getattr(method, MARK).decode_outcome(data, *outcome)
-        if error is not None:
-            raise error
-        return value
-
-    def assert_members_agree(self):
-        result = self.wait(self.cluster.leader().raft.verify_state(timeout=10))
-        assert (result.outcome, dict(result.unchecked)) == ("equal", {})
-        assert not any(server.raft.status().divergences for server in self.cluster.servers.values())
 
 
 @contextmanager

@@ -17,9 +17,9 @@ from pyraft.cli.main import main
 from pyraft.server import Server
 from pyraft.server.http.resources import export
 from pyraft.store import Store, commands
-from tests.e2e.cli.test_requests import proxy
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import running, send_http
+from tests.support.http_proxies import proxy
 from tests.support.orders import Orders
 from tests.support.ports import free_addresses
 

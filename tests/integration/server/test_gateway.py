@@ -7,7 +7,7 @@ from math import inf
 
 import pytest
 
-from pyraft import Config, NotAppliedError
+from pyraft import NotAppliedError
 from pyraft.server import Gateway
 from pyraft.server.gateway.proposals import OK, UNKNOWN, ProposalOutcome, pack_outcomes
 from pyraft.store import Sessions, Store, commands
@@ -15,8 +15,7 @@ from pyraft.store.codec import unpack
 from pyraft.testing import SimCluster
 from pyraft.testing import faults as f
 from pyraft.testing.sim.runtime import SimSignal
-
-QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
+from tests.support.simulated import QUICK
 
 
 class Clients:

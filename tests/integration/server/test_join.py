@@ -15,10 +15,10 @@ from pyraft.runtime.threads import ThreadRuntime
 from pyraft.server import AccessList, Authorizer, Guard, Rights, Server
 from pyraft.server.gateway.membership import JoinHandler
 from pyraft.server.http.messages import Request
-from tests.e2e.cli.test_load_balancers import NormalizingProxy
 from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import running, send_http
+from tests.support.http_proxies import NormalizingProxy
 from tests.support.ports import free_ports
 
 

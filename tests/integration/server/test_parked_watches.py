@@ -17,10 +17,13 @@ import pytest
 from pyraft.server import AccessList
 from pyraft.server.http import watch as watching
 from pyraft.store import commands
-from tests.integration.server.test_credential_reload import line, reload_often  # noqa: F401
 from tests.support.certificates import make_tls
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
+from tests.support.tokens import (
+    line,
+    reload_often,  # noqa: F401  (a fixture)
+)
 
 
 @pytest.fixture

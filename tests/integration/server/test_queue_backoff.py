@@ -10,8 +10,7 @@ from pyraft import Log, NotAppliedError, RaftFuture
 from pyraft.server.gateway.queue_backoff import backoff_seconds
 from pyraft.store import Sessions, Store, commands
 from pyraft.store.versions import QUEUE_BACKOFF, raise_version
-from tests.integration.server.test_session_expiry import scenario
-from tests.integration.server.test_sessions_after_a_restore import (
+from tests.support.disruptions import (
     LONG,
     Caller,
     backup_of,
@@ -20,8 +19,9 @@ from tests.integration.server.test_sessions_after_a_restore import (
     restart_all,
     restore,
 )
+from tests.support.gateways import scenario
+from tests.support.sessions import Clients
 from tests.unit.store.logs import state_of
-from tests.unit.store.test_semaphores import Clients
 
 
 def take(worker):

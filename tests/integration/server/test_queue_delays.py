@@ -5,14 +5,8 @@ from __future__ import annotations
 import pytest
 
 from pyraft.store import commands
-from tests.integration.server.test_session_expiry import scenario
-from tests.integration.server.test_sessions_after_a_restore import (
-    backup_of,
-    change_the_leader,
-    nothing,
-    restart_all,
-    restore,
-)
+from tests.support.disruptions import backup_of, change_the_leader, nothing, restart_all, restore
+from tests.support.gateways import scenario
 
 DELAY = 12.0
 

@@ -18,10 +18,10 @@ from pyraft import (
 from pyraft.server import Gateway
 from pyraft.store import Sessions, encode_call, extensions, read_answer
 from pyraft.testing import SimCluster
-from tests.integration.server.test_session_expiry import QUICK
 from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.documents import Documents, array, nested, raw_put
 from tests.support.http_clusters import running, send_http
-from tests.unit.store.test_value_limits import Documents, array, nested, raw_put
+from tests.support.simulated import QUICK
 
 ARGUMENTS = {
     "extension": (b"\xd4\x00\x00", ConfigError, 400, "extension type 0"),

@@ -21,9 +21,9 @@ from pyraft.server.gateway import gateway as gateway_module
 from pyraft.server.gateway import sessions
 from pyraft.store import commands, encode_call
 from pyraft.testing import Violation
-from tests.integration.server.test_cluster_version import followers
-from tests.integration.server.test_domain_models import Deployment
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
+from tests.support.deployments import Deployment
+from tests.support.gateways import followers
 from tests.support.http_clusters import running, send_http
 from tests.support.orders import Orders
 from tests.support.ports import free_addresses

@@ -16,8 +16,7 @@ import pytest
 from pyraft.client.tracing import find_tracer
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
-
-PROJECT = Path(__file__).parents[3]
+from tests.support.project import PROJECT
 
 
 def test_every_member_adds_spans_to_the_trace(tmp_path):

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from pyraft.logstore import LMDBStore
-from tests.integration.snapshots.test_on_disk import CHECKPOINTS, leading, wait_until_compacted, write
+from tests.support.disk_recorder import CHECKPOINTS, leading, wait_until_compacted, write
 from tests.support.orders import Orders
 
 

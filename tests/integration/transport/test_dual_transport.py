@@ -19,10 +19,10 @@ from pyraft.testing import check_transport
 from pyraft.transport import GrpcTransport, Tls, _dual
 from pyraft.transport._dual import DualTransport
 from pyraft.transport._grpc.codec import METHODS
-from tests.e2e.cli.test_serve_processes import environment
 from tests.support.authorities import Authority
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
+from tests.support.project import environment
 
 HEARTBEAT = AppendEntriesRequest(RpcHeader("a", "127.0.0.1:1"), 7, 0, 0, (), 0)
 ACCEPTED = AppendEntriesResponse(RpcHeader("b", "127.0.0.1:2"), 7, 0, True)

@@ -21,6 +21,7 @@ from pyraft.transport import GrpcTransport, _snapshot_stream
 from pyraft.transport import grpc_transport as module
 from pyraft.transport._grpc import codec as grpc_codec
 from pyraft.transport._grpc import server as grpc_server
+from tests.support.project import PROJECT
 
 HEADER = RpcHeader("a", "10.0.0.1:7000")
 RESPONSE = InstallSnapshotResponse(RpcHeader("b", "10.0.0.2:7000"), 7, True)
@@ -290,7 +291,7 @@ def test_stalled_sender_times_out(make, handler, monkeypatch):
 CHILD = """
 import sys, threading
 sys.path[:0] = {path!r}
-from test_grpc_snapshots import *
+from tests.integration.transport.test_grpc_snapshots import *
 
 def memory_peak():
     for line in open("/proc/self/status"):
@@ -306,8 +307,7 @@ def child():
     started = []
 
     def start(code):
-        here = Path(__file__).parent
-        script = CHILD.format(path=[str(here), str(here.parents[2])]) + code
+        script = CHILD.format(path=[str(PROJECT)]) + code
         process = subprocess.Popen(
             [sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )

@@ -21,8 +21,6 @@ from pyraft.messages import (
     AppendEntriesRequest,
     AppendEntriesResponse,
     RequestPreVoteRequest,
-    RequestVoteRequest,
-    RequestVoteResponse,
     RpcHeader,
 )
 from pyraft.runtime.executor import DaemonExecutor
@@ -31,37 +29,7 @@ from pyraft.transport import GrpcTransport, Tls
 from pyraft.transport import grpc_transport as module
 from pyraft.transport._grpc import server as grpc_server
 from tests.support.certificates import make_tls
-
-HEADER = RpcHeader("a", "10.0.0.1:7000")
-VOTE = RequestVoteRequest(HEADER, 7, 3, 2)
-GRANTED = RequestVoteResponse(RpcHeader("b", "10.0.0.2:7000"), 7, True)
-
-
-class Answering:
-    """A handler that grants votes and acknowledges appends."""
-
-    def receive(self, rpc):
-        rpc.respond(answer_to(rpc.request))
-
-
-class Keeping:
-    """A handler that queues requests without responding."""
-
-    def __init__(self):
-        self.received = SimpleQueue()
-
-    def receive(self, rpc):
-        self.received.put(rpc)
-
-
-def answer_to(request):
-    if isinstance(request, RequestVoteRequest):
-        return GRANTED
-    return AppendEntriesResponse(GRANTED.header, 7, request.prev_log_entry, True)
-
-
-def append(number, header=HEADER, size=1):
-    return AppendEntriesRequest(header, 7, number, 7, (Log(number + 1, 7, LogType.COMMAND, b"x" * size),), 0)
+from tests.support.rpcs import GRANTED, HEADER, VOTE, Answering, QueueingHandler, answer_to, append, peer_of
 
 
 def eventually(condition, seconds=10.0):
@@ -85,10 +53,6 @@ def make():
     yield make
     for transport in made:
         transport.close()
-
-
-def peer_of(transport):
-    return Server("b", transport.local_address)
 
 
 # ── addresses ──
@@ -188,7 +152,7 @@ FROZEN_SERVER = """
 import sys
 sys.path.insert(0, {root!r})
 from pyraft.transport import GrpcTransport
-from tests.integration.transport.test_grpc_transport import Answering
+from tests.support.rpcs import Answering
 transport = GrpcTransport("127.0.0.1:0")
 transport.serve(Answering())
 print(transport.local_address, flush=True)
@@ -335,7 +299,7 @@ def test_server_survives_garbage_on_its_port(make):
 @pytest.fixture
 def raw(make):
     """A server and a plain gRPC channel to it."""
-    server = make(Keeping())
+    server = make(QueueingHandler())
     with grpc.insecure_channel(server.local_address) as channel:
         yield server, channel
 
@@ -480,7 +444,7 @@ def test_streams_do_not_starve_vote_requests_of_workers(make, monkeypatch):
 
 def test_stream_read_ahead_is_bounded(make, monkeypatch):
     monkeypatch.setattr(grpc_server, "_MAX_PENDING", 4)
-    handler = Keeping()
+    handler = QueueingHandler()
     server, events = make(handler), SimpleQueue()
     stream = make().pipeline(peer_of(server), events.put, events.put)
     for number in range(20):
@@ -497,7 +461,7 @@ def test_stream_read_ahead_is_bounded(make, monkeypatch):
 
 
 def test_requests_of_a_closed_stream_are_abandoned(make):
-    handler = Keeping()
+    handler = QueueingHandler()
     server = make(handler)
     stream = make().pipeline(peer_of(server), print, print)
     stream.send(append(1))
@@ -584,7 +548,7 @@ def test_pipeline_fails_if_its_thread_cannot_start_and_the_next_one_works(make, 
 
 def test_close_during_incoming_calls_does_not_hang(make):
     """Every call ends with a response or a TransportError."""
-    server, client = make(Keeping()), make()
+    server, client = make(QueueingHandler()), make()
     outcomes = SimpleQueue()
 
     def call_until_refused():
@@ -614,11 +578,11 @@ import sys
 sys.path.insert(0, {root!r})
 from pyraft.configuration import Server
 from pyraft.transport import GrpcTransport
-from tests.integration.transport.test_grpc_transport import Answering, Keeping, VOTE, append
+from tests.support.rpcs import Answering, QueueingHandler, VOTE, append
 import threading
 server, stuck, client = GrpcTransport("127.0.0.1:0"), GrpcTransport("127.0.0.1:0"), GrpcTransport("127.0.0.1:0")
 server.serve(Answering())
-stuck.serve(Keeping())
+stuck.serve(QueueingHandler())
 client.call(Server("b", server.local_address), VOTE, 10)
 for one in (server, stuck):
     client.pipeline(Server("b", one.local_address), print, print).send(append(1))

@@ -16,7 +16,7 @@ from queue import SimpleQueue
 
 import pytest
 
-from pyraft.configuration import Configuration, Server
+from pyraft.configuration import Server
 from pyraft.errors import ConfigError, NotDeliveredError, RaftError, TransportError, UnsupportedProtocolError
 from pyraft.log import Log, LogType
 from pyraft.messages import (
@@ -24,14 +24,10 @@ from pyraft.messages import (
     AppendEntriesResponse,
     AskRequest,
     AskResponse,
-    InstallSnapshotRequest,
     InstallSnapshotResponse,
     ReadIndexRequest,
     ReadIndexResponse,
     RequestPreVoteRequest,
-    RequestVoteRequest,
-    RequestVoteResponse,
-    RpcHeader,
     StandingRequest,
 )
 from pyraft.runtime.threads import ThreadRuntime
@@ -45,54 +41,25 @@ from pyraft.transport._tcp import requests as tcp_requests
 from pyraft.transport._tcp import server as tcp_server
 from pyraft.transport._tcp import values as tcp_values
 from tests.support.certificates import make_tls
+from tests.support.rpcs import (
+    GRANTED,
+    HEADER,
+    VOTE,
+    Answering,
+    QueueingHandler,
+    answer_to,
+    append,
+    peer_of,
+    snapshot,
+)
 
-HEADER = RpcHeader("a", "10.0.0.1:7000")
-VOTE = RequestVoteRequest(HEADER, 7, 3, 2)
 READ_INDEX = ReadIndexRequest(HEADER)
-GRANTED = RequestVoteResponse(RpcHeader("b", "10.0.0.2:7000"), 7, True)
 ROOT = Path(__file__).parents[3]
-
-
-class Answering:
-    """A handler that grants votes, acknowledges appends and reads snapshots."""
-
-    def receive(self, rpc):
-        rpc.respond(answer_to(rpc.request))
-
-    def receive_snapshot(self, request, source):
-        self.read = 0
-        while data := source.read(1 << 20):
-            self.read += len(data)
-        return InstallSnapshotResponse(GRANTED.header, 7, True)
-
-
-class QueueingHandler:
-    """A handler that queues requests without responding."""
-
-    def __init__(self):
-        self.received = SimpleQueue()
-
-    def receive(self, rpc):
-        self.received.put(rpc)
 
 
 class RejectingHandler(Answering):
     def receive_snapshot(self, request, source):
         return RaftError("boom 42")
-
-
-def answer_to(request):
-    if isinstance(request, RequestVoteRequest):
-        return GRANTED
-    return AppendEntriesResponse(GRANTED.header, 7, request.prev_log_entry, True)
-
-
-def append(number, size=1):
-    return AppendEntriesRequest(HEADER, 7, number, 7, (Log(number + 1, 7, LogType.COMMAND, b"x" * size),), 0)
-
-
-def snapshot(size):
-    return InstallSnapshotRequest(HEADER, 7, 42, 6, Configuration((Server("a", "a1"),)), 17, size)
 
 
 def eventually(condition, seconds=10.0):
@@ -116,10 +83,6 @@ def make():
     yield make
     for transport in made:
         transport.close()
-
-
-def peer_of(transport):
-    return Server("b", transport.local_address)
 
 
 def connect(transport):

@@ -7,7 +7,7 @@ import pytest
 
 from pyraft.configuration import Server
 from pyraft.transport import GrpcTransport, TcpTransport, network
-from tests.integration.transport.test_grpc_transport import GRANTED, VOTE, Answering, append
+from tests.support.rpcs import GRANTED, VOTE, Answering, append
 
 
 @pytest.mark.parametrize("kind", [GrpcTransport, TcpTransport])

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from pyraft.config import Config
 from pyraft.testing import SimCluster
 from pyraft.testing.checkers.availability import AvailabilityChecker
-
-QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
+from tests.support.simulated import QUICK
 
 
 @pytest.fixture

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from pyraft.config import Config
 from pyraft.core.context import NodeContext
 from pyraft.core.leader.append import Appender
 from pyraft.core.leader.membership import MembershipChanges
@@ -26,21 +25,15 @@ from pyraft.testing.liveness.leadership import MinorityLossChecks
 from pyraft.testing.sim.violation import Violation
 from pyraft.testing.sim_kv import encode_command
 from tests.support.compiled_core import patches_core
+from tests.support.simulated import QUICK
 
-QUICK = Config(
-    heartbeat_timeout=0.2,
-    election_timeout=0.2,
-    leader_lease_timeout=0.1,
-    snapshot_interval=0.1,
-    snapshot_threshold=5,
-    trailing_logs=3,
-)
+CONFIG = replace(QUICK, snapshot_interval=0.1, snapshot_threshold=5, trailing_logs=3)
 SMALL = Limits(compact_entries=1, fsm_read_bytes=1, recent_entries=1, chunk_entries=0, window_bytes=1)
 
 
 @pytest.fixture
 def cluster():
-    with SimCluster(3, seed=5, config=QUICK, limits=SMALL) as cluster:
+    with SimCluster(3, seed=5, config=CONFIG, limits=SMALL) as cluster:
         cluster.client(rate=20)
         cluster.run(1)
         cluster.stop_clients()
@@ -57,7 +50,7 @@ def test_idle_cluster_finishes_compaction_at_one_entry_per_step(cluster):
     quiescence_checks(cluster).check()
 
     for server in cluster.servers.values():
-        assert server.disk.first_index > server.raft._state.log.snapshot.index - QUICK.trailing_logs > 1
+        assert server.disk.first_index > server.raft._state.log.snapshot.index - CONFIG.trailing_logs > 1
 
 
 def test_uncompacted_log_is_detected(cluster, monkeypatch):
@@ -241,7 +234,7 @@ def test_stalled_quorum_is_reported_with_its_vote_rejections(cluster):
 
 
 def test_commands_rejected_behind_a_slow_fsm_have_no_effect():
-    small = replace(QUICK, max_command_bytes=100, max_proposal_bytes=200, max_uncommitted_bytes=200)
+    small = replace(CONFIG, max_command_bytes=100, max_proposal_bytes=200, max_uncommitted_bytes=200)
     commands = [encode_command("k", ("append", f"{number:02}.")) for number in range(20)]
     with SimCluster(1, seed=5, config=small) as cluster:
         leader = cluster.leader()
@@ -260,14 +253,14 @@ def test_commands_rejected_behind_a_slow_fsm_have_no_effect():
 
 
 def test_resumed_leader_receives_membership_changes():
-    with SimCluster(3, seed=5, config=QUICK, faults=[ChangeAtThaw(0.1, 100.0)]) as cluster:
+    with SimCluster(3, seed=5, config=CONFIG, faults=[ChangeAtThaw(0.1, 100.0)]) as cluster:
         cluster.client(rate=20)
         lost = ("change lost with its leader", "change gave up in time")
         cluster.run_until(lambda: any(cluster.checker.coverage.get(what) for what in lost), 30)
 
 
 def test_replayed_timeout_now_from_an_older_term_must_be_rejected():
-    with SimCluster(3, seed=5, config=QUICK, faults=[LateOrders(0.1, 100.0)]) as cluster:
+    with SimCluster(3, seed=5, config=CONFIG, faults=[LateOrders(0.1, 100.0)]) as cluster:
         cluster.run_until(lambda: cluster.network.counts["again"] > 2, 30)
         leader = cluster.leader()
         header, peer = leader.raft._node.context.header, next(iter(leader.sessions))

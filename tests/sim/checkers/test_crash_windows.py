@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-from pyraft.config import Config
+from dataclasses import replace
+
 from pyraft.runtime.limits import Limits
 from pyraft.testing import SimCluster
 from pyraft.testing.checkers.state import WINDOWS, never_hit
 from pyraft.testing.faults.corner_cases import CrashAfterSnapshot, CrashBetweenSteps
 from pyraft.testing.faults.replication import CutNewLeader
 from pyraft.testing.runner.batch import Totals, summary
+from tests.support.simulated import QUICK
 
-SHORT_LOGS = Config(
-    heartbeat_timeout=0.2,
-    election_timeout=0.2,
-    leader_lease_timeout=0.1,
-    snapshot_interval=0.1,
-    snapshot_threshold=5,
-    trailing_logs=3,
-)
+SHORT_LOGS = replace(QUICK, snapshot_interval=0.1, snapshot_threshold=5, trailing_logs=3)
 
 
 def test_crashes_hit_every_window():

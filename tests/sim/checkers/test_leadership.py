@@ -14,12 +14,12 @@ from pyraft.core.roles.follower import Follower
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.liveness.leadership import LeadershipChecks
 
-QUICK = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3, pre_vote=False)
+CONFIG = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3, pre_vote=False)
 
 
 @pytest.fixture
 def cluster():
-    with SimCluster(3, 5, config=QUICK) as cluster:
+    with SimCluster(3, 5, config=CONFIG) as cluster:
         cluster.leader()
         cluster.run(0.5)
         yield cluster
@@ -52,7 +52,7 @@ def test_followers_that_ignore_heartbeats_are_detected(cluster, offices, monkeyp
 
 
 def test_servers_unaware_of_their_removal_may_campaign():
-    with SimCluster(7, 5, config=QUICK) as cluster:
+    with SimCluster(7, 5, config=CONFIG) as cluster:
         leader = cluster.leader()
         removed = [server for server in cluster.servers.values() if server is not leader][:3]
         cluster.partition(removed)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from pyraft.config import Config
 from pyraft.configuration import Configuration, Server
 from pyraft.core.apply.fsm_runner import FsmRunner
 from pyraft.core.leader import membership
@@ -20,8 +19,8 @@ from pyraft.testing.checkers.timing import TimingChecker
 from pyraft.testing.faults.membership import AskAtThaw
 from pyraft.testing.harness.calls import call_api
 from pyraft.testing.sim_kv import encode_command
+from tests.support.simulated import QUICK
 
-QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 PUT = encode_command("x", ("put", "1"))
 
 

@@ -6,7 +6,6 @@ import re
 
 import pytest
 
-from pyraft.config import Config
 from pyraft.core import rpc_handlers
 from pyraft.core.rules.election import CatchUpTarget, HardState, LogPosition
 from pyraft.messages import (
@@ -21,8 +20,8 @@ from pyraft.testing.checkers.election import VoteResponseLog
 from pyraft.testing.liveness.leadership import MinorityLossChecks
 from pyraft.testing.sim.violation import Violation
 from tests.support.compiled_core import patches_core
+from tests.support.simulated import QUICK
 
-QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 VOTE = RequestVoteRequest, RequestVoteResponse
 PRE_VOTE = RequestPreVoteRequest, RequestPreVoteResponse
 TERM = 50

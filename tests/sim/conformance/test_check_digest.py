@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from pyraft.testing import check_fsm
-from tests.sim.conformance.test_check_fsm import COMMANDS, Sums
+from tests.support.sums import COMMANDS, Sums
 
 
 def encode(sums):

@@ -29,14 +29,14 @@ from pyraft.testing.runner.options import ScenarioOptions
 from pyraft.testing.scenario import FaultSpec, draw_scenario, run_scenario
 from tests.support.compiled_core import patches_core
 
-QUICK = Config(heartbeat_timeout=0.1, election_timeout=0.1, leader_lease_timeout=0.05, trailing_logs=3)
+CONFIG = Config(heartbeat_timeout=0.1, election_timeout=0.1, leader_lease_timeout=0.05, trailing_logs=3)
 
 
 def told(cluster):
     return [event[3] for event in cluster.scheduler.events if event[2] == "episode"]
 
 
-def play(story, servers=3, config=QUICK):
+def play(story, servers=3, config=CONFIG):
     """Run the script with the stage and the leader as arguments, on a simulated thread."""
     with SimCluster(servers, 1, config=config) as cluster:
         stage = Stage(cluster)
@@ -51,7 +51,7 @@ def play(story, servers=3, config=QUICK):
 @pytest.mark.parametrize("story", scripts.SCRIPTS, ids=lambda story: story.__name__)
 def test_episode_script_passes(story, monkeypatch):
     monkeypatch.setattr(scripts, "SCRIPTS", {story: 1})
-    with SimCluster(3, 4, config=QUICK, faults=[Episodes(0.03, 0.001)]) as cluster:
+    with SimCluster(3, 4, config=CONFIG, faults=[Episodes(0.03, 0.001)]) as cluster:
         cluster.client(rate=30)
         cluster.run_until(lambda: told(cluster).count(story.__name__.replace("_", " ")) >= 3)
         cluster.stop_faults()
@@ -84,7 +84,7 @@ def learn_of_the_loss(stage, first, rng):
 @pytest.mark.parametrize("loss", [lose_a_restore, learn_of_the_loss], ids=lambda story: story.__name__)
 @pytest.mark.parametrize(("servers", "before"), [(3, []), (5, []), (4, [remove_a_founder])])
 def test_servers_lost_with_a_restore_are_replaced_before_the_next_episode(servers, before, loss, monkeypatch):
-    with SimCluster(servers, 1, config=QUICK) as cluster:
+    with SimCluster(servers, 1, config=CONFIG) as cluster:
         fault = Episodes()
         fault.begin(cluster, Random(0))
         cluster.leader()
@@ -100,7 +100,7 @@ def test_servers_lost_with_a_restore_are_replaced_before_the_next_episode(server
 @pytest.mark.parametrize("servers", [1, 3])
 @pytest.mark.parametrize("beginning", scripts.BOOTSTRAP_SCRIPTS, ids=lambda story: story.__name__)
 def test_cluster_bootstraps_although_servers_crash_during_bootstrap(beginning, servers):
-    with SimCluster(servers, 1, config=QUICK) as cluster:
+    with SimCluster(servers, 1, config=CONFIG) as cluster:
         cluster.scheduler.spawn("story", lambda: beginning(Stage(cluster), Random(0))).join()
 
         assert cluster.checker.coverage["stopped between a ballot and new entries"]
@@ -142,10 +142,10 @@ def test_selecting_other_faults_does_not_use_episode_settings():
 
 def test_fault_is_reusable_after_a_run_that_stopped_mid_episode():
     fault = Episodes(0.03, 0.001)
-    with SimCluster(3, 1, config=QUICK, faults=[fault]) as cluster:
+    with SimCluster(3, 1, config=CONFIG, faults=[fault]) as cluster:
         cluster.run_until(lambda: cluster.clients_wait)
 
-    with SimCluster(3, 1, config=QUICK, faults=[fault]) as cluster:
+    with SimCluster(3, 1, config=CONFIG, faults=[fault]) as cluster:
         cluster.stop_faults()
 
         assert cluster.now < 0.01
@@ -169,7 +169,7 @@ def test_servers_with_long_timeouts_are_given_more_time():
 
 
 def test_clients_start_no_operations_while_paused():
-    with SimCluster(3, 1, config=QUICK) as cluster:
+    with SimCluster(3, 1, config=CONFIG) as cluster:
         cluster.clients_wait = True
         cluster.client(rate=50)
         cluster.run(1)
@@ -321,7 +321,7 @@ def test_restart_that_needs_a_leader_to_finish_catch_up_is_detected(monkeypatch)
 
 @patches_core
 def test_restart_from_an_older_snapshot_is_detected(monkeypatch):
-    with SimCluster(1, 1, config=replace(QUICK, trailing_logs=100)) as cluster:
+    with SimCluster(1, 1, config=replace(CONFIG, trailing_logs=100)) as cluster:
         raft = cluster.leader().raft
         raft.barrier(1).result(1)
         raft.snapshot().result(1)
@@ -333,7 +333,7 @@ def test_restart_from_an_older_snapshot_is_detected(monkeypatch):
 
 @patches_core
 def test_term_started_without_pre_votes_is_detected(monkeypatch):
-    with SimCluster(3, 1, config=QUICK) as cluster:
+    with SimCluster(3, 1, config=CONFIG) as cluster:
         alone = cluster.leader()
         monkeypatch.setattr(candidate, "is_elected", lambda members, votes: True)
         cluster.partition([alone])
@@ -350,5 +350,5 @@ def test_candidate_that_falsely_claims_a_transfer_is_detected(monkeypatch):
     monkeypatch.setattr(candidate.Candidate, "__init__", lambda self, context: make(self, context, True))
     noticed = pytest.raises(Violation, match="claimed a leadership transfer in term 2 but received no")
 
-    with SimCluster(3, 1, config=replace(QUICK, pre_vote=False)) as cluster, noticed:
+    with SimCluster(3, 1, config=replace(CONFIG, pre_vote=False)) as cluster, noticed:
         cluster.run(1)

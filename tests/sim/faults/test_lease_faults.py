@@ -24,7 +24,7 @@ from pyraft.testing.faults.lease import (
 )
 from pyraft.testing.sim.runtime import SimRuntime
 
-QUICK = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3, lease_reads=True)
+CONFIG = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3, lease_reads=True)
 
 
 def forget_at_a_restart(monkeypatch):
@@ -84,7 +84,7 @@ def validate_read_index_too_late(monkeypatch):
 def test_each_lease_fault_detects_its_bug(trap, bug, monkeypatch):
     bug(monkeypatch)
     with (
-        SimCluster(3, 1, config=QUICK, faults=[trap(0.5, 8.0)]) as cluster,
+        SimCluster(3, 1, config=CONFIG, faults=[trap(0.5, 8.0)]) as cluster,
         pytest.raises(Violation, match="I13"),
     ):
         cluster.client(rate=20.0)
@@ -92,7 +92,7 @@ def test_each_lease_fault_detects_its_bug(trap, bug, monkeypatch):
 
 
 def test_lease_read_sends_no_requests():
-    with SimCluster(3, 1, config=QUICK) as cluster:
+    with SimCluster(3, 1, config=CONFIG) as cluster:
         leader = cluster.leader()
         cluster.run(0.5)
         sent = cluster.scheduler.steps
@@ -108,7 +108,7 @@ def test_lease_read_sends_no_requests():
 
 def test_reads_continue_after_a_leadership_transfer_among_five_servers():
     """The voters are released from their lease grants first, and the next leader requests new grants."""
-    with SimCluster(5, 1, config=QUICK) as cluster:
+    with SimCluster(5, 1, config=CONFIG) as cluster:
         leader = cluster.leader()
         cluster.run(0.5)
 
@@ -122,7 +122,7 @@ def test_reads_continue_after_a_leadership_transfer_among_five_servers():
 
 def test_clock_of_a_suspended_leader_is_monotonic():
     """This holds even if other faults briefly resume the leader and speed up its clock."""
-    with SimCluster(3, 1, config=QUICK, faults=[SleepingLeader(0.5, 8.0)]) as cluster:
+    with SimCluster(3, 1, config=CONFIG, faults=[SleepingLeader(0.5, 8.0)]) as cluster:
         servers = cluster.servers.values()
         cluster.run_until(lambda: any([server.is_frozen for server in servers]), timeout=4.0)
         (old,) = [server for server in servers if server.is_frozen]

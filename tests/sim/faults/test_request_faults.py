@@ -11,12 +11,14 @@ from pyraft.server.gateway.session_expiry import SessionExpiry
 from pyraft.testing.scenario import ClientSpec, FaultSpec, Scenario, run_scenario
 from pyraft.testing.service.cluster import ServiceCluster
 
-QUICK = {"heartbeat_timeout": 0.5, "election_timeout": 0.5, "leader_lease_timeout": 0.5}
+TIMEOUTS = {"heartbeat_timeout": 0.5, "election_timeout": 0.5, "leader_lease_timeout": 0.5}
 
 
 def is_found(text, fault, seconds):
     faults, clients = (FaultSpec(fault, 0.1, 5.0),), (ClientSpec(3.0),) * 3
-    scenarios = (Scenario(seed, 1, seconds, clients, QUICK, faults, workload="service") for seed in range(20))
+    scenarios = (
+        Scenario(seed, 1, seconds, clients, TIMEOUTS, faults, workload="service") for seed in range(20)
+    )
     return any(text in str(run_scenario(scenario).failure) for scenario in scenarios)
 
 
@@ -33,7 +35,7 @@ def test_client_that_ignores_clock_drift_is_found(monkeypatch):
 
 
 def test_lock_is_released_although_a_write_in_the_same_request_is_too_large():
-    with ServiceCluster(1, 1, Config(**QUICK)) as cluster:
+    with ServiceCluster(1, 1, Config(**TIMEOUTS)) as cluster:
         cluster.leader()
         cluster.client(left_out=range(1 << 30))
         (actor,) = cluster.actors

@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 
 from pyraft import (
-    Config,
     ConfigError,
     NotAppliedError,
     OutcomeUnknownError,
@@ -23,8 +22,7 @@ from pyraft.testing import faults as f
 from pyraft.testing.service.actors import ROLES
 from pyraft.testing.service.cluster import ServiceCluster
 from pyraft.testing.service.faults import ReplaceVoters
-
-QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
+from tests.support.simulated import QUICK
 
 
 @pytest.fixture

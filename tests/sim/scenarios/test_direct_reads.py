@@ -11,7 +11,7 @@ from pyraft.core.direct_reads import ROUND_TIMEOUT, DirectReads
 from pyraft.testing import SimCluster
 from pyraft.testing.sim.network import SimTransport
 from pyraft.testing.sim_kv import encode_command
-from tests.sim.scenarios.test_reads_during_restore import hold, restore
+from tests.support.simulated_restores import hold, restore
 
 CONFIG = Config(heartbeat_timeout=1.0, election_timeout=1.0, leader_lease_timeout=1.0)
 ROUND_TRIP = ROUND_TIMEOUT / 4

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from pyraft import FSM, Config, NotAppliedError, OutcomeUnknownError, TransferFailedError
+from pyraft import FSM, NotAppliedError, OutcomeUnknownError, TransferFailedError
 from pyraft.testing import SimCluster
+from tests.support.simulated import QUICK
 
-QUICK = Config(
-    heartbeat_timeout=0.2,
-    election_timeout=0.2,
-    leader_lease_timeout=0.1,
-    leader_priority_delay=2,
-    trailing_logs=0,
-)
+CONFIG = replace(QUICK, leader_priority_delay=2, trailing_logs=0)
 
 
 class Counter(FSM):
@@ -36,7 +33,7 @@ class Counter(FSM):
 
 @pytest.fixture
 def cluster():
-    with SimCluster(3, 1, Counter, QUICK) as cluster:
+    with SimCluster(3, 1, Counter, CONFIG) as cluster:
         cluster.checker.expects_divergence = True
         cluster.apply(b"first")
         cluster.run(0.5)

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from pyraft.config import Config
 from pyraft.errors import TransportError
 from pyraft.messages import StandingRequest
 from pyraft.testing import SimCluster
 from pyraft.testing.sim_kv import encode_command
+from tests.support.simulated import QUICK
 
 both_kinds_of_vote = pytest.mark.parametrize("pre_vote", [True, False])
 
 
 def start(size, pre_vote):
-    config = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1, pre_vote=pre_vote)
+    config = replace(QUICK, pre_vote=pre_vote)
     return SimCluster(size, 1, config=config)
 
 
@@ -120,13 +122,7 @@ def test_joining_server_votes_normally_once_it_has_caught_up():
 
 @both_kinds_of_vote
 def test_joining_server_does_not_trust_the_commit_index_of_a_restarted_leader(pre_vote):
-    config = Config(
-        heartbeat_timeout=0.2,
-        election_timeout=0.2,
-        leader_lease_timeout=0.1,
-        pre_vote=pre_vote,
-        max_append_entries=1,
-    )
+    config = replace(QUICK, pre_vote=pre_vote, max_append_entries=1)
     with SimCluster(3, 1, config=config) as cluster:
         leader, stale = lose_one_of_two_copies(cluster)
         wiped = next(server for server in cluster.servers.values() if server not in (leader, stale))

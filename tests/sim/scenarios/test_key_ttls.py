@@ -11,8 +11,8 @@ from pyraft import Config, Configuration
 from pyraft.snapshots import SnapshotMeta
 from pyraft.store import commands
 from pyraft.testing.service.cluster import ServiceCluster
+from tests.support.simulated import QUICK
 
-QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 TTL = 20.0
 
 

@@ -9,16 +9,15 @@ import pytest
 from pyraft import Config, ConfigError, TransportError
 from pyraft.testing import SimCluster
 from pyraft.testing import faults as f
+from tests.support.simulated import QUICK
 
 DELAY = 0.5
-QUICK = Config(
-    heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1, leader_priority_delay=DELAY
-)
+CONFIG = replace(QUICK, leader_priority_delay=DELAY)
 
 
 @pytest.fixture
 def cluster():
-    with SimCluster(3, 1, config=QUICK) as cluster:
+    with SimCluster(3, 1, config=CONFIG) as cluster:
         yield cluster
 
 
@@ -60,7 +59,7 @@ def test_leadership_returns_to_the_preferred_server_after_its_delay(cluster):
 
 
 def test_equal_priorities_never_move_leadership():
-    with SimCluster(3, 1, config=replace(QUICK, leader_priority=5)) as cluster:
+    with SimCluster(3, 1, config=replace(CONFIG, leader_priority=5)) as cluster:
         assert stays_leader(cluster, 6 * DELAY)
 
 
@@ -157,7 +156,7 @@ def test_a_leaving_leader_hands_over_to_the_preferred_new_voter(cluster):
 
 
 def test_priorities_are_safe_under_faults_and_prevail_afterward():
-    with SimCluster(3, 2, config=QUICK, faults=[f.Crash(1.5, 0.3), f.Partition(1.5, 0.5)]) as cluster:
+    with SimCluster(3, 2, config=CONFIG, faults=[f.Crash(1.5, 0.3), f.Partition(1.5, 0.5)]) as cluster:
         for priority, server in enumerate(cluster.servers.values()):
             prefer(cluster, server, priority)
         cluster.client(rate=10)

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyraft.config import Config
 from pyraft.configuration import Suffrage
 from pyraft.core.state.node_state import RaftState
 from pyraft.errors import (
@@ -23,9 +22,9 @@ from pyraft.errors import (
 from pyraft.testing import KvFsm, SimCluster
 from pyraft.testing.faults.membership import Churn, Reads, Transfers, _add_duplicate_address
 from pyraft.testing.sim_kv import encode_command
+from tests.support.simulated import QUICK
 
 ONE_BY_ONE = {"max_append_entries": 4, "max_inflight_appends": 1}
-QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 
 
 @pytest.fixture
@@ -354,14 +353,7 @@ def test_read_on_a_partitioned_server_times_out(start):
 
 
 def test_new_voter_catches_up_from_a_snapshot_alone(start):
-    config = Config(
-        heartbeat_timeout=0.2,
-        election_timeout=0.2,
-        leader_lease_timeout=0.1,
-        snapshot_interval=0.1,
-        snapshot_threshold=1,
-        trailing_logs=0,
-    )
+    config = replace(QUICK, snapshot_interval=0.1, snapshot_threshold=1, trailing_logs=0)
     cluster = start(servers=1, seed=15, config=config)
     for number in range(30):
         put(cluster, f"k{number}", "1")

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from pyraft import Config, ConfigError, Log, RaftError, Sessions, SnapshotFailedError
-from pyraft.store import SqliteFSM, read_answer
+from pyraft import ConfigError, Log, RaftError, Sessions, SnapshotFailedError
+from pyraft.store import read_answer
 from pyraft.store.extensions import do, open_session
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.conformance.common import captured_bytes
@@ -16,33 +16,10 @@ from pyraft.testing.faults import Crash, CrashAll
 from pyraft.testing.faults.restore import restore
 from pyraft.testing.runner.options import ScenarioOptions
 from pyraft.testing.scenario import draw_scenario, run_scenario
-from pyraft.testing.sim_kv import OnDiskKvFsm, encode_command
+from pyraft.testing.sim_kv import OnDiskKvFsm
+from tests.support.simulated_ledger import CHECKPOINTS, CONFIG, Ledger, append, either_crash, rows
 
-QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1, trailing_logs=0)
-CHECKPOINTS = replace(QUICK, snapshot_interval=0.05, snapshot_threshold=2)
 BACKUP = b'{"k": "backup"}'
-
-either_crash = pytest.mark.parametrize("power_loss", [False, True], ids=["crash", "power loss"])
-
-
-class Ledger(SqliteFSM):
-    """Inserts each command as a row, and returns the number of rows."""
-
-    def execute(self, log):
-        self.db.execute("CREATE TABLE IF NOT EXISTS ledger (name BLOB)")
-        return self.db.execute("INSERT INTO ledger VALUES (?)", (bytes(log.data),)).lastrowid
-
-    @staticmethod
-    def draw_command(rng):
-        return b"%d" % rng.getrandbits(64)
-
-
-def rows(ledger):
-    return [name for (name,) in ledger.reader().execute("SELECT name FROM ledger ORDER BY rowid")]
-
-
-def append(cluster, text):
-    return cluster.apply(encode_command("k", ("append", text)))
 
 
 def value_on_disk(server):
@@ -106,7 +83,7 @@ def test_run_with_sqlite_is_deterministic():
 def test_power_loss_leaves_a_commit_since_the_last_sync_and_a_crash_leaves_the_last():
     left = {False: set(), True: set()}
     for seed, power_loss in itertools.product(range(12), left):
-        with SimCluster(1, seed, fsm=OnDiskKvFsm, config=QUICK) as cluster:
+        with SimCluster(1, seed, fsm=OnDiskKvFsm, config=CONFIG) as cluster:
             append(cluster, "a")
             cluster.leader().raft.snapshot().result(5)
             for text in "bcd":
@@ -119,7 +96,7 @@ def test_power_loss_leaves_a_commit_since_the_last_sync_and_a_crash_leaves_the_l
 
 
 def test_wiped_disk_takes_the_state_with_it():
-    with SimCluster(3, 1, fsm=OnDiskKvFsm, config=QUICK) as cluster:
+    with SimCluster(3, 1, fsm=OnDiskKvFsm, config=CONFIG) as cluster:
         append(cluster, "a")
         wait_for_agreement(cluster, "a")
 
@@ -136,7 +113,7 @@ def test_states_that_differ_are_found_by_their_digests():
         def execute(self, log):
             super().execute(Log(data=b"%d" % next(numbers)))
 
-    with SimCluster(3, 1, fsm=Diverging, config=QUICK) as cluster:
+    with SimCluster(3, 1, fsm=Diverging, config=CONFIG) as cluster:
         cluster.apply(b"a")
 
         with pytest.raises(Violation, match="I5: the states of .* differ"):
@@ -148,7 +125,7 @@ def test_state_machine_that_forgets_its_metadata_is_found():
         def commit(self, metadata):
             super().commit({})
 
-    with SimCluster(1, 1, fsm=Forgetful, config=QUICK) as cluster:
+    with SimCluster(1, 1, fsm=Forgetful, config=CONFIG) as cluster:
         append(cluster, "a")
 
         with pytest.raises(Violation, match="I5: the state of n1 opened at entry 0"):
@@ -160,7 +137,7 @@ def test_session_client_finds_a_state_machine_that_forgets_the_sessions():
         def commit(self, metadata):
             super().commit({key: value for key, value in metadata.items() if key.startswith(b"raft/")})
 
-    with SimCluster(1, 1, fsm=lambda: Sessions(Forgetful()), config=QUICK) as cluster:
+    with SimCluster(1, 1, fsm=lambda: Sessions(Forgetful()), config=CONFIG) as cluster:
         cluster.client()
         cluster.run_until(lambda: cluster.history)
         cluster.restart("n1")
@@ -210,7 +187,7 @@ def test_command_counts_once_and_its_retry_gets_the_first_result(step, side, pow
 def test_crash_at_each_step_of_an_install_leaves_the_old_state_or_the_new_one(power_loss):
     points, values = set(), set()
     for times in itertools.count(1):
-        with SimCluster(3, 1, fsm=OnDiskKvFsm, config=QUICK) as cluster:
+        with SimCluster(3, 1, fsm=OnDiskKvFsm, config=CONFIG) as cluster:
             append(cluster, "old")
             wait_for_agreement(cluster, "old")
             follower = next(server for server in cluster.servers.values() if server is not cluster.leader())
@@ -265,7 +242,7 @@ def test_leader_compacts_its_whole_log_once_a_rebuilt_peer_has_caught_up():
 def test_crash_at_each_step_of_a_backup_trial_leaves_the_old_state_or_the_backup(servers, power_loss):
     points = set()
     for times in itertools.count(1):
-        with SimCluster(servers, 1, fsm=OnDiskKvFsm, config=QUICK) as cluster:
+        with SimCluster(servers, 1, fsm=OnDiskKvFsm, config=CONFIG) as cluster:
             append(cluster, "old")
             leader = cluster.leader()
             leader.raft.snapshot().result(5)
@@ -309,7 +286,7 @@ def test_backup_that_the_state_machine_rejects_leaves_the_old_state():
 
 
 def test_leadership_lost_during_a_backup_trial_leaves_the_old_state():
-    with SimCluster(3, 1, fsm=OnDiskKvFsm, config=QUICK) as cluster:
+    with SimCluster(3, 1, fsm=OnDiskKvFsm, config=CONFIG) as cluster:
         append(cluster, "old")
         leader = cluster.leader()
         leader.restore_delay = 2.0

@@ -15,7 +15,7 @@ from pyraft.testing.conformance.common import captured_bytes
 from pyraft.testing.faults.restore import restore
 from pyraft.testing.sim.stores import SimStore
 from pyraft.testing.sim_kv import OnDiskKvFsm
-from tests.sim.scenarios.test_on_disk import CHECKPOINTS, QUICK, Ledger, append, either_crash, rows
+from tests.support.simulated_ledger import CHECKPOINTS, CONFIG, Ledger, append, either_crash, rows
 
 LARGE = bytes(600_000)
 EAGER = replace(CHECKPOINTS, snapshot_threshold=1)
@@ -150,7 +150,7 @@ def test_crash_of_the_leader_during_a_transfer_loses_nothing(power_loss):
 
 def test_command_waits_for_one_step_of_a_long_compaction(monkeypatch):
     delete_range = SimStore.delete_range
-    with SimCluster(3, 1, fsm=OnDiskKvFsm, config=QUICK, limits=Limits(compact_entries=10)) as cluster:
+    with SimCluster(3, 1, fsm=OnDiskKvFsm, config=CONFIG, limits=Limits(compact_entries=10)) as cluster:
 
         def slow_delete_range(store, first, last):
             cluster.scheduler.delay(0.02)

@@ -6,12 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from pyraft.config import Config
 from pyraft.errors import ConfigError, LeadershipLostError, NotLeaderError, QuorumLossError
 from pyraft.testing import SimCluster
 from pyraft.testing.sim_kv import encode_command
+from tests.support.simulated import QUICK
 
-QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 both_calls = pytest.mark.parametrize("call", ["remove_server", "demote_voter"])
 
 

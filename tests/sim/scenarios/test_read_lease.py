@@ -26,12 +26,12 @@ from tests.support.compiled_core import patches_core
 
 pytestmark = patches_core
 
-QUICK = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3, lease_reads=True)
+CONFIG = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3, lease_reads=True)
 
 
 @pytest.fixture
 def cluster():
-    with SimCluster(3, 1, config=QUICK) as cluster:
+    with SimCluster(3, 1, config=CONFIG) as cluster:
         cluster.leader()
         cluster.run(0.5)
         yield cluster

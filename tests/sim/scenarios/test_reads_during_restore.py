@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import io
-
 import pytest
 
 from pyraft import Config, LeadershipLostError, RaftShutdownError, ReadTimeoutError
-from pyraft.configuration import Configuration
 from pyraft.core.apply.fsm_runner import FsmRunner
-from pyraft.snapshots import SnapshotMeta
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.faults.membership import Reads
 from pyraft.testing.faults.restore import restore as checked_restore
@@ -17,21 +13,17 @@ from pyraft.testing.faults.targeted import _others
 from pyraft.testing.sim.runtime import SimSignal
 from pyraft.testing.sim_kv import encode_command
 from tests.support.compiled_core import patches_core
+from tests.support.simulated_restores import BACKUP, hold, restore
 
-QUICK = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3)
-BACKUP = b'{"k0": "backup"}'
+CONFIG = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeout=0.3)
 
 
 @pytest.fixture
 def cluster():
-    with SimCluster(5, 1, config=QUICK) as cluster:
+    with SimCluster(5, 1, config=CONFIG) as cluster:
         cluster.apply(encode_command("k0", ("put", "written")))
         cluster.run(0.2)
         yield cluster
-
-
-def hold(cluster, server, thread):
-    cluster.scheduler.hold(thread, lambda task: task.group is server.group and task.name.endswith(thread))
 
 
 def confirmed_read(cluster, server):
@@ -41,12 +33,6 @@ def confirmed_read(cluster, server):
     read.add_done_callback(lambda _: None)  # Otherwise another thread could complete the read.
     cluster.run(0.05)
     return read
-
-
-def restore(leader):
-    return leader.raft.restore(
-        SnapshotMeta("outside", 0, 1, Configuration(), 0, len(BACKUP)), io.BytesIO(BACKUP)
-    )
 
 
 def test_leader_completes_a_read_after_the_restore_queued_behind_it_is_rolled_back(cluster):

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from pyraft.config import Config
 from pyraft.configuration import Suffrage
 from pyraft.testing import SimCluster
 from pyraft.testing.faults.recovering import LostMajority, recover
 from pyraft.testing.sim_kv import KvFsm, encode_command
-
-QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
+from tests.support.simulated import QUICK
 
 
 @pytest.fixture

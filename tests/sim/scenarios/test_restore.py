@@ -9,7 +9,6 @@ from dataclasses import replace
 
 import pytest
 
-from pyraft.config import Config
 from pyraft.configuration import Configuration
 from pyraft.core import rpc_handlers
 from pyraft.core.leader.append import Appender
@@ -22,8 +21,8 @@ from pyraft.testing.faults.restore import Restores, restore
 from pyraft.testing.sim.disk import StoredSnapshot
 from pyraft.testing.sim_kv import encode_command
 from tests.support.compiled_core import patches_core
+from tests.support.simulated import QUICK
 
-QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 OUTSIDE = json.dumps({"x": "outside"}).encode()
 
 

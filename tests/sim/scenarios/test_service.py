@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from pyraft import Config, ConfigError, LockLostError, NotAppliedError, OutcomeUnknownError
+from pyraft import ConfigError, LockLostError, NotAppliedError, OutcomeUnknownError
 from pyraft.store import Sessions, commands
 from pyraft.store.formats import side_store
 from pyraft.testing import Violation
@@ -27,8 +27,8 @@ from pyraft.testing.service.faults import BadClientLinks, CutClients
 from pyraft.testing.service.frontend import new_state_machine
 from pyraft.testing.service.jobs import Job
 from pyraft.testing.service.timeline import Timeline
+from tests.support.simulated import QUICK
 
-QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 NOTHING = range(1 << 30)  # As left_out, it leaves the client to the test.
 
 

@@ -13,8 +13,7 @@ from pyraft.runtime.limits import Limits
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.faults.membership import VerifyStates
 from pyraft.testing.sim_kv import KvFsm, encode_command
-
-QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
+from tests.support.simulated import QUICK
 
 
 class Hashed(KvFsm):

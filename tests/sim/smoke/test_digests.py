@@ -17,9 +17,9 @@ from pyraft.config import Config
 from pyraft.testing import SimCluster
 from pyraft.testing import faults as f
 from pyraft.testing.sim.policies import PriorityPolicy, RandomPolicy, StickyPolicy
+from tests.support.simulated import QUICK
 
 FILE = Path(__file__).with_name("digests.json")
-QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
 SMALL = Config(max_append_entries=3, max_inflight_appends=2, max_proposals=2)
 
 # The scenarios are spelled out so that a change to how faults and policies are drawn does not affect them.

@@ -12,8 +12,8 @@ from pyraft.store.semaphores import NO_ERROR, SESSION_ENDED
 from pyraft.store.store import StoreCursor
 from pyraft.store.versions import QUEUE_OPTIONS, QUEUE_RETRIES, raise_version
 from pyraft.testing.service.derived_state import find_difference
+from tests.support.sessions import Clients
 from tests.unit.store.logs import state_of
-from tests.unit.store.test_semaphores import Clients
 
 
 class Queue(Clients):

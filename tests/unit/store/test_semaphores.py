@@ -5,35 +5,12 @@ import random
 
 import pytest
 
-from pyraft import CommandFailedError, ConflictError, Sessions, StateFullError, Store
+from pyraft import CommandFailedError, ConflictError, StateFullError, Store
 from pyraft.store import Holder, Lending, Loan, commands, read_answer, semaphores
-from pyraft.store.extensions import do, end_session, open_session
+from pyraft.store.extensions import do, end_session
 from pyraft.store.store import StoreCursor
+from tests.support.sessions import Clients
 from tests.unit.store.logs import state_of
-from tests.unit.store.test_sessions import Cluster
-
-
-class Clients(Cluster):
-    """A test driver that sends commands in sessions and tracks their sequence numbers."""
-
-    def __init__(self):
-        super().__init__(Sessions(Store()))
-        self.numbers = {}
-
-    @property
-    def store(self):
-        return self.fsm.fsm
-
-    def open(self):
-        session = self.ask(open_session(10))
-        self.numbers[session] = 0
-        return session
-
-    def send(self, session, command):
-        if session:
-            self.numbers[session] += 1
-        number = self.numbers.get(session, 0)
-        return self.ask(do(session, number, number), command)
 
 
 @pytest.fixture

@@ -24,40 +24,13 @@ from pyraft import (
     StateFullError,
     Store,
 )
-from pyraft.store import commands, pack_answer, pack_refusal, read_answer, session_of
+from pyraft.store import commands, pack_answer, pack_refusal, read_answer
 from pyraft.store.codec import was_not_admitted
 from pyraft.store.extensions import do, end_session, open_session, set_limit
 from pyraft.store.versions import MAX_VERSION
 from pyraft.testing import check_fsm
+from tests.support.sessions import Cluster, Ledger, make_ledger, make_store
 from tests.unit.store.logs import feed, state_of
-
-
-class Ledger(FSM):
-    """An FSM that records every command and raises for those that start with ``raise``."""
-
-    def __init__(self):
-        self.entries, self.ended = [], []
-
-    def apply(self, log):
-        self.entries.append([log.data, session_of(log)])
-        if log.data.startswith(b"raise"):
-            raise ValueError(log.data.decode())
-        if log.data.startswith(b"long"):
-            return b"x" * int(log.data[4:])
-        return len(self.entries)
-
-    def session_ended(self, session, log):
-        self.ended.append([session, log.index])
-
-    def snapshot(self):
-        return msgpack.packb([self.entries, self.ended])
-
-    def restore(self, source):
-        self.entries, self.ended = msgpack.unpackb(source.read())
-
-    @property
-    def names(self):
-        return [data for data, _ in self.entries]
 
 
 class BatchingLedger(Ledger, BatchingFSM):
@@ -73,31 +46,8 @@ class BatchingLedger(Ledger, BatchingFSM):
         return answers
 
 
-def make_ledger():
-    return Sessions(Ledger())
-
-
 def make_batching_ledger():
     return Sessions(BatchingLedger())
-
-
-def make_store():
-    return Sessions(Store())
-
-
-class Cluster:
-    """A single state machine that applies commands at increasing indexes."""
-
-    def __init__(self, fsm):
-        self.fsm, self.index, self.term = fsm, 0, 1
-
-    def answer(self, extensions=b"", data=b""):
-        """Apply one entry and return its raw result."""
-        self.index += 1
-        return self.fsm.apply(Log(self.index, self.term, data=data, extensions=extensions))
-
-    def ask(self, extensions, data=b""):
-        return read_answer(self.answer(extensions, data))
 
 
 @pytest.fixture(params=[make_ledger, make_batching_ledger])

@@ -10,7 +10,7 @@ from pyraft.fsm import capture_digest, disk_state
 from pyraft.store import commands, extensions, read_answer
 from pyraft.store.formats import side_store
 from pyraft.store.versions import MAX_VERSION, SIDE_STORE, StoreRequiredError, raise_version
-from tests.unit.store.test_sessions_on_disk import Counter, Disk, Member, entry, persisted
+from tests.support.sessions_on_disk import Counter, Disk, Member, entry, persisted
 
 ENABLE = [entry(1, raise_version(MAX_VERSION)), entry(2, extensions.enable_store())]
 PUT = commands.write({"a": b"1"})

@@ -16,11 +16,8 @@ from pyraft import (
     CommandTooLargeError,
     ConfigError,
     Log,
-    Replicated,
     Sessions,
     Store,
-    command,
-    query,
 )
 from pyraft.store import (
     answer_query,
@@ -34,28 +31,8 @@ from pyraft.store import (
 from pyraft.store.codec import pack, unpack
 from pyraft.store.limits import MAX_CONTAINERS, MAX_DEPTH, MAX_VALUES
 from pyraft.store.nesting import unpack_nested
+from tests.support.documents import Documents, array, nested, raw_put
 from tests.unit.store.logs import state_of
-
-
-class Documents(Replicated):
-    def __init__(self):
-        self.documents = {}
-
-    @command
-    def put(self, name, body):
-        self.documents[name] = body
-        return body
-
-    @query
-    def echo(self, body):
-        return body
-
-
-def nested(depth, wrap=lambda inner: [inner]):
-    value = None
-    for _ in range(depth):
-        value = wrap(value)
-    return value
 
 
 def depth_of(value):
@@ -65,15 +42,6 @@ def depth_of(value):
         (value,) = value.values() if isinstance(value, dict) else value
         depth += 1
     return depth
-
-
-def raw_put(argument):
-    """Encode a call without any validation, as a client in another language does."""
-    return b"\x93\x01\xa3put\x92\xa1a" + argument
-
-
-def array(count, item):
-    return b"\xdd" + count.to_bytes(4) + item * count
 
 
 def restored(documents):

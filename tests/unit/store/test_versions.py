@@ -11,8 +11,8 @@ from pyraft.store.extensions import do, end_session, open_session, set_limit
 from pyraft.store.formats import session_snapshot
 from pyraft.store.session_table import SessionTable
 from pyraft.store.versions import MAX_VERSION, NewerFormatError, raise_version
+from tests.support.sessions import Cluster, make_ledger, make_store
 from tests.unit.store.logs import state_of
-from tests.unit.store.test_sessions import Cluster, make_ledger, make_store
 
 
 def at_version(version, make=make_store):

@@ -36,6 +36,7 @@ from pyraft.transport._tcp import reader as tcp_reader
 from pyraft.transport._tcp import requests as msgpack_requests
 from pyraft.transport._tcp import requests as tcp_requests
 from pyraft.transport._tcp import values as tcp_values
+from tests.support.tcp_messages import reader
 
 GOLDEN = {
     name: bytes.fromhex(digits)
@@ -79,14 +80,6 @@ RESPONSES = {
 SNAPSHOT = InstallSnapshotRequest(
     LEADER, 2, 10, 2, Configuration((Server("n1", "a1"),)), 1, len(b"hello world")
 )
-
-
-def reader(data, step=1 << 20, **options):
-    """Return a reader that receives ``data`` in chunks of ``step`` bytes."""
-    pieces = (data[at : at + step] for at in range(0, len(data), step))
-    made = tcp_reader.MessageReader(lambda _: next(pieces, b""), **options)
-    made.start_message()
-    return made
 
 
 def read(data, step=1 << 20):

@@ -1,0 +1,3 @@
+"""Fixtures for the tests of the CLI."""
+
+from tests.support.serve_processes import servers  # noqa: F401  (a fixture)

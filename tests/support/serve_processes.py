@@ -1,0 +1,125 @@
+"""Members that run as ``pyraft serve`` subprocesses, and their clients."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+import threading
+from http.client import HTTPException
+
+import pytest
+
+from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.http_clusters import send_http
+from tests.support.ports import free_ports
+from tests.support.project import PROJECT, environment
+
+
+class Process:
+    """A server process that is restarted with the same command line.
+
+    Attributes:
+        code: The directory that contains the pyraft package to run.
+    """
+
+    def __init__(self, root, id, clients, members, code=PROJECT):
+        self.code = code
+        self.clients = f"127.0.0.1:{clients}"
+        self.log = root / f"{id}.log"
+        named = ",".join(f"{id}=127.0.0.1:{port}" for id, port in members.items())
+        self.command = ["serve", str(root / id), "--id", id, "--clients", self.clients, "--members", named]
+        self.command.append("--until-eof")  # Do not outlive the tests.
+        self.process = None
+
+    def command_line(self):
+        return [sys.executable, "-m", "pyraft", *self.command]
+
+    def start(self):
+        with self.log.open("ab") as log:
+            self.process = subprocess.Popen(
+                self.command_line(),
+                stdin=subprocess.PIPE,
+                stdout=log,
+                stderr=log,
+                env=environment(
+                    PYTHONPATH=str(self.code), PYTHONSAFEPATH="1"
+                ),  # Without PYTHONSAFEPATH, Python would import pyraft from the working directory.
+            )
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait(WAIT_TIMEOUT)
+        self.process.stdin.close()
+
+    def freeze(self):
+        """Suspend the process. It keeps its memory and its connections."""
+        self.process.send_signal(signal.SIGSTOP)
+
+    def thaw(self):
+        self.process.send_signal(signal.SIGCONT)
+
+
+def pyraft(*arguments, servers=(), code=0, text=None):
+    """Run the CLI, check its exit code, and return its standard output."""
+    done = subprocess.run(
+        [sys.executable, "-m", "pyraft", *arguments],
+        input=text,
+        capture_output=True,
+        text=True,
+        timeout=WAIT_TIMEOUT * 2,
+        env=environment(PYRAFT_SERVERS=",".join(server.clients for server in servers) or "127.0.0.1:1"),
+    )
+    assert code in (None, done.returncode), f"{arguments}: {done.returncode}\n{done.stdout}{done.stderr}"
+    return done.stdout
+
+
+@pytest.fixture
+def servers(tmp_path):
+    ports = free_ports(6)
+    members = {f"n{number}": port for number, port in enumerate(ports[:3], 1)}
+    servers = [Process(tmp_path, id, port, members) for id, port in zip(members, ports[3:], strict=True)]
+    for server in servers:
+        server.start()
+    yield servers
+    for server in servers:
+        server.kill()
+
+
+class Writer(threading.Thread):
+    """A thread that writes each number once, rotating through the members, and records the acknowledged ones."""
+
+    def __init__(self, servers, name):
+        super().__init__(daemon=True)
+        self.servers = servers
+        self.prefix = name
+        self.acknowledged = []
+        self.keep_running = True
+
+    def run(self):
+        number = 0
+        while self.keep_running:
+            number += 1
+            server = self.servers[number % len(self.servers)]
+            try:
+                response = send_http(
+                    server, "PUT", f"/v1/keys/{self.prefix}/{number}?timeout=3", b"%d" % number
+                )
+            except (OSError, HTTPException):
+                continue
+            if response.status == 204:
+                self.acknowledged.append(number)
+
+
+def is_ready(server):
+    try:
+        return send_http(server, "GET", "/v1/ready").status == 200
+    except (OSError, HTTPException):
+        return False
+
+
+def find_leader(members):
+    for member in members:
+        if send_http(member, "GET", "/v1/status?alone").json["role"] == "leader":
+            return member
+    return None

@@ -1,0 +1,22 @@
+"""Access tokens for tests."""
+
+from __future__ import annotations
+
+import hashlib
+
+import pytest
+
+from pyraft.server import Rights, reload
+from pyraft.transport import tls as certificates
+
+RIGHTS = Rights([("app", "write", hashlib.sha256(b"secret").hexdigest())])
+
+
+@pytest.fixture(autouse=True)
+def reload_often(monkeypatch):
+    monkeypatch.setattr(reload, "_POLL_SECONDS", 0.1)
+    monkeypatch.setattr(certificates, "_MIN_RELOAD_INTERVAL", 0.1)
+
+
+def line(token, right="read"):
+    return f"{token} {right} {hashlib.sha256(token.encode()).hexdigest()}\n"
