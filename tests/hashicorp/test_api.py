@@ -34,6 +34,7 @@ from tests.support.clusters import (
     Recorder,
     config,
     eventually,
+    members_of,
     start_single_server,
 )
 from tests.support.logs import entries
@@ -49,10 +50,6 @@ def trio():
         made.start()
         made.leader()
         yield made
-
-
-def members_of(raft):
-    return {s.id: s.suffrage for s in raft.get_configuration().configuration.servers}
 
 
 API_CALLS = {

@@ -37,7 +37,7 @@ from pyraft.messages import (
 from pyraft.snapshots import InmemSnapshotStore
 from pyraft.transport._grpc import codec as grpc_codec
 from pyraft.transport._grpc import codec as wire_snapshots
-from tests.support.clusters import WAIT_TIMEOUT, Cluster, config, eventually
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, config, eventually, members_of
 from tests.support.nodes import NO_SNAPSHOTS, server
 
 STABLE_TIMEOUT = 2.0
@@ -50,10 +50,6 @@ def trio():
         made.start()
         made.leader()
         yield made
-
-
-def members_of(raft):
-    return {s.id: s.suffrage for s in raft.get_configuration().configuration.servers}
 
 
 def test_row_11_a_follower_that_missed_a_hundred_entries_catches_up(trio):

@@ -15,8 +15,8 @@ from pyraft.configuration import (
 from pyraft.core.leader.leader import Leader
 from pyraft.core.rules.commitment import leader_commit_index
 from pyraft.core.rules.membership import Change, Configurations, MembershipChange, next_configuration
-from pyraft.core.state.events import PeerMatched
 from pyraft.futures import IndexFuture
+from tests.support.leader_steps import matched
 from tests.support.nodes import NO_SNAPSHOTS, server, voters
 
 VOTER, NONVOTER, STAGING = Suffrage.VOTER, Suffrage.NONVOTER, Suffrage.STAGING
@@ -33,10 +33,6 @@ def leading(*names):
     leader = Leader(node)
     leader._start()
     return node, leader
-
-
-def matched(leader, id, index):
-    leader._on_matched(PeerMatched(leader._peers.replication(id), index))
 
 
 def change(node, leader, *names):

@@ -34,13 +34,12 @@ from pyraft.messages import (
     RpcHeader,
     TimeoutNowRequest,
 )
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.nodes import (
     NO_SNAPSHOTS,
-    WAIT_TIMEOUT,
     GatedFSM,
     StallingStore,
     append_request,
-    eventually,
     scripted_cluster,
     server,
     vote_request,

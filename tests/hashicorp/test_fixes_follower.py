@@ -18,6 +18,7 @@ from pyraft.log import LogType
 from pyraft.messages import InstallSnapshotRequest, InstallSnapshotResponse, RpcHeader, TimeoutNowRequest
 from pyraft.snapshots.base import SnapshotMeta
 from pyraft.transport.base import IncomingRpc
+from tests.support.clusters import eventually
 from tests.support.compiled_core import patches_core
 from tests.support.logs import entries, stored, terms
 from tests.support.nodes import (
@@ -25,7 +26,6 @@ from tests.support.nodes import (
     FailingStore,
     StallingStore,
     append_request,
-    eventually,
     restarted,
     scripted_cluster,
     server,

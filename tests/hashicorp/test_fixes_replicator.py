@@ -20,9 +20,11 @@ from pyraft.futures import IndexFuture
 from pyraft.log import Log, LogType
 from pyraft.messages import AppendEntriesResponse, RpcHeader
 from pyraft.runtime.threads import ThreadRuntime
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.compiled_core import patches_core
+from tests.support.leader_steps import matched
 from tests.support.logs import entries, indexes, stored
-from tests.support.nodes import NO_SNAPSHOTS, WAIT_TIMEOUT, eventually, server, voters
+from tests.support.nodes import NO_SNAPSHOTS, server, voters
 
 LEADER, FOLLOWER = RpcHeader("n1", "n1"), RpcHeader("n2", "n2")
 NEVER = 3600.0
@@ -327,10 +329,6 @@ def leading(drawn="1", term=2):
     leader = Leader(node)
     leader._start()
     return node, leader
-
-
-def matched(leader, id, index):
-    leader._on_matched(PeerMatched(leader._peers.replication(id), index))
 
 
 def test_fix_D13_responses_from_before_removal_do_not_count_after_rejoin():

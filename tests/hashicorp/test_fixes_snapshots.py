@@ -33,12 +33,11 @@ from pyraft.transport import InmemNetwork, InmemTransport
 from pyraft.transport import raft_transport_pb2 as pb
 from pyraft.transport._grpc import codec as grpc_codec
 from pyraft.transport._grpc import codec as wire_snapshots
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.nodes import (
     S1_TO_S3,
-    WAIT_TIMEOUT,
     RecordingFSM,
     append_request,
-    eventually,
     scripted_cluster,
     server,
     vote_request,

@@ -2,8 +2,9 @@
 
 from pyraft import LeadershipLostError, RaftState, StorageError
 from pyraft.core.rules.commitment import leader_commit_index
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.logs import entries, indexes, node_log
-from tests.support.nodes import WAIT_TIMEOUT, StallingStore, eventually, scripted_cluster
+from tests.support.nodes import StallingStore, scripted_cluster
 
 
 def test_entry_is_replicated_but_not_committed_before_leader_has_written_it():

@@ -20,16 +20,9 @@ from pyraft.messages import (
     RpcHeader,
     TimeoutNowRequest,
 )
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.leader_steps import SteppedLeader
-from tests.support.nodes import (
-    S1_TO_S3,
-    WAIT_TIMEOUT,
-    append_request,
-    eventually,
-    scripted_cluster,
-    server,
-    vote_request,
-)
+from tests.support.nodes import S1_TO_S3, append_request, scripted_cluster, server, vote_request
 
 
 @pytest.fixture

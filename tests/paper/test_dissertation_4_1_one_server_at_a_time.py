@@ -13,18 +13,10 @@ from pyraft.core.rules.election import is_elected
 from pyraft.core.rules.membership import Change, MembershipChange, next_configuration
 from pyraft.errors import EnqueueTimeoutError
 from pyraft.log import Log, LogType
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.leader_steps import SteppedLeader
 from tests.support.logs import entries
-from tests.support.nodes import (
-    S1_TO_S3,
-    S1_TO_S5,
-    WAIT_TIMEOUT,
-    append_request,
-    eventually,
-    scripted_cluster,
-    server,
-    voters,
-)
+from tests.support.nodes import S1_TO_S3, S1_TO_S5, append_request, scripted_cluster, server, voters
 
 
 def ids_of(configuration):

@@ -9,15 +9,8 @@ from pyraft.configuration import encode_configuration
 from pyraft.core.roles.follower import Follower
 from pyraft.core.rpc_handlers import on_append_entries, on_request_vote
 from pyraft.log import Log, LogType
-from tests.support.nodes import (
-    S1_TO_S3,
-    WAIT_TIMEOUT,
-    append_request,
-    scripted_cluster,
-    server,
-    vote_request,
-    voters,
-)
+from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.nodes import S1_TO_S3, append_request, scripted_cluster, server, vote_request, voters
 
 
 def empty_server():

@@ -13,13 +13,12 @@ from pyraft.configuration import Server
 from pyraft.log import Log, LogType
 from pyraft.messages import InstallSnapshotRequest, RpcHeader
 from pyraft.snapshots import InmemSnapshotStore
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.nodes import (
     S1_TO_S3,
     S1_TO_S5,
-    WAIT_TIMEOUT,
     RecordingFSM,
     append_request,
-    eventually,
     pre_vote_request,
     scripted_cluster,
 )

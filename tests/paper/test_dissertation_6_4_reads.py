@@ -18,17 +18,9 @@ from pyraft.messages import (
     RpcHeader,
 )
 from pyraft.transport.base import IncomingRpc
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.leader_steps import SteppedLeader
-from tests.support.nodes import (
-    S1_TO_S3,
-    S1_TO_S5,
-    WAIT_TIMEOUT,
-    GatedFSM,
-    append_request,
-    eventually,
-    scripted_cluster,
-    server,
-)
+from tests.support.nodes import S1_TO_S3, S1_TO_S5, GatedFSM, append_request, scripted_cluster, server
 
 
 class Reads(SteppedLeader):

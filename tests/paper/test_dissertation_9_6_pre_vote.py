@@ -8,12 +8,12 @@ from pyraft.core.rules.election import CatchUpTarget, HardState, would_vote
 from pyraft.errors import TransportError, UnsupportedProtocolError
 from pyraft.messages import RequestPreVoteRequest, RequestPreVoteResponse, RequestVoteRequest
 from pyraft.transport import InmemTransport
+from tests.support.clusters import eventually
 from tests.support.logs import last_position
 from tests.support.nodes import (
     S1_TO_S3,
     FailingStore,
     append_request,
-    eventually,
     pre_vote_request,
     scripted_cluster,
     server,

@@ -19,15 +19,8 @@ from pyraft.messages import (
     RequestVoteResponse,
     RpcHeader,
 )
-from tests.support.nodes import (
-    S1_TO_S3,
-    S1_TO_S5,
-    append_request,
-    eventually,
-    scripted_cluster,
-    server,
-    vote_request,
-)
+from tests.support.clusters import eventually
+from tests.support.nodes import S1_TO_S3, S1_TO_S5, append_request, scripted_cluster, server, vote_request
 
 SHORT_TIMEOUTS = dict(heartbeat_timeout=0.02, election_timeout=0.02, leader_lease_timeout=0.02)
 

@@ -4,11 +4,11 @@ import pytest
 
 from pyraft.core.rpc_handlers import on_append_entries, on_request_vote
 from pyraft.messages import AppendEntriesRequest
+from tests.support.clusters import eventually
 from tests.support.logs import entries, indexes, terms
 from tests.support.nodes import (
     FailingStore,
     append_request,
-    eventually,
     restarted,
     scripted_cluster,
     server,

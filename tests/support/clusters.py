@@ -95,7 +95,9 @@ class GatedRecorder(Recorder):
         return super().apply(log)
 
 
-def eventually(holds: Callable[[], object], what: str, timeout: float = WAIT_TIMEOUT) -> object:
+def eventually(
+    holds: Callable[[], object], what: str = "", timeout: float = WAIT_TIMEOUT, pause: float = 0.003
+) -> object:
     """Poll until ``holds()`` is true and return its result. On timeout, fail with ``what`` and all stacks."""
     deadline = time.monotonic() + timeout
     while True:
@@ -103,8 +105,8 @@ def eventually(holds: Callable[[], object], what: str, timeout: float = WAIT_TIM
         if found:
             return found
         if time.monotonic() > deadline:
-            raise AssertionError(f"not within {timeout:g} s: {what}\n{_stacks()}")
-        time.sleep(0.003)
+            raise AssertionError(f"not within {timeout:g} s: {what or holds}\n{_stacks()}")
+        time.sleep(pause)
 
 
 def _stacks() -> str:
@@ -483,3 +485,7 @@ def start_single_server(fsm: FSM | None = None, **changes: object) -> Raft:
     raft = cluster.start().members["n1"].raft
     cluster.leader()
     return raft
+
+
+def members_of(raft):
+    return {s.id: s.suffrage for s in raft.get_configuration().configuration.servers}

@@ -3,7 +3,7 @@
 import sys
 import threading
 
-from tests.support.nodes import WAIT_TIMEOUT
+from tests.support.clusters import WAIT_TIMEOUT
 
 
 def interrupted_at_each_line(function, make):

@@ -127,3 +127,7 @@ class SteppedLeader:
     def is_leaving(self):
         """Whether the leader is about to step down."""
         return self.leader._step_down is not None
+
+
+def matched(leader, id, index):
+    leader._on_matched(PeerMatched(leader._peers.replication(id), index))

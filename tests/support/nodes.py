@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import random
 import threading
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
 
@@ -36,24 +35,14 @@ from pyraft.runtime.threads import NotifyChannel, ThreadRuntime
 from pyraft.snapshots import DiscardSnapshotStore, SnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport
 from pyraft.transport.base import IncomingRpc
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.logs import stored
-
-WAIT_TIMEOUT = 30.0
-"""Seconds to wait for an expected condition before the test fails."""
 
 
 def fail_futures_inline(futures, make_error):
     """Fail ``futures`` on the calling thread instead of the notifier thread."""
     for future in futures:
         future.try_set_exception(make_error())
-
-
-def eventually(holds: Callable[[], object], what: str = "") -> None:
-    """Poll until ``holds()`` is true, or fail after ``WAIT_TIMEOUT`` seconds."""
-    give_up_at = time.monotonic() + WAIT_TIMEOUT
-    while not holds():
-        assert time.monotonic() < give_up_at, f"timed out waiting for: {what or holds}"
-        time.sleep(0.001)
 
 
 class ManualClockRuntime(ThreadRuntime):

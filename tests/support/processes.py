@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
-from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_addresses
 
 _ROOT = Path(__file__).parent.parent.parent
@@ -198,14 +198,20 @@ class Processes:
         return server
 
     def eventually(self, holds: Callable[[], Any], what: str, pause: float = 0.02) -> Any:
-        """Poll until ``holds()`` is true and return its result."""
-        deadline = time.monotonic() + WAIT_TIMEOUT
-        while not (found := holds()):
+        """Wait like ``eventually``, but fail as soon as a server exits, and report the servers' logs."""
+
+        def look() -> Any:
+            if found := holds():
+                return found
             dead = [id for id, server in list(self.running.items()) if server.has_ended]
-            assert not [id for id in dead if id in self.running], f"{dead} exited unexpectedly\n{self.said()}"
-            assert time.monotonic() < deadline, f"not within {WAIT_TIMEOUT:g} s: {what}\n{self.said()}"
-            time.sleep(pause)
-        return found
+            assert not [id for id in dead if id in self.running], f"{dead} exited unexpectedly"
+            return None
+
+        try:
+            return eventually(look, what, pause=pause)
+        except AssertionError as error:
+            error.add_note(self.said())
+            raise
 
     def said(self) -> str:
         return "\n".join(f"--- {id}\n{server.said()}" for id, server in self.running.items())

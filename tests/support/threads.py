@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from pyraft.runtime.threads import ThreadRuntime
-from tests.support.nodes import WAIT_TIMEOUT
+from tests.support.clusters import WAIT_TIMEOUT
 
 
 def in_thread(run: Callable[[], Any]) -> Callable[[], Any]:

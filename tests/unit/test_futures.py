@@ -17,7 +17,7 @@ from pyraft.errors import ConfigError, LeadershipLostError, WouldDeadlockError
 from pyraft.futures import ApplyFuture, IndexFuture, RaftFuture, ShutdownFuture
 from pyraft.runtime.threads import ThreadRuntime
 from pyraft.runtime.waiters import get_loop_waker
-from tests.support.nodes import WAIT_TIMEOUT, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.threads import in_thread, on_pyraft_thread
 
 RUNTIME = ThreadRuntime()

@@ -28,6 +28,7 @@ import yaml
 
 import pyraft
 from tests.support.certificates import make_tls
+from tests.support.clusters import eventually
 from tests.support.ports import free_addresses
 
 NAMES = ("db1", "db2", "db3")
@@ -279,9 +280,7 @@ def is_alive(process: psutil.Process) -> bool:
 def wait_for(condition, what: str):
     """Like ``eventually``, but poll slowly, because most conditions connect to a database."""
     started = time.monotonic()
-    while not (result := condition()):
-        assert time.monotonic() < started + TIMEOUT, f"not within {TIMEOUT} s: {what}"
-        time.sleep(0.25)
+    result = eventually(condition, what, TIMEOUT, pause=0.25)
     print(f"{time.monotonic() - started:5.1f} s  {what}")
     return result
 

@@ -12,14 +12,14 @@ import runpy
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 
 import pytest
 
 from pyraft import Entry, Log, LogType
+from tests.support.clusters import eventually
 from tests.support.ports import free_base
 from tests.support.project import PROJECT
 
@@ -48,11 +48,7 @@ def environment(folder: Path) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": str(PROJECT), "TMPDIR": str(folder)}
 
 
-def wait_until(condition: Callable[[], object], what: str) -> None:
-    deadline = time.monotonic() + TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out after {TIMEOUT:g} s waiting until {what}"
-        time.sleep(0.02)
+wait_until = partial(eventually, timeout=TIMEOUT, pause=0.02)
 
 
 # counter.py

@@ -12,12 +12,13 @@ import signal
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from concurrent.futures import Future
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from tests.support import clusters
 from tests.support.project import PROJECT
 
 from .links import Links
@@ -85,14 +86,8 @@ def build_go(module: str, package: str, target: Path, *command: str) -> str | No
     return f"failed to build the Go program: {built.stderr[-500:]}" if built.returncode else None
 
 
-def eventually(holds: Callable[[], Any], what: str, timeout: float = TIMEOUT) -> Any:
-    """Wait until ``holds()`` is true and return its value. On timeout, fail with the description ``what``."""
-    deadline = time.monotonic() + timeout
-    while not (found := holds()):
-        if time.monotonic() > deadline:
-            raise AssertionError(f"timed out after {timeout:g} s waiting until: {what}")
-        time.sleep(0.02)
-    return found
+# Each poll sends requests to the servers, so poll less often than by default.
+eventually = partial(clusters.eventually, timeout=TIMEOUT, pause=0.02)
 
 
 class Process:

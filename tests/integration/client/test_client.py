@@ -48,13 +48,6 @@ ODD_KEYS = [
 
 
 @pytest.fixture(scope="module")
-def servers(tmp_path_factory):
-    with running(tmp_path_factory.mktemp("servers")) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
-        yield servers
-
-
-@pytest.fixture(scope="module")
 def store(servers):
     with Client([server.clients for server in servers], timeout=WAIT_TIMEOUT) as client:
         yield client

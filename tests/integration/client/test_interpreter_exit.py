@@ -7,7 +7,6 @@ import sys
 
 import pytest
 
-from pyraft import Client
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.http_clusters import running
 from tests.support.ports import free_ports
@@ -18,12 +17,6 @@ def server(tmp_path_factory):
     with running(tmp_path_factory.mktemp("servers"), size=1) as (server,):
         server.raft.wait_for_leader(WAIT_TIMEOUT)
         yield server
-
-
-@pytest.fixture
-def client(server):
-    with Client(server.clients, timeout=WAIT_TIMEOUT) as client:
-        yield client
 
 
 def run(program, address):

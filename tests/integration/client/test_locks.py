@@ -30,13 +30,6 @@ from tests.support.http_clusters import running, send_http
 from tests.support.threads import in_thread
 
 
-@pytest.fixture(scope="module")
-def servers(tmp_path_factory):
-    with running(tmp_path_factory.mktemp("servers")) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
-        yield servers
-
-
 @pytest.fixture
 def clients(servers):
     """Two clients that are connected to different members."""

@@ -11,21 +11,7 @@ import pytest
 from pyraft import FSM, Raft, Sessions
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, config
-
-
-class Counter(FSM):
-    def __init__(self):
-        self.value = 0
-
-    def apply(self, log):
-        self.value += int(log.data)
-        return self.value
-
-    def snapshot(self):
-        return str(self.value).encode()
-
-    def restore(self, source):
-        self.value = int(source.read())
+from tests.support.state_machines import Counter
 
 
 class Stateless(FSM):

@@ -29,15 +29,8 @@ from pyraft.configuration import encode_configuration
 from pyraft.core.rules.membership import Configurations
 from pyraft.log import Log, LogType
 from pyraft.messages import RequestPreVoteRequest, RequestVoteRequest
-from tests.support.nodes import (
-    WAIT_TIMEOUT,
-    append_request,
-    eventually,
-    pre_vote_request,
-    scripted_cluster,
-    vote_request,
-    voters,
-)
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.nodes import append_request, pre_vote_request, scripted_cluster, vote_request, voters
 
 
 def observe(raft, *kinds, capacity=1000):

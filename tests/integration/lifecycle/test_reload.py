@@ -11,8 +11,8 @@ from pyraft import Config, ConfigError, RaftShutdownError, RaftState, Reloadable
 from pyraft.messages import AppendEntriesRequest
 from pyraft.snapshots import InmemSnapshotStore
 from tests.support.clusters import WAIT_TIMEOUT, Cluster, config, eventually
+from tests.support.clusters import eventually as comes_true
 from tests.support.nodes import append_request, scripted_cluster
-from tests.support.nodes import eventually as comes_true
 
 
 def test_reload_replaces_all_settings_and_defaults_omitted_ones():

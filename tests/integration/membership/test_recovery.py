@@ -38,6 +38,7 @@ from pyraft.recovery import recover_members
 from pyraft.snapshots import DiscardSnapshotStore, FileSnapshotStore, InmemSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, config, eventually
+from tests.support.state_machines import EmptySnapshot, RaisingSnapshotFSM
 
 
 def recover_without_fsm(member, configuration):
@@ -510,11 +511,6 @@ def test_recovered_server_with_only_corrupt_snapshot_does_not_start_as_new(tmp_p
             cluster.start("n1")
 
 
-class RaisingSnapshotFSM(Recorder):
-    def snapshot(self):
-        raise ValueError("not today")
-
-
 class WrongTypeFSM(Recorder):
     def snapshot(self):
         return "text"
@@ -538,16 +534,6 @@ class HalfWrittenFSM(Recorder):
 class EmptySnapshotFSM(Recorder):
     def snapshot(self):
         return EmptySnapshot()
-
-
-class EmptySnapshot(FSMSnapshot):
-    released = 0
-
-    def persist(self, sink):
-        pass
-
-    def release(self):
-        EmptySnapshot.released += 1
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,9 @@ import pytest
 
 from pyraft.cli.main import main
 from pyraft.server.http import protocol
+from tests.support.browser import running_browser
+from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.http_clusters import running
 
 
 @pytest.fixture(scope="module", params=["direct", "task"])
@@ -29,3 +32,16 @@ def cli(server, capsys):
         return output.err if code else output.out
 
     return run
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with running(tmp_path_factory.mktemp("server"), 1) as (server,):
+        server.raft.read_index(WAIT_TIMEOUT).result()
+        yield server
+
+
+@pytest.fixture(scope="module")
+def browser(tmp_path_factory):
+    with running_browser(tmp_path_factory.mktemp("browser")) as browser:
+        yield browser

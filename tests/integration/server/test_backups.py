@@ -20,13 +20,6 @@ from tests.support.http_clusters import running, send_http
 MEGABYTE = bytes(1 << 20)
 
 
-@pytest.fixture(scope="module")
-def servers(tmp_path_factory):
-    with running(tmp_path_factory.mktemp("servers")) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
-        yield servers
-
-
 @pytest.fixture
 def leader(servers):
     return next(server for server in servers if server.raft.leader_id == server.raft.status().id)

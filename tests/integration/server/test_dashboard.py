@@ -20,7 +20,6 @@ from pyraft.log import Log
 from pyraft.server import Rights
 from pyraft.server.gateway.health import assess
 from pyraft.store import commands, extensions, read_answer
-from tests.support.browser import running_browser
 from tests.support.clusters import WAIT_TIMEOUT, Recorder, eventually
 from tests.support.http_clusters import running, send_http
 
@@ -63,12 +62,6 @@ def servers(tmp_path_factory):
         holder.do(commands.stock("q", b"1"))
         holder.do(commands.stock("q", b"2"))
         yield servers
-
-
-@pytest.fixture(scope="module")
-def browser(tmp_path_factory):
-    with running_browser(tmp_path_factory.mktemp("browser")) as browser:
-        yield browser
 
 
 @contextmanager

@@ -19,13 +19,6 @@ from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
 
 
-@pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with running(tmp_path_factory.mktemp("server"), 1) as (server,):
-        server.raft.read_index(WAIT_TIMEOUT).result()
-        yield server
-
-
 def request(method, target, body=b"", headers=""):
     head = f"{method} {target} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {len(body)}\r\n{headers}\r\n"
     return head.encode() + body

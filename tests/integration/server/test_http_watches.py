@@ -19,13 +19,6 @@ from tests.support.http_clusters import running, send_http
 
 
 @pytest.fixture(scope="module")
-def servers(tmp_path_factory):
-    with running(tmp_path_factory.mktemp("servers")) as servers:
-        eventually(lambda: all(server.raft.leader_id for server in servers), "every server knows the leader")
-        yield servers
-
-
-@pytest.fixture(scope="module")
 def server(servers):
     """A follower."""
     return next(server for server in servers if server.raft.leader_id != server.raft.status().id)

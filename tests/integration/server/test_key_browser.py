@@ -10,7 +10,6 @@ import pytest
 from pyraft.server import AccessList
 from pyraft.server.http.routes import _ROUTES
 from pyraft.store import commands
-from tests.support.browser import running_browser
 from tests.support.clusters import WAIT_TIMEOUT, Recorder, eventually
 from tests.support.http_clusters import running, send_http
 
@@ -32,12 +31,6 @@ def server(tmp_path_factory):
         write(server, {"huge/1": HUGE})
         write(server, {"huge/2": b"\xff" * 2_000_000, "huge/3": b"small"})
         yield server
-
-
-@pytest.fixture(scope="module")
-def browser(tmp_path_factory):
-    with running_browser(tmp_path_factory.mktemp("browser")) as browser:
-        yield browser
 
 
 def change_listing(monkeypatch, **fields):

@@ -19,13 +19,6 @@ from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
 
 
-@pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with running(tmp_path_factory.mktemp("server"), size=1) as (server,):
-        eventually(lambda: server.raft.leader_id, "a leader is elected")
-        yield server
-
-
 @pytest.fixture
 def client(server):
     with Client(server.clients, timeout=WAIT_TIMEOUT) as client:

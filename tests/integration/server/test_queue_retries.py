@@ -23,12 +23,6 @@ def server(request, tmp_path_factory):
         yield server
 
 
-@pytest.fixture
-def client(server):
-    with Client(server.clients, timeout=WAIT_TIMEOUT) as client:
-        yield client
-
-
 def test_delay_replaces_the_backoff_and_one_in_the_past_means_now(client):
     async def use():
         queue = client.queue("retried", backoff="1h")

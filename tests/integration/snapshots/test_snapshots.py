@@ -33,6 +33,7 @@ from pyraft.runtime.threads import Runtime
 from pyraft.snapshots import FileSnapshotStore, InmemSnapshotStore, SnapshotMeta
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Cluster, Recorder, config, eventually
+from tests.support.state_machines import EmptySnapshot, RaisingSnapshotFSM
 
 SMALL = {"snapshot_threshold": 20, "snapshot_interval": 0.02, "trailing_logs": 5}
 
@@ -150,23 +151,6 @@ def test_large_snapshot_is_sent_over_grpc_and_survives_restart(tmp_path):
 
 
 # -- failures --
-
-
-class RaisingSnapshotFSM(Recorder):
-    """An FSM that raises in ``snapshot()``."""
-
-    def snapshot(self):
-        raise ValueError("not today")
-
-
-class EmptySnapshot(FSMSnapshot):
-    released = 0
-
-    def persist(self, sink):
-        pass
-
-    def release(self):
-        EmptySnapshot.released += 1
 
 
 class Writing(FSMSnapshot):

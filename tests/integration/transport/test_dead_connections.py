@@ -31,6 +31,7 @@ from pyraft.transport._snapshot_stream import DEAD_SECONDS
 from pyraft.transport._tcp import client as tcp_client
 from pyraft.transport._tcp import connection as tcp_connection
 from tests.integration.transport.dead_paths import linux_only, swallow, swallow_what_comes_to, user_timeouts
+from tests.support.clusters import eventually
 
 HEADER = RpcHeader("a", "10.0.0.1:7000")
 MEMBERS = Configuration.of_voters({"a": "10.0.0.1:7000", "b": "10.0.0.2:7000"})
@@ -197,13 +198,6 @@ def connected():
     connection = tcp_connection.TcpConnection(runtime, lambda job: runtime.spawn("job", job), 20.0, sock)
     with plain, closing(connection):
         yield connection, plain
-
-
-def eventually(condition, seconds=20.0):
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.002)
 
 
 def test_connection_reports_how_long_an_ack_is_outstanding(connected):

@@ -29,14 +29,8 @@ from pyraft.transport import GrpcTransport, Tls
 from pyraft.transport import grpc_transport as module
 from pyraft.transport._grpc import server as grpc_server
 from tests.support.certificates import make_tls
+from tests.support.clusters import eventually
 from tests.support.rpcs import GRANTED, HEADER, VOTE, Answering, QueueingHandler, answer_to, append, peer_of
-
-
-def eventually(condition, seconds=10.0):
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.002)
 
 
 @pytest.fixture

@@ -41,6 +41,7 @@ from pyraft.transport._tcp import requests as tcp_requests
 from pyraft.transport._tcp import server as tcp_server
 from pyraft.transport._tcp import values as tcp_values
 from tests.support.certificates import make_tls
+from tests.support.clusters import eventually
 from tests.support.rpcs import (
     GRANTED,
     HEADER,
@@ -60,13 +61,6 @@ ROOT = Path(__file__).parents[3]
 class RejectingHandler(Answering):
     def receive_snapshot(self, request, source):
         return RaftError("boom 42")
-
-
-def eventually(condition, seconds=10.0):
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.002)
 
 
 @pytest.fixture

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from pyraft.testing import SimCluster
 from pyraft.testing.checkers.availability import AvailabilityChecker
 from tests.support.simulated import QUICK
 
 
 @pytest.fixture
-def cluster():
-    with SimCluster(3, seed=5, config=QUICK) as cluster:
-        cluster.leader()
-        cluster.run(0.5)
-        yield cluster
+def cluster(start):
+    cluster = start(3, seed=5, config=QUICK)
+    cluster.leader()
+    cluster.run(0.5)
+    return cluster
 
 
 def violations_in(cluster):

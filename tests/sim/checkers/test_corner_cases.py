@@ -32,12 +32,12 @@ SMALL = Limits(compact_entries=1, fsm_read_bytes=1, recent_entries=1, chunk_entr
 
 
 @pytest.fixture
-def cluster():
-    with SimCluster(3, seed=5, config=CONFIG, limits=SMALL) as cluster:
-        cluster.client(rate=20)
-        cluster.run(1)
-        cluster.stop_clients()
-        yield cluster
+def cluster(start):
+    cluster = start(3, seed=5, config=CONFIG, limits=SMALL)
+    cluster.client(rate=20)
+    cluster.run(1)
+    cluster.stop_clients()
+    return cluster
 
 
 def quiescence_checks(cluster):

@@ -10,7 +10,7 @@ from pyraft.config import Config
 from pyraft.core import install_snapshot
 from pyraft.core.context import NodeContext
 from pyraft.core.state.node_log import NodeLog
-from pyraft.testing import SimCluster, Violation
+from pyraft.testing import Violation
 from pyraft.testing.checkers.state import WINDOWS
 from pyraft.testing.liveness import crash_recovery
 from pyraft.testing.liveness.crash_recovery import CrashRecoveryCheck
@@ -23,11 +23,11 @@ OWN_LOG_LEFT = "stopped between an own snapshot and a compaction"
 
 
 @pytest.fixture
-def cluster():
-    with SimCluster(3, 5, config=NO_TRAILING_LOGS) as cluster:
-        cluster.leader()
-        cluster.run(0.5)
-        yield cluster
+def cluster(start):
+    cluster = start(3, 5, config=NO_TRAILING_LOGS)
+    cluster.leader()
+    cluster.run(0.5)
+    return cluster
 
 
 def die(cluster, way, window):

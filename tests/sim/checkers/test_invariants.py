@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import logging
+from functools import partial
 
 import pytest
 
@@ -31,7 +32,7 @@ from pyraft.messages import (
     RpcHeader,
 )
 from pyraft.snapshots import SnapshotMeta
-from pyraft.testing import SimCluster, Violation
+from pyraft.testing import Violation
 from pyraft.testing.checkers.coverage import SITUATIONS, Coverage, never_reached
 from pyraft.testing.checkers.fsm import RestoreChecker
 from pyraft.testing.checkers.futures import CommandOutcome
@@ -39,22 +40,18 @@ from pyraft.testing.checkers.state import DiskLog
 from pyraft.testing.faults.restore import restore
 from pyraft.testing.sim.disk import StoredSnapshot, Transaction
 from pyraft.testing.sim_kv import encode_command
+from tests.support import simulated
 from tests.support.compiled_core import patches_core
 
 PUT = encode_command("x", ("put", "1"))
 
 
+assert_violation = partial(simulated.assert_violation, seconds=0.001)
+
+
 @pytest.fixture
-def start():
-    clusters = []
-
-    def start_cluster(servers=3, seed=1, **kwargs):
-        clusters.append(SimCluster(servers, seed, **kwargs))
-        return clusters[-1]
-
-    yield start_cluster
-    for cluster in clusters:
-        cluster.close()
+def start(start):
+    return lambda servers=3, seed=1, **options: start(servers, seed, **options)
 
 
 @pytest.fixture
@@ -65,11 +62,6 @@ def busy(start):
         cluster.apply(PUT)
     cluster.run(0.5)
     return cluster
-
-
-def assert_violation(cluster, invariant, text, seconds=0.001):
-    with pytest.raises(Violation, match=f"^{invariant}: .*{text}"):
-        cluster.run(seconds)
 
 
 # ── forged events ──

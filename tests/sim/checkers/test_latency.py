@@ -41,9 +41,8 @@ from tests.support.compiled_core import patches_core
 
 
 @pytest.fixture
-def cluster():
-    with SimCluster(3, 5) as cluster:
-        yield cluster
+def cluster(start):
+    return start(3, 5)
 
 
 def test_contact_time_later_than_the_request_is_detected(cluster, monkeypatch):

@@ -18,11 +18,11 @@ CONFIG = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeou
 
 
 @pytest.fixture
-def cluster():
-    with SimCluster(3, 5, config=CONFIG) as cluster:
-        cluster.leader()
-        cluster.run(0.5)
-        yield cluster
+def cluster(start):
+    cluster = start(3, 5, config=CONFIG)
+    cluster.leader()
+    cluster.run(0.5)
+    return cluster
 
 
 @pytest.fixture

@@ -13,22 +13,22 @@ from pyraft.core.leader.leader import Leader
 from pyraft.core.leader.read_index import ReadIndexRounds
 from pyraft.core.leader.transfer import LeadershipTransfer
 from pyraft.core.rules.membership import Configurations
-from pyraft.testing import SimCluster, Violation
+from pyraft.testing import SimCluster
 from pyraft.testing.checkers.futures import ApiCallKind
 from pyraft.testing.checkers.timing import TimingChecker
 from pyraft.testing.faults.membership import AskAtThaw
 from pyraft.testing.harness.calls import call_api
 from pyraft.testing.sim_kv import encode_command
-from tests.support.simulated import QUICK
+from tests.support.simulated import QUICK, assert_violation
 
 PUT = encode_command("x", ("put", "1"))
 
 
 @pytest.fixture
-def cluster():
-    with SimCluster(3, 1, config=QUICK) as cluster:
-        cluster.apply(PUT)
-        yield cluster
+def cluster(start):
+    cluster = start(3, 1, config=QUICK)
+    cluster.apply(PUT)
+    return cluster
 
 
 def on(server, kind, cluster, question, target=None):
@@ -42,11 +42,6 @@ def replace_leader(cluster):
     cluster.partition([old])
     cluster.run_until(lambda: cluster.current_leader() not in (None, old))
     return old, cluster.leader()
-
-
-def assert_violation(cluster, invariant, text, seconds=3.0):
-    with pytest.raises(Violation, match=f"^{invariant}: .*{text}"):
-        cluster.run(seconds)
 
 
 def skip_quorum_confirmation(rounds):

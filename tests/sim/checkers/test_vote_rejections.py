@@ -15,7 +15,6 @@ from pyraft.messages import (
     RequestVoteResponse,
     RpcHeader,
 )
-from pyraft.testing import SimCluster
 from pyraft.testing.checkers.election import VoteResponseLog
 from pyraft.testing.liveness.leadership import MinorityLossChecks
 from pyraft.testing.sim.violation import Violation
@@ -29,11 +28,11 @@ NO_REASON = "no reason found on its disk; it has never responded to a leader"
 
 
 @pytest.fixture
-def cluster():
-    with SimCluster(3, seed=5, config=QUICK) as cluster:
-        cluster.leader()
-        cluster.run(1)
-        yield cluster
+def cluster(start):
+    cluster = start(3, seed=5, config=QUICK)
+    cluster.leader()
+    cluster.run(1)
+    return cluster
 
 
 def reason(cluster, voter, kind, ballot, candidate, ahead):

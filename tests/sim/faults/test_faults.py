@@ -11,7 +11,7 @@ import pytest
 from pyraft.errors import ConfigError, CorruptStoreError
 from pyraft.fsm import BatchingFSM
 from pyraft.log import Log
-from pyraft.testing import KvFsm, SimCluster, Violation, draw_faults
+from pyraft.testing import KvFsm, Violation, draw_faults
 from pyraft.testing.faults.disk import LostDisk
 from pyraft.testing.faults.network import BridgePartition, FlappingPartition, HalfDeafLeader
 from pyraft.testing.faults.process import FreezeAll, HeldAfterClockRead, RaisingFsm, RestartStorm, SlowRestart
@@ -37,19 +37,14 @@ from pyraft.testing.sim_kv import CommandRefused, encode_command
 
 
 @pytest.fixture
-def start():
-    clusters = []
-
-    def start_cluster(*faults, servers=3, seed=1, clients=2, **kwargs):
-        cluster = SimCluster(servers, seed, faults=faults, **kwargs)
-        clusters.append(cluster)
+def start(start):
+    def start_with_clients(*faults, servers=3, seed=1, clients=2, **kwargs):
+        cluster = start(servers, seed, faults=faults, **kwargs)
         for _ in range(clients):
             cluster.client(rate=20)
         return cluster
 
-    yield start_cluster
-    for cluster in clusters:
-        cluster.close()
+    return start_with_clients
 
 
 def happened(cluster, word):

@@ -23,6 +23,7 @@ from pyraft.testing.faults.process import Crash
 from pyraft.testing.sim.policies import PriorityPolicy, RandomPolicy, StickyPolicy
 from pyraft.testing.sim_kv import KvModel
 from tests.sim.runner.state_machines import Adder
+from tests.support.state_machines import Counter
 
 
 class FsmWithRequiredArgument(KvFsm):
@@ -30,25 +31,9 @@ class FsmWithRequiredArgument(KvFsm):
         super().__init__()
 
 
-class Counter(FSM):
-    def __init__(self):
-        self.value = 0
-
-    def apply(self, log):
-        self.value += int(log.data)
-        return self.value
-
-    def snapshot(self):
-        return str(self.value).encode()
-
-    def restore(self, source):
-        self.value = int(source.read())
-
-
 @pytest.fixture
-def cluster():
-    with SimCluster(servers=3, seed=1) as cluster:
-        yield cluster
+def cluster(start):
+    return start(servers=3, seed=1)
 
 
 @pytest.mark.parametrize(

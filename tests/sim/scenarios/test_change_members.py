@@ -17,29 +17,19 @@ from pyraft import (
 )
 from pyraft.core.coordination.channel import CHANNEL
 from pyraft.messages import AskResponse
-from pyraft.testing import SimCluster
 from pyraft.testing import faults as f
 from pyraft.testing.service.actors import ROLES
 from pyraft.testing.service.cluster import ServiceCluster
 from pyraft.testing.service.faults import ReplaceVoters
-from tests.support.simulated import QUICK
+from tests.support.simulated import QUICK, addresses, roles
 
 
 @pytest.fixture
-def cluster():
-    with SimCluster(3, 1, config=QUICK) as cluster:
-        cluster.leader()
-        cluster.run(0.5)
-        yield cluster
-
-
-def addresses(*servers):
-    return {server.id: server.address for server in servers}
-
-
-def roles(cluster):
-    leader = cluster.leader()
-    return leader, *[server for server in cluster.servers.values() if server is not leader]
+def cluster(start):
+    cluster = start(3, 1, config=QUICK)
+    cluster.leader()
+    cluster.run(0.5)
+    return cluster
 
 
 def voters(cluster):

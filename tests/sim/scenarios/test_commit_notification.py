@@ -18,12 +18,12 @@ PROMPT = CONFIG.commit_timeout / 10
 
 
 @pytest.fixture
-def cluster():
-    with SimCluster(3, 1, config=CONFIG) as cluster:
-        cluster.leader()
-        cluster.run(1)
-        yield cluster
-        cluster.check()
+def cluster(start):
+    cluster = start(3, 1, config=CONFIG)
+    cluster.leader()
+    cluster.run(1)
+    yield cluster
+    cluster.check()
 
 
 def followers(cluster):

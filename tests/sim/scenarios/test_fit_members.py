@@ -7,8 +7,7 @@ from dataclasses import replace
 import pytest
 
 from pyraft import FSM, NotAppliedError, OutcomeUnknownError, TransferFailedError
-from pyraft.testing import SimCluster
-from tests.support.simulated import QUICK
+from tests.support.simulated import QUICK, addresses, roles
 
 CONFIG = replace(QUICK, leader_priority_delay=2, trailing_logs=0)
 
@@ -32,21 +31,12 @@ class Counter(FSM):
 
 
 @pytest.fixture
-def cluster():
-    with SimCluster(3, 1, Counter, CONFIG) as cluster:
-        cluster.checker.expects_divergence = True
-        cluster.apply(b"first")
-        cluster.run(0.5)
-        yield cluster
-
-
-def roles(cluster):
-    leader = cluster.leader()
-    return leader, *[server for server in cluster.servers.values() if server is not leader]
-
-
-def addresses(*servers):
-    return {server.id: server.address for server in servers}
+def cluster(start):
+    cluster = start(3, 1, Counter, CONFIG)
+    cluster.checker.expects_divergence = True
+    cluster.apply(b"first")
+    cluster.run(0.5)
+    return cluster
 
 
 def reject():

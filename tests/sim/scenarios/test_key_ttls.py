@@ -11,7 +11,7 @@ from pyraft import Config, Configuration
 from pyraft.snapshots import SnapshotMeta
 from pyraft.store import commands
 from pyraft.testing.service.cluster import ServiceCluster
-from tests.support.simulated import QUICK
+from tests.support.simulated import QUICK, follower
 
 TTL = 20.0
 
@@ -53,11 +53,6 @@ def restart(cluster, *servers):
     cluster.run(0.5)
     for server in servers:
         cluster.restart(server)
-
-
-def follower(cluster):
-    leader = cluster.leader()
-    return next(server for server in cluster.servers.values() if server is not leader)
 
 
 def test_key_expires_on_time_although_leadership_moves_every_second():

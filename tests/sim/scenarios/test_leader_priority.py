@@ -9,21 +9,15 @@ import pytest
 from pyraft import Config, ConfigError, TransportError
 from pyraft.testing import SimCluster
 from pyraft.testing import faults as f
-from tests.support.simulated import QUICK
+from tests.support.simulated import QUICK, roles
 
 DELAY = 0.5
 CONFIG = replace(QUICK, leader_priority_delay=DELAY)
 
 
 @pytest.fixture
-def cluster():
-    with SimCluster(3, 1, config=CONFIG) as cluster:
-        yield cluster
-
-
-def roles(cluster):
-    leader = cluster.leader()
-    return leader, *[server for server in cluster.servers.values() if server is not leader]
+def cluster(start):
+    return start(3, 1, config=CONFIG)
 
 
 def prefer(cluster, server, priority=1):

@@ -12,27 +12,7 @@ from pyraft.messages import InstallSnapshotRequest
 from pyraft.testing import KvFsm, SimCluster
 from pyraft.testing.sim_kv import encode_command
 from pyraft.transport._snapshot_stream import DEAD_SECONDS
-
-
-@pytest.fixture
-def start():
-    clusters = []
-
-    def start_cluster(*args, **kwargs):
-        clusters.append(SimCluster(*args, **kwargs))
-        return clusters[-1]
-
-    yield start_cluster
-    for cluster in clusters:
-        cluster.close()
-
-
-def put(cluster, key, value):
-    return cluster.apply(encode_command(key, ("put", value)))
-
-
-def get(cluster, key):
-    return cluster.apply(encode_command(key, ("get",)))
+from tests.support.simulated import get, put
 
 
 @pytest.mark.parametrize("servers", [1, 2, 3, 5])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -19,29 +20,17 @@ from pyraft.errors import (
     RaftShutdownError,
     ReadTimeoutError,
 )
-from pyraft.testing import KvFsm, SimCluster
+from pyraft.testing import KvFsm
 from pyraft.testing.faults.membership import Churn, Reads, Transfers, _add_duplicate_address
 from pyraft.testing.sim_kv import encode_command
-from tests.support.simulated import QUICK
+from tests.support.simulated import QUICK, follower, put
 
 ONE_BY_ONE = {"max_append_entries": 4, "max_inflight_appends": 1}
 
 
 @pytest.fixture
-def start():
-    clusters = []
-
-    def start_cluster(*args, config=QUICK, **kwargs):
-        clusters.append(SimCluster(*args, config=config, **kwargs))
-        return clusters[-1]
-
-    yield start_cluster
-    for cluster in clusters:
-        cluster.close()
-
-
-def put(cluster, key, value):
-    return cluster.apply(encode_command(key, ("put", value)))
+def start(start):
+    return partial(start, config=QUICK)
 
 
 def members(cluster):
@@ -63,11 +52,6 @@ def add(cluster, server):
 
 def remove(cluster, id):
     change(cluster, lambda raft: raft.remove_server(id))
-
-
-def follower(cluster):
-    leader = cluster.leader()
-    return next(server for server in cluster.servers.values() if server is not leader)
 
 
 @pytest.mark.parametrize("moves", [False, True])

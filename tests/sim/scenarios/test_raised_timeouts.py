@@ -5,16 +5,15 @@ from __future__ import annotations
 import pytest
 
 from pyraft import Config, RaftState, ReloadableConfig
-from pyraft.testing import SimCluster
 
 RAISED = Config(heartbeat_timeout=10, election_timeout=10)
 
 
 @pytest.fixture
-def cluster():
-    with SimCluster(3, 1, config=RAISED) as cluster:
-        cluster.run(25)
-        yield cluster
+def cluster(start):
+    cluster = start(3, 1, config=RAISED)
+    cluster.run(25)
+    return cluster
 
 
 def reload(server, seconds):

@@ -18,7 +18,7 @@ from pyraft.core.apply.fsm_runner import FsmRunner
 from pyraft.core.apply.staged_restore import StagedRestore
 from pyraft.core.state.lease_grant import LeaseGrant
 from pyraft.snapshots import SnapshotMeta
-from pyraft.testing import SimCluster, Violation
+from pyraft.testing import Violation
 from pyraft.testing.faults.election import _has_committed_as_leader, _spawn_reads
 from pyraft.testing.faults.lease import _spawn_campaign
 from pyraft.testing.faults.targeted import _others, leads
@@ -30,11 +30,11 @@ CONFIG = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeou
 
 
 @pytest.fixture
-def cluster():
-    with SimCluster(3, 1, config=CONFIG) as cluster:
-        cluster.leader()
-        cluster.run(0.5)
-        yield cluster
+def cluster(start):
+    cluster = start(3, 1, config=CONFIG)
+    cluster.leader()
+    cluster.run(0.5)
+    return cluster
 
 
 def hold_after_clock_read(cluster, server, function, seconds):

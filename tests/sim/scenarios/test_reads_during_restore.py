@@ -6,7 +6,7 @@ import pytest
 
 from pyraft import Config, LeadershipLostError, RaftShutdownError, ReadTimeoutError
 from pyraft.core.apply.fsm_runner import FsmRunner
-from pyraft.testing import SimCluster, Violation
+from pyraft.testing import Violation
 from pyraft.testing.faults.membership import Reads
 from pyraft.testing.faults.restore import restore as checked_restore
 from pyraft.testing.faults.targeted import _others
@@ -19,11 +19,11 @@ CONFIG = Config(heartbeat_timeout=0.3, election_timeout=0.3, leader_lease_timeou
 
 
 @pytest.fixture
-def cluster():
-    with SimCluster(5, 1, config=CONFIG) as cluster:
-        cluster.apply(encode_command("k0", ("put", "written")))
-        cluster.run(0.2)
-        yield cluster
+def cluster(start):
+    cluster = start(5, 1, config=CONFIG)
+    cluster.apply(encode_command("k0", ("put", "written")))
+    cluster.run(0.2)
+    return cluster
 
 
 def confirmed_read(cluster, server):

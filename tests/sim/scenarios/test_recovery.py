@@ -2,34 +2,19 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from pyraft.configuration import Suffrage
-from pyraft.testing import SimCluster
 from pyraft.testing.faults.recovering import LostMajority, recover
 from pyraft.testing.sim_kv import KvFsm, encode_command
-from tests.support.simulated import QUICK
+from tests.support.simulated import QUICK, get, put
 
 
 @pytest.fixture
-def start():
-    clusters = []
-
-    def start_cluster(*args, config=QUICK, **kwargs):
-        clusters.append(SimCluster(*args, config=config, **kwargs))
-        return clusters[-1]
-
-    yield start_cluster
-    for cluster in clusters:
-        cluster.close()
-
-
-def put(cluster, key, value):
-    return cluster.apply(encode_command(key, ("put", value)))
-
-
-def get(cluster, key):
-    return cluster.apply(encode_command(key, ("get",)))
+def start(start):
+    return partial(start, config=QUICK)
 
 
 @pytest.mark.parametrize("cuts", [(), (0.0005,), (0.001, 0.002)])

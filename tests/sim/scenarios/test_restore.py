@@ -6,6 +6,7 @@ import io
 import json
 import random
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -14,37 +15,20 @@ from pyraft.core import rpc_handlers
 from pyraft.core.leader.append import Appender
 from pyraft.errors import CorruptStoreError, LeadershipLostError, LogNotFoundError, ReadTimeoutError
 from pyraft.snapshots import SnapshotMeta
-from pyraft.testing import SimCluster, Violation
+from pyraft.testing import Violation
 from pyraft.testing.faults.disk import DamagedSnapshot, LostDisk
 from pyraft.testing.faults.replication import TwoLogs
 from pyraft.testing.faults.restore import Restores, restore
 from pyraft.testing.sim.disk import StoredSnapshot
-from pyraft.testing.sim_kv import encode_command
 from tests.support.compiled_core import patches_core
-from tests.support.simulated import QUICK
+from tests.support.simulated import QUICK, get, put
 
 OUTSIDE = json.dumps({"x": "outside"}).encode()
 
 
 @pytest.fixture
-def start():
-    clusters = []
-
-    def start_cluster(*args, config=QUICK, **kwargs):
-        clusters.append(SimCluster(*args, config=config, **kwargs))
-        return clusters[-1]
-
-    yield start_cluster
-    for cluster in clusters:
-        cluster.close()
-
-
-def put(cluster, key, value):
-    return cluster.apply(encode_command(key, ("put", value)))
-
-
-def get(cluster, key):
-    return cluster.apply(encode_command(key, ("get",)))
+def start(start):
+    return partial(start, config=QUICK)
 
 
 def others(cluster, *servers):

@@ -28,14 +28,13 @@ from pyraft.runtime.threads import Runtime
 from pyraft.snapshots import DiscardSnapshotStore
 from pyraft.snapshots.base import SnapshotMeta
 from pyraft.transport.base import IncomingRpc
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.compiled_core import patches_core
 from tests.support.logs import entries, indexes
 from tests.support.nodes import (
     S1_TO_S3,
-    WAIT_TIMEOUT,
     FailingStore,
     append_request,
-    eventually,
     scripted_cluster,
     server,
     vote_request,

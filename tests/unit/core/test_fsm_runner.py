@@ -27,9 +27,10 @@ from pyraft.log import Log, LogType
 from pyraft.runtime.threads import ThreadRuntime
 from pyraft.runtime.waiters import Waiters
 from pyraft.snapshots.base import SnapshotMeta
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.compiled_core import patches_core
 from tests.support.logs import entries, indexes, node_log
-from tests.support.nodes import WAIT_TIMEOUT, RecordingFSM, eventually, fail_futures_inline, voters
+from tests.support.nodes import RecordingFSM, fail_futures_inline, voters
 from tests.support.threads import in_thread
 
 RUNTIME = ThreadRuntime()

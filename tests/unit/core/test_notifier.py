@@ -6,7 +6,7 @@ from pyraft.core.notifier import Notifier
 from pyraft.errors import NotLeaderError
 from pyraft.futures import RaftFuture
 from pyraft.runtime.threads import ThreadRuntime
-from tests.support.nodes import WAIT_TIMEOUT
+from tests.support.clusters import WAIT_TIMEOUT
 
 RUNTIME = ThreadRuntime()
 

@@ -23,16 +23,9 @@ from pyraft.errors import TransportError
 from pyraft.futures import RaftFuture
 from pyraft.messages import ASKS_FOR_LEASE, GIVES_LEASE_BACK, AppendEntriesResponse, RpcHeader
 from pyraft.snapshots.base import SnapshotMeta
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.leader_steps import SteppedLeader
-from tests.support.nodes import (
-    S1_TO_S3,
-    S1_TO_S5,
-    WAIT_TIMEOUT,
-    eventually,
-    scripted_cluster,
-    vote_request,
-    voters,
-)
+from tests.support.nodes import S1_TO_S3, S1_TO_S5, scripted_cluster, vote_request, voters
 
 CONFIG = Config(local_id="s1", lease_reads=True)
 BACKUP = SnapshotMeta("a backup", 1, 1, S1_TO_S3, 1, 0)

@@ -20,8 +20,9 @@ from pyraft.logstore import InmemStore
 from pyraft.messages import AppendEntriesResponse, InstallSnapshotResponse, RpcHeader
 from pyraft.runtime.threads import ThreadRuntime
 from pyraft.snapshots import SnapshotMeta
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.logs import entries, node_log
-from tests.support.nodes import WAIT_TIMEOUT, ManualClockRuntime, eventually
+from tests.support.nodes import ManualClockRuntime
 
 LEADER, FOLLOWER = RpcHeader("n1", "n1.test:1"), RpcHeader("n2", "n2.test:1")
 

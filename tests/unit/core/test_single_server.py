@@ -16,7 +16,8 @@ from pyraft.core.rules.membership import Configurations
 from pyraft.logstore import InmemStore
 from pyraft.snapshots import InmemSnapshotStore
 from pyraft.transport import InmemNetwork, InmemTransport
-from tests.support.nodes import WAIT_TIMEOUT, RecordingFSM, append_request, server, voters
+from tests.support.clusters import WAIT_TIMEOUT
+from tests.support.nodes import RecordingFSM, append_request, server, voters
 
 ALONE = voters("s1")
 WITH_NONVOTERS = Configuration((Server("s1", "s1"), Server("s2", "s2", Suffrage.NONVOTER)))

@@ -10,7 +10,7 @@ import pytest
 from pyraft.errors import ForkedProcessError
 from pyraft.runtime.process import ForkGuard
 from pyraft.runtime.threads import NotifyChannel, ThreadInbox, ThreadRuntime, ThreadSignal
-from tests.support.nodes import WAIT_TIMEOUT
+from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.threads import in_thread, on_pyraft_thread
 
 RUNTIME = ThreadRuntime()

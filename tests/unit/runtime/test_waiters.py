@@ -7,7 +7,7 @@ import pytest
 from pyraft.errors import WouldDeadlockError
 from pyraft.runtime.threads import ThreadRuntime
 from pyraft.runtime.waiters import Waiters
-from tests.support.nodes import WAIT_TIMEOUT, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.threads import in_thread, on_pyraft_thread
 
 RUNTIME = ThreadRuntime()

@@ -11,8 +11,8 @@ import pytest
 from pyraft.futures import ApplyFuture, RaftFuture
 from pyraft.runtime.threads import CallerSignal, ThreadRuntime
 from pyraft.runtime.wakeups import _STALL_TIMEOUT, _WIDE_WAKEUPS, WIDTH, WakeupChain
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.interrupting import interrupted_at_each_line
-from tests.support.nodes import WAIT_TIMEOUT, eventually
 from tests.support.threads import in_thread
 
 

@@ -13,8 +13,9 @@ from pyraft.errors import RaftError
 from pyraft.futures import ApplyFuture, RaftFuture
 from pyraft.log import LogType
 from pyraft.runtime.threads import CallerSignal
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.compiled_core import patches_core
-from tests.support.nodes import NO_SNAPSHOTS, WAIT_TIMEOUT, eventually, scripted_cluster, server
+from tests.support.nodes import NO_SNAPSHOTS, scripted_cluster, server
 from tests.support.threads import in_thread
 
 

@@ -14,15 +14,14 @@ from pyraft.messages import (
     RpcHeader,
     TimeoutNowRequest,
 )
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.compiled_core import patches_core
 from tests.support.leader_steps import SteppedLeader
 from tests.support.logs import entries, indexes, stored
 from tests.support.nodes import (
     NO_SNAPSHOTS,
-    WAIT_TIMEOUT,
     StallingStore,
     append_request,
-    eventually,
     scripted_cluster,
     server,
     vote_request,

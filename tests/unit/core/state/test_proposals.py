@@ -12,7 +12,7 @@ from pyraft.errors import EnqueueTimeoutError, NotLeaderError
 from pyraft.futures import ApplyFuture
 from pyraft.log import LogType
 from pyraft.runtime.threads import NotifyChannel, ThreadRuntime
-from tests.support.nodes import WAIT_TIMEOUT, eventually
+from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.threads import in_thread, on_pyraft_thread
 
 RUNTIME = ThreadRuntime()
