@@ -2,122 +2,36 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import shutil
-import signal
-import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.ports import free_addresses
-
-_ROOT = Path(__file__).parent.parent.parent
-
-
-class ServerDiedError(Exception):
-    """The server process exited before it responded."""
+from tests.support.process_driver import Process, ServerExitedError
 
 
-class ServerProcess:
+class ServerProcess(Process):
     """A handle to a server subprocess. See server_process.py for the supported commands."""
 
     def __init__(self, settings: dict[str, Any], log: Path) -> None:
-        self.id: str = settings["id"]
+        command = [sys.executable, "-m", "tests.support.server_process", json.dumps(settings)]
+        super().__init__(settings["id"], command, log)
         self.address: str = settings["address"]
-        self._log = log
-        with log.open("ab") as errors:
-            self._process = subprocess.Popen(
-                [sys.executable, "-m", "tests.support.server_process", json.dumps(settings)],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=errors,
-                text=True,
-                cwd=_ROOT,
-            )
-        self._numbers = itertools.count()
-        self._waiting: dict[int, Future[Any]] = {}
-        self._lock = threading.Lock()
-        self._over = False
-        self._reader = threading.Thread(target=self._read, name=f"answers of {self.id}")
-        self._reader.start()
 
     def ask(self, do: str, *arguments: Any) -> Any:
         """Run the command ``do`` in the server and return its result.
 
         Raises:
-            ServerDiedError: If the process exited before it responded.
-            RuntimeError: If the command raised an exception in the server.
+            ServerExitedError: If the process exited before it responded.
+            OperationError: If the command raised an exception in the server.
         """
-        future: Future[Any] = Future()
-        with self._lock:
-            number = next(self._numbers)
-            try:
-                if self._over:
-                    raise BrokenPipeError
-                self._waiting[number] = future
-                self._process.stdin.write(json.dumps({"number": number, "do": do, "with": arguments}) + "\n")
-                self._process.stdin.flush()
-            except (BrokenPipeError, ValueError):
-                raise ServerDiedError(f"cannot send {do} to {self.id}: the process has exited") from None
-        return future.result(2 * WAIT_TIMEOUT)
-
-    @property
-    def has_ended(self) -> bool:
-        return self._process.poll() is not None
-
-    def kill(self) -> None:
-        """Kill the process with SIGKILL."""
-        self._process.send_signal(signal.SIGKILL)
-        self._wait()
-
-    def stop(self) -> None:
-        """Shut the server down gracefully."""
-        with self._lock:
-            self._over = True
-            self._process.stdin.close()
-        try:
-            self._process.wait(WAIT_TIMEOUT)
-        finally:
-            self.kill()
-
-    def said(self) -> str:
-        """Return the tail of the server's log."""
-        return self._log.read_text(errors="replace")[-3000:]
-
-    def _wait(self) -> None:
-        self._process.wait()
-        self._reader.join()
-        with self._lock:
-            self._over = True
-            try:
-                self._process.stdin.close()
-            except BrokenPipeError:
-                pass
-        self._process.stdout.close()
-
-    def _read(self) -> None:
-        for line in self._process.stdout:
-            try:
-                answer = json.loads(line)
-            except ValueError:
-                break  # the process was killed in the middle of a line
-            future = self._waiting.pop(answer["number"])
-            if "error" in answer:
-                future.set_exception(RuntimeError(f"{self.id}: {answer['error']}"))
-            else:
-                future.set_result(answer["ok"])
-        with self._lock:
-            self._over = True
-            waiting, self._waiting = self._waiting, {}
-        for future in waiting.values():
-            future.set_exception(ServerDiedError(f"{self.id} died; its log ends with:\n{self.said()}"))
+        return self.send(do, arguments=arguments).result(2 * WAIT_TIMEOUT)
 
 
 class Processes:
@@ -172,7 +86,7 @@ class Processes:
             for server in list(self.running.values()):
                 try:
                     terms.append((server.ask("leads"), server.id, server))
-                except ServerDiedError:
+                except ServerExitedError:
                     continue
             term, _, server = max(terms, default=(0, "", None))
             return server if term else None
@@ -193,7 +107,7 @@ class Processes:
     def join(self, id: str, what: str = "add_voter") -> ServerProcess:
         """Start ``id`` without a configuration and add it to the cluster."""
         server = self.start(id, joins=True)
-        server.ask("status")  # wait until the process has started
+        server.wait_ready()
         self.change(what, id, server.address)
         return server
 
@@ -214,7 +128,7 @@ class Processes:
             raise
 
     def said(self) -> str:
-        return "\n".join(f"--- {id}\n{server.said()}" for id, server in self.running.items())
+        return "\n".join(f"--- {id}\n{server.log_tail()}" for id, server in self.running.items())
 
     def _address(self, id: str) -> str:
         if id not in self._addresses:
@@ -269,7 +183,7 @@ class Writer:
                 leader = leader or self._cluster.leader()
                 try:
                     outcome = leader.ask("write", number)
-                except ServerDiedError:
+                except ServerExitedError:
                     outcome = "unknown"
                 if outcome == "ok":
                     self.acknowledged.append(number)

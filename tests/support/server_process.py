@@ -218,14 +218,15 @@ def main() -> None:
 
     def answer(number: int, **text: Any) -> None:
         with speaking:
-            print(json.dumps({"number": number, **text}), flush=True)
+            print(json.dumps({"n": number, **text}), flush=True)
 
     def obey(order: dict[str, Any]) -> None:
         try:
-            answer(order["number"], ok=getattr(orders, order["do"])(*order["with"]))
+            answer(order["n"], ok=getattr(orders, order["do"])(*order["with"]["arguments"]))
         except Exception:
-            answer(order["number"], error=traceback.format_exc())
+            answer(order["n"], error=traceback.format_exc(), outcome="other")
 
+    answer(0, ok="ready")
     for line in sys.stdin:
         threading.Thread(target=obey, args=(json.loads(line),), daemon=True).start()
     ending = threading.Timer(_SHUTDOWN_TIMEOUT, os._exit, (1,))

@@ -5,7 +5,8 @@ from __future__ import annotations
 import itertools
 import threading
 
-from tests.e2e.interop.clusters import Cluster, Member, OperationError, ServerExitedError
+from tests.e2e.interop.clusters import Cluster, Member
+from tests.support.process_driver import OperationError, ServerExitedError
 
 _RETRY_SECONDS = 0.02
 """The delay before a client retries a rejected command."""

@@ -11,7 +11,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import threading
 from collections.abc import Iterable
 from concurrent.futures import Future
 from functools import partial
@@ -19,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support import clusters
-from tests.support.project import PROJECT
+from tests.support.process_driver import OperationError, Process, ServerExitedError
 
 from .links import Links
 
@@ -43,22 +42,6 @@ SETTINGS = {
     "protocol": 3,
 }
 """The default server settings. With these, servers take snapshots only on request."""
-
-
-class OperationError(Exception):
-    """An error response from a server.
-
-    Attributes:
-        outcome: "refused" (the command is in no log), "unknown" or "other".
-    """
-
-    def __init__(self, server: str, text: str, outcome: str) -> None:
-        super().__init__(f"{server}: {text} [{outcome}]")
-        self.outcome = outcome
-
-
-class ServerExitedError(Exception):
-    """The server process exited before it responded."""
 
 
 def build_go(module: str, package: str, target: Path, *command: str) -> str | None:
@@ -88,82 +71,6 @@ def build_go(module: str, package: str, target: Path, *command: str) -> str | No
 
 # Each poll sends requests to the servers, so poll less often than by default.
 eventually = partial(clusters.eventually, timeout=TIMEOUT, pause=0.02)
-
-
-class Process:
-    """A server process controlled through its standard streams (see go/server/main.go and server.py)."""
-
-    def __init__(self, id: str, command: list[str], log: Path) -> None:
-        self.id = id
-        self.log = log
-        with log.open("ab") as stderr:
-            self._process = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr, text=True, cwd=PROJECT
-            )
-        self.pid = self._process.pid
-        self._lock = threading.Lock()
-        self._waiting: dict[int, Future[Any]] = {0: Future()}
-        self._numbers = itertools.count(1)
-        self._ready = self._waiting[0]
-        self._reader = threading.Thread(target=self._read, daemon=True)
-        self._reader.start()
-
-    def wait_ready(self) -> None:
-        self._ready.result(TIMEOUT)
-
-    def send(self, do: str, **arguments: Any) -> Future[Any]:
-        """Send a request. The future resolves to the result, or fails with OperationError or ServerExitedError."""
-        number, future = next(self._numbers), Future[Any]()
-        assert self._process.stdin is not None
-        with self._lock:
-            if self._waiting is _EXITED:
-                future.set_exception(ServerExitedError(f"{self.id} has exited"))
-                return future
-            self._waiting[number] = future
-            try:
-                self._process.stdin.write(json.dumps({"n": number, "do": do, "with": arguments}) + "\n")
-                self._process.stdin.flush()
-            except OSError:
-                pass  # The process has exited; the reader thread fails all pending futures.
-        return future
-
-    def signal(self, number: int) -> None:
-        self._process.send_signal(number)
-
-    def kill(self) -> None:
-        """Kill the process with SIGKILL and wait for it to exit."""
-        self._process.kill()
-        self._process.wait(TIMEOUT)
-        self._reader.join(TIMEOUT)
-        for end in (self._process.stdin, self._process.stdout):
-            try:
-                assert end is not None
-                end.close()
-            except OSError:
-                pass
-
-    def _read(self) -> None:
-        assert self._process.stdout is not None
-        for line in self._process.stdout:
-            response = json.loads(line)
-            with self._lock:
-                future = self._waiting.pop(response["n"])
-            if "error" in response:
-                future.set_exception(OperationError(self.id, response["error"], response["outcome"]))
-            else:
-                future.set_result(response.get("ok"))
-        with self._lock:
-            left, self._waiting = self._waiting, _EXITED
-        for future in left.values():
-            future.set_exception(
-                ServerExitedError(f"{self.id} has exited; end of its log:\n{self.log_tail()}")
-            )
-
-    def log_tail(self) -> str:
-        return self.log.read_text(errors="replace")[-3000:]
-
-
-_EXITED: dict[int, Future[Any]] = {}
 
 
 class Member:

@@ -9,7 +9,8 @@ from collections.abc import Callable
 from typing import ParamSpec
 
 from tests.e2e.interop.clients import Writers
-from tests.e2e.interop.clusters import TIMEOUT, Cluster, Member, OperationError, done, eventually
+from tests.e2e.interop.clusters import TIMEOUT, Cluster, Member, done, eventually
+from tests.support.process_driver import OperationError
 
 MIB = 1024 * 1024
 P = ParamSpec("P")

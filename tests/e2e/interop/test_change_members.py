@@ -2,8 +2,9 @@
 
 import pytest
 
-from tests.e2e.interop.clusters import Cluster, OperationError, eventually
+from tests.e2e.interop.clusters import Cluster, eventually
 from tests.e2e.interop.markers import MARKS, extended
+from tests.support.process_driver import OperationError
 
 pytestmark = MARKS
 

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.interop.clients import Writers
-from tests.e2e.interop.clusters import TIMEOUT, Cluster, Member, OperationError, ServerExitedError
+from tests.e2e.interop.clusters import TIMEOUT, Cluster, Member
 from tests.e2e.interop.markers import MARKS, TRANSPORTS, extended
+from tests.support.process_driver import OperationError, ServerExitedError
 
 pytestmark = MARKS
 

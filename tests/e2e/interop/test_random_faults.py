@@ -7,8 +7,9 @@ import time
 import pytest
 
 from tests.e2e.interop.clients import Writers
-from tests.e2e.interop.clusters import Cluster, Member, OperationError, ServerExitedError
+from tests.e2e.interop.clusters import Cluster, Member
 from tests.e2e.interop.markers import MARKS, TRANSPORTS, extended
+from tests.support.process_driver import OperationError, ServerExitedError
 
 pytestmark = MARKS
 

@@ -10,8 +10,9 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.interop.clusters import Cluster, Member, OperationError, eventually
+from tests.e2e.interop.clusters import Cluster, Member, eventually
 from tests.e2e.interop.markers import MARKS
+from tests.support.process_driver import OperationError
 
 pytestmark = MARKS
 
