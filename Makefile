@@ -96,6 +96,7 @@ LOWEST_VENV ?= .venv-lowest
 LOWEST_TESTS = tests/unit/store/test_commands.py tests/unit/store/test_store.py tests/unit/store/test_value_limits.py \
     tests/unit/transport/test_grpc_codec.py tests/unit/transport/test_tcp_codec.py \
     tests/integration/storage/test_lmdb_store.py tests/integration/transport/test_grpc_transport.py \
+    tests/integration/transport/test_network_transports.py \
     tests/integration/transport/test_grpc_snapshots.py tests/integration/server/test_http.py \
     tests/integration/server/test_http_watches.py tests/integration/server/test_direct_requests.py \
     tests/integration/server/test_limits.py tests/integration/server/test_metrics.py \

@@ -1,6 +1,7 @@
-"""Support for tests that drop packets, which needs a privilege that some systems grant only to root.
+"""Fixtures for the network transports, and support for tests that drop packets.
 
-If the user lacks it, each such test runs in a subprocess with its own user and network namespaces.
+Dropping packets needs a privilege that some systems grant only to root. If the user lacks it, each such test
+runs in a subprocess with its own user and network namespaces.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import sys
 import pytest
 
 from tests.integration.transport.dead_paths import swallow_what_comes_to
+from tests.support.certificates import make_tls
 
 _OWN_NETWORK = "PYRAFT_TESTS_IN_OWN_NETWORK"
 _SET_FLAGS, _UP = 0x8914, 0x1  # SIOCSIFFLAGS, IFF_UP
@@ -69,3 +71,26 @@ def may_have_own_network():
         return subprocess.run([*_UNSHARE, "true"], capture_output=True).returncode == 0
     except FileNotFoundError:
         return False
+
+
+@pytest.fixture
+def make(kind):
+    """A function that creates a transport of the class ``kind``, which is closed when the test ends."""
+    made = []
+
+    def make(handler=None, **options):
+        transport = kind("127.0.0.1:0", **options)
+        made.append(transport)
+        if handler is not None:
+            transport.serve(handler)
+        return transport
+
+    yield make
+    for transport in made:
+        transport.close()
+
+
+@pytest.fixture(scope="module")
+def authority(tmp_path_factory):
+    """A function that creates certificates, with a new CA for each call."""
+    return lambda name: make_tls(tmp_path_factory.mktemp(name), name)

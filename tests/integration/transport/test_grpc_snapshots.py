@@ -70,19 +70,8 @@ class Storing:
 
 
 @pytest.fixture
-def make():
-    made = []
-
-    def make(handler=None):
-        transport = GrpcTransport("127.0.0.1:0")
-        made.append(transport)
-        if handler is not None:
-            transport.serve(handler)
-        return transport
-
-    yield make
-    for transport in made:
-        transport.close()
+def kind():
+    return GrpcTransport
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ import grpc
 import pytest
 
 from pyraft.configuration import Server
-from pyraft.errors import ConfigError, RaftError, TransportError, UnsupportedProtocolError
+from pyraft.errors import RaftError, TransportError, UnsupportedProtocolError
 from pyraft.log import Log, LogType
 from pyraft.messages import (
     AppendEntriesRequest,
@@ -25,28 +25,16 @@ from pyraft.messages import (
 )
 from pyraft.runtime.executor import DaemonExecutor
 from pyraft.runtime.threads import ThreadRuntime
-from pyraft.transport import GrpcTransport, Tls
+from pyraft.transport import GrpcTransport
 from pyraft.transport import grpc_transport as module
 from pyraft.transport._grpc import server as grpc_server
-from tests.support.certificates import make_tls
 from tests.support.clusters import eventually
 from tests.support.rpcs import GRANTED, HEADER, VOTE, Answering, QueueingHandler, answer_to, append, peer_of
 
 
 @pytest.fixture
-def make():
-    made = []
-
-    def make(handler=None, **options):
-        transport = GrpcTransport("127.0.0.1:0", **options)
-        made.append(transport)
-        if handler is not None:
-            transport.serve(handler)
-        return transport
-
-    yield make
-    for transport in made:
-        transport.close()
+def kind():
+    return GrpcTransport
 
 
 # ── addresses ──
@@ -63,37 +51,9 @@ def test_port_in_use_fails_immediately_with_advice(make):
     assert raised.value.__cause__ is not None
 
 
-def test_close_frees_the_port_whether_or_not_serving(make):
-    for handler in (None, Answering()):
-        first = make(handler)
-        address = first.local_address
-        first.close()
-        GrpcTransport(address).close()
-
-
 def test_binding_a_non_local_address_fails():
     with pytest.raises(TransportError, match=r"cannot listen on 192\.0\.2\.1:0: .*ssign"):
         GrpcTransport("192.0.2.1:0")
-
-
-@pytest.mark.parametrize("bind", ["0.0.0.0:0", "[::]:0", ":0"])
-def test_an_unspecified_address_is_not_advertised(bind):
-    with pytest.raises(ConfigError, match="advertise="):
-        GrpcTransport(bind)
-    with closing(GrpcTransport("0.0.0.0:0", advertise="127.0.0.1:0")) as transport:
-        host, _, port = transport.local_address.rpartition(":")
-        assert host == "127.0.0.1"
-        assert int(port) > 0
-    with closing(GrpcTransport("127.0.0.1:0", advertise="raft-1.example:7000")) as transport:
-        assert transport.local_address == "raft-1.example:7000"
-    with pytest.raises(ConfigError, match="wildcard address that peers cannot connect to"):
-        GrpcTransport("127.0.0.1:0", advertise=bind)
-
-
-@pytest.mark.parametrize("bind", ["", "localhost", "127.0.0.1", "127.0.0.1:x", "127.0.0.1:70000", "::1:80"])
-def test_invalid_bind_address_is_rejected(bind):
-    with pytest.raises(ConfigError, match="is not host:port"):
-        GrpcTransport(bind)
 
 
 def test_call_over_ipv6():
@@ -115,17 +75,6 @@ def test_unresolvable_peer_raises_transport_error(make):
     with pytest.raises(TransportError, match=r"RequestVote to b at no-such-host\.invalid:7000"):
         make().call(Server("b", "no-such-host.invalid:7000"), VOTE, 5)
     assert time.monotonic() - began < 10
-
-
-@pytest.mark.parametrize("address", ["", "not an address", "127.0.0.1:99999", "bogus:///x"])
-def test_invalid_peer_address_raises_transport_error(make, address):
-    transport = make()
-    with pytest.raises(TransportError):
-        transport.call(Server("b", address), VOTE, 2)
-    errors = SimpleQueue()
-    with suppress(TransportError):
-        transport.pipeline(Server("b", address), print, errors.put).send(append(1))
-        assert isinstance(errors.get(timeout=10), TransportError)
 
 
 def test_call_to_an_unresponsive_peer_times_out(make):
@@ -605,31 +554,3 @@ def test_importing_transports_does_not_import_grpc():
         [sys.executable, "-c", code], cwd=ROOT, timeout=30, capture_output=True, text=True, check=True
     )
     assert ended.stdout.strip() == "False"
-
-
-# ── TLS ──
-
-
-@pytest.fixture(scope="module")
-def authority(tmp_path_factory):
-    """A function that creates certificates, with a new CA for each call."""
-    return lambda name: make_tls(tmp_path_factory.mktemp(name), name)
-
-
-def test_mutual_tls(make, authority):
-    ours, foreign = authority("ours"), authority("foreign")
-    server = make(Answering(), tls=ours)
-    assert make(tls=ours).call(peer_of(server), VOTE, 10) == GRANTED
-    for remote in (None, foreign, Tls(foreign.certificate, foreign.private_key, ours.ca)):
-        with pytest.raises(TransportError):
-            make(tls=remote).call(peer_of(server), VOTE, 2)
-    assert make(tls=ours).call(peer_of(server), VOTE, 10) == GRANTED
-    assert "PRIVATE" not in repr(ours)
-
-
-def test_invalid_tls_material_is_rejected(authority):
-    ours, foreign = authority("mine"), authority("yours")
-    with pytest.raises(ConfigError, match="private_key is not PEM"):
-        Tls(ours.certificate, b"secret", ours.ca)
-    with pytest.raises(ConfigError, match="do not match"):
-        GrpcTransport("127.0.0.1:0", tls=Tls(ours.certificate, foreign.private_key, ours.ca))

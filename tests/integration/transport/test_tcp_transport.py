@@ -64,19 +64,8 @@ class RejectingHandler(Answering):
 
 
 @pytest.fixture
-def make():
-    made = []
-
-    def make(handler=None, **options):
-        transport = TcpTransport("127.0.0.1:0", **options)
-        made.append(transport)
-        if handler is not None:
-            transport.serve(handler)
-        return transport
-
-    yield make
-    for transport in made:
-        transport.close()
+def kind():
+    return TcpTransport
 
 
 def connect(transport):
@@ -112,51 +101,12 @@ def test_port_in_use_fails_immediately_with_a_reason(make):
     assert "in use" in str(raised.value)
 
 
-def test_close_frees_the_port_whether_or_not_serving(make):
-    for handler in (None, Answering()):
-        first = make(handler)
-        address = first.local_address
-        first.close()
-        TcpTransport(address).close()
-
-
-@pytest.mark.parametrize("bind", ["0.0.0.0:0", "[::]:0", ":0"])
-def test_an_unspecified_address_is_not_advertised(bind):
-    with pytest.raises(ConfigError, match="advertise="):
-        TcpTransport(bind)
-    with pytest.raises(ConfigError, match="wildcard address that peers cannot connect to"):
-        TcpTransport("127.0.0.1:0", advertise=bind)
-    with closing(TcpTransport("0.0.0.0:0", advertise="127.0.0.1:0")) as transport:
-        host, _, port = transport.local_address.rpartition(":")
-        assert host == "127.0.0.1"
-        assert int(port) > 0
-    with closing(TcpTransport("127.0.0.1:0", advertise="raft-1.example:7000")) as transport:
-        assert transport.local_address == "raft-1.example:7000"
-
-
-@pytest.mark.parametrize("bind", ["", "localhost", "127.0.0.1", "127.0.0.1:x", "127.0.0.1:70000", "::1:80"])
-def test_invalid_bind_address_is_rejected(bind):
-    with pytest.raises(ConfigError, match="is not host:port"):
-        TcpTransport(bind)
-
-
 @pytest.mark.parametrize(
     "options", [{"max_pool": -1}, {"max_pool": True}, {"timeout": 0}, {"timeout": float("nan")}]
 )
 def test_invalid_pool_size_and_timeout_are_rejected(options):
     with pytest.raises(ConfigError, match=next(iter(options))):
         TcpTransport("127.0.0.1:0", **options)
-
-
-@pytest.mark.parametrize("address", ["", "not an address", "127.0.0.1:99999", "a..b:1", "no-such.invalid:7"])
-def test_invalid_peer_address_raises_transport_error(make, address):
-    transport = make()
-    with pytest.raises(TransportError):
-        transport.call(Server("b", address), VOTE, 2)
-    errors = SimpleQueue()
-    with suppress(TransportError):
-        transport.pipeline(Server("b", address), print, errors.put).send(append(1))
-        assert isinstance(errors.get(timeout=10), TransportError)
 
 
 def test_host_names_are_resolved(make):
@@ -745,36 +695,9 @@ def test_stalled_snapshot_sender_times_out(make, monkeypatch):
 # ── TLS ──
 
 
-@pytest.fixture(scope="module")
-def authority(tmp_path_factory):
-    """A function that creates certificates, with a new CA for each call."""
-    return lambda name: make_tls(tmp_path_factory.mktemp(name), name)
-
-
 def test_transport_contract_holds_over_tls(authority):
     tls = authority("promises")
     check_transport(lambda: (TcpTransport("127.0.0.1:0", tls=tls), TcpTransport("127.0.0.1:0", tls=tls)))
-
-
-def test_mutual_tls(make, authority, caplog):
-    ours, foreign = authority("ours"), authority("foreign")
-    server = make(Answering(), tls=ours)
-    peer = peer_of(server)
-    assert make(tls=ours).call(peer, VOTE, 10) == GRANTED
-    for remote in (None, foreign, Tls(foreign.certificate, foreign.private_key, ours.ca)):
-        refused = make(tls=remote)
-        with pytest.raises(TransportError):
-            refused.call(peer, VOTE, 10)
-        errors = SimpleQueue()
-        with suppress(TransportError):
-            pipeline = refused.pipeline(peer, lambda _: None, errors.put)
-            pipeline.send(append(1))
-        assert isinstance(errors.get(timeout=10), TransportError)
-        with pytest.raises(TransportError):
-            refused.install_snapshot(peer, snapshot(9), io.BytesIO(bytes(9)), 10, lambda: False)
-    assert caplog.text.count("rejected a connection from=") >= 3
-    assert make(tls=ours).call(peer, VOTE, 10) == GRANTED
-    eventually(lambda: len(server._inbound) <= 2)
 
 
 def test_certificate_must_match_the_peers_host(make, authority):
@@ -835,17 +758,6 @@ def test_non_tls_connection_is_rejected_and_logged(make, authority, caplog, garb
         read_until_closed(remote)
     eventually(lambda: not len(server._inbound))
     assert "rejected a connection from=" in caplog.text
-
-
-def test_invalid_tls_material_is_rejected(authority):
-    ours, foreign = authority("mine"), authority("yours")
-    for tls in (
-        Tls(ours.certificate, foreign.private_key, ours.ca),
-        Tls(ours.certificate, ours.private_key, b"-----BEGIN NOTHING-----"),
-        Tls(ours.certificate, b"-----BEGIN \xff", ours.ca),
-    ):
-        with pytest.raises(ConfigError, match="do not match"):
-            TcpTransport("127.0.0.1:0", tls=tls)
 
 
 @pytest.mark.parametrize("make", [TcpTransport, GrpcTransport])
