@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection
 
 from pyraft.server import Server
-from tests.support.clusters import WAIT_TIMEOUT, config
+from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.ports import free_ports
 
 
@@ -16,7 +16,7 @@ def running(root, size=3, each=lambda id: {}, **options):
     """Run the servers n1, n2, ... and yield them. ``each(id)`` returns extra options for a single server."""
     members = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(size), 1)}
     with ExitStack() as stack:
-        yield [
+        servers = [
             stack.enter_context(
                 Server(
                     root / id,
@@ -31,6 +31,12 @@ def running(root, size=3, each=lambda id: {}, **options):
             )
             for id, address in members.items()
         ]
+        if size > 1:
+            # Skip the first election timeout. Discovery ends when a server writes its first entry.
+            eventually(lambda: all(server.raft.last_index for server in servers), "discovery has finished")
+            # If the request is refused, the timeout still starts an election.
+            servers[0].raft.campaign().exception(WAIT_TIMEOUT)
+        yield servers
 
 
 class HttpResult:
