@@ -921,16 +921,6 @@ class Raft:
             self._node.snapshotter.request(future)
         return future
 
-    def _snapshot_for_backup(self) -> SnapshotFuture:
-        """Take a snapshot that will be opened only once, so that an on-disk server can remove it afterward."""
-        self._check_usable()
-        future = SnapshotFuture(self._runtime)
-        if self._state.role is RaftState.SHUTDOWN:
-            future.try_set_exception(self._shutdown_error())
-        else:
-            self._node.snapshotter.request_for_backup(future)
-        return future
-
     def backup(self, file: str | os.PathLike[str] | BinaryIO) -> SnapshotFuture:
         """Write the current state to a single, checksummed file that ``restore`` accepts.
 
@@ -1329,6 +1319,54 @@ class BarrierFuture(IndexFuture[Any]):
 
     def try_set_result(self, value: Any) -> bool:
         return super().try_set_result(self._index)
+
+
+class RaftInternals:
+    """Everything that ``pyraft.server`` needs from a ``Raft`` beyond its public interface. This class is internal."""
+
+    from_components = Raft._from_components
+
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
+        self._context = raft._node.context
+
+    @property
+    def transport(self) -> Transport:
+        """The transport between the members."""
+        return self._raft._transport
+
+    @property
+    def is_founder(self) -> bool:
+        """Whether this server has been running since its cluster was created."""
+        return self._context.is_founder
+
+    @property
+    def has_state(self) -> bool:
+        """Whether the state machine has applied a command or restored a snapshot."""
+        return self._context.fsm.has_changed
+
+    def unreachable(self) -> Mapping[str, str]:
+        """Return a description of the problem with each member that this server cannot reach, by ID."""
+        return self._context.problems.unreachable()
+
+    def request_commits_while(self, is_waiting: Callable[[], bool]) -> None:
+        """Have the leader announce each commit at once while ``is_waiting``, which must not block, returns True."""
+        self._context.awaits_commit = is_waiting
+
+    def change_membership(self, change: MembershipChange) -> IndexFuture[None]:
+        """Start a membership change without a timeout. The future fails like that of ``Raft.add_voter``."""
+        return self._raft._change_membership(change, None)
+
+    def snapshot_for_backup(self) -> SnapshotFuture:
+        """Take a snapshot that will be opened only once, so that an on-disk server can remove it afterward."""
+        raft = self._raft
+        raft._check_usable()
+        future = SnapshotFuture(raft._runtime)
+        if raft._state.role is RaftState.SHUTDOWN:
+            future.try_set_exception(raft._shutdown_error())
+        else:
+            raft._node.snapshotter.request_for_backup(future)
+        return future
 
 
 def bootstrap_cluster(

@@ -22,6 +22,7 @@ from ..errors import (
     StateFullError,
 )
 from ..store.codec import pack
+from ..store.formats.session_ttl import unique_ttl
 from .cluster import ClusterClient, RejectedError
 from .exit_codes import NEGATIVE, NOT_APPLIED, UNKNOWN, USAGE, ExitError
 
@@ -48,9 +49,7 @@ def apply_once(client: ClusterClient, encode: Callable[[], bytes], ttl: float | 
         command = encode()
     except (ConfigError, CommandTooLargeError) as error:
         raise ExitError(USAGE, str(error)) from error
-    # A recreated cluster reuses session IDs, so the servers also compare the exact TTL. The random fraction
-    # distinguishes this session from another client's session with the same ID.
-    session_ttl = _SESSION_SECONDS + random.SystemRandom().random()
+    session_ttl = unique_ttl(_SESSION_SECONDS, random.SystemRandom())
     try:
         id, max_bytes, is_side_store = client.post_idempotent(
             f"/v1/sessions?ttl={session_ttl!r}", b"", _decode_session, is_write=False

@@ -22,6 +22,7 @@ from ..errors import (
 )
 from ..runtime import NotifyChannel
 from ..store.codec import pack
+from ..store.formats.session_ttl import unique_ttl
 from .http.codec import decode_fields
 from .http.endpoints import EndpointPool
 from .http.retry import AttemptTimeout, RetryPolicy, is_retryable, no_response_yet, response_error
@@ -30,8 +31,6 @@ from .outbox import NO_STORE, Command, Outbox
 from .tracing import ClientTracing, find_tracer
 
 if TYPE_CHECKING:
-    import random
-
     from ..runtime import Runtime, Task
     from .futures import Timers
 
@@ -53,7 +52,7 @@ class ClientSession:
     Attributes:
         id: The id of the open session, or 0 if there is none.
         session_ttl: The ttl with which the session was opened. Its random last digits identify the session
-            even across clusters; see ``_unique_ttl``.
+            even across clusters; see ``unique_ttl``.
         path: The session's URL path, which includes the ttl and is therefore unique too.
         alive_until: The time before which the session cannot expire, so that no other client can receive its
             grants. It refers to the suspend-aware clock, ``Runtime.through_sleep``.
@@ -234,7 +233,7 @@ class ClientSession:
     def _open(self) -> None:
         """Open a session. If the response is lost, the orphaned session expires on its own."""
         sent_at = self._runtime.through_sleep()
-        ttl = _unique_ttl(self._ttl, self._rng)
+        ttl = unique_ttl(self._ttl, self._rng)
         try:
             response = self._request("POST", f"/v1/sessions?ttl={ttl!r}")
             if response.status != 200:
@@ -423,15 +422,3 @@ class ClientSession:
 
 def _closed_error() -> NotAppliedError:
     return NotAppliedError("the client is closed; create a new one")
-
-
-def _unique_ttl(ttl: float, rng: random.Random) -> float:
-    """Return ``ttl`` with a random relative change of less than 1e-7, so that it also identifies the session.
-
-    Session ids are log indexes, so they repeat in a cluster that was recreated at the same addresses or that
-    lost the end of its log in a recovery. In such a cluster, a client must not mistake another client's
-    session for its own. The ttl serves as the tag because every version stores it with the session, in the
-    log and in snapshots. A short ttl is increased and a long one decreased, so that the result stays in the
-    valid range.
-    """
-    return ttl + (1 if ttl < 1 else -1) * ttl * rng.random() * 1e-7

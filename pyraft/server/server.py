@@ -27,7 +27,7 @@ from ..configuration import Configuration, Suffrage
 from ..core.rules.election import majority
 from ..errors import ConfigError, NotStartedError, TransportError, WouldDeadlockError
 from ..fsm import FSM
-from ..raft import Raft
+from ..raft import RaftInternals
 from ..runtime import ForkGuard, Signal, Task, ThreadRuntime
 from ..runtime.durations import Duration
 from ..runtime.fs import make_directory
@@ -192,7 +192,7 @@ class Server:
                 _member_transport,
             )
             check_state_kind(self._directory, components, sessions)
-            self.raft = Raft._from_components(
+            self.raft = RaftInternals.from_components(
                 components, self.fsm, standby or join is not None, owns_transport=True
             )
         except BaseException:
@@ -408,7 +408,7 @@ class Server:
         rights, caller_filter = self._rights, None
         if tls is not None and rights is not None and rights.limits_certificates and shares_ca(tls):
             caller_filter = MemberPortFilter(rights, tls, self._known_members)
-        transport = cast("DualTransport | GrpcTransport", self.raft._transport)
+        transport = cast("DualTransport | GrpcTransport", RaftInternals(self.raft).transport)
         transport.caller_filter = caller_filter
         if self._socket_path and tls is not None:
             return  # Clients of a Unix socket have no certificates.

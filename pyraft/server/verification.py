@@ -9,7 +9,7 @@ from math import inf
 from ..errors import ConfigError
 from ..fsm import FSM, has_digest
 from ..futures import RaftFuture
-from ..raft import Raft
+from ..raft import Raft, RaftInternals
 from ..runtime import Runtime
 from ..runtime.durations import to_seconds
 from ..status import RaftState, Verification
@@ -77,7 +77,7 @@ def _is_due(raft: Raft) -> bool:
     status = raft.status()
     is_leading = status.state is RaftState.LEADER and len(status.configuration.servers) > 1
     # Only a verification clears a divergence.
-    return is_leading and (raft._node.context.fsm.has_changed or bool(status.divergences))
+    return is_leading and (RaftInternals(raft).has_state or bool(status.divergences))
 
 
 def _log_outcome(future: RaftFuture[Verification]) -> None:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from math import inf, nextafter
 from typing import Any, BinaryIO
 
 from ..configuration import Configuration
@@ -42,6 +40,7 @@ from .formats.digests import capture_both, capture_sessions
 from .formats.outcomes import Fallback, comparable_answer, comparable_answers
 from .formats.session_metadata import PREFIX, StoredSessionTable
 from .formats.session_snapshot import InnerSnapshot, has_table, read, wrap_snapshot
+from .formats.session_ttl import closed_ttl, is_closed
 from .replicated import find_hook
 from .semaphores import delay_grants
 from .session_table import CLIENT, MAX_RESULT_BYTES, SILENCE, ResultSlot, SessionState, SessionTable
@@ -113,9 +112,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
         self._store = fsm if isinstance(fsm, Store) else None
         self._table = SessionTable() if disk_state(fsm) is None else StoredSessionTable()
         self._epoch = 0
-        # Called with the version that a restore raises the cluster to, and whether the restore enables the
-        # store beside the state machine. It raises if a member would stop.
-        self._check_upgrade: Callable[[int, bool], None] | None = None
+        self._check_upgrade: Callable[[int, bool], None] | None = None  # See SessionsInternals.
         self._side = Store() if store and self._store is None else None
         self.store: Store | None = self._store if self._side is None else self._side
         self._journal = self._new_journal()
@@ -283,11 +280,11 @@ class Sessions(ConfigurationStore, BackupRewriter):
             # commands and expires through the log. Clients identify their session by its exact TTL, so the
             # changed TTL makes leaders of every version reject their keepalives.
             table.remove(id)
-            table.add(id, SessionState(_closed_ttl(ttl) if table.has_side_store else nextafter(ttl, inf), 0))
+            table.add(id, SessionState(closed_ttl(ttl, is_marked=table.has_side_store), 0))
         if store is None:
             return has_other_version or bool(clients)
         restored = store._capture_semaphores()
-        semaphores = delay_grants(restored, table, replaced, replaced_ttls, index, store._delay_state().clock)
+        semaphores = delay_grants(restored, table, replaced, replaced_ttls, index, store._semaphores.clock)
         store._replace_semaphores(semaphores)
         return has_other_version or had_reports or bool(clients) or semaphores != restored
 
@@ -442,7 +439,12 @@ class Sessions(ConfigurationStore, BackupRewriter):
         for id in [*store._pop_emptied_sessions(), *([log.index] if do.ttl else [])]:
             session = self._table.open.get(id)
             # The client of a session that a restore has closed may rely on the inner state until the TTL ends.
-            if session is not None and not session.next and not _is_closed(session) and store._is_unused(id):
+            if (
+                session is not None
+                and not session.next
+                and not is_closed(session.ttl)
+                and store._is_unused(id)
+            ):
                 ended = self._end(id, 0, log)
                 if isinstance(ended, Exception):
                     return ended
@@ -624,21 +626,6 @@ class _SessionsOnDisk:
 
     def close(self) -> None:
         self._inner.close()
-
-
-_CLOSED_BITS = 0xFFFFF
-"""The low bits of the TTL of a session that a restore has closed beside a store. They add less than 1e-9 of it."""
-
-
-def _closed_ttl(ttl: float) -> float:
-    """Return a slightly greater TTL that ``_is_closed`` recognizes, also after a snapshot."""
-    bits = int.from_bytes(struct.pack(">d", nextafter(ttl, inf))) | _CLOSED_BITS
-    return float(struct.unpack(">d", bits.to_bytes(8))[0])
-
-
-def _is_closed(session: SessionState) -> bool:
-    """Return whether a restore has closed ``session``. A key's session that matches by chance merely expires."""
-    return int.from_bytes(struct.pack(">d", session.ttl)) & _CLOSED_BITS == _CLOSED_BITS
 
 
 def _check_inner(fsm: Any) -> None:

@@ -65,7 +65,8 @@ from .base import (
 from .follower import write_bootstrap_entry
 
 _LOG_INTERVAL = 5.0  # seconds
-_NEW_CLUSTER_MAX_INDEX = 2  # A new cluster's log holds the bootstrap entry and the first leader's no-op.
+_NEW_CLUSTER_MAX_INDEX = 3
+"""A new cluster's log holds the bootstrap entry, the first leader's no-op and, last, its cluster version."""
 _MISMATCH_EXPIRY_TIMEOUTS = 4
 """Election timeouts after which a mismatched member list is forgotten, unless its server sends it again."""
 _MISMATCH_ADVICE = (
@@ -166,6 +167,7 @@ class Discovery:
             target = hard_state.catch_up.index if hard_state.catch_up else 0
             # A server that is only slightly late for a new cluster finds little more than the first entry.
             # That is normal and does not warrant a warning.
+            node.is_founder = target < _NEW_CLUSTER_MAX_INDEX
             node.log.log(
                 logging.WARNING if target > _NEW_CLUSTER_MAX_INDEX else logging.INFO,
                 "the disk is empty but the cluster already exists: this server accepts entries but will "

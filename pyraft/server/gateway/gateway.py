@@ -25,7 +25,7 @@ from ...errors import (
 from ...fsm import FSM
 from ...futures import RaftFuture
 from ...log import Log
-from ...raft import Raft
+from ...raft import Raft, RaftInternals
 from ...runtime import Runtime, ThreadRuntime
 from ...store import Sessions, Store, commands, extensions
 from ...store.codec import pack, read_answer, unpack
@@ -149,7 +149,7 @@ class Gateway:
         )
         self.overview = Overview(self, self._runtime)
         self._join_handler = JoinHandler(raft, self._runtime)
-        raft._node.context.awaits_commit = self.requests.has_watchers
+        RaftInternals(raft).request_commits_while(self.requests.has_watchers)
         raft.answer_with(self._handle_rpc)
 
     def close(self) -> None:
@@ -565,7 +565,7 @@ class Gateway:
         is the duration of the latest log write, and ``late`` is the scheduling delay of the main thread.
         """
         status, metrics = self.raft.status(), self.raft.metrics()
-        unreachable = self.raft._node.context.problems.unreachable()
+        unreachable = RaftInternals(self.raft).unreachable()
         about = self._about()
         for name in ("tokens", "joins"):
             about.pop(name, None)

@@ -21,24 +21,23 @@ from math import inf
 from typing import Any
 
 from ...errors import RaftError
-from ...log import Log
 from ...raft import Raft
 from ...runtime import Runtime
-from ...store import Entry, Page, Sessions, Store, commands
+from ...store import Entry, Page, Sessions, Store
 from ...store.changes import with_ttl
 from ...store.codec import pack, unpack
+from ...store.internals import SessionsInternals, StoreInternals, report_ttl_time
 from ...store.session_table import SessionState
 from ...store.table import Cell
 from ...store.versions import KEY_OPTIONS
 from .proposals import VERSION
+from .time_reports import TimeReports
 
 _RPC_TIMEOUT = 1.0
 _CONFIRM_TIMEOUT = 30.0
 """Seconds for which one read index waits for a leader."""
 _MIN_FETCH_INTERVAL, _MAX_FETCH_INTERVAL = 1.0, 30.0
 """Seconds between two requests to one member. The interval doubles while the member does not respond."""
-_MIN_REPORT_INTERVAL, _MAX_REPORT_INTERVAL = 1.0, 10.0
-"""Seconds between two reports. A new leader reports more often, because it may not last either."""
 _MAX_MARKS_PER_RESPONSE = 5000
 _MAX_LAG = 0.3
 """Seconds by which another source may be ahead of this member's marks before that calls for any work."""
@@ -89,20 +88,18 @@ class KeyAges:
         gained: A sum of seconds that grows whenever a source reveals that keys are older than was known.
     """
 
-    def __init__(
-        self, raft: Raft, sessions: Sessions, store: Store, runtime: Runtime, extension: bytes
-    ) -> None:
-        """Create the ages. ``extension`` directs an entry to ``store``, if that runs beside a state machine."""
+    def __init__(self, raft: Raft, sessions: Sessions, store: Store, runtime: Runtime) -> None:
         self._raft = raft
         self._sessions = sessions
         self._store = store
         self._runtime = runtime
-        self._extension = extension
+        self._table = SessionsInternals(sessions)
+        self._keys = StoreInternals(store)
         self._id = raft.status().id
         self._lock = runtime.lock()
         self.gained = 0.0
         self._term = 0
-        self._following_at = self._reported_at = runtime.now()
+        self._reports = TimeReports(raft, self._table, report_ttl_time, runtime.now())
         self._reset(-1)
 
     def _reset(self, epoch: int) -> None:
@@ -132,27 +129,27 @@ class KeyAges:
         A session that holds a lock never qualifies: its holder may have been promised a full TTL by any leader.
         """
         state = self._find_session(session)
-        return state is not None and not state.next and self._store._owns_only_keys(session)
+        return state is not None and not state.next and self._keys.owns_only_keys(session)
 
     def get(self, key: str) -> Entry | None:
         """Like ``Store.get``, but set ``Entry.ttl``."""
-        entry, session, state = self._store._get_with_owner(key, self._find_session)
+        entry, session, state = self._keys.get_with_owner(key, self._find_session)
         return self._with_ttl(entry, session, state) if entry and session else entry
 
     def page(self, prefix: str, after: str, limit: int, max_bytes: int) -> Page:
         """Like ``Store.page``, but set ``Entry.ttl``."""
-        page, owners = self._store._page_with_owners(prefix, after, limit, max_bytes, self._find_session)
+        page, owners = self._keys.page_with_owners(prefix, after, limit, max_bytes, self._find_session)
         for position, session, state in owners:
             page.entries[position] = self._with_ttl(page.entries[position], session, state)
         return page
 
     def capture(self, prefix: str) -> tuple[int, list[tuple[str, Cell]], dict[int, float | None]]:
         """Return the log index, all keys under ``prefix``, and their remaining TTLs by session."""
-        index, cells, owners = self._store._capture_cells(prefix, self._find_session)
+        index, cells, owners = self._keys.capture_cells(prefix, self._find_session)
         return index, cells, {session: self._remaining(session, state) for session, state in owners.items()}
 
     def _find_session(self, session: int) -> SessionState | None:
-        return self._sessions._table.open.get(session)
+        return self._table.states.get(session)
 
     def _with_ttl(self, entry: Entry, session: int, state: SessionState | None) -> Entry:
         ttl = self._remaining(session, state)
@@ -169,22 +166,26 @@ class KeyAges:
         """Mark the applied entries and fetch the other members' marks. On the leader, also report the time."""
         now = self._runtime.now()
         if not is_leader:
-            self._following_at = now
-        if not self._sessions._table.without_client:
+            self._reports.following_at = now
+        if not self._table.without_client:
             return
         with self._lock:
             self._mark_applied()
             self._merge_reports()
-            report = self._store._last_ttl_report()[0]
-            sessions = self._sessions._table.open
+            report = self._keys.last_ttl_report()[0]
+            sessions = self._table.states
             if len(self._marks.indexes) > 2 * len(sessions) + 16:
                 self._marks.retain([*list(sessions), report, self._store.index])
             if self._changes != (changes := self._sessions.changes):
                 self._changes, self._wanted = changes, max(self._raft.commit_index, self._store.index)
         try:
             self._fetch()
-            if is_leader and self._sessions.cluster_version >= KEY_OPTIONS:
-                self._report_time(report, now)
+            if (
+                is_leader
+                and self._sessions.cluster_version >= KEY_OPTIONS
+                and self._keys.has_ephemeral_keys()
+            ):
+                self._reports.report_if_due(now, report, self.age(report))
         except RaftError:  # The server is shut down.
             pass
 
@@ -204,20 +205,11 @@ class KeyAges:
 
     def _merge_reports(self) -> None:
         """Merge the marks in the state machine, if they account for more time than this member has seen."""
-        elapsed = self._store._last_ttl_report()[1]
+        elapsed = self._keys.last_ttl_report()[1]
         is_lagging = self._runtime.now() - elapsed / 1000 < self._clock_origin - _MAX_LAG
-        if is_lagging and (reports := self._store._ttl_reports()):
+        if is_lagging and (reports := self._keys.ttl_reports()):
             self._clock_origin = origin = self._runtime.now() - reports[-1][1] / 1000
             self._merge((index, origin + milliseconds / 1000) for index, milliseconds in reports)
-
-    def _report_time(self, previous: int, now: float) -> None:
-        interval = min(max((now - self._following_at) / 4, _MIN_REPORT_INTERVAL), _MAX_REPORT_INTERVAL)
-        if now - self._reported_at >= interval and self._store._table.has_sessions():
-            self._reported_at = now
-            seconds = min(self.age(previous), commands.MAX_DELAY) if previous else 0
-            command = commands._report_ttl_time(previous, int(seconds * 1000))
-            future = self._raft.apply_log(Log(data=command, extensions=self._extension), 0)
-            future.add_done_callback(lambda done: done.exception())  # The next report covers a failed one.
 
     # -- exchange between members ----------------------------------------------------------------
 

@@ -10,7 +10,7 @@ from ...configuration import Server, Suffrage
 from ...core.rules.membership import Change, MembershipChange
 from ...errors import ConfigError, NotAppliedError, RaftError, UnsupportedProtocolError
 from ...futures import IndexFuture, RaftFuture
-from ...raft import Raft
+from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
 from ...store.codec import pack, unpack
 from .proposals import VERSION, ChangeMembers, unknown_member_error
@@ -205,12 +205,14 @@ def chain_changes(
 
 def add_voter(raft: Raft, id: str, address: str) -> IndexFuture[None]:
     """Add or move a voter like ``Raft.add_voter``, without waiting for voters that are known to be down."""
-    return raft._change_membership(MembershipChange(Change.ADD_VOTER, id, address, fail_fast=True), None)
+    return RaftInternals(raft).change_membership(
+        MembershipChange(Change.ADD_VOTER, id, address, fail_fast=True)
+    )
 
 
 def remove(raft: Raft, id: str) -> IndexFuture[None]:
     """Remove a member like ``Raft.remove_server``, without waiting for voters that are known to be down."""
-    return raft._change_membership(MembershipChange(Change.REMOVE_SERVER, id, fail_fast=True), None)
+    return RaftInternals(raft).change_membership(MembershipChange(Change.REMOVE_SERVER, id, fail_fast=True))
 
 
 def demote(raft: Raft, id: str, address: str = "") -> IndexFuture[None]:
@@ -218,4 +220,6 @@ def demote(raft: Raft, id: str, address: str = "") -> IndexFuture[None]:
 
     A new ``address`` is set in the same log entry, so a rejected request changes nothing.
     """
-    return raft._change_membership(MembershipChange(Change.DEMOTE_VOTER, id, address, fail_fast=True), None)
+    return RaftInternals(raft).change_membership(
+        MembershipChange(Change.DEMOTE_VOTER, id, address, fail_fast=True)
+    )

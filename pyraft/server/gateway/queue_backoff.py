@@ -16,18 +16,16 @@ from heapq import heappop, heappush
 
 from ...errors import RaftError
 from ...futures import RaftFuture
-from ...log import Log
 from ...raft import Raft
 from ...runtime import Runtime
-from ...store import Store, commands
+from ...store import Sessions, Store, commands
+from ...store.internals import DelayState, SessionsInternals, StoreCursor, StoreInternals, report_delay_time
 from ...store.semaphores import FIRST_DELAYED_ATTEMPT, DelayClock
-from ...store.store import DelayState, StoreCursor
+from .time_reports import TimeReports
 
 _FIRST_DELAY, _MAX_DELAY = 0.5, 30.0
 _MAX_PER_TICK = 200
 """The maximum number of items resumed in one tick, so that a burst of them does not crowd out clients."""
-_MIN_REPORT_INTERVAL, _MAX_REPORT_INTERVAL = 1.0, 10.0
-"""Seconds between two reports. A new leader reports more often, because it may not last either."""
 _MAX_LAG = 0.5
 """Seconds by which a report may be ahead of this member's timers before they are recomputed."""
 
@@ -40,31 +38,31 @@ def backoff_seconds(attempt: int) -> float:
 class QueueBackoff:
     """The timers of the items that are delayed or backing off. Only the session expiry thread calls ``tick``."""
 
-    def __init__(self, raft: Raft, store: Store, runtime: Runtime, extension: bytes = b"") -> None:
-        """Create the timers. ``extension`` directs an entry to ``store``, if that runs beside a state machine."""
-        self._extension = extension
+    def __init__(self, raft: Raft, sessions: Sessions, store: Store, runtime: Runtime) -> None:
         self._raft = raft
-        self._store = store
+        self._sessions = SessionsInternals(sessions)
+        self._store = StoreInternals(store)
         self._runtime = runtime
         self._cursor = StoreCursor()
         self._timers: list[tuple[float, str, int]] = []  # A heap of (due time, queue name, position).
         # The timers whose proposal failed and is retried in the next tick. Any thread may append.
         self._failed: deque[tuple[float, str, int]] = deque()
         self._clock = DelayClock()
-        self._clock_seen_at = self._following_at = self._reported_at = runtime.now()
+        self._clock_seen_at = runtime.now()
+        self._reports = TimeReports(raft, self._sessions, report_delay_time, self._clock_seen_at)
 
     def tick(self, is_leader: bool) -> None:
         """Start a timer for each newly delayed item. On the leader, also resume the items that are due."""
-        state = self._store._delay_state()
+        state = self._store.delay_state()
         self._update_timers(state)
         now = self._runtime.now()
         if not is_leader:
-            self._following_at = now
+            self._reports.following_at = now
             return
         try:
             self._resume_due_items(now)
             if state.delays:
-                self._report_time(now)
+                self._reports.report_if_due(now, self._clock.report, now - self._clock_seen_at)
         except RaftError:  # The server is shut down.
             pass
 
@@ -75,7 +73,7 @@ class QueueBackoff:
         is_lagging = reported > now - self._clock_seen_at + _MAX_LAG
         if state.clock != self._clock or state.epoch != self._cursor.epoch:
             self._clock, self._clock_seen_at = state.clock, now
-        delayed, cursor = self._store._new_delayed_items(StoreCursor() if is_lagging else self._cursor)
+        delayed, cursor = self._store.new_delayed_items(StoreCursor() if is_lagging else self._cursor)
         now = self._runtime.now()
         if cursor.epoch != self._cursor.epoch:  # After a restore, a position may belong to another item.
             self._timers, self._failed, self._clock_seen_at = [], deque(), now
@@ -91,7 +89,7 @@ class QueueBackoff:
     def _drop_obsolete_timers(self) -> None:
         """Keep only the earliest timer of each item that is still delayed."""
         earliest = {timer[1:]: timer for timer in sorted(self._timers, reverse=True)}
-        self._timers = sorted(timer for key, timer in earliest.items() if self._store._is_delayed(*key))
+        self._timers = sorted(timer for key, timer in earliest.items() if self._store.is_delayed(*key))
 
     def _resume_due_items(self, now: float) -> None:
         """Propose to resume the items that are due.
@@ -101,22 +99,10 @@ class QueueBackoff:
         proposed = 0
         while self._timers and self._timers[0][0] <= now and proposed < _MAX_PER_TICK:
             _, name, position = timer = heappop(self._timers)
-            if self._store._is_delayed(name, position):
+            if self._store.is_delayed(name, position):
                 proposed += 1
-                future = self._propose(commands.release(name, position))
+                future = self._raft.apply_log(self._sessions.store_entry(commands.release(name, position)), 0)
                 future.add_done_callback(partial(_retry_if_failed, self._failed, timer))
-
-    def _report_time(self, now: float) -> None:
-        """Propose the time since this member saw the latest report. Only one report can follow each other one."""
-        interval = min(max((now - self._following_at) / 4, _MIN_REPORT_INTERVAL), _MAX_REPORT_INTERVAL)
-        if now - self._reported_at >= interval:
-            self._reported_at = now
-            seconds = min(now - self._clock_seen_at, commands.MAX_DELAY) if self._clock.report else 0
-            future = self._propose(commands._report_time(self._clock.report, int(seconds * 1000)))
-            future.add_done_callback(lambda done: done.exception())  # The next report covers a failed one.
-
-    def _propose(self, command: bytes) -> RaftFuture[object]:
-        return self._raft.apply_log(Log(data=command, extensions=self._extension), 0)
 
 
 def _retry_if_failed(

@@ -12,6 +12,7 @@ from ...futures import RaftFuture
 from ...runtime.threads import Runtime
 from ...store import Entry, Sessions, Store, answer_query, pack_answer, pack_refusal
 from ...store.dispatch import store_of
+from ...store.internals import StoreInternals
 from .key_ages import KeyAges
 
 NO_STORE = (
@@ -115,7 +116,7 @@ def _read_from_store(store: Store, read: Any, ages: KeyAges | None) -> Any:
             page = ages.page(prefix, after, limit, _PAGE_BYTES)
             return [[_row(entry) for entry in page.entries], page.more]
         case ["get", str(key), "session", *_]:  # An older member responds as it does to a plain "get".
-            return store._get_cell(key)
+            return StoreInternals(store).get_cell(key)
         case ["get", str(key), *_]:
             entry = store.get(key)
             return None if entry is None else [entry.value, entry.revision]

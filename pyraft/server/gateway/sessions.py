@@ -141,10 +141,9 @@ class SessionHandler:
         self._raft = raft
         self._sessions = sessions
         self.versions = ClusterVersions(raft, sessions, runtime)
-        extension = b"" if is_store(sessions) else extensions.do_in_store()
         store = sessions.store
-        self._backoff = None if store is None else QueueBackoff(raft, store, runtime, extension)
-        self.ages = None if store is None else KeyAges(raft, sessions, store, runtime, extension)
+        self._backoff = None if store is None else QueueBackoff(raft, sessions, store, runtime)
+        self.ages = None if store is None else KeyAges(raft, sessions, store, runtime)
         self._expiry = SessionExpiry(raft, sessions, runtime, self._on_tick, self.ages)
         self._index = index
         self._lock = runtime.lock()

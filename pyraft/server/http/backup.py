@@ -34,6 +34,7 @@ from ...errors import (
     UnsupportedProtocolError,
 )
 from ...futures import RaftFuture, SnapshotFuture
+from ...raft import RaftInternals
 from ...snapshots.backup_file import backup_bytes, backup_pieces
 from ...snapshots.base import SnapshotMeta
 from ...store.codec import pack, unpack
@@ -90,7 +91,7 @@ class BackupStreams:
             )
         self._check_capacity()
         await gateway.refresh(request.seconds("max_age", 0.0, inf), request.timeout)
-        future = gateway.raft._snapshot_for_backup()
+        future = RaftInternals(gateway.raft).snapshot_for_backup()
         meta = await _await_snapshot(future)
         state = await asyncio.to_thread(future.open)
         name = f"pyraft-{meta.term}-{meta.index}.backup"

@@ -15,7 +15,7 @@ from ...errors import ConfigError, SessionEndedError
 from ...store import Grant, Sessions, Store
 from ...store.codec import pack, unpack_request
 from ...store.dispatch import is_store
-from ...store.store import StoreCursor
+from ...store.internals import StoreCursor, StoreInternals
 from ..gateway.gateway import Gateway
 from ..gateway.reads import check_reads, is_query
 from ..gateway.sessions import MAX_TTL, VERSION, EncodedResults
@@ -126,7 +126,7 @@ async def _follow(
     cursor, is_first = StoreCursor(), True
     while not watches.is_closed:
         changed = watches.changed
-        grants, cursor = store._new_grants(session, cursor)
+        grants, cursor = StoreInternals(store).new_grants(session, cursor)
         if not sessions.is_open(session, ttl=ttl):
             await send(_event({"ended": True}))
             return
@@ -151,7 +151,7 @@ def _grant_events(store: Store, grants: Iterable[Grant], is_full: bool) -> Itera
             yield _event({"whole": is_full, "loans": batch})
             batch, size, is_full = [], 0, False
         batch.append({**grant._asdict(), "item": b64encode(grant.item).decode()})
-        if store._needs_receipt(grant):
+        if StoreInternals(store).needs_receipt(grant):
             batch[-1]["needs_receipt"] = True
         size += len(grant.item) + len(grant.shelf) + 100
     yield _event({"whole": is_full, "loans": batch})

@@ -34,6 +34,7 @@ from ...errors import (
 )
 from ...futures import RaftFuture
 from ...store import Entry, Store, commands
+from ...store.internals import StoreInternals
 from ..harness.cluster import BaseCluster
 from ..sim.runtime import SimClock, SimRuntime
 from ..sim.tasks import TaskGroup
@@ -561,7 +562,7 @@ class Registrant(Actor):
 
     def is_registered(self, store: Store) -> bool:
         """Return whether the ephemeral key belongs to the current session, or was never written."""
-        cell = store._get_cell(PREFIX + self.name)
+        cell = StoreInternals(store).get_cell(PREFIX + self.name)
         return not self._is_registered or (cell is not None and cell[2] == self.session.id)
 
     def has_converged(self, store: Store) -> bool:

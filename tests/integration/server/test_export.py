@@ -16,7 +16,8 @@ from pyraft.cli.data import import_keys
 from pyraft.cli.main import main
 from pyraft.server import Server
 from pyraft.server.http.resources import export
-from pyraft.store import Store, commands
+from pyraft.store import commands
+from pyraft.store.internals import StoreInternals
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import running, send_http
 from tests.support.http_proxies import proxy
@@ -186,14 +187,14 @@ def test_interrupted_import_says_how_far_it_got_and_can_be_repeated(client, cli,
 def test_export_shows_one_log_index_although_the_keys_change_while_it_is_sent(client, cli, monkeypatch):
     keys = [f"{number:04}" for number in range(2000)]
     client.write(dict.fromkeys(keys, b"old" * 100)).result()
-    capture = Store._capture_cells
+    capture = StoreInternals.capture_cells
 
     def capture_then_write(store, *arguments):
         captured = capture(store, *arguments)
         store._table.put({keys[-1]: b"new"}, store.index, 0)
         return captured
 
-    monkeypatch.setattr(Store, "_capture_cells", capture_then_write)
+    monkeypatch.setattr(StoreInternals, "capture_cells", capture_then_write)
     lines = [json.loads(line) for line in cli("export").out.splitlines()]
     assert [(line["key"], line["value"]) for line in lines] == [(key, "old" * 100) for key in keys]
 

@@ -87,7 +87,7 @@ RECREATED_CLUSTERS = Suite(
         (
             "session-ttl-not-unique",
             "client/session.py",
-            "ttl = _unique_ttl(self._ttl, self._rng)",
+            "ttl = unique_ttl(self._ttl, self._rng)",
             "ttl = self._ttl",
         ),
         (

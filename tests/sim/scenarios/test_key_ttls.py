@@ -10,6 +10,7 @@ import pytest
 from pyraft import Config, Configuration
 from pyraft.snapshots import SnapshotMeta
 from pyraft.store import commands
+from pyraft.store.internals import StoreInternals
 from pyraft.testing.service.cluster import ServiceCluster
 from tests.support.simulated import QUICK, follower
 
@@ -151,7 +152,7 @@ def test_restored_backup_gives_a_key_its_full_ttl():
         put(cluster)
         cluster.run(15)
         leader = cluster.leader()
-        assert leader.fsm.store._last_ttl_report()[1] > 5000
+        assert StoreInternals(leader.fsm.store).last_ttl_report()[1] > 5000
         leader.fsm.snapshot().persist(backup := BytesIO())
         state = backup.getvalue()
         meta = SnapshotMeta("outside", leader.raft.applied_index, 1, Configuration(), 0, len(state))
@@ -171,7 +172,10 @@ def test_marks_and_reports_do_not_grow_with_the_age_of_a_key():
             cluster.run(1)
 
         ages = gateway(cluster, leader).ages
-        assert (len(ages._marks.indexes) < 20, len(leader.fsm.store._ttl_reports()) < 4) == (True, True)
+        assert (len(ages._marks.indexes) < 20, len(StoreInternals(leader.fsm.store).ttl_reports()) < 4) == (
+            True,
+            True,
+        )
         restart(cluster, leader)
         cluster.run_until(lambda: cluster.leader().fsm.store.get("k"))
         cluster.run(1)

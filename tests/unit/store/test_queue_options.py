@@ -8,8 +8,8 @@ import pytest
 from pyraft import CommandFailedError, ConfigError, QueueFullError, Sessions, Store
 from pyraft.store import DeadLetter, QueueSize, commands
 from pyraft.store.extensions import end_session
+from pyraft.store.internals import StoreCursor, StoreInternals
 from pyraft.store.semaphores import NO_ERROR, SESSION_ENDED
-from pyraft.store.store import StoreCursor
 from pyraft.store.versions import QUEUE_OPTIONS, QUEUE_RETRIES, raise_version
 from pyraft.testing.service.derived_state import find_difference
 from tests.support.sessions import Clients
@@ -34,10 +34,14 @@ class Queue(Clients):
         return self.do(commands.take_item("q", max_attempts))[0]
 
     def report(self, milliseconds):
-        return self.send(0, commands._report_time(self.store._delay_state().clock.report, milliseconds))
+        return self.send(
+            0, commands._report_time(StoreInternals(self.store).delay_state().clock.report, milliseconds)
+        )
 
     def remaining(self):
-        return [delayed.remaining for delayed in self.store._new_delayed_items(StoreCursor())[0]]
+        return [
+            delayed.remaining for delayed in StoreInternals(self.store).new_delayed_items(StoreCursor())[0]
+        ]
 
     @property
     def size(self):
@@ -103,7 +107,7 @@ def test_max_size_and_purge_treat_each_state_as_documented(queue):
 def test_only_time_reported_after_the_put_counts_toward_a_delay(queue):
     queue.put(delay=30)
     queue.report(9000)
-    stale = commands._report_time(queue.store._delay_state().clock.report, 4000)
+    stale = commands._report_time(StoreInternals(queue.store).delay_state().clock.report, 4000)
     queue.put(delay=20)
     assert [queue.send(0, stale) for _ in range(2)] == [True, False]
     assert sorted(queue.remaining()) == [20, 26]
@@ -152,7 +156,9 @@ def test_snapshot_restores_every_state_and_the_digest_follows_it(queue, seed):
     queue.ask(raise_version(QUEUE_RETRIES))
     for _ in range(150):
         tickets = [grant.ticket for grant in queue.store.grants(queue.session)] or [1]
-        delayed = [one.item.position for one in queue.store._new_delayed_items(StoreCursor())[0]] or [1]
+        delayed = [
+            one.item.position for one in StoreInternals(queue.store).new_delayed_items(StoreCursor())[0]
+        ] or [1]
         limit, ticket = rng.choice([None, 1, 3]), rng.choice(tickets)
         own = [
             commands.enqueue("q", b"x", delay=rng.choice([0, 2]), max_attempts=limit),
@@ -195,7 +201,7 @@ def test_backoff_doubles_from_the_first_failure_up_to_its_limit(queue):
     queue.put()
     for seconds in 10, 20, 40, 80, 160, 320, 600, 600:
         queue.do(commands.release("q", queue.do(commands._take_job("q", backoff=10))[0]))
-        (delayed,), _ = queue.store._new_delayed_items(StoreCursor())
+        (delayed,), _ = StoreInternals(queue.store).new_delayed_items(StoreCursor())
         assert delayed.remaining == seconds
         queue.send(0, commands.release("q", delayed.item.position))
 

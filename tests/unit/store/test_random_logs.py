@@ -6,7 +6,7 @@ import pytest
 
 from pyraft import Sessions, Store
 from pyraft.store import commands, extensions
-from pyraft.store.store import StoreCursor
+from pyraft.store.internals import StoreCursor, StoreInternals
 from pyraft.store.versions import raise_version
 from tests.support.random_logs import RandomLog
 from tests.unit.store.logs import state_of
@@ -31,7 +31,7 @@ def queue_items(fsm):
 def step(generator):
     """Append a random entry or the end of a backoff, and check that only enqueue and ack change the items."""
     fsm = generator.fsm
-    before, (delayed, _) = queue_items(fsm), fsm.fsm._new_delayed_items(StoreCursor())
+    before, (delayed, _) = queue_items(fsm), StoreInternals(fsm.fsm).new_delayed_items(StoreCursor())
     if delayed and generator.rng.random() < 0.05:
         name, item, _ = generator.rng.choice(delayed)
         log, result = generator.append(commands.release(name, item.position))
@@ -79,7 +79,7 @@ def test_replica_that_batches_and_restores_equals_one_that_replays(seed):
 def test_every_item_of_a_restored_backup_becomes_available_exactly_once(seed, version):
     generator, _ = run(seed, 0, 400)
     for _ in range(5000):
-        if generator.fsm.fsm._new_delayed_items(StoreCursor())[0]:
+        if StoreInternals(generator.fsm.fsm).new_delayed_items(StoreCursor())[0]:
             break
         step(generator)
     else:
@@ -96,7 +96,7 @@ def test_every_item_of_a_restored_backup_becomes_available_exactly_once(seed, ve
     assert fsm.cluster_version == version
     for session in fsm.open:
         generator.append(extension=extensions.end_session(session))
-    while delayed := fsm.fsm._new_delayed_items(StoreCursor())[0]:
+    while delayed := StoreInternals(fsm.fsm).new_delayed_items(StoreCursor())[0]:
         assert version == 2
         generator.append(commands.release(delayed[0][0], delayed[0][1].position))
     assert sorted(item.content for queue in fsm.fsm._capture_semaphores() for item in queue.free) == items

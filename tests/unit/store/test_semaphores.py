@@ -8,7 +8,7 @@ import pytest
 from pyraft import CommandFailedError, ConflictError, StateFullError, Store
 from pyraft.store import Holder, Lending, Loan, commands, read_answer, semaphores
 from pyraft.store.extensions import do, end_session
-from pyraft.store.store import StoreCursor
+from pyraft.store.internals import StoreCursor, StoreInternals
 from tests.support.sessions import Clients
 from tests.unit.store.logs import state_of
 
@@ -285,7 +285,7 @@ def test_conflict_on_many_long_keys_is_truncated_and_still_a_conflict(clients):
 def test_finding_a_new_grant_visits_neither_waiters_nor_older_grants(clients, monkeypatch):
     ann = clients.open()
     tickets = [clients.send(ann, commands.acquire("door", 100))[0] for _ in range(300)]
-    grants, cursor = clients.store._new_grants(ann, StoreCursor())
+    grants, cursor = StoreInternals(clients.store).new_grants(ann, StoreCursor())
     assert [grant.ticket for grant in grants] == tickets[:100]
     visited, get_grant = [], semaphores.SemaphoreTable.get_grant
     monkeypatch.setattr(
@@ -293,18 +293,18 @@ def test_finding_a_new_grant_visits_neither_waiters_nor_older_grants(clients, mo
     )
 
     clients.send(ann, commands.release("door", tickets[0]))
-    grants, cursor = clients.store._new_grants(ann, cursor)
+    grants, cursor = StoreInternals(clients.store).new_grants(ann, cursor)
 
     assert [grant.ticket for grant in grants] == visited == [tickets[100]]
-    assert clients.store._new_grants(ann, cursor)[0] == []
+    assert StoreInternals(clients.store).new_grants(ann, cursor)[0] == []
 
 
 def test_grant_that_arrives_in_a_snapshot_is_reported_as_new(clients):
     ann = clients.open()
     clients.send(ann, commands.acquire("z", 1))
-    _, cursor = clients.store._new_grants(ann, StoreCursor())
+    _, cursor = StoreInternals(clients.store).new_grants(ann, StoreCursor())
     clients.send(ann, commands.acquire("a", 1))
 
     clients.fsm.restore(io.BytesIO(state_of(clients.fsm)))
 
-    assert "a" in [grant.shelf for grant in clients.store._new_grants(ann, cursor)[0]]
+    assert "a" in [grant.shelf for grant in StoreInternals(clients.store).new_grants(ann, cursor)[0]]

@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator
 
 from ....store import Store
 from ....store.formats.key_lines import encode_line
+from ....store.internals import StoreInternals
 from ....store.table import Cell
 from ...gateway.gateway import Gateway
 from ..messages import HttpError, Request, Response
@@ -21,7 +22,11 @@ async def export_keys(gateway: Gateway, request: Request, name: str) -> Response
     def capture(store: Store) -> tuple[int, list[tuple[str, Cell]], dict[int, float | None]]:
         _check_capacity(gateway)
         prefix = request.query.get("prefix", "")
-        return gateway.ages.capture(prefix) if gateway.ages else store._capture_cells(prefix, lambda _: None)
+        return (
+            gateway.ages.capture(prefix)
+            if gateway.ages
+            else StoreInternals(store).capture_cells(prefix, lambda _: None)
+        )
 
     index, cells, ttls = await read_store(gateway, request, capture)
     # The count lets a client detect a response that a proxy has cut off at the end of a line.

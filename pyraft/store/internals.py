@@ -1,0 +1,176 @@
+"""Everything that ``pyraft.server`` needs from this package beyond its public interface.
+
+These are separate objects because a method of ``Store`` or ``Sessions`` would be a promise to applications, and
+could clash with a method of their subclasses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import NamedTuple, TypeVar
+
+from ..log import Log
+from . import commands, extensions
+from .changes import Entry, Page
+from .semaphores import DelayClock, Grant, Item
+from .session_table import SessionState
+from .sessions import Sessions
+from .store import Store
+from .table import Cell, PageLimits
+
+T = TypeVar("T")
+
+NO_SESSION = extensions._NO_SESSION
+preferred_version = commands._preferred_version
+report_delay_time = commands._report_time
+report_ttl_time = commands._report_ttl_time
+
+
+class StoreCursor(NamedTuple):
+    """The state that a local reader has seen. The default precedes every state."""
+
+    epoch: int = 0
+    log_index: int = 0
+
+
+class DelayedItem(NamedTuple):
+    """An item that the leader must resume, with the seconds left of its delay, or None if it is backing off."""
+
+    queue: str
+    item: Item
+    remaining: float | None
+
+
+class DelayState(NamedTuple):
+    """The store's epoch and clock, the number of delayed items, and how many of them a producer has delayed."""
+
+    epoch: int
+    clock: DelayClock
+    items: int
+    delays: int
+
+
+class SessionsInternals:
+    """The server's access to a ``Sessions`` wrapper. All methods are thread-safe."""
+
+    def __init__(self, sessions: Sessions) -> None:
+        self._sessions = sessions
+
+    @property
+    def states(self) -> Mapping[int, SessionState]:
+        """The open sessions by ID. The FSM thread changes this mapping, so iterate only over a copy of its keys."""
+        return self._sessions._table.open
+
+    @property
+    def without_client(self) -> int:
+        """The number of open sessions that no client keeps alive."""
+        return self._sessions._table.without_client
+
+    def store_entry(self, command: bytes) -> Log:
+        """Return an entry that applies ``command`` to the store, be that the state machine or beside it."""
+        return Log(data=command, extensions=b"" if self._sessions._side is None else extensions.do_in_store())
+
+    def guard_restores(self, check: Callable[[int, bool], None]) -> None:
+        """Call ``check`` on the FSM thread before a restore raises the cluster version or enables the store.
+
+        It receives the version and whether the store would be enabled, and raises to reject the restore.
+        """
+        self._sessions._check_upgrade = check
+
+
+class StoreInternals:
+    """The server's reads of a ``Store``. They are thread-safe, and each sees a single log index."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+
+    def get_cell(self, key: str) -> Cell | None:
+        """Return the value, revision and session of ``key``."""
+        with self._store._lock:
+            return self._store._table.cells.get(key)
+
+    def capture_cells(
+        self, prefix: str, find: Callable[[int], T]
+    ) -> tuple[int, list[tuple[str, Cell]], dict[int, T]]:
+        """Return the log index, the sorted keys under ``prefix``, and ``find(session)`` for their sessions."""
+        with self._store._lock:
+            cells = list(self._store._table.all(prefix))
+            return self._store._index, cells, {cell[2]: find(cell[2]) for _, cell in cells if cell[2]}
+
+    def get_with_owner(self, key: str, find: Callable[[int], T]) -> tuple[Entry | None, int, T | None]:
+        """Return the entry and the session of ``key``, and ``find(session)`` as of the same log index."""
+        with self._store._lock:
+            cell = self._store._table.cells.get(key)
+            if cell is None:
+                return None, 0, None
+            value, revision, session = cell
+            owner = find(session) if session else None
+        return Entry(key, value, revision), session, owner
+
+    def page_with_owners(
+        self, prefix: str, after: str, limit: int, max_bytes: int, find: Callable[[int], T]
+    ) -> tuple[Page, list[tuple[int, int, T]]]:
+        """Return a page, and the position, the session and ``find(session)`` of each key that has a session."""
+        with self._store._lock:
+            table = self._store._table
+            page = table.page(prefix, after, self._store._index, PageLimits(limit, max_bytes))
+            sessions = [table.cells[entry.key][2] for entry in page.entries] if table.has_sessions() else []
+            return page, [(position, id, find(id)) for position, id in enumerate(sessions) if id]
+
+    def owns_only_keys(self, session: int) -> bool:
+        """Return whether ``session`` has keys, but neither holds nor awaits a lock or a queue item."""
+        with self._store._lock:
+            return self._store._table.has_keys(session) and not self._store._semaphores.has_tickets(session)
+
+    def has_ephemeral_keys(self) -> bool:
+        """Return whether any key belongs to a session."""
+        return self._store._table.has_sessions()
+
+    def ttl_reports(self) -> list[tuple[int, int]]:
+        """Return a copy of ``KeyTable.ttl_reports``."""
+        with self._store._lock:
+            return list(self._store._table.ttl_reports)
+
+    def last_ttl_report(self) -> tuple[int, int]:
+        """Return the last of ``KeyTable.ttl_reports``, or zeros if there is none."""
+        with self._store._lock:
+            return self._store._table.ttl_reports[-1] if self._store._table.ttl_reports else (0, 0)
+
+    def new_grants(self, session: int, cursor: StoreCursor) -> tuple[list[Grant], StoreCursor]:
+        """Return a session's grants since ``cursor``, or all after a restore, and the next cursor."""
+        with self._store._lock:
+            after, cursor = self._advance(cursor)
+            return self._store._semaphores.session_grants(session, after), cursor
+
+    def needs_receipt(self, grant: Grant) -> bool:
+        """Return whether the consumer must confirm ``grant`` before it processes the item."""
+        with self._store._lock:
+            return self._store._semaphores.needs_receipt(grant.shelf, grant.ticket)
+
+    def new_delayed_items(self, cursor: StoreCursor) -> tuple[list[DelayedItem], StoreCursor]:
+        """Return the queue items whose delay or backoff started since ``cursor``, and the next cursor."""
+        with self._store._lock:
+            after, cursor = self._advance(cursor)
+            table, items = self._store._semaphores, []
+            for name, item in table.delayed_items(after):
+                delay = table.delay_of(name, item.position)
+                items.append(DelayedItem(name, item, delay and delay.remaining(table.clock) / 1000))
+            return items, cursor
+
+    def delay_state(self) -> DelayState:
+        """Return the state that the timers of delayed items depend on."""
+        with self._store._lock:
+            return DelayState(
+                self._store._epoch, self._store._semaphores.clock, *self._store._semaphores.delayed_counts()
+            )
+
+    def is_delayed(self, name: str, position: int) -> bool:
+        """Return whether the queue item at ``position`` is delayed or backing off."""
+        with self._store._lock:
+            return self._store._semaphores.is_delayed(name, position)
+
+    def _advance(self, cursor: StoreCursor) -> tuple[int, StoreCursor]:
+        """Return the log index after which to read, and the cursor for the next read."""
+        return cursor.log_index if cursor.epoch == self._store._epoch else 0, StoreCursor(
+            self._store._epoch, self._store._index
+        )
