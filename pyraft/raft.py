@@ -1336,6 +1336,11 @@ class RaftInternals:
         return self._raft._transport
 
     @property
+    def configuration(self) -> Configuration:
+        """The latest configuration. This is cheaper than ``Raft.status``, and also works after a shutdown."""
+        return self._raft._state.configurations.latest
+
+    @property
     def is_founder(self) -> bool:
         """Whether this server has been running since its cluster was created."""
         return self._context.is_founder

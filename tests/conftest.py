@@ -22,6 +22,12 @@ settings.register_profile("fresh", deadline=None)
 settings.load_profile("pyraft")
 
 
+@pytest.fixture
+def upgraded_cluster(monkeypatch):
+    """Make the clusters in this process start at cluster version 1, like those that an older release created."""
+    monkeypatch.setattr("pyraft.raft.RaftInternals.is_founder", False)
+
+
 def pytest_collection_finish() -> None:
     """Freeze imported objects so that the garbage collection after each simulation does not scan them."""
     gc.collect()

@@ -15,7 +15,7 @@ from ..errors import ConfigError, RaftError
 from ..raft import Raft
 from ..runtime import Signal
 from ..store.codec import pack, unpack
-from .gateway.proposals import VERSION, ProposalOutcome
+from .gateway.proposals import VERSION, ProposalOutcome, describe_request
 
 if TYPE_CHECKING:
     from ..transport.tls import Tls
@@ -152,7 +152,7 @@ def _fetch_member_id(raft: Raft, target: _JoinTarget) -> str | None:
         if target.is_client_port():
             description = _fetch_http_status(target)
         else:
-            description = unpack(raft.ask("", pack([VERSION, "who"]), address=target.address).result())
+            description = unpack(raft.ask("", describe_request(), address=target.address).result())
     except (RaftError, OSError):
         return None
     return str(description["id"]) if isinstance(description, dict) and "id" in description else None

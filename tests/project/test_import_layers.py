@@ -155,6 +155,19 @@ CONFINED = {
     ],
 }
 
+# The server reaches private parts of the library through RaftInternals and store/internals.py. These are the only
+# private modules that it may import besides, and the only objects, all its own, whose private members it may use.
+SERVER_MAY_IMPORT = [
+    "_addresses",
+    "_advice",
+    "_open",
+    "transport._dual",
+    "core.rules.*",
+    "core.state.problems",
+]
+SERVER_OBJECTS = {"self", "cls", "app", "cycle", "rights", "self._guard", "AccessList(self._read(self.file))"}
+STANDARD_MEMBERS = {"_replace", "_asdict", "_asyncio_future_blocking"}
+
 HEAVY = {"grpc", "lmdb", "msgpack", "google.protobuf"}
 MAX_MODULES_PER_FOLDER = 17
 
@@ -201,13 +214,37 @@ def violations(package: Path) -> list[str]:
             check = check_internal if imported.internal else check_external
             if reason := check(module, imported):
                 found.append(f"{file}:{imported.line} imports {imported.target}; {reason}")
+        if module.startswith("server."):
+            found += [
+                f"{file}:{line} uses the private {name}; declare it in RaftInternals or store/internals.py"
+                for line, name in private_uses(path)
+            ]
     return found
+
+
+def is_private(name: str) -> bool:
+    return name.startswith("_") and not name.endswith("__") and name not in STANDARD_MEMBERS
+
+
+def private_uses(path: Path) -> Iterator[tuple[int, str]]:
+    """Yield the line and the name of every private name that the file imports or takes from a foreign object."""
+    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        match node:
+            case ast.ImportFrom(names=aliases):
+                yield from ((node.lineno, alias.name) for alias in aliases if is_private(alias.name))
+            case ast.Attribute(owner, name) | ast.Call(
+                ast.Name("getattr" | "setattr" | "hasattr"), [owner, ast.Constant(str(name)), *_]
+            ) if is_private(name) and ast.unparse(owner) not in SERVER_OBJECTS:
+                yield node.lineno, name
 
 
 def check_internal(module: str, imported: Import) -> str | None:
     target = imported.target
     if matches(target, GENERATED) and not matches(module, MAY_IMPORT_GENERATED):
         return f"only {', '.join(MAY_IMPORT_GENERATED)} may import generated code"
+    is_hidden = target.split(".")[0] == "core" or any(map(is_private, target.split(".")))
+    if module.startswith("server.") and is_hidden and not matches(target, SERVER_MAY_IMPORT):
+        return "it is private to the library"
     for scope in scopes(module):
         own, other = locate(module, scope), locate(target, scope)
         if scope not in scopes(target) or own is None or other is None:
@@ -338,6 +375,16 @@ FORBIDDEN = {
     "a store uses a transport": ("logstore/inmem.py", "from ..transport.inmem import x", "must not depend"),
     "a store uses the core": ("logstore/inmem.py", "from ..core.state.events import x", "must not depend"),
     "the library uses the server": ("raft.py", "from .server import App", "server is above raft"),
+    "the server uses the core": ("server/join.py", "from ..core.node import Node", "private to the library"),
+    "the server uses a private module": (
+        "server/join.py",
+        "from ..logstore._lmdb import journal",
+        "private to",
+    ),
+    "the server imports a private name": ("server/join.py", "from ..store.commands import _x", "private _x"),
+    "the server reads a private member": ("server/join.py", "self._raft._node.context", "private _node"),
+    "the server assigns a callback": ("server/join.py", "sessions._check = check", "private _check"),
+    "the server looks up a private member": ("server/join.py", "getattr(store, '_table')", "private _table"),
     "the library uses testing": ("core/node.py", "from ..testing import cluster", "testing is above core"),
     "the CLI uses an adapter": ("cli/main.py", "from .. import integrations", "integrations is above cli"),
     "a real clock": ("core/node.py", "import time", "runtime"),

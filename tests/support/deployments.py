@@ -14,9 +14,9 @@ from tests.support.simulated import QUICK
 class Deployment(Scenario):
     """A simulated cluster whose servers start with the class in ``code``."""
 
-    def __init__(self, store=False):
+    def __init__(self, store=False, code=Shop):
         super().__init__(3, 7, QUICK)
-        self.code, self.store = Shop, store
+        self.code, self.store = code, store
         self.cluster = SimCluster(
             servers=3, seed=7, config=QUICK, fsm=lambda: Sessions(self.code(), store=self.store)
         )

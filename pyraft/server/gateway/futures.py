@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
-from ...errors import RaftError
 from ...futures import RaftFuture
 
+T = TypeVar("T")
 
-def when_all_done(futures: Sequence[RaftFuture[Any]], callback: Callable[[], None]) -> None:
+
+def when_all_done(futures: Sequence[RaftFuture[Any]], callback: Callable[[], object]) -> None:
     """Call ``callback`` once all futures are done.
 
     The last future is checked first, because it nearly always finishes last.
@@ -25,19 +26,25 @@ def when_all_done(futures: Sequence[RaftFuture[Any]], callback: Callable[[], Non
     check()
 
 
-def start_after(
-    futures: Sequence[RaftFuture[Any]], start: Callable[[], RaftFuture[Any]], outcome: RaftFuture[Any]
-) -> None:
-    """Call ``start`` once all futures have succeeded or failed, and copy its result or error to ``outcome``."""
+def chain(
+    first: RaftFuture[Any], step: Callable[[RaftFuture[Any]], object], outcome: RaftFuture[T]
+) -> RaftFuture[T]:
+    """Call ``step(first)`` once ``first`` has succeeded or failed, and return ``outcome``.
 
-    def finish(done: Any) -> None:
-        error = done.exception()
-        outcome.try_set_exception(error) if error else outcome.try_set_result(done.result())
+    ``outcome`` receives what ``step`` returns or raises. If that is another future, it receives that future's
+    result or error. To pass on an error of ``first``, ``step`` calls ``first.result()``.
+    """
 
-    def run() -> None:
+    def run(_: object) -> None:
         try:
-            start().add_done_callback(finish)
-        except RaftError as error:  # An exception raised in a callback would not reach the caller.
+            value: Any = step(first)
+        except Exception as error:  # An exception raised in a callback would not reach the caller.
             outcome.try_set_exception(error)
+        else:
+            if isinstance(value, RaftFuture):
+                chain(value, lambda done: done.result(), outcome)
+            else:
+                outcome.try_set_result(value)
 
-    when_all_done(futures, run)
+    first.add_done_callback(run)
+    return outcome

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 from ..._advice import to_cli_advice
 from ...client.tracing import find_tracer
@@ -24,31 +24,27 @@ from ...errors import (
 )
 from ...fsm import FSM
 from ...futures import RaftFuture
-from ...log import Log
 from ...raft import Raft, RaftInternals
 from ...runtime import Runtime, ThreadRuntime
-from ...store import Sessions, Store, commands, extensions
-from ...store.codec import pack, read_answer, unpack
+from ...store import Sessions, Store
+from ...store.codec import pack, unpack
 from ...store.dispatch import (
     check_command_limits,
-    class_versions,
     is_store,
-    required_class_version,
     required_version,
     store_of,
 )
-from ...store.versions import INITIAL_VERSION, MAX_VERSION, TYPED_CALLS
+from ...store.versions import TYPED_CALLS
 from .counters import RequestCounters
 from .forwarder import Forwarder
-from .futures import start_after
+from .futures import chain
 from .membership import JoinHandler, change_members
 from .overview import Overview
 from .proposals import (
+    NOT_APPLIED,
     NOT_LEADER,
     OK,
-    STORE_DISABLED,
     UNKNOWN_PROPOSAL,
-    VERSION,
     ApplyCommand,
     ChangeMembers,
     EndSession,
@@ -61,16 +57,16 @@ from .proposals import (
     WireProposal,
     classify_error,
     decode_proposal,
+    describe_request,
     encode_proposal,
     pack_outcomes,
     to_outcome,
 )
 from .reads import RefreshFuture, run_reads
 from .sessions import EXTENSION_BYTES, EncodedResults, OpenedSession, SessionHandler, pack_request
+from .survey import Features, describe_features
 from .tracing import Tracing
 from .versions import version_too_low
-
-T = TypeVar("T")
 
 _SHARED_RPC_SECONDS = 0.1
 """Seconds during which concurrent ``who`` calls share one RPC, because a member serves few RPCs at a time."""
@@ -183,12 +179,7 @@ class Gateway:
         """
         if ttl:
             self._check_sessions()
-            return self._propose_checked(ApplyCommand(command, float(ttl)), timeout)
-        if self._sole_store is not None and self._sessions is not None and self.tracing is None:
-            future = self._apply_as_leader(command, timeout)
-            if future is not None:
-                return future
-        return self._propose_checked(ApplyCommand(command), timeout)
+        return self._propose(ApplyCommand(command, float(ttl) if ttl else None), timeout)
 
     def apply_to_store(self, command: bytes, timeout: float = 10.0, ttl: float = 0.0) -> RaftFuture[Any]:
         """Like ``apply``, but submit a command to ``store``, even if that runs beside another state machine.
@@ -199,72 +190,7 @@ class Gateway:
         if self._sole_store is not None:
             return self.apply(command, timeout, ttl)
         self._check_sessions()
-        proposed = self._propose(StoreCommand(command, float(ttl)), timeout)
-        if isinstance(self.fsm, Sessions) and self.fsm.is_store_enabled:
-            return proposed
-
-        def explain() -> RaftFuture[Any]:
-            if str(proposed.exception()) == UNKNOWN_PROPOSAL:
-                raise UnsupportedProtocolError(
-                    f"{STORE_DISABLED}; to enable them, upgrade pyraft on the leader and start every member "
-                    "with store=True (pyraft serve --store)"
-                )
-            return proposed
-
-        future: RaftFuture[Any] = RaftFuture(self._runtime)
-        start_after([proposed], explain, future)
-        return future
-
-    def _propose_checked(self, proposal: ApplyCommand, timeout: float) -> RaftFuture[Any]:
-        """Propose a command. A leader of an older release would append a typed call unchecked, and stop at it."""
-        versions = self.versions
-        if (
-            versions is None
-            or versions.current >= TYPED_CALLS
-            or type(proposal.command) is not bytes
-            or required_version(self.fsm, proposal.command) < TYPED_CALLS
-        ):
-            return self._propose(proposal, timeout)
-        attempt = versions.require(TYPED_CALLS)  # On a follower, this only checks the members.
-
-        def propose() -> RaftFuture[Any]:
-            if isinstance(attempt.exception(), UnsupportedProtocolError):
-                read_answer(version_too_low(attempt.exception()))
-            return self._propose(proposal, timeout)
-
-        future: RaftFuture[Any] = RaftFuture(self._runtime)
-        start_after([attempt], propose, future)
-        return future
-
-    def _apply_as_leader(self, command: bytes, timeout: float) -> RaftFuture[Any] | None:
-        """Submit a ``Store`` command without building a proposal, or return None if it needs ``_propose``.
-
-        The log entry and every outcome are the same as with ``_propose``.
-        """
-        if type(command) is not bytes or not self._is_leader():
-            return None
-        if commands.required_version(command) != INITIAL_VERSION:
-            return None
-        deadline = self._runtime.now() + timeout
-        try:
-            commands.check_cost(command)
-            applied = self.raft.apply_log(Log(data=command, extensions=extensions._NO_SESSION), 0)
-        except RaftError:  # Nothing was submitted, and ``_propose`` reports why.
-            return None
-        future: RaftFuture[Any] = RaftFuture(self._runtime)
-        applied.add_done_callback(partial(self._on_applied, command, deadline, future))
-        return future
-
-    def _on_applied(self, command: bytes, deadline: float, future: RaftFuture[Any], applied: Any) -> None:
-        if applied.exception() is not None:
-            proposal = ApplyCommand(command)
-            pending = PendingProposal(proposal, encode_proposal(proposal), deadline, future)
-            self._finish_or_forward(pending, to_outcome(applied))
-            return
-        try:
-            future.try_set_result(read_answer(applied.result()))
-        except Exception as error:
-            future.try_set_exception(error)
+        return self._propose(StoreCommand(command, float(ttl)), timeout)
 
     def open_session(self, ttl: float, timeout: float = 10.0) -> RaftFuture[OpenedSession]:
         """Open a session that expires when its client has sent nothing for ``ttl`` seconds.
@@ -275,9 +201,8 @@ class Gateway:
         """
         self._check_sessions()
         max_bytes = self.raft.config.max_command_bytes - EXTENSION_BYTES
-        return self._map_future(
-            self._propose(OpenSession(float(ttl)), timeout), lambda id: OpenedSession(id, max_bytes)
-        )
+        opened = self._propose(OpenSession(float(ttl)), timeout)
+        return chain(opened, lambda id: OpenedSession(id.result(), max_bytes), RaftFuture(self._runtime))
 
     def do(
         self,
@@ -306,9 +231,8 @@ class Gateway:
     def do_packed(self, session: int, request: bytes, timeout: float = 10.0) -> RaftFuture[EncodedResults]:
         """Like ``do``, but take the request as the client encoded it. An empty request is a keepalive."""
         self._check_sessions()
-        return self._map_future(
-            self._propose(SessionBatch(session, request), timeout), lambda fields: EncodedResults(*fields)
-        )
+        applied = self._propose(SessionBatch(session, request), timeout)
+        return chain(applied, lambda fields: EncodedResults(*fields.result()), RaftFuture(self._runtime))
 
     def end_session(self, session: int, timeout: float = 10.0, ttl: float = 0.0) -> RaftFuture[None]:
         """Close a session on behalf of its client.
@@ -323,24 +247,14 @@ class Gateway:
             SessionEndedError: Through the future, if the session has already ended.
         """
         self._check_sessions()
-        return self._map_future(self._propose(EndSession(session, float(ttl)), timeout), lambda _: None)
+        ended = self._propose(EndSession(session, float(ttl)), timeout)
+        return chain(ended, _discard_result, RaftFuture(self._runtime))
 
     def _check_sessions(self) -> None:
         if self._sessions is None:
             raise UnsupportedProtocolError(
                 "this server's state machine does not support sessions: wrap it in pyraft.store.Sessions(...)"
             )
-
-    def _map_future(self, future: RaftFuture[Any], convert: Callable[[Any], T]) -> RaftFuture[T]:
-        """Return a future for ``convert(result)`` that fails if ``future`` fails."""
-        mapped: RaftFuture[T] = RaftFuture(self._runtime)
-
-        def finish(_: object) -> None:
-            error = future.exception()
-            mapped.try_set_exception(error) if error else mapped.try_set_result(convert(future.result()))
-
-        future.add_done_callback(finish)
-        return mapped
 
     def change(self, verb: str, id: str, address: str = "", timeout: float = 30.0) -> RaftFuture[Any]:
         """Change the membership or transfer leadership, and return a future for the outcome.
@@ -505,7 +419,7 @@ class Gateway:
             except Exception as error:
                 future.try_set_exception(error)
 
-        self.raft.ask(id, pack([VERSION, "who"]), timeout).add_done_callback(on_response)
+        self.raft.ask(id, describe_request(), timeout).add_done_callback(on_response)
         return future
 
     def compared(self, member: dict[str, Any]) -> dict[str, Any]:
@@ -585,13 +499,7 @@ class Gateway:
             "write": round(metrics["log_write_latest_seconds"], 6),
             "late": round(metrics["main_lateness_seconds"], 6),
             "clock_ahead": 0.0,
-            "cluster_version": self.fsm.cluster_version
-            if isinstance(self.fsm, Sessions)
-            else INITIAL_VERSION,
-            "max_cluster_version": INITIAL_VERSION if self.versions is None else MAX_VERSION,
-            **dict(zip(("class_version", "max_class_version"), class_versions(self.fsm), strict=True)),
-            "has_store": self.store is not None,
-            "is_store": self._sole_store is not None,
+            **describe_features(self.fsm),
             "problems": [to_cli_advice(text) for text in (*status.problems, *about.get("problems", ()))],
             "diverged": sorted({id for report in status.divergences for id in report.members}),
             "unreachable": {id: to_cli_advice(text) for id, text in unreachable.items()},
@@ -607,7 +515,7 @@ class Gateway:
         if self._is_leader():
             self._execute_or_forward(pending)
         else:
-            self._forwarder.put(pending)
+            self._forward(pending)
         return pending.future
 
     def _is_leader(self) -> bool:
@@ -619,83 +527,61 @@ class Gateway:
 
     def _finish_or_forward(self, pending: PendingProposal, outcome: ProposalOutcome) -> None:
         if outcome.kind == NOT_LEADER and self._runtime.now() < pending.deadline:
-            self._forwarder.put(pending)
+            self._forward(pending)
         else:
             pending.finish(outcome)
 
+    def _forward(self, pending: PendingProposal) -> None:
+        """Queue a proposal for the leader, unless an older leader would append it unchecked and stop at it."""
+        versions, proposal = self.versions, pending.proposal
+        if (
+            versions is None
+            or versions.current >= TYPED_CALLS
+            or type(proposal) is not ApplyCommand
+            or type(proposal.command) is not bytes
+            or required_version(self.fsm, proposal.command) < TYPED_CALLS
+        ):
+            self._forwarder.put(pending)
+            return
+
+        def resume(attempt: Any) -> None:
+            error = attempt.exception()
+            if error is None or classify_error(error) == NOT_LEADER:  # No member stands in the way.
+                self._forwarder.put(pending)
+            elif isinstance(error, UnsupportedProtocolError):
+                pending.finish(ProposalOutcome(OK, version_too_low(error)))
+            else:
+                pending.finish(ProposalOutcome(NOT_APPLIED, str(error)))
+
+        versions.require(Features(TYPED_CALLS)).add_done_callback(resume)
+
     def _execute(self, fields: WireProposal, done: Callable[[ProposalOutcome], None]) -> None:
         """Validate and execute a proposal as the leader, and call ``done`` exactly once with its outcome."""
+        trace = None if self.tracing is None else partial(self.tracing.follow, fields)
         try:
             proposal = decode_proposal(fields)
-            if isinstance(proposal, ApplyCommand):
-                if self._await_version(fields, proposal, done):
-                    return
-                future = self._apply_command(proposal)
-            elif isinstance(proposal, ChangeMembers):
+            if isinstance(proposal, ChangeMembers):
                 future = self._change_members(proposal)
-            elif self._sessions is None:
-                raise ConfigError(UNKNOWN_PROPOSAL)
-            else:
-                futures = self._sessions.execute(proposal, done)
-                if self.tracing is not None:
-                    self.tracing.follow(fields, futures)
+            elif self._sessions is not None:
+                self._sessions.execute(proposal, done, trace)
                 return
+            elif isinstance(proposal, ApplyCommand) and proposal.ttl is None:
+                check_command_limits(self.fsm, proposal.command)
+                future = self.raft.apply(proposal.command, 0)
+            else:
+                raise ConfigError(UNKNOWN_PROPOSAL)
         except (RaftError, TypeError) as error:
             done(ProposalOutcome(classify_error(error), str(error)))
             return
-        if self.tracing is not None:
-            self.tracing.follow(fields, [future])
-        is_encoded = self._sessions is not None and isinstance(proposal, ApplyCommand)
-        future.add_done_callback(lambda _: done(to_outcome(future, is_encoded)))
+        if trace is not None:
+            trace([future])
+        future.add_done_callback(lambda _: done(to_outcome(future)))
 
     def _change_members(self, change: ChangeMembers) -> RaftFuture[Any]:
         start = partial(change_members, self.raft, self._join_handler, change)
         if self.versions is None or change.verb not in ("add", "add-nonvoter", "join") or not change.address:
             return start()
         return self.versions.add_if_supported({change.id: change.address}, start)
-
-    def _await_version(
-        self, fields: WireProposal, proposal: ApplyCommand, done: Callable[[ProposalOutcome], None]
-    ) -> bool:
-        """If a command requires a higher version, execute it once that is reached, and return True."""
-        versions, command = self.versions, proposal.command
-        if versions is not None and (first := versions.first_attempt()) is not None:
-            first.add_done_callback(lambda _: self._execute(fields, done))
-            return True
-        if versions is None or (
-            required_version(self.fsm, command) <= versions.current
-            and not required_class_version(self.fsm, command)
-        ):
-            return False
-        attempt = versions.prepare([command])
-        assert attempt is not None
-
-        def resume(_: object) -> None:
-            error = attempt.exception()
-            if error is None:
-                self._execute(fields, done)
-            elif (older := versions.harmless(command)) and older != command:
-                self._execute(encode_proposal(proposal._replace(command=older)), done)
-            elif isinstance(error, UnsupportedProtocolError):
-                done(ProposalOutcome(OK, version_too_low(error)))
-            else:  # The command was not submitted, so a retry is safe.
-                done(ProposalOutcome(NOT_LEADER, str(error)))
-
-        attempt.add_done_callback(resume)
-        return True
-
-    def _apply_command(self, proposal: ApplyCommand) -> RaftFuture[Any]:
-        command, ttl = proposal
-        # A follower that runs an older version forwards commands unchecked.
-        check_command_limits(self.fsm, command)
-        if self._sessions is not None:
-            # Even without a TTL, the extension makes the state machine return an encoded result, as it does
-            # for session commands.
-            extension = extensions.do(ttl=ttl) if ttl else extensions._NO_SESSION
-            return self.raft.apply_log(Log(data=command, extensions=extension), 0)
-        if ttl is not None:
-            raise ConfigError(UNKNOWN_PROPOSAL)
-        return self.raft.apply(command, 0)
 
     # -- RPCs from other members -------------------------------------------------------------------
 
@@ -749,6 +635,10 @@ class Gateway:
         for position, fields in enumerate(proposals):
             self._execute(fields, partial(done, position))
         return response
+
+
+def _discard_result(future: RaftFuture[Any]) -> None:
+    future.result()
 
 
 def _string_or_none(value: Any) -> str | None:

@@ -25,12 +25,12 @@ from ...raft import Raft
 from ...runtime import Runtime
 from ...store import Entry, Page, Sessions, Store
 from ...store.changes import with_ttl
-from ...store.codec import pack, unpack
+from ...store.codec import unpack
 from ...store.internals import SessionsInternals, StoreInternals, report_ttl_time
 from ...store.session_table import SessionState
 from ...store.table import Cell
 from ...store.versions import KEY_OPTIONS
-from .proposals import VERSION
+from .proposals import describe_request
 from .time_reports import TimeReports
 
 _RPC_TIMEOUT = 1.0
@@ -240,7 +240,7 @@ class KeyAges:
                     continue
                 peer.due = inf
             # An older member would log an error for an unknown request, but ignores an option of "who".
-            request = pack([VERSION, "who", "ages", confirmed, peer.fetched])
+            request = describe_request("ages", confirmed, peer.fetched)
             rpc = self._raft.ask(member.id, request, _RPC_TIMEOUT)
             rpc.add_done_callback(partial(self._on_fetched, epoch, peer))
 

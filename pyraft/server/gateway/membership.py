@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from concurrent.futures import Future
 from typing import Any
 
 from ...configuration import Server, Suffrage
@@ -12,8 +10,9 @@ from ...errors import ConfigError, NotAppliedError, RaftError, UnsupportedProtoc
 from ...futures import IndexFuture, RaftFuture
 from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
-from ...store.codec import pack, unpack
-from .proposals import VERSION, ChangeMembers, unknown_member_error
+from ...store.codec import unpack
+from .futures import chain
+from .proposals import ChangeMembers, describe_request, unknown_member_error
 
 _PROBE_TIMEOUT = 2.0
 
@@ -80,7 +79,7 @@ class JoinHandler:
         if member.address == address and id == self._raft.leader_id:
             future.try_set_exception(_duplicate_server_error(member))
         elif member.address == address:
-            same_address_probe = self._raft.ask(id, pack([VERSION, "who"]), _PROBE_TIMEOUT)
+            same_address_probe = self._raft.ask(id, describe_request(), _PROBE_TIMEOUT)
             same_address_probe.add_done_callback(
                 lambda _: self._on_same_address_probed(same_address_probe, member, future)
             )
@@ -152,8 +151,12 @@ class JoinHandler:
         )
 
     def _try_to_replace(self, id: str, address: str, future: RaftFuture[Any]) -> None:
+        def add_again(removed: RaftFuture[None]) -> RaftFuture[None]:
+            removed.result()
+            return self._raft.add_voter(id, address)
+
         try:
-            chain_changes(remove(self._raft, id), lambda: self._raft.add_voter(id, address), future)
+            chain(remove(self._raft, id), add_again, future)
         except RaftError as error:  # An exception raised in a callback would not reach the caller.
             future.try_set_exception(error)
 
@@ -172,30 +175,6 @@ def _duplicate_server_error(member: Server) -> ConfigError:
         f"{member.id!r} is already a member and is running at {member.address!r}, which the joining server "
         "also claims as its address. If its command line was copied, give it its own id and address"
     )
-
-
-def chain_changes(
-    first: RaftFuture[Any], start_second: Callable[[], RaftFuture[Any]], both: RaftFuture[Any]
-) -> None:
-    """Start a second change after ``first`` succeeds.
-
-    The future ``both`` fails with the first error, or resolves to None once both changes have succeeded.
-    """
-
-    def finish(done: Future[Any]) -> None:
-        error = done.exception()
-        both.try_set_exception(error) if error else both.try_set_result(None)
-
-    def on_first_done(done: Future[Any]) -> None:
-        if done.exception():
-            finish(done)
-            return
-        try:
-            start_second().add_done_callback(finish)
-        except RaftError as error:  # An exception raised in a callback would not reach the caller.
-            both.try_set_exception(error)
-
-    first.add_done_callback(on_first_done)
 
 
 # Clients retry a rejected change until their timeout expires, so the last attempt has almost no time left. If

@@ -26,10 +26,10 @@ from ...observers import LeaderObservation, Observer
 from ...raft import Raft
 from ...runtime import Runtime
 from ...store import Sessions, Store
-from ...store.codec import pack, unpack
+from ...store.codec import unpack
 from ...store.semaphores import QueueSize
 from .health import assess
-from .proposals import VERSION
+from .proposals import describe_request
 
 MAX_VIEWERS = 200
 PERIOD = 0.5
@@ -149,7 +149,7 @@ class Overview:
     # -- members -------------------------------------------------------------------------------------
 
     def _poll_members(self) -> None:
-        request = pack([VERSION, "who", "closely"])
+        request = describe_request("closely")
         for member in self._raft.status().configuration.servers:
             if member.id == self._id or member.id in self._in_flight:
                 continue

@@ -107,6 +107,11 @@ _TAGS: dict[type, str] = {
 }
 
 
+def describe_request(*options: object) -> bytes:
+    """Encode the request for a member's description. Older members ignore options that they do not know."""
+    return pack([VERSION, "who", *options])
+
+
 def encode_proposal(proposal: Proposal) -> WireProposal:
     """Return the wire form of a proposal."""
     if isinstance(proposal, ApplyCommand) and proposal.ttl is None:
@@ -204,6 +209,12 @@ class PendingProposal:
 
     def finish(self, outcome: ProposalOutcome) -> None:
         """Complete the future with the outcome's result or error."""
+        if type(self.proposal) is StoreCommand and outcome == (INVALID, UNKNOWN_PROPOSAL):
+            outcome = ProposalOutcome(
+                INVALID,
+                f"{STORE_DISABLED}; to enable them, upgrade pyraft on the leader and start every member "
+                "with store=True (pyraft serve --store)",
+            )
         try:
             self.future.try_set_result(outcome.result())
         except Exception as error:

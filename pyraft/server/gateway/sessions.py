@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 
 from ...errors import (
@@ -19,11 +20,11 @@ from ...log import Log
 from ...raft import Raft
 from ...runtime import Runtime
 from ...store import Sessions, check_command, extensions, pack_answer, pack_refusal
-from ...store.codec import pack, unpack_request, was_not_admitted
+from ...store.codec import command_error, pack, unpack_request, was_not_admitted
 from ...store.commands import check as check_store_command
 from ...store.commands import required_version as required_store_version
-from ...store.dispatch import is_store
-from ...store.versions import INITIAL_VERSION, SIDE_STORE
+from ...store.dispatch import check_command_limits, is_store
+from ...store.internals import NO_SESSION
 from .futures import when_all_done
 from .key_ages import KeyAges
 from .proposals import (
@@ -33,6 +34,7 @@ from .proposals import (
     NOT_LEADER,
     OK,
     UNKNOWN,
+    ApplyCommand,
     EndSession,
     OpenSession,
     ProposalOutcome,
@@ -44,7 +46,7 @@ from .proposals import (
 )
 from .queue_backoff import QueueBackoff
 from .session_expiry import SessionExpiry
-from .versions import ClusterVersions, explain_rejection
+from .versions import ClusterVersions, StoreDisabledError, version_too_low
 
 VERSION = 1
 MIN_TTL, MAX_TTL = 0.1, 86_400.0
@@ -59,8 +61,11 @@ MAX_BATCH_BYTES = 1 << 20
 """
 EXTENSION_BYTES = 64
 """The maximum number of bytes that a session adds to a command's log entry."""
+_UNKNOWN_COMMAND = pack_refusal(command_error("BadCommand"))
 
 OutcomeCallback = Callable[[ProposalOutcome], None]
+TraceCallback = Callable[[Sequence[RaftFuture[bytes]]], None] | None
+"""Receives the futures of the client commands that were submitted to the log."""
 
 
 class OpenedSession(NamedTuple):
@@ -109,10 +114,9 @@ class _CommandBatch(NamedTuple):
         numbered = enumerate(self.commands, self.number)
         return [command for number, (command, _) in numbered if number not in self.for_store]
 
-    def store_version(self) -> int:
-        """Return the cluster version that the commands for the side store need, if enabling it is not enough."""
-        versions = (required_store_version(self.commands[n - self.number][0]) for n in self.for_store)
-        return max((version for version in versions if version > SIDE_STORE), default=INITIAL_VERSION)
+    def store_commands(self) -> list[bytes]:
+        """Return the commands for the ``Store`` beside the state machine."""
+        return [self.commands[number - self.number][0] for number in self.for_store]
 
     @property
     def size(self) -> int:
@@ -150,8 +154,7 @@ class SessionHandler:
         self._in_flight: dict[int, tuple[int, int]] = {}
 
     def _on_tick(self, is_leader: bool) -> None:
-        if is_leader:
-            self.versions.upgrade_if_due()
+        self.versions.tick(is_leader)
         if self._backoff is not None:
             self._backoff.tick(is_leader)
         if self.ages is not None:
@@ -162,19 +165,24 @@ class SessionHandler:
         self._expiry.stop()
 
     def execute(
-        self, proposal: SessionProposal | StoreCommand, done: OutcomeCallback
-    ) -> list[RaftFuture[bytes]]:
-        """Execute a session proposal, and call ``done`` exactly once with its outcome.
-
-        Returns:
-            The futures of the client commands that were submitted to the log.
+        self,
+        proposal: SessionProposal | ApplyCommand | StoreCommand,
+        done: OutcomeCallback,
+        trace: TraceCallback,
+    ) -> None:
+        """Execute a proposal, and call ``done`` exactly once with its outcome.
 
         Raises:
             RaftError: If nothing was submitted. ``done`` is not called in that case.
         """
         match proposal:
-            case StoreCommand(command, ttl):
-                return self._apply_to_side_store(command, ttl, done)
+            case ApplyCommand():
+                # A follower that runs an older version forwards commands unchecked.
+                check_command_limits(self._sessions, proposal.command)
+                self._admit([proposal.command], (), partial(self._submit_one, proposal, done, trace), done)
+            case StoreCommand():
+                self._check_side_store_command(proposal.command)
+                self._admit((), [proposal.command], partial(self._submit_one, proposal, done, trace), done)
             case OpenSession(ttl):
                 self._open(ttl, done)
             case SessionBatch(session, b""):
@@ -184,55 +192,73 @@ class SessionHandler:
                 if not request.commands:
                     self._keep_alive(session, request, done)
                 elif self._belongs_to_client(session, request.session_ttl):
-                    return self._apply(session, request, done)
+                    self._apply(session, request, done, trace)
                 else:
                     self._reject(session, request.session_ttl, done)
             case EndSession(session, ttl) if not self._belongs_to_client(session, ttl):
                 self._reject(session, ttl, done)
             case EndSession(session):
                 self._close(session, done)
-        return []
 
-    def _apply_to_side_store(
-        self, command: bytes, ttl: float, done: OutcomeCallback
-    ) -> list[RaftFuture[bytes]]:
-        self._check_side_store_command(command)
+    def _admit(
+        self,
+        commands: Sequence[bytes],
+        store_commands: Sequence[bytes],
+        submit: Callable[[RaftFuture[Any] | None], None],
+        done: OutcomeCallback,
+    ) -> None:
+        """Call ``submit`` once the cluster has what the commands require, or is known to lack it.
 
-        def submit() -> list[RaftFuture[bytes]]:
-            return [self._propose(extensions.do_in_store(ttl=ttl), done, command)]
+        ``submit`` receives the completed future of ``ClusterVersions.admit``, or None if there was none.
+        """
+        admission = self.versions.admit(commands, store_commands)
+        if admission is None:
+            submit(None)
+            return
 
-        return self._with_side_store(submit, lambda reason: done(ProposalOutcome(INVALID, reason)), done)
+        def resume(_: object) -> None:
+            error = admission.exception()
+            if error is not None and not isinstance(error, UnsupportedProtocolError):
+                done(ProposalOutcome(NOT_LEADER, str(error)))  # Nothing was submitted, so a retry is safe.
+                return
+            try:
+                submit(admission)
+            except RaftError as failure:
+                done(ProposalOutcome(classify_error(failure), str(failure)))
+
+        admission.add_done_callback(resume)
+
+    def _submit_one(
+        self,
+        proposal: ApplyCommand | StoreCommand,
+        done: OutcomeCallback,
+        trace: TraceCallback,
+        admission: RaftFuture[Any] | None,
+    ) -> None:
+        """Append a command that has no session, unless its admission has failed."""
+        if admission is not None and (error := admission.exception()) is not None:
+            lacks_store = isinstance(error, StoreDisabledError)
+            done(
+                ProposalOutcome(INVALID, str(error))
+                if lacks_store
+                else ProposalOutcome(OK, version_too_low(error))
+            )
+            return
+        command, ttl = proposal
+        if type(proposal) is StoreCommand:
+            extension = extensions.do_in_store(ttl=proposal.ttl)
+        else:
+            command = command if admission is None else self.versions.harmless(command)
+            # Even without a TTL, the extension makes the state machine return an encoded result.
+            extension = extensions.do(ttl=ttl) if ttl else NO_SESSION
+        future = self._propose(extension, done, command)
+        if trace is not None:
+            trace([future])
 
     def _check_side_store_command(self, command: bytes) -> None:
         if is_store(self._sessions):
             raise ConfigError("the state machine is itself a Store, so its commands must not be marked")
         check_store_command(command)
-
-    def _with_side_store(
-        self,
-        submit: Callable[[], list[RaftFuture[bytes]]],
-        reject: Callable[[str], None],
-        done: OutcomeCallback,
-    ) -> list[RaftFuture[bytes]]:
-        """Call ``submit`` once the store beside the state machine is enabled, or ``reject`` if it cannot be."""
-        if self._sessions.is_store_enabled:
-            return submit()
-        attempt = self.versions.enable_store()
-
-        def resume(_: object) -> None:
-            error = attempt.exception()
-            try:
-                if error is None:
-                    submit()
-                elif isinstance(error, UnsupportedProtocolError):
-                    reject(str(error))
-                else:  # The commands were not submitted, so a retry is safe.
-                    done(ProposalOutcome(NOT_LEADER, str(error)))
-            except RaftError as failure:
-                done(ProposalOutcome(classify_error(failure), str(failure)))
-
-        attempt.add_done_callback(resume)
-        return []
 
     def _open(self, ttl: float, done: OutcomeCallback) -> None:
         if not MIN_TTL <= ttl <= MAX_TTL:
@@ -340,60 +366,41 @@ class SessionHandler:
             commands.append((form if is_usable else command, ttl))
         return request._replace(commands=commands)
 
-    def _apply(self, session: int, request: _CommandBatch, done: OutcomeCallback) -> list[RaftFuture[bytes]]:
+    def _apply(
+        self, session: int, request: _CommandBatch, done: OutcomeCallback, trace: TraceCallback
+    ) -> None:
         invalid = self._find_invalid_command(session, request)
         if invalid is not None:
             self._reject_invalid(session, request, invalid, done)
-            return []
-        if not request.for_store:
-            return self._prepare_and_submit(session, request, done)
-
-        def reject(reason: str) -> None:
-            outcome = ProposalOutcome(INVALID_COMMAND, [min(request.for_store), False, reason])
-            self._reject_invalid(session, request, outcome, done)
-
-        return self._with_side_store(lambda: self._prepare_and_submit(session, request, done), reject, done)
-
-    def _prepare_and_submit(
-        self, session: int, request: _CommandBatch, done: OutcomeCallback
-    ) -> list[RaftFuture[bytes]]:
-        attempt = self.versions.prepare(request.inner_commands(), request.store_version())
-        if attempt is None or attempt.done():
-            return self._submit(session, request, done, attempt)
+            return
+        # Record the activity first: an expiry that was decided earlier then precedes these commands in the
+        # log. A resend that is rejected counts too, because a batch may take longer than the TTL to apply.
         self._expiry.record_activity(session)
-
-        def resume(_: object) -> None:
-            try:
-                self._submit(session, request, done, attempt)
-            except RaftError as error:
-                done(ProposalOutcome(classify_error(error), str(error)))
-
-        attempt.add_done_callback(resume)
-        return []
+        submit = partial(self._submit, session, request, done, trace)
+        self._admit(request.inner_commands(), request.store_commands(), submit, done)
 
     def _submit(
         self,
         session: int,
         request: _CommandBatch,
         done: OutcomeCallback,
-        attempt: RaftFuture[Any] | None = None,
-    ) -> list[RaftFuture[bytes]]:
-        """Append the commands. ``attempt`` is the completed attempt to reach the version that they require."""
-        if attempt is not None and attempt.exception() is not None:
-            if not isinstance(attempt.exception(), UnsupportedProtocolError) and not all(
-                map(self.versions.harmless, request.inner_commands())
-            ):
-                done(ProposalOutcome(NOT_LEADER, str(attempt.exception())))  # The next attempt may succeed.
-                return []
+        trace: TraceCallback,
+        admission: RaftFuture[Any] | None,
+    ) -> None:
+        """Append a session's commands, even those that their version rules out; see ``explain_rejection``."""
+        sent, error = request, None if admission is None else admission.exception()
+        if isinstance(error, StoreDisabledError):
+            outcome = ProposalOutcome(INVALID_COMMAND, [min(request.for_store), False, str(error)])
+            self._reject_invalid(session, request, outcome, done)
+            return
+        if admission is not None:
+            self._expiry.record_activity(session)  # The admission may have outlasted the term.
             commands = [
                 (command if number in request.for_store else self.versions.harmless(command), ttl)
                 for number, (command, ttl) in enumerate(request.commands, request.number)
             ]
             request = request._replace(commands=commands)
         request = self._with_preferred_forms(request)
-        # Record the activity first: an expiry that was decided earlier then precedes these commands in the
-        # log. A resend that is rejected counts too, because a batch may take longer than the TTL to apply.
-        self._expiry.record_activity(session)
         self._reserve(session, request)
         futures: list[RaftFuture[bytes]] = []
         try:
@@ -408,19 +415,22 @@ class SessionHandler:
 
         def finish() -> None:
             self._release(session, request)
-            done(self._outcome(futures, attempt))
+            done(self._outcome(sent, futures, error))
 
         when_all_done(futures, finish)
-        return futures
+        if trace is not None:
+            trace(futures)
 
-    def _outcome(self, futures: list[RaftFuture[bytes]], attempt: RaftFuture[Any] | None) -> ProposalOutcome:
+    def _outcome(
+        self, request: _CommandBatch, futures: list[RaftFuture[bytes]], reason: object
+    ) -> ProposalOutcome:
         """Return the results of the commands, stopping at the first command that has no result.
 
         If not even the first command has a result, return the failure of the batch.
         """
         results: list[bytes] = []
         size = 0
-        for future in futures:
+        for position, future in enumerate(futures):
             outcome = to_outcome(future, is_encoded=True)
             if not _has_result(outcome):
                 if not results:
@@ -429,7 +439,14 @@ class SessionHandler:
             size += len(outcome.data)
             if results and size > MAX_BATCH_BYTES:
                 break  # The remaining results are stored, and the client requests them again.
-            results.append(outcome.data if attempt is None else explain_rejection(outcome.data, attempt))
+            result = outcome.data
+            if result == _UNKNOWN_COMMAND:
+                is_for_store = request.number + position in request.for_store
+                result = (
+                    self.versions.explain_rejection(request.commands[position][0], is_for_store, reason)
+                    or result
+                )
+            results.append(result)
         return ProposalOutcome(OK, pack_answer([self._index(), results]))
 
     def _find_invalid_command(self, session: int, request: _CommandBatch) -> ProposalOutcome | None:

@@ -30,7 +30,7 @@ from ...store.codec import command_error
 from ..gateway.gateway import Gateway
 from ..gateway.health import DOWN, assess, sqlite_warnings
 from ..gateway.sessions import MIN_TTL
-from ..gateway.versions import summarize_versions
+from ..gateway.survey import summarize_versions
 from .auth import ADMIN, READ, WRITE
 from .backup import BackupStreams
 from .conditions import Precondition

@@ -52,6 +52,8 @@ class ServiceCluster(SimCluster):
     ) -> None:
         """Start a cluster. The arguments are those of ``SimCluster``, with ``beside`` instead of ``fsm``."""
         self.beside = beside
+        # A new cluster leaves the lower versions at once, so most runs treat the cluster as an upgraded one.
+        self._is_upgraded = Random(f"{seed}/upgraded").random() < 0.75
         self._tasks: list[Any] = []
         self.actors: list[Actor] = []
         self.records = History()
@@ -100,6 +102,8 @@ class ServiceCluster(SimCluster):
         # A server with a foreign log belongs to another cluster, which has other clients.
         is_foreign = self.checker.foreign_logs.is_foreign(server.id)
         if is_new and server.is_up and server.raft is not None and not is_foreign:
+            if self._is_upgraded:
+                server.raft._node.context.is_founder = False
             self._frontends[server.id] = Frontend(self.scheduler, server)
 
     # -- final checks ------------------------------------------------------------------------------

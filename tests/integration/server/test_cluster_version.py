@@ -8,11 +8,14 @@ import pytest
 
 from pyraft import Client, CommandFailedError, ConfigError, Log, Store, UnsupportedProtocolError
 from pyraft.cli.main import main
+from pyraft.server.gateway.survey import Features
 from pyraft.store import commands, extensions, read_answer
 from pyraft.store.versions import MAX_VERSION
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.gateways import followers, report_old_version, scenario
 from tests.support.http_clusters import running, send_http
+
+pytestmark = pytest.mark.usefixtures("upgraded_cluster")
 
 
 def versions(sim):
@@ -65,7 +68,7 @@ def test_error_names_old_non_voters_and_members_that_are_down():
         advice = f"upgrade pyraft on {old.id}; restart or remove {down.id} "
 
         with pytest.raises(UnsupportedProtocolError, match=advice):
-            sim.wait(sim.gateway().versions.require(2))
+            sim.wait(sim.gateway().versions.require(Features(2)))
         with pytest.raises(CommandFailedError, match=advice):
             sim.wait(sim.gateway().apply(commands.replace("a", b"2", put_with_ttl(sim))))
 
@@ -108,7 +111,7 @@ def test_rewritten_ttl_keys_raise_the_version_after_the_last_upgrade():
 def test_leader_forgets_the_deadlines_of_overwritten_ttls():
     with scenario(store=Store) as sim:
         leader = sim.cluster.leader()
-        sim.wait(sim.gateway().versions.require(2))
+        sim.wait(sim.gateway().versions.require(Features(2)))
         for _ in range(30):
             put_with_ttl(sim)
             sim.cluster.run(0.25)
@@ -122,7 +125,7 @@ def test_old_server_cannot_be_added_after_the_version_was_raised(verb):
     with scenario() as sim:
         server = followers(sim)[0]
         address = server.raft.status().address
-        sim.wait(sim.gateway().versions.require(2))
+        sim.wait(sim.gateway().versions.require(Features(2)))
         report_old_version(sim.gateway(server))
         before = sim.gateway().members_index()
 

@@ -189,8 +189,8 @@ def test_export_shows_one_log_index_although_the_keys_change_while_it_is_sent(cl
     client.write(dict.fromkeys(keys, b"old" * 100)).result()
     capture = StoreInternals.capture_cells
 
-    def capture_then_write(store, *arguments):
-        captured = capture(store, *arguments)
+    def capture_then_write(internals, *arguments):
+        captured, store = capture(internals, *arguments), internals._store
         store._table.put({keys[-1]: b"new"}, store.index, 0)
         return captured
 

@@ -24,6 +24,7 @@ def kill_items(client, name, *items):
     return queue
 
 
+@pytest.mark.usefixtures("upgraded_cluster")
 def test_consumer_without_a_limit_reports_its_error_once_a_producer_has_raised_the_version(tmp_path):
     with running(tmp_path, size=1) as (server,), Client(server.clients, timeout=WAIT_TIMEOUT) as client:
         queue = client.queue("q")

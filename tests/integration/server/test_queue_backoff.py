@@ -61,6 +61,7 @@ def test_item_returns_behind_the_others_after_its_backoff():
         assert [fail(worker)[0] for _ in range(3)] == [b"good", b"good", b"bad"]
 
 
+@pytest.mark.usefixtures("upgraded_cluster")
 def test_item_that_kills_its_workers_raises_the_cluster_version_and_backs_off():
     with scenario() as sim:
         producer, delivered = Caller(sim, LONG), []

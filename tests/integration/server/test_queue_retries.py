@@ -85,8 +85,9 @@ def test_leader_ignores_a_preferred_form_of_a_later_release(client):
 
 
 @pytest.mark.parametrize("supported", [3, 4])
+@pytest.mark.usefixtures("upgraded_cluster")
 def test_limit_raises_the_version_as_far_as_the_members_allow(tmp_path, monkeypatch, supported):
-    monkeypatch.setattr("pyraft.server.gateway.gateway.MAX_VERSION", supported)
+    monkeypatch.setattr("pyraft.server.gateway.survey.MAX_VERSION", supported)
     with running(tmp_path, size=2) as servers, Client(servers[0].clients, timeout=WAIT_TIMEOUT) as client:
         queue = client.queue("q", max_attempts=5)
         queue.put(b"job").result()

@@ -98,6 +98,7 @@ def test_follower_does_not_take_a_silent_first_leader_for_a_member_that_has_not_
             sim.wait(gateway.apply(encode_call(Shop.place, TEA), timeout=2))
 
 
+@pytest.mark.usefixtures("upgraded_cluster")
 def test_member_without_the_store_does_not_hold_back_the_cluster_version():
     sim = Deployment(store=True)
     with sim.cluster as cluster:

@@ -89,8 +89,9 @@ def test_a_new_cluster_has_safe_drops_before_it_needs_them(server):
 
 
 @pytest.mark.parametrize("has_session", [True, False])
+@pytest.mark.usefixtures("upgraded_cluster")
 def test_the_command_after_a_cascading_key_already_has_safe_drops(request, monkeypatch, has_session):
-    monkeypatch.setattr(ClusterVersions, "upgrade_if_due", lambda _: None)
+    monkeypatch.setattr(ClusterVersions, "tick", lambda *_: None)
     server = request.getfixturevalue("server")
     apply = server.client().apply if has_session else server._app.gateway.apply
     apply(b"CREATE TABLE p (id PRIMARY KEY); INSERT INTO p VALUES (1)").result()

@@ -14,6 +14,8 @@ from pyraft.store.internals import StoreInternals
 from pyraft.testing.service.cluster import ServiceCluster
 from tests.support.simulated import QUICK, follower
 
+pytestmark = pytest.mark.usefixtures("upgraded_cluster")
+
 TTL = 20.0
 
 

@@ -86,8 +86,8 @@ MUTANTS = [
     Mutant(
         "decision-version-ignores-new-member",
         "server/gateway/versions.py",
-        "            if self._raft.status().configuration.servers != members:\n",
-        "            if not self._raft.status().configuration.servers:\n",
+        "        if self._raft.status().configuration != survey.configuration:\n",
+        "        if not self._raft.status().configuration.servers:\n",
         "a member that is added while the others are probed has not reported its version",
         workload="service",
     ),

@@ -1,0 +1,218 @@
+"""Ask the members what they support, and determine which of them lack a feature."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Mapping
+from functools import partial
+from math import inf
+from operator import ge
+from typing import Any, NamedTuple
+
+from ...configuration import Configuration
+from ...errors import ConfigError, RaftError, UnsupportedProtocolError
+from ...fsm import FSM
+from ...futures import RaftFuture
+from ...raft import Raft, RaftInternals
+from ...runtime import Runtime
+from ...store import Sessions
+from ...store.codec import unpack
+from ...store.dispatch import class_versions, is_store, store_of
+from ...store.versions import INITIAL_VERSION, MAX_VERSION
+from .futures import chain, when_all_done
+from .proposals import describe_request
+
+PROBE_TIMEOUT = 1.0
+
+Description = Mapping[str, Any]
+"""A member's ``Gateway.describe``. It is empty for a server that runs but has no gateway."""
+
+
+class Features(NamedTuple):
+    """What a command requires, a member supports, or a cluster has enabled. Every cluster has the defaults."""
+
+    cluster_version: int = INITIAL_VERSION
+    class_version: int = 1
+    store: bool = False
+
+    def covers(self, required: Features) -> bool:
+        """Return whether these features include all of ``required``."""
+        return all(map(ge, self, required))
+
+
+class Lacking(NamedTuple):
+    """The IDs of the members that stand in the way of a feature, by what they lack."""
+
+    cluster_version: list[str]
+    class_version: list[str]
+    store: list[str]
+    response: list[str]
+
+    def advice(self) -> str:
+        """Return what the operator must do, or an empty string if no member lacks anything."""
+        remedies = (
+            "upgrade pyraft on {}",
+            "upgrade the application on {}",
+            "restart {} with store=True (pyraft serve --store)",
+            "restart or remove {} (no response)",
+        )
+        return "; ".join(text.format(", ".join(ids)) for text, ids in zip(remedies, self, strict=True) if ids)
+
+
+class Survey(NamedTuple):
+    """The members, including non-voters and this server, with the description of each, or None if it is silent."""
+
+    configuration: Configuration
+    descriptions: Mapping[str, Description | None]
+
+    def has_quorum(self) -> bool:
+        """Return whether a majority of the voters has a description."""
+        voters = self.configuration.voters
+        return 2 * sum(self.descriptions[voter.id] is not None for voter in voters) > len(voters)
+
+
+def find_lacking(
+    required: Features, descriptions: Mapping[str, Description | None], may_be_silent: Container[str] = ()
+) -> Lacking:
+    """Return the members that do not support ``required``, or that are silent without being allowed to."""
+    known = {id: supported_features(about) for id, about in descriptions.items() if about is not None}
+    return Lacking(
+        [id for id, has in known.items() if has.cluster_version < required.cluster_version],
+        [id for id, has in known.items() if has.class_version < required.class_version],
+        [id for id, has in known.items() if has.store < required.store],
+        [id for id in descriptions if id not in known and id not in may_be_silent],
+    )
+
+
+def describe_features(fsm: FSM) -> dict[str, Any]:
+    """Return the fields of this member's description that tell what it supports and has enabled."""
+    class_version, max_class_version = class_versions(fsm)
+    return {
+        "cluster_version": fsm.cluster_version if isinstance(fsm, Sessions) else INITIAL_VERSION,
+        "max_cluster_version": MAX_VERSION if isinstance(fsm, Sessions) else INITIAL_VERSION,
+        "class_version": class_version,
+        "max_class_version": max_class_version,
+        "has_store": store_of(fsm) is not None,
+        "is_store": is_store(fsm),
+    }
+
+
+def supported_features(about: Description) -> Features:
+    """Return what a member supports. An older release omits the fields for what it lacks."""
+    return Features(
+        _version(about, "max_cluster_version"),
+        _version(about, "max_class_version"),
+        bool(about.get("has_store")),
+    )
+
+
+def applied_version(descriptions: Iterable[Description | None]) -> int:
+    """Return the highest cluster version that one of the members has applied."""
+    return max(
+        (_version(about, "cluster_version") for about in descriptions if about), default=INITIAL_VERSION
+    )
+
+
+def summarize_versions(members: Iterable[Description]) -> dict[str, int | None]:
+    """Return the version fields of ``/v1/status``.
+
+    ``max_cluster_version`` is the highest version that all members support, or None if a member did not
+    respond.
+    """
+    members = list(members)
+    is_known = members and all(member["answers"] for member in members)
+    supported = (supported_features(member).cluster_version for member in members)
+    return {
+        "cluster_version": applied_version(members),
+        "max_cluster_version": min(supported) if is_known else None,
+    }
+
+
+def _version(about: Description, field: str) -> int:
+    version = about.get(field)
+    return version if type(version) is int else INITIAL_VERSION
+
+
+class Surveyor:
+    """Collects the descriptions of other servers. Its methods are thread-safe and never block."""
+
+    def __init__(self, raft: Raft, fsm: FSM, runtime: Runtime) -> None:
+        self._raft = raft
+        self._internals = RaftInternals(raft)
+        self._fsm = fsm
+        self._runtime = runtime
+        self._id = raft.status().id
+        self._lock = runtime.lock()
+        self._survey: RaftFuture[Survey] | None = None
+        self._latest: dict[str, Description] = {}
+        self._has_seen_older_release = False
+        self._unanswered_at: dict[str, float] = {}  # When the latest probe that timed out was sent.
+
+    @property
+    def is_new_cluster(self) -> bool:
+        """Whether this server has run since the cluster's creation, and has seen no member of an older release."""
+        return self._internals.is_founder and not self._has_seen_older_release
+
+    def knows_all_members(self) -> bool:
+        """Return whether every member has responded to a survey at least once."""
+        return all(member.id in self._latest for member in self._internals.configuration.servers)
+
+    def survey(self) -> RaftFuture[Survey]:
+        """Survey the members. Concurrent calls share one survey, because a member serves few RPCs at a time.
+
+        In a new cluster, a member that is down keeps its latest description: it has no older release to return to.
+        """
+        with self._lock:
+            if self._survey is not None and not self._survey.done():
+                return self._survey
+            future: RaftFuture[Survey] = RaftFuture(self._runtime)
+            self._survey = future
+        configuration = self._internals.configuration
+
+        def finish(probed: RaftFuture[dict[str, Description | None]]) -> Survey:
+            descriptions = probed.result()
+            self._latest.update({id: about for id, about in descriptions.items() if about is not None})
+            if find_lacking(Features(MAX_VERSION), descriptions).cluster_version:
+                self._has_seen_older_release = True
+            if self.is_new_cluster:
+                descriptions = {id: self._latest.get(id) for id in descriptions}
+            return Survey(configuration, descriptions)
+
+        return chain(self.probe({member.id: None for member in configuration.servers}), finish, future)
+
+    def probe(self, addresses: Mapping[str, str | None]) -> RaftFuture[dict[str, Description | None]]:
+        """Return a future for the servers' descriptions, by ID. The address of a member may be None."""
+        future: RaftFuture[dict[str, Description | None]] = RaftFuture(self._runtime)
+        descriptions: dict[str, Description | None] = dict.fromkeys(addresses)
+        now, peers = self._runtime.now(), self._raft.status().peers
+
+        def record(id: str, rpc: RaftFuture[bytes]) -> None:
+            descriptions[id] = _decode_description(rpc)
+            if descriptions[id] is None and self._runtime.now() - now > PROBE_TIMEOUT / 2:
+                self._unanswered_at[id] = now
+
+        def is_still_down(id: str) -> bool:
+            # Otherwise a machine that is off would cost every survey, and the commands behind it, a timeout.
+            return id in peers and now - peers[id].last_contact < self._unanswered_at.get(id, -inf)
+
+        probes: list[RaftFuture[None]] = []
+        try:
+            for id, address in addresses.items():
+                if id == self._id:
+                    descriptions[id] = describe_features(self._fsm)
+                elif address or not is_still_down(id):
+                    rpc = self._raft.ask(id, describe_request(), PROBE_TIMEOUT, address)
+                    probes.append(chain(rpc, partial(record, id), RaftFuture(self._runtime)))
+        except RaftError as error:  # The server is shut down.
+            future.try_set_exception(error)
+        when_all_done(probes, lambda: future.try_set_result(descriptions))
+        return future
+
+
+def _decode_description(rpc: RaftFuture[bytes]) -> Description | None:
+    try:
+        description = unpack(rpc.result())
+    except (UnsupportedProtocolError, ConfigError):  # The server runs, but has no gateway.
+        return {}
+    except RaftError:
+        return None
+    return description if isinstance(description, dict) else {}
