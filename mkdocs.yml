@@ -83,6 +83,7 @@ nav:
       - reference/api/pyraft.testing.faults.recovering.md
       - reference/api/pyraft.testing.scenario.md
       - reference/api/pyraft.testing.sim_kv.md
+      - reference/compatibility.md
   - Design:
       - design/threads.md
       - design/replication.md

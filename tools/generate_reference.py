@@ -7,6 +7,7 @@ output is the same on every supported version of Python.
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import re
 from collections.abc import Iterator
@@ -21,27 +22,88 @@ PROJECT = Path(__file__).resolve().parent.parent
 REFERENCE = PROJECT / "docs" / "reference"
 NOTICE = "<!-- Generated from the source by `make docs`. Do not edit. -->"
 
-PUBLIC_MODULES = [
-    "pyraft",
-    "pyraft.client",
-    "pyraft.server",
-    "pyraft.store",
-    "pyraft.store.commands",
-    "pyraft.store.extensions",
-    "pyraft.logstore",
-    "pyraft.snapshots",
-    "pyraft.snapshots.backup_file",
-    "pyraft.transport",
-    "pyraft.transport.base",
-    "pyraft.messages",
-    "pyraft.metrics",
-    "pyraft.runtime",
-    "pyraft.testing",
-    "pyraft.testing.faults",
-    "pyraft.testing.faults.recovering",
-    "pyraft.testing.scenario",
-    "pyraft.testing.sim_kv",
-]
+PUBLIC_MODULES: dict[str, list[str] | None] = {
+    "pyraft": None,
+    "pyraft.client": None,
+    "pyraft.server": ["AccessList", "App", "Authorizer", "Server"],
+    "pyraft.store": None,
+    "pyraft.store.commands": [
+        "MAX_DELAY",
+        "ack",
+        "acquire",
+        "add",
+        "check",
+        "delete_prefix",
+        "enqueue",
+        "fail",
+        "purge",
+        "purge_dead",
+        "release",
+        "replace",
+        "requeue_dead",
+        "take_item",
+        "withdraw",
+        "write",
+    ],
+    "pyraft.store.extensions": [
+        "do",
+        "do_in_store",
+        "enable_store",
+        "end_session",
+        "open_session",
+        "set_limit",
+    ],
+    "pyraft.logstore": None,
+    "pyraft.snapshots": None,
+    "pyraft.snapshots.backup_file": ["Source", "check_backup", "read_backup", "save_backup", "write_backup"],
+    "pyraft.transport": None,
+    "pyraft.transport.base": ["AppendPipeline", "IncomingRpc", "RpcHandler", "SnapshotSource", "Transport"],
+    "pyraft.messages": [
+        "ASKS_FOR_LEASE",
+        "AppendEntriesRequest",
+        "AppendEntriesResponse",
+        "AskRequest",
+        "AskResponse",
+        "GIVES_LEASE_BACK",
+        "InstallSnapshotRequest",
+        "InstallSnapshotResponse",
+        "ReadIndexRequest",
+        "ReadIndexResponse",
+        "Request",
+        "RequestPreVoteRequest",
+        "RequestPreVoteResponse",
+        "RequestVoteRequest",
+        "RequestVoteResponse",
+        "Response",
+        "RpcHeader",
+        "SnapshotChunk",
+        "StandingRequest",
+        "StandingResponse",
+        "TimeoutNowRequest",
+        "TimeoutNowResponse",
+    ],
+    "pyraft.metrics": ["BOUNDS", "METRICS", "Metric", "STATUS_METRICS", "collector", "quantile"],
+    "pyraft.runtime": ["Inbox", "Runtime", "Signal", "Task", "ThreadRuntime"],
+    "pyraft.testing": None,
+    "pyraft.testing.faults": None,
+    "pyraft.testing.faults.recovering": ["LostMajority", "recover"],
+    "pyraft.testing.scenario": [
+        "ClientSpec",
+        "FaultSpec",
+        "RunResult",
+        "Scenario",
+        "draw_scenario",
+        "load_scenario",
+        "run_scenario",
+    ],
+    "pyraft.testing.sim_kv": ["KvFsm", "KvModel", "OnDiskKvFsm", "draw_operation", "encode_command"],
+}
+"""The documented names of each public module. None stands for its `__all__`, without the aliases.
+
+A list is kept here if making it the module's `__all__` would remove released names from `import *`.
+"""
+INTERNAL = re.compile(r"\bThis\s+\w+\s+is\s+internal\b|\bInternal[.:]")
+"""The words with which a docstring keeps a member of a public class out of the reference."""
 MAX_SIGNATURE_WIDTH = 90
 CREATED_BY_CLIENT = {"Hold", "Job", "Lock", "Queue", "ReplicatedDict", "Watch"}
 """The classes of `pyraft.client` that only a `Client` instantiates, so their constructors are not shown."""
@@ -71,22 +133,22 @@ def locate(name: str) -> Any:
     raise LookupError(f"no module of pyraft defines {name}")
 
 
+def resolve(path: str, name: str) -> griffe.Object:
+    """Return the object that `from path import name` provides."""
+    member = module(path).members[name]
+    if not member.is_alias and member.is_module and name in member.members:
+        member = member.members[name]  # A function that shadows the submodule it comes from.
+    member = member.final_target if member.is_alias else member
+    return member.members.get(name, member) if member.is_module else member
+
+
 def exports(path: str) -> dict[str, griffe.Object]:
-    """Return the names in a module's `__all__`, or else the public names that it defines."""
-    members = module(path).members
-    names = module(path).exports or [
-        name for name, member in members.items() if not name.startswith("_") and not member.is_alias
-    ]
+    """Return the documented names of a public module."""
+    names = PUBLIC_MODULES[path] or module(path).exports
     if not names:
-        raise LookupError(f"{path} has no public names: give it an __all__")
-    found = {}
-    for name in map(str, names):
-        member = members[name]
-        if not member.is_alias and member.is_module and name in member.members:
-            member = member.members[name]  # A function that shadows the submodule it comes from.
-        member = member.final_target if member.is_alias else member
-        found[name] = member.members.get(name, member) if member.is_module else member
-    return found
+        raise LookupError(f"{path} has no __all__: list its documented names in PUBLIC_MODULES")
+    found = {name: resolve(path, name) for name in map(str, names)}
+    return {name: obj for name, obj in found.items() if not alias_target(obj)}
 
 
 def public_members(cls: griffe.Class) -> dict[str, griffe.Object]:
@@ -99,6 +161,21 @@ def public_members(cls: griffe.Class) -> dict[str, griffe.Object]:
     return found
 
 
+def documented_members(cls: griffe.Class) -> dict[str, griffe.Object]:
+    """Return the public members, except internal ones, aliases, and overrides that a base class describes."""
+    inherited = {name for base in cls.mro() if base.path in homes() for name in base.members}
+    return {
+        name: member
+        for name, member in public_members(cls).items()
+        if not is_hidden(member) and (member.docstring or name not in inherited or not is_callable(member))
+    }
+
+
+def is_hidden(member: griffe.Object) -> bool:
+    docstring = docstring_of(member)
+    return bool(alias_target(member) or (docstring and INTERNAL.search(docstring.value)))
+
+
 def docstring_of(obj: griffe.Object) -> griffe.Docstring | None:
     """Return the object's docstring, or that of the member it overrides."""
     bases = obj.parent.mro() if obj.parent and obj.parent.is_class else []
@@ -107,7 +184,9 @@ def docstring_of(obj: griffe.Object) -> griffe.Docstring | None:
 
 
 def alias_target(obj: griffe.Object) -> str | None:
-    """Return `New` for an assignment of the form `Old = New`."""
+    """Return `New` for an assignment of the form `Old = New`, or for an object described as an alias of it."""
+    if obj.docstring and (described := re.match(r"Alias of ``(\w+)``", obj.docstring.value)):
+        return described[1]
     if obj.is_attribute and isinstance(obj.value, griffe.ExprName) and obj.annotation is None:
         target = obj.parent.members.get(obj.value.name)
         if target is not None and not target.is_attribute:
@@ -123,21 +202,22 @@ def is_declared(attribute: griffe.Object) -> bool:
 
 
 def is_callable(member: griffe.Object) -> bool:
-    return member.is_function or "property" in member.labels or alias_target(member) is not None
+    return member.is_function or "property" in member.labels
 
 
 @cache
 def homes() -> dict[str, tuple[str, str]]:
     """Map each public object to the page and the name under which it is described in full."""
     found = {obj.path: ("errors", name) for name, obj in errors().items()}
-    for path in [*PUBLIC_MODULES[1:], "pyraft"]:
+    for path in sorted(PUBLIC_MODULES, key=lambda path: path == "pyraft"):
         for name, obj in exports(path).items():
             found.setdefault(obj.path, (path, name))
     return found
 
 
 def errors() -> dict[str, griffe.Object]:
-    return {name: obj for name, obj in exports("pyraft.errors").items() if obj.is_class}
+    public = exports("pyraft")
+    return {name: obj for name, obj in module("pyraft.errors").members.items() if name in public}
 
 
 def undocumented() -> list[str]:
@@ -150,9 +230,9 @@ def undocumented() -> list[str]:
         for name, obj in exports(path).items():
             if module(path).exports or not obj.is_attribute:
                 found[f"{path}.{name}"] = obj
-            members = public_members(obj) if obj.is_class else {}
+            members = documented_members(obj) if obj.is_class else {}
             found |= {f"{path}.{name}.{key}": one for key, one in members.items() if is_callable(one)}
-    return [name for name, obj in found.items() if not docstring_of(obj) and not alias_target(obj)]
+    return [name for name, obj in found.items() if not docstring_of(obj)]
 
 
 # Markdown
@@ -180,8 +260,6 @@ def inline(text: str) -> str:
 
 def summary(obj: griffe.Object) -> str:
     docstring = docstring_of(obj)
-    if docstring is None and alias_target(obj):
-        return f"Alias of `{alias_target(obj)}`."
     return inline(docstring.value.split("\n\n")[0]) if docstring else ""
 
 
@@ -197,7 +275,6 @@ def quote_names(names: re.Match[str]) -> str:
 def description(obj: griffe.Object) -> Iterator[str]:
     docstring = docstring_of(obj)
     if docstring is None:
-        yield summary(obj)
         return
     # Split on the headings here: griffe's parser drops an item that describes several arguments at once.
     parts = re.split(r"^([A-Z][a-z]+):\n((?: {4}.*\n?|\n(?= {4}))+)", docstring.value, flags=re.MULTILINE)
@@ -238,9 +315,6 @@ def entry(name: str, obj: griffe.Object, level: int = 2) -> Iterator[str]:
     """Describe one object, and its members if it is a class."""
     yield f"{'#' * level} `{name}`"
     short = name.rpartition(".")[2]
-    if summary(obj).startswith("Alias of `"):
-        yield from description(obj)
-        return
     shows_constructor = homes().get(obj.path) not in {("pyraft.client", one) for one in CREATED_BY_CLIENT}
     if obj.is_function:
         yield from (signature(short, one) for one in obj.overloads or [obj])
@@ -262,7 +336,7 @@ def entry(name: str, obj: griffe.Object, level: int = 2) -> Iterator[str]:
     if shows_constructor and "__init__" in obj.members and obj.members["__init__"].docstring:
         first, *rest = description(obj.members["__init__"])
         yield from [f"**Constructor.** {first}", *rest]
-    members = public_members(obj)
+    members = documented_members(obj)
     fields = [
         f"- `{key}`"
         + (f" (`{one.annotation}`)" if one.annotation else "")
@@ -282,7 +356,11 @@ def entry(name: str, obj: griffe.Object, level: int = 2) -> Iterator[str]:
 
 def api_index() -> Iterator[str]:
     yield "# Python API"
-    yield "Import public names from these modules. All other modules are internal and may change."
+    yield (
+        "Import public names from these modules. All other modules and names are internal and may change, except\n"
+        "for those that are [kept for compatibility](../compatibility.md). A class does not repeat the methods that\n"
+        "its base classes describe."
+    )
     for path in PUBLIC_MODULES:
         yield from [f"## [`{path}`]({path}.md)", summary(module(path))]
         yield ",\n".join(link(path, name, obj, "index") for name, obj in sorted_exports(path))
@@ -309,6 +387,50 @@ def api_page(path: str) -> Iterator[str]:
     for name, obj in names:
         if not obj.is_module and homes()[obj.path] == (path, name):
             yield from entry(name, obj)
+
+
+def released_names(path: str) -> dict[str, set[str]]:
+    """Return the names that any release had in a module, each with the names of its members."""
+    found: dict[str, set[str]] = {}
+    for file in (PROJECT / "tests" / "released").glob("signatures*.json"):
+        for name, pinned in json.loads(file.read_text(encoding="utf-8")).get(path, {}).items():
+            found.setdefault(name, set()).update(pinned.get("members", ()), pinned.get("attributes", ()))
+    return found
+
+
+def kept_names(path: str) -> Iterator[tuple[str, griffe.Object]]:
+    """Yield the released names of a module, and the released members of its classes, that its page leaves out."""
+    documented = exports(path)
+    for name, members in sorted(released_names(path).items()):
+        obj = resolve(path, name)
+        if name not in documented:
+            yield name, obj
+        elif obj.is_class and homes()[obj.path] == (path, name):
+            for key, member in sorted(public_members(obj).items()):
+                if key in members and is_hidden(member):
+                    yield f"{name}.{key}", member
+
+
+def compatibility_page() -> Iterator[str]:
+    aliases, internal = [], []
+    for path in PUBLIC_MODULES:
+        names = []
+        for name, obj in kept_names(path):
+            if target := alias_target(obj):
+                aliases.append([f"`{path}.{name}`", f"`{target}`"])
+            elif obj.path in homes():
+                aliases.append([f"`{path}.{name}`", f"`{'.'.join(homes()[obj.path])}`"])
+            else:
+                names.append(f"`{name}`")
+        if names:
+            internal.append(f"- `{path}`: {', '.join(names)}")
+    yield "# Names kept for compatibility"
+    yield (
+        "Earlier releases published these names, so they keep working, without a warning. New code needs only the\n"
+        "[Python API](api/index.md)."
+    )
+    yield from ["## Aliases", table(["Name", "Alias of"], aliases)]
+    yield from ["## Internal names", "`help()` describes the classes and functions.", "\n".join(internal)]
 
 
 def errors_page() -> Iterator[str]:
@@ -370,15 +492,32 @@ def cli_page() -> Iterator[str]:
         del os.environ[name]  # Defaults are read from the environment, and one of them is a bearer token.
     parser = locate("make_parser")()
     yield "# Command line"
-    yield from command("pyraft", parser, "")
+    connection = [argument_row(action) for action in locate("_client_options")()._actions]
+    yield from command("pyraft", parser, "", connection)
     yield from [
+        "## Connection options",
+        "The commands that contact a cluster accept these options. A command lists one only if it differs there.",
+        table(["Argument", "Description"], connection),
         "## Exit codes",
         inline(parser.epilog),
         "The [HTTP API](http.md#status-codes) page has details.",
     ]
 
 
-def command(name: str, parser: argparse.ArgumentParser, help: str) -> Iterator[str]:
+def argument_label(action: argparse.Action) -> str:
+    choices = action.choices and "{" + ",".join(action.choices) + "}"
+    value = "" if action.nargs == 0 else action.metavar or choices or action.dest.upper()
+    return f"{', '.join(action.option_strings)} {value}".strip()
+
+
+def argument_row(action: argparse.Action) -> list[str]:
+    return [f"`{argument_label(action)}`", inline((action.help or "") % vars(action))]
+
+
+def command(
+    name: str, parser: argparse.ArgumentParser, help: str, connection: list[list[str]]
+) -> Iterator[str]:
+    """Describe a command and its subcommands. `connection` holds the rows that the page lists only once."""
     usage, rows, subcommands = [name], [], []
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
@@ -386,26 +525,28 @@ def command(name: str, parser: argparse.ArgumentParser, help: str) -> Iterator[s
             subcommands = [(f"{name} {key}", one, helps.get(key, "")) for key, one in action.choices.items()]
             usage.append("COMMAND" if action.required else "[COMMAND]")
         elif action.help != argparse.SUPPRESS and action.dest != "help":
-            choices = action.choices and "{" + ",".join(action.choices) + "}"
-            value = "" if action.nargs == 0 else action.metavar or choices or action.dest.upper()
-            label = f"{', '.join(action.option_strings)} {value}".strip()
-            rows.append([f"`{label}`", inline((action.help or "") % vars(action))])
+            rows.append(argument_row(action))
             if action.required or not action.option_strings:
                 usage.append(
-                    {"?": "[{}]", "*": "[{} ...]", "+": "{} ..."}.get(action.nargs, "{}").format(label)
+                    {"?": "[{}]", "*": "[{} ...]", "+": "{} ..."}.get(action.nargs, "{}").format(
+                        argument_label(action)
+                    )
                 )
     if " " in name:
         yield f"## `{name}`"
     yield inline(parser.description or help)
     options = " [options]" * any(row[0].startswith("`-") for row in rows)
     yield f"```text\n{parser.usage or ' '.join(usage) + options}\n```"
+    if {label for label, _ in connection} <= {label for label, _ in rows}:
+        rows = [row for row in rows if row not in connection]
+        yield "Accepts the [connection options](#connection-options)."
     if rows:
         yield table(["Argument", "Description"], rows)
     if subcommands:
         links = [[f"[`{key}`](#{key.replace(' ', '-')})", inline(text)] for key, _, text in subcommands]
         yield table(["Command", "Description"], links)
     for one in subcommands:
-        yield from command(*one)
+        yield from command(*one, connection)
 
 
 def generate() -> dict[Path, str]:
@@ -417,6 +558,7 @@ def generate() -> dict[Path, str]:
         "settings": settings_page(),
         "metrics": metrics_page(),
         "errors": errors_page(),
+        "compatibility": compatibility_page(),
     }
     return {
         REFERENCE / f"{name}.md": "\n\n".join([*filter(None, blocks), NOTICE]) + "\n"

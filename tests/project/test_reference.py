@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import subprocess
 import sys
@@ -11,7 +12,14 @@ from importlib import import_module
 import pytest
 
 from pyraft import Config, ReloadableConfig
-from tools.generate_reference import PROJECT, PUBLIC_MODULES, REFERENCE, generate, undocumented
+from tools.generate_reference import (
+    PROJECT,
+    PUBLIC_MODULES,
+    REFERENCE,
+    generate,
+    released_names,
+    undocumented,
+)
 
 
 def test_generated_pages_are_up_to_date(monkeypatch):
@@ -30,15 +38,50 @@ def test_every_public_name_has_a_docstring():
     assert undocumented() == []
 
 
+def listed_names(module):
+    page = (REFERENCE / "api" / f"{module}.md").read_text(encoding="utf-8")
+    return set(re.findall(r"^\| \[`(\w+)`\]", page, flags=re.MULTILINE))
+
+
 @pytest.mark.parametrize("name", PUBLIC_MODULES)
-def test_every_exported_name_is_on_its_page(name):
-    page = (REFERENCE / "api" / f"{name}.md").read_text(encoding="utf-8")
+def test_a_page_has_only_names_from_an_explicit_list(name):
+    module, listed = import_module(name), listed_names(name)
 
-    listed = re.findall(r"^\| \[`(\w+)`\]", page, flags=re.MULTILINE)
-
-    module = import_module(name)
     assert listed and all(hasattr(module, one) for one in listed)
-    assert set(getattr(module, "__all__", ())) <= set(listed)
+    assert listed <= set(PUBLIC_MODULES[name] or module.__all__)
+
+
+@pytest.mark.parametrize("name", PUBLIC_MODULES)
+def test_every_exported_or_released_name_is_on_its_page_or_on_the_compatibility_page(name):
+    page = (REFERENCE / "compatibility.md").read_text(encoding="utf-8")
+    aliases = re.findall(rf"^\| `{name}\.(\w+)`", page, flags=re.MULTILINE)
+    internal = re.findall(r"`(\w+)`", page.partition(f"- `{name}`:")[2].partition("\n")[0])
+
+    promised = {*getattr(import_module(name), "__all__", ()), *released_names(name)}
+
+    assert promised - listed_names(name) == {*aliases, *internal}
+
+
+def test_guides_and_examples_import_only_documented_names_from_public_modules():
+    files = [PROJECT / "README.md", *PROJECT.glob("docs/**/*.md"), *PROJECT.glob("examples/**/*.py")]
+    text = "\n".join(file.read_text(encoding="utf-8") for file in files)
+    statements = re.findall(r"^ *(from pyraft\S* import (?:\([^)]*\)|.*))", text, flags=re.MULTILINE)
+    listed = {module: listed_names(module) for module in PUBLIC_MODULES}
+
+    imports = {
+        (node.module, one.name) for node in ast.parse("\n".join(statements)).body for one in node.names
+    }
+
+    assert ("pyraft", "Raft") in imports
+    assert [
+        (module, name) for module, name in imports if module in listed and name not in listed[module]
+    ] == []
+
+
+def test_connection_options_are_described_once():
+    page = (REFERENCE / "cli.md").read_text(encoding="utf-8")
+
+    assert page.count("| `--token TOKEN`") == 1
 
 
 def test_every_setting_is_listed_with_its_default():
