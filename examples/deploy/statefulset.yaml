@@ -83,7 +83,7 @@ spec:
             matchLabels: {app: pyraft}
       containers:
         - name: pyraft
-          image: pyraft:0.1.0
+          image: pyraft:0.4.0
           command: [sh, -c]
           args:
             - |
