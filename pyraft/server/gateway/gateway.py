@@ -24,17 +24,19 @@ from ...errors import (
 )
 from ...fsm import FSM
 from ...futures import RaftFuture
+from ...log import Log
 from ...raft import Raft, RaftInternals
 from ...runtime import Runtime, ThreadRuntime
-from ...store import Sessions, Store
-from ...store.codec import pack, unpack
+from ...store import Sessions, Store, commands
+from ...store.codec import pack, read_answer, unpack
 from ...store.dispatch import (
     check_command_limits,
     is_store,
     required_version,
     store_of,
 )
-from ...store.versions import TYPED_CALLS
+from ...store.internals import NO_SESSION
+from ...store.versions import MAX_VERSION, TYPED_CALLS
 from .counters import RequestCounters
 from .forwarder import Forwarder
 from .futures import chain
@@ -66,7 +68,7 @@ from .reads import RefreshFuture, run_reads
 from .sessions import EXTENSION_BYTES, EncodedResults, OpenedSession, SessionHandler, pack_request
 from .survey import Features, describe_features
 from .tracing import Tracing
-from .versions import version_too_low
+from .versions import ClusterVersions, version_too_low
 
 _SHARED_RPC_SECONDS = 0.1
 """Seconds during which concurrent ``who`` calls share one RPC, because a member serves few RPCs at a time."""
@@ -179,6 +181,10 @@ class Gateway:
         """
         if ttl:
             self._check_sessions()
+        elif self._sole_store is not None and self.versions is not None and self.tracing is None:
+            future = self._apply_as_leader(self.versions, command, timeout)
+            if future is not None:
+                return future
         return self._propose(ApplyCommand(command, float(ttl) if ttl else None), timeout)
 
     def apply_to_store(self, command: bytes, timeout: float = 10.0, ttl: float = 0.0) -> RaftFuture[Any]:
@@ -191,6 +197,39 @@ class Gateway:
             return self.apply(command, timeout, ttl)
         self._check_sessions()
         return self._propose(StoreCommand(command, float(ttl)), timeout)
+
+    def _apply_as_leader(
+        self, versions: ClusterVersions, command: bytes, timeout: float
+    ) -> RaftFuture[Any] | None:
+        """Submit a ``Store`` command without building a proposal, or return None if it needs ``_propose``.
+
+        The log entry and every outcome are the same as with ``_propose``, which takes about half as much CPU
+        time again for a small write.
+        """
+        if type(command) is not bytes or not self._is_leader():
+            return None
+        if versions.current < MAX_VERSION and versions.admit([command], ()) is not None:
+            return None
+        deadline = self._runtime.now() + timeout
+        try:
+            commands.check_cost(command)
+            applied = self.raft.apply_log(Log(data=command, extensions=NO_SESSION), 0)
+        except RaftError:  # Nothing was submitted, and ``_propose`` reports why.
+            return None
+        future: RaftFuture[Any] = RaftFuture(self._runtime)
+        applied.add_done_callback(partial(self._on_applied, command, deadline, future))
+        return future
+
+    def _on_applied(self, command: bytes, deadline: float, future: RaftFuture[Any], applied: Any) -> None:
+        if applied.exception() is not None:
+            proposal = ApplyCommand(command)
+            pending = PendingProposal(proposal, encode_proposal(proposal), deadline, future)
+            self._finish_or_forward(pending, to_outcome(applied))
+            return
+        try:
+            future.try_set_result(read_answer(applied.result()))
+        except Exception as error:
+            future.try_set_exception(error)
 
     def open_session(self, ttl: float, timeout: float = 10.0) -> RaftFuture[OpenedSession]:
         """Open a session that expires when its client has sent nothing for ``ttl`` seconds.
