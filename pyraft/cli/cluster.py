@@ -72,8 +72,6 @@ EXIT_CODES = {
 }
 """The exit code for each HTTP status."""
 _MAY_BE_APPLIED = ". The request may have been applied"
-_NUMBER_ROUTES = "[?&]add=|^/v1/(queues|dead-letters)"
-"""Matches the writes that respond with a number instead of 204."""
 _RESOURCE_PREFIXES = ("/v1/keys/", "/v1/keys?key=", "/v1/members/")
 """Under these paths, 404 means that the key or member does not exist. Elsewhere it means an unknown route."""
 
@@ -84,6 +82,10 @@ def exit_code_for(status: int, codes: Mapping[int, int] = EXIT_CODES) -> int:
     An unlisted 5xx, such as a proxy's 524, leaves the outcome unknown.
     """
     return codes.get(status, UNKNOWN if status >= 500 else USAGE)
+
+
+def _is_no_content(response: HttpResponse) -> bool:
+    return response.status == 204
 
 
 class RejectedError(ExitError):
@@ -128,6 +130,7 @@ class ClusterClient:
         body: bytes = b"",
         headers: Mapping[str, str] | None = None,
         min_timeout: float = 0.0,
+        is_expected: Callable[[HttpResponse], bool] = _is_no_content,
     ) -> HttpResponse:
         """Send a request, with failover, and return the successful response.
 
@@ -136,6 +139,7 @@ class ClusterClient:
 
         Args:
             min_timeout: Seconds that a reachable server may take, even if less of ``--timeout`` remains.
+            is_expected: Returns whether a successful response to a write has the form that a server gives it.
 
         Raises:
             ExitError: The request was rejected, timed out, or has an unknown outcome.
@@ -146,7 +150,7 @@ class ClusterClient:
             request = HttpRequest(method, path, body, headers or {}, wants_receipt=is_write)
             response = self._send_with_timeout(endpoint, request, max(remaining, min_timeout))
             if is_write:
-                self._check_origin(endpoint, response, returns_number=bool(re.search(_NUMBER_ROUTES, path)))
+                self._check_origin(endpoint, response, is_expected)
             # A web server that is not pyraft responded. Treat it like a server that denies access.
             elif response.status == 200 and _is_html(response):
                 raise StatusError(
@@ -331,14 +335,18 @@ class ClusterClient:
             source = f"{endpoint}: " if response.is_denial else ""
             raise RejectedError(exit_code_for(response.status), source + error_text(response))
 
-    def _check_origin(self, endpoint: Endpoint, response: HttpResponse, returns_number: bool = False) -> None:
+    def _check_origin(
+        self,
+        endpoint: Endpoint,
+        response: HttpResponse,
+        is_expected: Callable[[HttpResponse], bool] = _is_no_content,
+    ) -> None:
         """Exit with UNKNOWN unless the response to a write comes from a server rather than a proxy.
 
         A proxy that forwarded the write and lost the response can return any status and any body.
         """
         if response.status < 300:
-            is_number = response.status == 200 and re.fullmatch(rb"-?\d{1,20}\n", response.body)
-            is_genuine = bool(is_number) if returns_number else response.status == 204
+            is_genuine = is_expected(response)
         else:
             is_genuine = response.has_receipt or self._is_from_old_server(endpoint, response)
         if not is_genuine:

@@ -7,14 +7,13 @@ from argparse import Namespace
 from typing import Any
 from urllib.parse import urlencode
 
-from ..client.http.transport import HttpResponse
+from ..client.http.transport import HttpRequest, HttpResponse
 from ..config import MAX_MESSAGE_BYTES
 from .cluster import ClusterClient, checked_text, is_safe_in_path, key_target
 from .exit_codes import NEGATIVE, SUCCESS, USAGE, ExitError
 from .output import confirm, print_bytes, print_json, print_out, print_streaming, print_table, printable
 
 _MAX_VALUE_CHARACTERS = 60
-_MIN_TTL = 0.1
 
 
 def get(options: Namespace) -> int:
@@ -49,18 +48,18 @@ def _get_by_prefix(client: ClusterClient, key: str, max_age: float) -> tuple[byt
 
 def put(options: Namespace) -> int:
     # Import late: only writes need msgpack and the store.
-    from ..store import commands, extensions
-    from .session import apply_once
+    from ..store import commands
+    from .session import apply_write
 
     value = read_value(options.value, "VALUE")
-    client, key, ttl, revision = ClusterClient(options), _checked_key(options), options.ttl, None
-    # The route for keys reports an invalid TTL.
-    if ttl is None or _MIN_TTL <= ttl <= extensions.LONGEST_TTL:
-        revision = apply_once(
-            client, lambda: commands.write({key: value}, expect=_expected(options), bound=bool(ttl)), ttl
-        )
-    if revision is None:
-        revision = _revision(client.request("PUT", key_target(key, ttl=ttl), value, _precondition(options)))
+    client, key, ttl = ClusterClient(options), _checked_key(options), options.ttl
+    revision = apply_write(
+        client,
+        lambda: commands.write({key: value}, expect=_expected(options), bound=bool(ttl)),
+        HttpRequest("PUT", key_target(key, ttl=ttl), value, _precondition(options)),
+        lambda response: _revision(response) if response.status == 204 else None,
+        ttl,
+    )
     if options.json:
         print_json({"key": key, "revision": revision})
     return SUCCESS
@@ -84,15 +83,18 @@ def read_value(text: str, argument: str) -> bytes:
 
 def delete(options: Namespace) -> int:
     from ..store import commands
-    from .session import apply_once
+    from .session import apply_write
 
     if options.prefix:
         return _delete_prefix(options)
     client, key = ClusterClient(options), _checked_key(options)
-    revision = apply_once(client, lambda: commands.write(deletes=[key], expect=_expected(options)))
-    if revision is None:
-        client.request("DELETE", key_target(key), headers=_precondition(options))
-    elif revision == 0:
+    existed = apply_write(
+        client,
+        lambda: commands.write(deletes=[key], expect=_expected(options)),
+        HttpRequest("DELETE", key_target(key), headers=_precondition(options)),
+        lambda response: True if response.status == 204 else None,
+    )
+    if not existed:
         raise _not_found(key)
     if options.json:
         print_json({"key": key, "deleted": True})
@@ -100,20 +102,20 @@ def delete(options: Namespace) -> int:
 
 
 def _delete_prefix(options: Namespace) -> int:
-    import json
-
     from ..store import commands
-    from .session import apply_once
+    from .session import apply_write
 
     client, prefix = ClusterClient(options), checked_text("the prefix", options.key)
     if options.expect is not None:
         raise ExitError(USAGE, "--expect applies to a single key, so it cannot be combined with --prefix")
     if not prefix:
         confirm(options, "The prefix is empty, so this deletes every key permanently.", "Delete all keys?")
-    count = apply_once(client, lambda: commands.delete_prefix(prefix, confirm=True))
-    if count is None:
-        response = client.request("DELETE", f"/v1/keys?{urlencode({'prefix': prefix, 'confirm': 'true'})}")
-        count = json.loads(response.body)["deleted"]
+    count = apply_write(
+        client,
+        lambda: commands.delete_prefix(prefix, confirm=True),
+        HttpRequest("DELETE", f"/v1/keys?{urlencode({'prefix': prefix, 'confirm': 'true'})}"),
+        _decode_deleted,
+    )
     if options.json:
         print_json({"prefix": prefix, "deleted": count})
     else:
@@ -121,16 +123,23 @@ def _delete_prefix(options: Namespace) -> int:
     return SUCCESS
 
 
-def add(options: Namespace) -> int:
-    from ..store import commands, extensions
-    from .session import apply_once
+def _decode_deleted(response: HttpResponse) -> int | None:
+    count = response.details.get("deleted")
+    return count if response.status == 200 and type(count) is int else None
 
-    client, key, ttl, number = ClusterClient(options), _checked_key(options), options.ttl, None
-    # The route for keys reports an invalid TTL.
-    if ttl is None or _MIN_TTL <= ttl <= extensions.LONGEST_TTL:
-        number = apply_once(client, lambda: commands.add(key, options.amount, bound=bool(ttl)), ttl)
-    if number is None:
-        number = int(client.request("POST", key_target(key, add=options.amount, ttl=ttl)).body)
+
+def add(options: Namespace) -> int:
+    from ..store import commands
+    from .session import apply_write, decode_number
+
+    client, key, ttl = ClusterClient(options), _checked_key(options), options.ttl
+    number = apply_write(
+        client,
+        lambda: commands.add(key, options.amount, bound=bool(ttl)),
+        HttpRequest("POST", key_target(key, add=options.amount, ttl=ttl)),
+        decode_number,
+        ttl,
+    )
     if options.json:
         print_json({"key": key, "value": number})
     else:

@@ -7,11 +7,12 @@ the request body rather than in the URL, which a proxy might rewrite.
 from __future__ import annotations
 
 import random
+import re
 from collections.abc import Callable
 from typing import Any
 
 from ..client.http.codec import decode_fields, decode_result
-from ..client.http.transport import Endpoint, HttpResponse
+from ..client.http.transport import Endpoint, HttpRequest, HttpResponse
 from ..errors import (
     CommandFailedError,
     CommandTooLargeError,
@@ -22,28 +23,63 @@ from ..errors import (
     StateFullError,
 )
 from ..store.codec import pack
+from ..store.extensions import LONGEST_TTL
 from ..store.formats.session_ttl import unique_ttl
 from .cluster import ClusterClient, RejectedError
 from .exit_codes import NEGATIVE, NOT_APPLIED, UNKNOWN, USAGE, ExitError
 
 _SESSION_SECONDS = 70.0
 """The session's TTL. It exceeds the longest ``--timeout``, so the session needs no keepalives."""
+_MIN_TTL = 0.1
 
 
-def apply_once(client: ClusterClient, encode: Callable[[], bytes], ttl: float | None = None) -> int | None:
-    """Apply a key-value store command exactly once, and return its result.
+def apply_write(
+    client: ClusterClient,
+    encode: Callable[[], bytes],
+    fallback: HttpRequest,
+    decode: Callable[[HttpResponse], int | None],
+    ttl: float | None = None,
+) -> int:
+    """Apply a key-value store command, in a session if possible, and return its result.
 
     Args:
         encode: Returns the encoded command.
+        fallback: The equivalent request, which is sent if the command cannot use a session.
+        decode: Returns the result in a successful response to ``fallback``, or None if no server would have sent
+            that response.
         ttl: Seconds after which the command's ephemeral keys expire.
+
+    Raises:
+        ExitError: The command is invalid, failed, timed out, or has an unknown outcome.
+    """
+    # The route of the fallback reports an invalid TTL.
+    result = _apply_once(client, encode, ttl) if ttl is None or _MIN_TTL <= ttl <= LONGEST_TTL else None
+    if result is None:
+        response = client.request(
+            fallback.method,
+            fallback.target,
+            fallback.body,
+            fallback.headers,
+            is_expected=lambda response: decode(response) is not None,
+        )
+        result = decode(response)
+    assert result is not None
+    return result
+
+
+def decode_number(response: HttpResponse) -> int | None:
+    """Return the number that makes up the body of ``response``, or None if it has another form."""
+    is_number = response.status == 200 and re.fullmatch(rb"-?\d{1,20}\n", response.body)
+    return int(response.body) if is_number else None
+
+
+def _apply_once(client: ClusterClient, encode: Callable[[], bytes], ttl: float | None) -> int | None:
+    """Apply a command exactly once, in a new session.
 
     Returns:
         The command's result, or None if the command was not sent because it cannot use a session. This happens
         if the state machine does not support sessions or is not a key-value store, if the session limit is
         reached, if access is denied, or if the command is too large.
-
-    Raises:
-        ExitError: The command is invalid, failed, timed out, or has an unknown outcome.
     """
     try:
         command = encode()

@@ -8,12 +8,13 @@ from functools import partial
 from typing import Any
 from urllib.parse import urlencode
 
+from ...client.http.transport import HttpRequest
 from ...store import QueueSize, commands
 from ..cluster import ClusterClient, checked_text
 from ..exit_codes import NEGATIVE, SUCCESS, USAGE, ExitError
 from ..keys import read_value, shorten
 from ..output import confirm, print_json, print_out, print_streaming, print_table
-from ..session import apply_once
+from ..session import apply_write, decode_number
 
 _SIZE_HEADERS = ("NAME", "READY", "DELAYED", "IN PROGRESS", "DEAD")
 
@@ -93,10 +94,7 @@ def _target(path: str, **parameters: object) -> str:
 def _apply(
     options: Namespace, encode: Callable[[], bytes], method: str, target: str, body: bytes = b""
 ) -> int:
-    """Apply a command exactly once. If it cannot use a session, send the equivalent HTTP request instead."""
-    client = ClusterClient(options)
-    result = apply_once(client, encode)
-    return int(client.request(method, target, body).body) if result is None else result
+    return apply_write(ClusterClient(options), encode, HttpRequest(method, target, body), decode_number)
 
 
 def _list(options: Namespace, path: str, field: str, **parameters: object) -> Iterator[_Row]:

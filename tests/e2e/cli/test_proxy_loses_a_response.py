@@ -19,6 +19,7 @@ WRITES = [
     ["put", "colour", "red", "--ttl", "60"],
     ["delete", "colour"],
     ["add", "hits"],
+    ["delete", "--prefix", "old/"],
     ["members", "add", "n2", "127.0.0.1:1", "--no-vote"],
     ["members", "remove", "n2"],
     ["members", "move", "n1", "127.0.0.1:1"],
