@@ -7,15 +7,16 @@ invalid command that reaches the log anyway changes nothing and fails with ``Bad
 The encoded verbs of ``enqueue``, ``acquire``, ``release`` and ``ack`` are "stock", "take", "back" and "done".
 A ``shelf`` is the name of a lock or queue, and a ticket identifies one ``acquire`` request.
 
-A new verb needs a cluster version in ``VERB_VERSIONS``, and an existing verb must not get new fields. Otherwise
+A new verb needs a new cluster version in its definition, and an existing verb must not get new fields. Otherwise
 the servers that reject a command would diverge from those that apply it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from math import ceil
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..config import MAX_MESSAGE_BYTES
 from ..errors import CommandTooLargeError, ConfigError
@@ -30,27 +31,12 @@ MOST_NOTE_BYTES = 1024
 MOST_KEYS = 10_000
 MOST_SLOTS = 1_000_000
 LARGEST_NUMBER = (1 << 63) - 1
-_NAME = "the name of a lock or queue"
 _SMALL_BYTES = 4096  # Commands up to this size are decoded without a scan; see check_cost.
 
 MAX_ERROR_LENGTH = 2000
 """The maximum length of the error that a dead letter keeps, in characters."""
 MAX_DELAY = 366 * 86_400
 """The maximum delay of a queue item, in seconds."""
-
-VERB_VERSIONS = {
-    "replace": KEY_LIFETIMES,
-    **dict.fromkeys(
-        ("put_item", "take_item", "fail", "withdraw", "purge", "requeue_dead", "purge_dead", "elapsed"),
-        QUEUE_OPTIONS,
-    ),
-    **dict.fromkeys(("add_bound", "delete_prefix", "ttl_elapsed"), KEY_OPTIONS),
-    **dict.fromkeys(("take_job", "received", "retry"), QUEUE_RETRIES),
-}
-"""The cluster version that each verb requires, if it is above 1."""
-_PREFIX_VERSIONS = {pack(VERSION) + pack(verb): version for verb, version in VERB_VERSIONS.items()}
-_PREFIXES = tuple(_PREFIX_VERSIONS)
-_LIMIT_PREFIXES = tuple(pack(VERSION) + pack(verb) for verb in ("put_item", "take_item"))
 
 
 def write(
@@ -277,14 +263,16 @@ def check(data: bytes) -> None:
 
 def required_version(data: bytes) -> int:
     """Return the cluster version that an encoded command requires, without decoding it."""
-    if not data.startswith(_PREFIXES, 1):  # The first byte is the header of the array.
-        return INITIAL_VERSION
-    return next(version for prefix, version in _PREFIX_VERSIONS.items() if data.startswith(prefix, 1))
+    return _find_verb(data).version if data.startswith(_PREFIXES, 1) else INITIAL_VERSION
 
 
 def _preferred_version(data: bytes) -> int:
     """Return the cluster version at which a command works best. Limits on attempts benefit from receipts."""
-    return QUEUE_RETRIES if data.startswith(_LIMIT_PREFIXES, 1) else INITIAL_VERSION
+    return _find_verb(data).preferred if data.startswith(_PREFIXES, 1) else INITIAL_VERSION
+
+
+def _find_verb(data: bytes) -> _Verb:
+    return next(verb for prefix, verb in _LATER_VERBS.items() if data.startswith(prefix, 1))
 
 
 def check_cost(data: bytes) -> None:
@@ -386,106 +374,105 @@ def _check_replace(command: list[Any]) -> None:
     _check_number("revision", command[4], 1)
 
 
-def _check_add(command: list[Any]) -> None:
-    _expect_fields(command, 4)
-    check_key("key", command[2])
-    _check_number("amount", command[3], -LARGEST_NUMBER)
+def _check_prefix(prefix: Any) -> None:
+    if prefix != "":
+        check_key("prefix", prefix)
 
 
-def _check_delete_prefix(command: list[Any]) -> None:
-    _expect_fields(command, 3)
-    if command[2] != "":
-        check_key("prefix", command[2])
+def _check_item(item: Any) -> None:
+    _check_size(_checked_length("item", item))
 
 
-def _check_enqueue(command: list[Any]) -> None:
-    _expect_fields(command, 4)
-    check_key(_NAME, command[2])
-    _check_size(_checked_length("item", command[3]))
+def _check_note(note: Any) -> None:
+    if _checked_length("note", note) > MOST_NOTE_BYTES:
+        raise ConfigError(f"note must be at most {MOST_NOTE_BYTES} bytes, got {len(note)}")
 
 
-def _check_acquire(command: list[Any]) -> None:
-    _expect_fields(command, 5)
-    check_key(_NAME, command[2])
-    _check_number("slots", command[3], 0, MOST_SLOTS)
-    if _checked_length("note", command[4]) > MOST_NOTE_BYTES:
-        raise ConfigError(f"note must be at most {MOST_NOTE_BYTES} bytes, got {len(command[4])}")
-
-
-def _check_ticket(command: list[Any]) -> None:
-    _expect_fields(command, 4)
-    check_key(_NAME, command[2])
-    _check_number("ticket", command[3], 1)
-
-
-def _check_put_item(command: list[Any]) -> None:
-    _expect_fields(command, 7)
-    _check_enqueue(command[:4])
-    _check_number("the delay in milliseconds", command[4], 0, MAX_DELAY * 1000)
-    _check_number("max_attempts", command[5], 0)
-    _check_number("max_size", command[6], 0)
-
-
-def _check_queue_and_number(command: list[Any]) -> None:
-    _expect_fields(command, 4)
-    check_key(_NAME, command[2])
-    _check_number(f"the argument of {command[1]}", command[3], 0)
-
-
-def _check_fail(command: list[Any]) -> None:
-    _expect_fields(command, 5)
-    _check_ticket(command[:4])
-    if type(command[4]) is not str or len(command[4]) > MAX_ERROR_LENGTH:
+def _check_error(error: Any) -> None:
+    if type(error) is not str or len(error) > MAX_ERROR_LENGTH:
         raise ConfigError(f"error must be a str of at most {MAX_ERROR_LENGTH} characters")
 
 
-def _check_take_job(command: list[Any]) -> None:
-    _expect_fields(command, 5)
-    _check_queue_and_number(command[:4])
-    if command[4] is not None:
-        _check_number("the backoff in milliseconds", command[4], 0, MAX_DELAY * 1000)
+def _check_backoff(backoff: Any) -> None:
+    if backoff is not None:
+        _check_number("the backoff in milliseconds", backoff, 0, MAX_DELAY * 1000)
 
 
-def _check_retry(command: list[Any]) -> None:
-    _expect_fields(command, 6)
-    _check_fail(command[:5])
-    _check_number("the delay in milliseconds", command[5], 0, MAX_DELAY * 1000)
+def _number(name: str, minimum: int = 0, maximum: int = LARGEST_NUMBER) -> Callable[[Any], None]:
+    """Return the check of an integer field."""
+    return lambda value: _check_number(name, value, minimum, maximum)
 
 
-def _check_purge(command: list[Any]) -> None:
-    _expect_fields(command, 3)
-    check_key(_NAME, command[2])
+def _fields(*checks: Callable[[Any], None]) -> Callable[[list[Any]], None]:
+    """Return the check of a command that has one field for each of ``checks``."""
+    positions, length = tuple(enumerate(checks, 2)), len(checks) + 2
+
+    def check_command(command: list[Any]) -> None:
+        _expect_fields(command, length)
+        for position, check_field in positions:
+            check_field(command[position])
+
+    return check_command
 
 
-def _check_report(command: list[Any]) -> None:
-    _expect_fields(command, 4)
-    _check_number("the previous report", command[2], 0)
-    _check_number("the elapsed milliseconds", command[3], 0, MAX_DELAY * 1000)
+class _Verb(NamedTuple):
+    """The definition of a verb.
+
+    Attributes:
+        version: The cluster version that the verb requires.
+        check: Raises an error unless the fields of a decoded command are valid.
+        preferred: A higher cluster version at which the verb works better, if there is one.
+    """
+
+    version: int
+    check: Callable[[list[Any]], None]
+    preferred: int = INITIAL_VERSION
 
 
-_CHECKS: dict[str, Callable[[list[Any]], None]] = {
-    "write": _check_write,
-    "add": _check_add,
-    "stock": _check_enqueue,
-    "take": _check_acquire,
-    "back": _check_ticket,
-    "done": _check_ticket,
-    "replace": _check_replace,
-    "put_item": _check_put_item,
-    "take_item": _check_queue_and_number,
-    "fail": _check_fail,
-    "withdraw": _check_ticket,
-    "purge": _check_purge,
-    "requeue_dead": _check_queue_and_number,
-    "purge_dead": _check_queue_and_number,
-    "elapsed": _check_report,
-    "add_bound": _check_add,
-    "delete_prefix": _check_delete_prefix,
-    "ttl_elapsed": _check_report,
-    "take_job": _check_take_job,
-    "received": _check_ticket,
-    "retry": _check_retry,
+_KEY = partial(check_key, "key")
+_NAME = partial(check_key, "the name of a lock or queue")
+_AMOUNT = _number("amount", -LARGEST_NUMBER)
+_TICKET = _number("ticket", 1)
+_DELAY = _number("the delay in milliseconds", 0, MAX_DELAY * 1000)
+_REPORT = _number("the previous report")
+_ELAPSED = _number("the elapsed milliseconds", 0, MAX_DELAY * 1000)
+
+_VERBS = {
+    "write": _Verb(INITIAL_VERSION, _check_write),
+    "add": _Verb(INITIAL_VERSION, _fields(_KEY, _AMOUNT)),
+    "stock": _Verb(INITIAL_VERSION, _fields(_NAME, _check_item)),
+    "take": _Verb(INITIAL_VERSION, _fields(_NAME, _number("slots", 0, MOST_SLOTS), _check_note)),
+    "back": _Verb(INITIAL_VERSION, _fields(_NAME, _TICKET)),
+    "done": _Verb(INITIAL_VERSION, _fields(_NAME, _TICKET)),
+    "replace": _Verb(KEY_LIFETIMES, _check_replace),
+    "put_item": _Verb(
+        QUEUE_OPTIONS,
+        _fields(_NAME, _check_item, _DELAY, _number("max_attempts"), _number("max_size")),
+        preferred=QUEUE_RETRIES,
+    ),
+    "take_item": _Verb(
+        QUEUE_OPTIONS, _fields(_NAME, _number("the argument of take_item")), preferred=QUEUE_RETRIES
+    ),
+    "fail": _Verb(QUEUE_OPTIONS, _fields(_NAME, _TICKET, _check_error)),
+    "withdraw": _Verb(QUEUE_OPTIONS, _fields(_NAME, _TICKET)),
+    "purge": _Verb(QUEUE_OPTIONS, _fields(_NAME)),
+    "requeue_dead": _Verb(QUEUE_OPTIONS, _fields(_NAME, _number("the argument of requeue_dead"))),
+    "purge_dead": _Verb(QUEUE_OPTIONS, _fields(_NAME, _number("the argument of purge_dead"))),
+    "elapsed": _Verb(QUEUE_OPTIONS, _fields(_REPORT, _ELAPSED)),
+    "add_bound": _Verb(KEY_OPTIONS, _fields(_KEY, _AMOUNT)),
+    "delete_prefix": _Verb(KEY_OPTIONS, _fields(_check_prefix)),
+    "ttl_elapsed": _Verb(KEY_OPTIONS, _fields(_REPORT, _ELAPSED)),
+    "take_job": _Verb(QUEUE_RETRIES, _fields(_NAME, _number("the argument of take_job"), _check_backoff)),
+    "received": _Verb(QUEUE_RETRIES, _fields(_NAME, _TICKET)),
+    "retry": _Verb(QUEUE_RETRIES, _fields(_NAME, _TICKET, _check_error, _DELAY)),
 }
+
+VERB_VERSIONS = {name: verb.version for name, verb in _VERBS.items() if verb.version > INITIAL_VERSION}
+"""The cluster version that each verb requires, if it is above 1."""
+_CHECKS = {name: verb.check for name, verb in _VERBS.items()}
+_LATER_VERBS = {pack(VERSION) + pack(name): _VERBS[name] for name in VERB_VERSIONS}
+"""The verbs above version 1, by the bytes that follow the one-byte header of a command's array."""
+_PREFIXES = tuple(_LATER_VERBS)
 
 
 def _expect_fields(command: list[Any], count: int) -> None:
