@@ -20,7 +20,7 @@ class SeatTakenError(Exception):
     pass
 
 
-class BoxOffice(Replicated):
+class BoxOffice(Replicated, types=[SeatTakenError]):
     def __init__(self) -> None:
         self.tickets: dict[int, Ticket] = {}
 

@@ -50,6 +50,11 @@ def annotated_names(kind: type) -> set[str]:
     return set(annotations_of(kind))
 
 
+def is_library(module: str) -> bool:
+    """Return whether the module of this name belongs to the standard library or to pyraft."""
+    return module.partition(".")[0] in _LIBRARIES
+
+
 def referenced_classes(members: Iterable[object]) -> Iterator[type]:
     """Yield the classes among the ``referenced_objects``."""
     return (item for item in referenced_objects(members) if isinstance(item, type))
@@ -125,7 +130,7 @@ def _reachable(members: Iterable[object]) -> Iterator[tuple[object, dict[str, An
             inner = [*item.co_consts, *(value for value in called if isinstance(value, FunctionType))]
         elif isinstance(item, FunctionType):
             scope = item.__globals__
-            if str(scope.get("__name__")).partition(".")[0] not in _LIBRARIES:
+            if not is_library(str(scope.get("__name__"))):
                 inner.append(item.__code__)
             for cell in item.__closure__ or ():
                 with suppress(ValueError):  # The cell is empty.

@@ -135,8 +135,9 @@ class Replicated(FSM):
 
     Arguments, results and attributes may be None, bool, int, float, str, bytes, list, dict, tuple, set,
     ``datetime``, ``date``, ``time``, ``timedelta``, ``Decimal`` and ``UUID``. They may also be the dataclasses,
-    enums, named tuples and pydantic models that the class names in its annotations or methods. Other values
-    raise ConfigError.
+    enums, named tuples and pydantic models that the class declares in ``types``, in the signature of a command or
+    query, or in an annotation in its body. A type or exception that only the code of a method names may be found
+    too, but the server then logs a warning with the declaration to add. Other values raise ConfigError.
 
     The class statement accepts these keyword arguments:
 
@@ -329,6 +330,7 @@ class Replicated(FSM):
             if bookkeeping.previous is not None:
                 bookkeeping.older = _holder(bookkeeping.previous)
             bookkeeping.state = attributes
+            schema.warn_of_undeclared_types()
         return bookkeeping.state
 
 

@@ -1,14 +1,15 @@
 """Find the types that a ``Replicated`` class uses, and hold what its class statement declares.
 
-The types come from the application's own code: the ``types`` argument, annotations, and the classes that the
-methods refer to. The last source covers ``self.orders: dict[str, Order] = {}``, whose annotation Python discards,
-and the exceptions that commands raise.
+The supported sources are the ``types`` argument, the signatures of commands and queries, and the class body with
+its annotations. Released classes also rely on a search for the classes that their methods' code refers to. Its
+result depends on how the code spells a name, so it is only a fallback that logs a warning. Do not extend it.
 """
 
 from __future__ import annotations
 
 import ast
 import inspect
+import logging
 import re
 import sys
 import typing
@@ -20,7 +21,13 @@ from types import ModuleType
 from typing import Any
 
 from ...errors import ConfigError
-from ...runtime.introspection import annotations_of, referenced_classes, referenced_objects, signature
+from ...runtime.introspection import (
+    annotations_of,
+    is_library,
+    referenced_classes,
+    referenced_objects,
+    signature,
+)
 from .context import command_context
 from .values import (
     TypeCodec,
@@ -33,7 +40,11 @@ from .values import (
     is_standard_type,
 )
 
+_log = logging.getLogger(__name__)
+
 Types = Iterable[type | TypeCodec[Any]] | Mapping[str, type | TypeCodec[Any]]
+_Search = Callable[[Iterable[object]], Iterable[type]]
+"""A function that finds classes, given the members of a class."""
 
 _DOTTED_NAME = re.compile(r"[^\W\d][\w.]*")
 
@@ -61,6 +72,7 @@ class Schema:
         self.commands: list[Callable[..., Any]] = []
         self._registered: list[tuple[str | None, type | TypeCodec[Any]]] = [*base._registered] if base else []
         self._scope: dict[str, Any] = {**(base._scope if base else {}), **(scope or {})}
+        self._is_checked = False
 
     def register(self, types: Types) -> None:
         """Add the ``types`` argument of the class statement."""
@@ -137,8 +149,30 @@ class Schema:
         # stay in ``types``, because a snapshot may contain them.
         return self._find_types(ignored=("__annotate__", "__annotate_func__"))
 
-    def _find_types(self, ignored: tuple[str, ...]) -> TypeTable:
-        table = TypeTable(self.cls.__name__)
+    def warn_of_undeclared_types(self) -> None:
+        """Log the types that only the search of the code has found, once for each class."""
+        if self._is_checked:
+            return
+        self._is_checked = True
+        known = self.types.names.keys()
+        undeclared = [
+            kind
+            for kind in known - self._find_types((), _classes_among).names.keys()
+            if (is_model_type(kind) or not is_library(kind.__module__))
+            # Declaring an old type that a migration reads could add a second class under a name that is taken.
+            and known >= {*self._reachable_types([kind], (), referenced_classes)}
+        ]
+        if undeclared:
+            _log.warning(
+                "%s does not declare %s, which pyraft found only in the code of its methods. After a change to that "
+                "code, stored values may be unreadable, and exceptions may lose their class. To prevent that, %s",
+                self.cls.__name__,
+                ", ".join(sorted(f"{kind.__module__}.{default_name(kind)}" for kind in undeclared)),
+                self.types.declaration_advice(sorted(map(default_name, undeclared))),
+            )
+
+    def _find_types(self, ignored: tuple[str, ...], search: _Search = referenced_classes) -> TypeTable:
+        table = TypeTable(self.cls.__name__, self.is_declared)
         for name, item in self._registered:
             if isinstance(item, TypeCodec):
                 table.codecs.setdefault(item.cls, item)
@@ -148,21 +182,23 @@ class Schema:
         pending = [
             *table.names,
             *self._attribute_types(self.cls),
-            *referenced_classes(members + self.methods),
+            *search(members + self.methods),
             *filter(is_record_type, map(type, members)),
         ]
         pending += [kind for method in self.methods for kind in self._signature_types(method)]
-        for kind in self._reachable_types(pending, ignored):
+        for kind in self._reachable_types(pending, ignored, search):
             table.add(kind)
         # A migration may name the old class of a type that has kept its name. Only the new class is stored.
         taken = set(table.names.values())
         migrations = [member for name, member in named if name == "migrate"]
-        for kind in self._reachable_types([*referenced_classes(migrations)], ignored):
+        for kind in self._reachable_types([*search(migrations)], ignored, search):
             if default_name(kind) not in taken:
                 table.add(kind)
         return table
 
-    def _reachable_types(self, pending: list[type], ignored: tuple[str, ...]) -> Iterator[type]:
+    def _reachable_types(
+        self, pending: list[type], ignored: tuple[str, ...], search: _Search
+    ) -> Iterator[type]:
         """Yield the application's types in ``pending``, and those that their fields and methods name."""
         seen: set[type] = set()
         while pending:
@@ -175,9 +211,7 @@ class Schema:
                 pending += self._attribute_types(kind)
                 if not is_pydantic(kind):
                     # @dataclass(slots=True) creates a second class, whose methods still refer to the first.
-                    named = referenced_classes(
-                        item for name, item in vars(kind).items() if name not in ignored
-                    )
+                    named = search(item for name, item in vars(kind).items() if name not in ignored)
                     pending += [other for other in named if repr(other) != repr(kind)]
 
     @cached_property
@@ -248,6 +282,10 @@ class Schema:
                 elif type(hint).__module__.startswith("typing"):  # A NewType, a type alias or a TypeVar.
                     inner = [_resolved(hint, name) for name in ("__supertype__", "__value__", "__bound__")]
             yield from self._classes_in(inner, scope, seen)
+
+
+def _classes_among(members: Iterable[object]) -> Iterator[type]:
+    return (member for member in members if isinstance(member, type))
 
 
 def _parametrized_models(hint: str, scope: Mapping[str, Any]) -> Iterator[type]:

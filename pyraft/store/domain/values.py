@@ -72,9 +72,15 @@ class TypeCodec(Generic[T]):
 class TypeTable:
     """The application's types, by the names under which they are stored."""
 
-    def __init__(self, owner: str) -> None:
-        """Create an empty table. ``owner`` is the name of the ``Replicated`` class, for error messages."""
+    def __init__(self, owner: str, is_declared: bool = False) -> None:
+        """Create an empty table. The arguments describe the ``Replicated`` class, for messages.
+
+        Args:
+            owner: The name of the class.
+            is_declared: As in ``Schema``.
+        """
         self.owner = owner
+        self._is_declared = is_declared
         self.names: dict[type, str] = {}
         self.codecs: dict[type, TypeCodec[Any]] = {}
         self._types: dict[str, list[type]] = {}
@@ -95,7 +101,23 @@ class TypeTable:
                 f"{self.owner} uses several types named {name}. Give them different names with "
                 f"class {self.owner}(Replicated, types={{'Name': cls}})"
             )
-        raise UnknownTypeError(f"{self.owner} has no type named {name[:200]!r}")
+        raise UnknownTypeError(
+            f"{self.owner} has no type named {name[:200]!r}. If the application defines that type, "
+            f"{self.declaration_advice([name[:200]])}"
+        )
+
+    def declaration_advice(self, names: list[str]) -> str:
+        """Return how to declare the types ``names`` without changing the outcome of any log entry."""
+        listed = ", ".join(names)
+        advice = f"add types=[{listed}] to the class statement of {self.owner}"
+        if self._is_declared:
+            return f"{advice}, keeping any types that it already lists"
+        # With its first class argument, a class lets a plain call assign a domain value to an attribute. An entry
+        # that has failed on the other members would then succeed on this one.
+        return (
+            f"{advice} if it has no data yet. Otherwise add the method `@query def stored_types(self) -> "
+            f"tuple[{listed}]: ...`, because types= also changes how calls are encoded and applied"
+        )
 
     def name_of(self, kind: type) -> str:
         """Return the stored name of ``kind``, or raise UnknownTypeError."""
