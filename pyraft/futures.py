@@ -13,16 +13,15 @@ publishes its own change before it checks for the other thread's.
 from __future__ import annotations
 
 import logging
-import sys
 import warnings
 from collections import deque
 from collections.abc import Callable, Generator
 from concurrent.futures import Future, InvalidStateError
+from numbers import Number
 from typing import TYPE_CHECKING, Any, BinaryIO, NoReturn, TypeVar
 from weakref import ref
 
 from .errors import WouldDeadlockError
-from .runtime.call_sites import CallSite, is_mistaken_for_result
 from .runtime.threads import Runtime, Task, checked_timeout, new_condition
 from .runtime.waiters import new_loop_waiter
 
@@ -51,8 +50,8 @@ class RaftFuture(Future[T]):
     wait for another pyraft future.
 
     A future is not its result. Iterating over it, indexing it or entering it raises ``TypeError``. It is always
-    true and equal only to itself; testing or comparing it issues a ``RuntimeWarning`` if the calling code
-    obtained the future and never uses it as one.
+    true and equal only to itself, so testing its truth, or comparing it with a number, ``str`` or ``bytes``,
+    issues a ``RuntimeWarning``. To check whether a variable holds a future, use ``is not None``.
     """
 
     # These slots are all that a future needs until it has a waiter or a callback. Everything else lives in
@@ -60,7 +59,6 @@ class RaftFuture(Future[T]):
     # work.
     __slots__ = ("_exception", "_is_done", "_is_watched", "_result", "_runtime", "_unclaimed")
     _is_command = False
-    _origin: CallSite | None = None
     _result: Any
 
     def __init__(self, runtime: Runtime) -> None:
@@ -139,8 +137,9 @@ class RaftFuture(Future[T]):
 
     # Guards against using the future in place of its result
 
-    def _report_mistake(self, text: str) -> None:
-        warnings.warn(f"{text}, because {NOT_THE_RESULT}", RuntimeWarning, stacklevel=3)
+    def _describe_mistake(self, effect: str) -> str:
+        """Return the warning for a test or comparison of this future."""
+        return f"{effect}, because {NOT_THE_RESULT}. To check whether there is a future, use 'is not None'"
 
     def _reject_use(self, *arguments: object) -> NoReturn:
         raise TypeError(NOT_THE_RESULT)
@@ -148,13 +147,16 @@ class RaftFuture(Future[T]):
     if not TYPE_CHECKING:  # type checkers must keep rejecting these operations
 
         def __bool__(self) -> bool:
-            if is_mistaken_for_result(sys._getframe().f_back, self._origin):
-                self._report_mistake("the condition is always true")
+            warnings.warn(
+                self._describe_mistake("the condition is always true"), RuntimeWarning, stacklevel=2
+            )
             return True
 
         def __eq__(self, other: object) -> bool:
-            if not isinstance(other, Future) and is_mistaken_for_result(sys._getframe().f_back, self._origin):
-                self._report_mistake("the operands are never equal")
+            if not isinstance(other, Future) and isinstance(other, Number | str | bytes):
+                warnings.warn(
+                    self._describe_mistake("the operands are never equal"), RuntimeWarning, stacklevel=2
+                )
             return NotImplemented
 
         __hash__ = Future.__hash__

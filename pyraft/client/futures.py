@@ -10,7 +10,6 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from ..futures import NOT_THE_RESULT, RaftFuture
-from ..runtime.call_sites import find_call_site
 
 if TYPE_CHECKING:
     from ..runtime import Runtime, Task
@@ -36,7 +35,6 @@ class ClientFuture(RaftFuture[T]):
         self._callback_worker = callback_worker
         self._description = description
         self._is_retrieved = False
-        self._origin = find_call_site()
 
     if not TYPE_CHECKING:  # A type checker would otherwise accept any name.
 

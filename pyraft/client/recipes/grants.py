@@ -16,11 +16,12 @@ from contextlib import suppress
 from functools import partial
 from itertools import islice
 from math import inf
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from weakref import ref
 
 from ...errors import LockLostError, NotAppliedError, OutcomeUnknownError, RaftError, SessionEndedError
 from ...futures import NOT_THE_RESULT, RaftFuture
+from ...runtime.call_sites import CallSite, find_call_site, is_direct_test
 from ...store import commands
 from ..futures import ClientFuture, run_safely
 from ..http.events import EventStream
@@ -210,7 +211,9 @@ class GrantTracker:
 
     def new_future(self, description: str) -> AcquireFuture[Any]:
         """Return a future for a grant. ``description`` names the operation in log messages."""
-        return AcquireFuture(self.context.runtime, self.context.callbacks, description)
+        future: AcquireFuture[Any] = AcquireFuture(self.context.runtime, self.context.callbacks, description)
+        future._origin = find_call_site()
+        return future
 
     def acquire(
         self,
@@ -665,7 +668,6 @@ class Hold:
         self._client = client
         self.token = lent.token
         self.lost: RaftFuture[None] = loans.context.new_future("lost")
-        self.lost._origin = None  # No call returns this future, so ``if hold.lost:`` is recognized by name.
         self.is_gone = False
         self._tracker = loans
         self._name = shelf
@@ -812,6 +814,7 @@ class AcquireFuture(ClientFuture[T]):
     """
 
     request: GrantRequest
+    _origin: CallSite | None = None
     _is_claimed = False
     _is_abandoned = False
     _is_used = False
@@ -829,10 +832,13 @@ class AcquireFuture(ClientFuture[T]):
         self.request.pin(self)
         super().add_done_callback(fn)
 
-    def _report_mistake(self, text: str) -> NoReturn:
-        """Raise instead of warning, because the caller is about to run without the lock or the item."""
-        self.abandon()
-        raise TypeError(f"{self._description}: {text}, because {NOT_THE_RESULT}. {_BLOCKING_HINT}")
+    def _describe_mistake(self, effect: str) -> str:
+        """Return the warning, or raise TypeError if the caller is certain to run without the lock or the item."""
+        if is_direct_test(self._origin, find_call_site()):
+            self.abandon()
+            raise TypeError(f"{self._description}: {effect}, because {NOT_THE_RESULT}. {_BLOCKING_HINT}")
+        # Leave out the lock's name: Python remembers each distinct warning for the life of the process.
+        return f"{super()._describe_mistake(effect)}. {_BLOCKING_HINT}"
 
     def result(self, timeout: float | None = None) -> T:
         value = super().result(timeout)

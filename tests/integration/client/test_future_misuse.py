@@ -41,8 +41,17 @@ def run(request, names):
     [
         ("if lock.acquire(timeout=1): 1 / 0", TypeError),
         ("if lock.acquire(\n    timeout=1,\n): 1 / 0", TypeError),
-        ("acquired = lock.acquire(timeout=1)\nif acquired: 1 / 0\nif not acquired: pass", TypeError),
-        ("while job := client.queue('jobs').take(0): job.item", TypeError),
+        ("if not lock.acquire(): 1 / 0", TypeError),
+        ("lock.acquire(*[1]) and 1 / 0", TypeError),
+        ("failed = not lock.acquire()", TypeError),
+        ("if lock.acquire() == True: 1 / 0", TypeError),
+        pytest.param("if lock.acquire():" + " 1 / 0;" * 200, TypeError, id="long jump"),
+        ("while client.queue('jobs').take(0): 1 / 0", TypeError),
+        ("future = raft.barrier()\nif future: future.result()", RuntimeWarning),
+        ("all([client.get('key')])", RuntimeWarning),
+        ("client.get('key') == b'1'", RuntimeWarning),
+        ("'1' != raft.barrier()", RuntimeWarning),
+        ("raft.barrier() == 1.5", RuntimeWarning),
         ("if client.get('missing'): 1 / 0", RuntimeWarning),
         ("if not client.delete('missing'): 1 / 0", RuntimeWarning),
         ("entry = client.get('missing')\nprint(entry.value if entry else None)", RuntimeWarning),
@@ -71,20 +80,41 @@ def test_future_used_as_its_result_is_reported(run, code, error):
 @pytest.mark.parametrize(
     "code",
     [
-        "future = lock.acquire()\nif future: future.result().release()",
-        "future = raft.barrier()\nif future: future.result()",
-        "last = None\nfor _ in range(2):\n    last = client.put('key', b'1')\n    assert last",
-        "pending = {'key': client.get('key')}\nassert pending.get('key') and all(pending.values())",
-        "pending = {'key': raft.barrier()}\nassert pending.get('key')",
-        "def finish(future): return future and future.result()\nassert finish(client.get('key'))",
-        "future = client.get('key')\ndef finish(): future.result()\nif future: finish()",
-        "future = client.get('key')\nassert future != None and future in [None, 1, future]\n"
+        "ok = lock.acquire()\nif ok: pass",
+        "ok = None\nok = lock.acquire()\nrepr(ok)\nif not ok: pass",
+        "if ok := lock.acquire(): pass",
+        "def attempt(): return lock.acquire()\nok = attempt()\nbool(ok)",
+        "held = [lock.acquire()]\nok = held[0] and held[0]",
+    ],
+)
+def test_stored_acquire_warns_when_tested_and_remains_usable(names, code):
+    scope = {**names, "__name__": "application"}
+    with pytest.warns(RuntimeWarning, match=r"\.result\(\).*is not None.*blocking\(\)") as caught:
+        exec(code, scope)
+    assert [warning.filename for warning in caught] == ["<string>"]
+    scope["ok"].result().release()
+
+
+def test_warning_is_an_error_in_this_test_suite(names):
+    with pytest.raises(RuntimeWarning):
+        bool(names["raft"].barrier())
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "future = lock.acquire()\nif future is not None: future.result().release()",
+        "future = client.get('key')\nassert future != None and future in [None, raft.barrier(), future]\n"
+        "assert future not in {1, 'key', b'1'}\n"
         "assert {future: 1}[future] and future in {future} and future != client.get('key')",
         "from collections.abc import Iterable\nassert not isinstance(client.get('key'), Iterable)",
         "assert not hasattr(client.get('key'), 'value')",
-        "import asyncio\nasync def main():\n    future = client.get('key')\n    if future: await future\n"
+        "import asyncio\nasync def main():\n    future = client.get('key')\n    await asyncio.wait_for(future, 60)\n"
         "    await asyncio.gather(client.get('key'), asyncio.wrap_future(client.get('key')))\n"
-        "asyncio.run(main())",
+        "    await asyncio.wait([asyncio.ensure_future(raft.barrier()), asyncio.shield(raft.barrier())])\n"
+        "    for done in asyncio.as_completed([client.get('key'), raft.barrier()]): await done\n"
+        "asyncio.run(main(), debug=True)",
+        "from concurrent.futures import wait\nwait([client.get('key'), raft.barrier()])",
         "from concurrent.futures import as_completed\n"
         "for future in as_completed([lock.acquire(), lock.acquire()]): future.result().release()",
     ],
