@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import textwrap
 from dataclasses import replace
 
 import pytest
 
 from tests.mutation.simulated.catalogue import MUTANTS
 from tests.mutation.simulated.mutant import Mutant
-from tests.mutation.simulated.planting import DoesNotFitError, mutated_files
+from tests.mutation.simulated.planting import DoesNotFitError, mutated_files, replace_code
 from tests.mutation.simulated.run import QUICK_SEED, Runner, report
 from tests.mutation.simulated.staleness import reference_error, stale_references
 
@@ -100,6 +101,26 @@ def test_a_mutant_that_dies_of_a_stale_reference_is_reported_as_broken(capsys):
     for error, record in runner.records.items():
         assert (record.caught, record.tried) == (None, QUICK_SEED + 1)
         assert f"BROKEN: {error}: {error}" in output
+
+
+def test_a_mutant_that_changes_only_comments_is_stale():
+    assert stale_references(with_code("# a comment")) == ["no change to the code of core/state/node_state.py"]
+
+
+@pytest.mark.parametrize("depth", [0, 4, 12])
+@pytest.mark.parametrize("start", ["    if a:", "a:"], ids=["whole line", "within a line"])
+def test_edit_follows_a_block_that_has_moved_and_has_other_comments(start, depth):
+    text = textwrap.indent("if a:  # new\n\n    # also new\n    b()\nc()\n", " " * depth)
+
+    mutated = replace_code(text, f"{start}\n        b()  # old\n", f"{start}\n        pass\n    b()\n")
+
+    assert mutated == textwrap.indent("if a:\n    pass\nb()\nc()\n", " " * depth)
+
+
+@pytest.mark.parametrize("before", ["    b()\n    c()\n", "d()", "    # d()\n", "    a:\n"])
+def test_edit_matches_neither_other_nesting_nor_comments_nor_the_end_of_a_line(before):
+    with pytest.raises(DoesNotFitError):
+        replace_code("if a:\n    b()\nc()\n# d()\n", before, "")
 
 
 def test_edit_must_match_exactly_once():

@@ -172,8 +172,8 @@ LOG_STORE = Suite(
         (
             "creation-marker-not-removed",
             "logstore/_lmdb/directory.py",
-            "            (self.path / CREATING).unlink(missing_ok=True)  # A crash may have left it behind.",
-            "            pass  # A crash may have left it behind.",
+            "            sync_directory(self.path)\n            (self.path / CREATING).unlink(missing_ok=True)\n",
+            "            sync_directory(self.path)\n            pass\n",
         ),
         (
             "valid-short-file-rejected",
@@ -354,8 +354,8 @@ LOG_STORE = Suite(
         (
             "new-journal-not-locked",
             "logstore/_lmdb/directory.py",
-            "            self._lock_journal()  # The journal is a new file.\n",
-            "",
+            "            self._lock_journal()\n            sync_directory(self.path)\n",
+            "            sync_directory(self.path)\n",
         ),
         (
             "foreign-journal-accepted",

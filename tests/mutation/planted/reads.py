@@ -79,8 +79,8 @@ DIRECT_ROUNDS = Suite(
         (
             "direct-round-never-expires",
             "core/direct_reads.py",
-            "if now < self._expires_at:",
-            "if now < self._expires_at or self._round:\n                self._expires_at = now + 1",
+            "            if now < self._expires_at:",
+            "            if now < self._expires_at or self._round:\n                self._expires_at = now + 1",
         ),
         (
             "direct-read-does-not-wait-for-apply",

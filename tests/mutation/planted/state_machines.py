@@ -182,8 +182,9 @@ OUTCOMES = Suite(
         (
             "outcome-history-survives-restore",
             "core/apply/fsm_runner.py",
-            "            self.outcomes = OutcomeHistory(self.outcomes.scheme, meta.index, is_installed=True)\n",
-            "",
+            "            self.outcomes = OutcomeHistory(self.outcomes.scheme, meta.index, is_installed=True)\n"
+            "            self._store_configuration()\n",
+            "            self._store_configuration()\n",
         ),
         (
             "thinned-sum-taken-for-exact",

@@ -25,8 +25,9 @@ MUTANTS = [
     Mutant(
         "empty-disk-vote-guard-skips-transfers",
         "core/roles/vote_guard.py",
-        "    # Read the log first.",
-        '    if getattr(request, "leadership_transfer", False):\n        return False\n    # Read the log first.',
+        "    if must_screen_candidates(",
+        '    if getattr(request, "leadership_transfer", False):\n        return False\n'
+        "    if must_screen_candidates(",
         "a joining server with an empty log screens every candidate",
     ),
     Mutant(

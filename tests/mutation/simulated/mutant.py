@@ -7,7 +7,10 @@ from typing import NamedTuple
 
 
 class Edit(NamedTuple):
-    """A replacement of ``before``, which must occur exactly once in ``file``, with ``after``."""
+    """A replacement of ``before``, which must occur exactly once in ``file``, with ``after``.
+
+    Comments and the depth of the block do not count; see ``planting.replace_code``.
+    """
 
     file: str
     before: str

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from hashlib import blake2b
 from importlib.machinery import EXTENSION_SUFFIXES
@@ -11,10 +12,48 @@ from .mutant import Mutant
 
 PROJECT = Path(__file__).parents[3]
 _EXTENSION_MODULES = [f"*{suffix}" for suffix in EXTENSION_SUFFIXES]
+_COMMENT = re.compile(r"(?:^ *|  )#.*", re.MULTILINE)  # The formatter puts two spaces before a comment.
+_LINE_END = r" *(?:#.*)?\n"
 
 
 class DoesNotFitError(Exception):
     """The text that an edit replaces does not occur exactly once in its file."""
+
+
+def code_lines(text: str) -> list[str]:
+    """Return the lines of ``text`` without comments and blank lines."""
+    return [line for line in _COMMENT.sub("", text).split("\n") if line.strip()]
+
+
+def replace_code(text: str, before: str, after: str) -> str:
+    """Replace ``before`` in ``text`` with ``after``, ignoring comments, blank lines and the depth of the block.
+
+    ``after`` is indented by as much as the block has moved. Lines must keep their indentation relative to each
+    other, because it is part of their meaning. ``before`` may start within a line unless it is indented.
+
+    Raises:
+        DoesNotFitError: If ``before`` does not occur exactly once.
+    """
+    lines = code_lines(before)
+    if not lines:
+        raise DoesNotFitError(f"cannot be matched by a text without code:\n{before}")
+    head = [] if lines[0].startswith("    ") else [re.escape(lines.pop(0))]
+    depths = [len(line) - len(line.lstrip()) for line in lines]
+    pattern = f"(?:{_LINE_END})+".join(head + [f"^( *){re.escape(line.lstrip())}" for line in lines])
+    if before.endswith("\n"):
+        pattern += _LINE_END
+    found = []
+    for match in re.finditer(pattern, text, re.MULTILINE):
+        shifts = {len(indent) - depth for indent, depth in zip(match.groups(), depths, strict=True)}
+        is_comment = _COMMENT.search(text[: match.start()].rpartition("\n")[2])
+        if len(shifts) <= 1 and not is_comment:
+            found.append((match, max(shifts, default=0)))
+    if len(found) != 1:
+        raise DoesNotFitError(f"contains the text to replace {len(found)} times, expected once:\n{before}")
+    match, shift = found[0]
+    indents = re.compile(r"(?<=\n) *(?=\S)" if head else r"^ *(?=\S)", re.MULTILINE)
+    after = indents.sub(lambda indent: " " * (len(indent[0]) + shift), after)
+    return text[: match.start()] + after + text[match.end() :]
 
 
 def mutated_files(mutant: Mutant, package: Path = PROJECT / "pyraft") -> dict[str, str]:
@@ -28,12 +67,10 @@ def mutated_files(mutant: Mutant, package: Path = PROJECT / "pyraft") -> dict[st
         text = texts.get(edit.file)
         if text is None:
             text = (package / edit.file).read_text(encoding="utf-8")
-        count = text.count(edit.before)
-        if count != 1:
-            raise DoesNotFitError(
-                f"{mutant.name}: {edit.file} contains the text to replace {count} times, expected once:\n{edit.before}"
-            )
-        texts[edit.file] = text.replace(edit.before, edit.after)
+        try:
+            texts[edit.file] = replace_code(text, edit.before, edit.after)
+        except DoesNotFitError as error:
+            raise DoesNotFitError(f"{mutant.name}: {edit.file} {error}") from None
     return texts
 
 

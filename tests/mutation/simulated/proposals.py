@@ -84,8 +84,8 @@ MUTANTS = [
     Mutant(
         "current-batch-lost-at-shutdown",
         "core/apply/fsm_runner.py",
-        "            self._inbox.close(self._dispose)\n            self._dispose(self._batch)\n",
-        "            self._inbox.close(self._dispose)\n",
+        "            self._dispose(self._batch)\n            for read in self._reads:\n",
+        "            for read in self._reads:\n",
         "the futures of the batch that the FSM thread holds when it stops are never resolved",
         threads=True,
     ),

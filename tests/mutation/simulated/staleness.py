@@ -22,7 +22,7 @@ from pathlib import Path, PurePosixPath
 from types import FrameType, ModuleType
 
 from .mutant import Mutant
-from .planting import PROJECT, mutated_files
+from .planting import PROJECT, code_lines, mutated_files
 
 _LIBRARY = PROJECT / "pyraft"
 _STANDARD_TYPES = (
@@ -50,6 +50,8 @@ def reference_error(output: str) -> str:
 def stale_references(mutant: Mutant) -> list[str]:
     """Return a message for each import, name and attribute of ``mutant`` that cannot be resolved.
 
+    A file whose code the mutant leaves unchanged is reported too.
+
     Raises:
         DoesNotFitError: If the text to replace does not occur exactly once.
         SyntaxError: If a mutated file does not compile.
@@ -60,6 +62,8 @@ def stale_references(mutant: Mutant) -> list[str]:
     for file, text in mutated_files(mutant).items():
         original, mutated = _original(file), _Source(file, text)
         compile(mutated.tree, file, "exec")
+        if mutated.lines == original.lines:
+            problems.append(f"no change to the code of {file}")
         for module, name in mutated.imports - original.imports:
             problems += _import_problems(original.module, module, name)
         undefined = _undefined(mutated, original) - _undefined(original, original)
@@ -78,6 +82,7 @@ class _Source:
 
     def __init__(self, file: str, text: str) -> None:
         self.file = file
+        self.lines = code_lines(text)
         self.tree = ast.parse(text, file)
         self.imports: set[tuple[str, str]] = set()
         self.attributes: set[tuple[str, type]] = set()

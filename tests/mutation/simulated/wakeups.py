@@ -26,16 +26,14 @@ MUTANTS = [
             ),
             Edit(
                 "core/leader/append.py",
-                "            return None  # the FSM thread sends a notification when it makes progress\n",
-                "            node.proposals.channel.clear()\n            return None\n",
+                "        if not entries or not size:\n",
+                "        if not entries or not size:\n            node.proposals.channel.clear()\n",
             ),
             Edit(
                 "core/leader/append.py",
-                "        if len(node.proposals):\n"
-                "            node.proposals.channel.poke()  # via the inbox, so that pending RPCs are "
-                "handled first\n",
-                "        if len(proposals) == config.max_append_entries and len(node.proposals):\n"
-                "            node.proposals.channel.poke()\n",
+                "        transition = self.append(logs, futures)\n        if len(node.proposals):\n",
+                "        transition = self.append(logs, futures)\n"
+                "        if len(proposals) == config.max_append_entries and len(node.proposals):\n",
             ),
             # While entries are applied, the FSM's own notifications would hide the lost one.
             Edit(
@@ -111,9 +109,8 @@ MUTANTS = [
     Mutant(
         "condition-not-rechecked-after-registering",
         "runtime/waiters.py",
-        "            if holds():  # it may have become true between the first check and the append\n"
-        "                return True\n",
-        "",
+        "            self.signals.append(signal)\n            if holds():\n                return True\n",
+        "            self.signals.append(signal)\n",
         "a condition may become true between the first check and the registration of the waiter",
         threads=True,
     ),
