@@ -12,13 +12,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from ...configuration import Configuration, decode_configuration
 from ...errors import (
     REJOIN,
     CorruptStoreError,
-    FSMFailedError,
     LogNotFoundError,
     NodeFailedError,
     NothingNewToSnapshotError,
@@ -415,12 +415,10 @@ class FsmRunner:
         if not self.has_changed:
             self.has_changed = any(log.type is COMMAND for log in logs)
         started_at = self._runtime.measured()
-        if self.disk is not None:
-            self._apply_and_commit(self.disk, logs, futures)
-        elif self._batching is not None:
-            self._apply_in_batches(self._batching, logs, futures)
-        else:
+        if self.disk is None and self._batching is None:
             self._apply_one_by_one(self._fsm, logs, futures)
+        else:
+            self._apply_and_commit(logs, futures)
         del logs, futures  # see _apply_one_by_one
         self.outcomes.advance(self.applied_index)
         self.metrics.applied(self._runtime.measured() - started_at, before + 1, self.applied_index)
@@ -441,7 +439,9 @@ class FsmRunner:
                     result = apply(log)
                 except Exception as raised:
                     error = raised
-                    self._stop_if_fatal(raised, log, future)
+                    cause = self._fatal_cause(raised)
+                    if cause is not None:
+                        self._fail(cause, log, future)
                     self.outcomes.add(log.index, exception_outcome(raised))
                 except BaseException as fatal:
                     self._fail(fatal, log, future)
@@ -467,107 +467,50 @@ class FsmRunner:
                 future.try_set_result(result)
         del pairs  # it still references the last future
 
-    def _apply_in_batches(self, fsm: BatchingFSM, logs: Sequence[Log], futures: Futures) -> None:
-        start = 0
-        while start < len(logs) and not self.stopping:
-            end = start
-            while end < len(logs) and logs[end].type is COMMAND:
-                end += 1
-            if end > start:
-                self._apply_batch(fsm, logs[start:end], futures[start:end])
-            else:
-                end = start + 1
-                self._apply_one_by_one(fsm, logs[start:end], futures[start:end])
-            start = end
-        del logs, futures  # see _apply_one_by_one
+    # batching and on-disk state machines
 
-    def _call_apply_batch(self, fsm: BatchingFSM, logs: Sequence[Log], futures: Futures) -> Any:
-        self.calling = "apply_batch"
-        results: Any = logs  # a sentinel until apply_batch() returns
-        try:
-            results = fsm.apply_batch(logs)
-            count = len(results)
-        except BaseException as raised:
-            if results is logs:
-                self._fail(raised, logs[0], futures[0])
-            message = (
-                f"apply_batch() must return a list with one result per command, got {type(results).__name__}"
-            )
-            self._fail(TypeError(message), logs[0], futures[0])
-        if count != len(logs):
-            self._fail(
-                ValueError(f"apply_batch() was given {len(logs)} commands and returned {count} results"),
-                logs[0],
-                futures[0],
-            )
-        try:
-            return results
-        finally:
-            del logs, futures, results  # see _apply_one_by_one
-
-    def _apply_batch(self, fsm: BatchingFSM, logs: Sequence[Log], futures: Futures) -> None:
-        results = self._call_apply_batch(fsm, logs, futures)
-        is_recorded = self._record_batch(logs, results)
-        for log, future, result in zip(logs, futures, results, strict=True):
-            if isinstance(result, Exception):
-                self._stop_if_fatal(result, log, future)
-                if not is_recorded:
-                    self.outcomes.add(log.index, exception_outcome(result))
-            elif isinstance(result, BaseException):
-                self._fail(result, log, future)
-            self._applied_term = log.term
-            self.applied_index = log.index
-            if isinstance(result, Exception):
-                self.unread_errors.record(log, result, future)
-            elif future is not None:
-                future.try_set_result(result)
-        self.calling = None
-        del logs, futures, results, log, future, result  # see _apply_one_by_one
-
-    def _record_batch(self, logs: Sequence[Log], results: Any) -> bool:
-        """Record all outcomes of a batch and return True, unless the FSM cannot encode its results."""
-        if self._encode_result is None:
-            return False
-        if self._encode_batch is None:
-            encoded = list(map(self._outcome, logs, results))
-        else:
-            encoded = self._encode_batch(logs, results, self._outcome)
-        self.outcomes.add_batch(logs[0].index, encoded)
-        return True
-
-    def _outcome(self, log: Log, result: Any) -> Any:
-        if isinstance(result, BaseException):
-            return exception_outcome(result)
-        assert self._encode_result is not None
-        return self._encode_result(log, result)
-
-    # on-disk state machines
-
-    def _apply_and_commit(self, disk: DiskFsm, logs: Sequence[Log], futures: Futures) -> None:
-        """Apply ``logs`` and commit the state. Results and the applied index are published only afterward."""
-        start = 0
+    def _apply_and_commit(self, logs: Sequence[Log], futures: Futures) -> None:
+        """Apply ``logs`` and commit an on-disk state. Results and the applied index are published only afterward."""
+        disk, start = self.disk, 0
         while start < len(logs) and not self.stopping:
             results: list[Any] = []
             errors: dict[int, Exception] = {}
             end = self._apply_uncommitted(logs, futures, start, results, errors)
-            if end == start or self._is_abandoned:  # another server may be using the directory by now
+            if end == start:
                 return
-            last = logs[end - 1]
-            self.calling = "commit"
-            mark = self._fsm_log.checksum.encode_mark(LogPosition(last.term, last.index))
-            disk.commit(last.index, last.term, mark)
-            self.calling = None
-            self._applied_term = last.term
-            self.applied_index = last.index
-            for offset, result in enumerate(results, start):
-                future = futures[offset]
-                if offset in errors:
-                    self.unread_errors.record(logs[offset], errors.pop(offset), future)
-                elif future is not None:
-                    future.try_set_result(result)
-            self._on_progress()
+            if disk is not None:
+                if self._is_abandoned:  # another server may be using the directory by now
+                    return
+                last = logs[end - 1]
+                self.calling = "commit"
+                mark = self._fsm_log.checksum.encode_mark(LogPosition(last.term, last.index))
+                disk.commit(last.index, last.term, mark)
+                self.calling = None
+            self._publish(logs, futures, start, end, results, errors)
+            if disk is not None:
+                self._on_progress()
             start = end
-        logs, futures, results, future, result = (), (), [], None, None  # see _apply_one_by_one
+        logs, futures, results = (), (), []  # see _apply_one_by_one
+
+    def _publish(
+        self,
+        logs: Sequence[Log],
+        futures: Futures,
+        start: int,
+        end: int,
+        results: list[Any],
+        errors: dict[int, Exception],
+    ) -> None:
+        """Count the entries at the offsets from ``start`` to before ``end`` as applied, and resolve their futures."""
+        self._applied_term = logs[end - 1].term
+        self.applied_index = logs[end - 1].index
+        for offset in range(start, end):
+            future = futures[offset]
+            if errors and offset in errors:
+                self.unread_errors.record(logs[offset], errors.pop(offset), future)
+            elif future is not None:
+                future.try_set_result(results[offset - start])
+        logs, futures, results, future = (), (), [], None  # see _apply_one_by_one
 
     def _apply_uncommitted(
         self,
@@ -577,7 +520,7 @@ class FsmRunner:
         results: list[Any],
         errors: dict[int, Exception],
     ) -> int:
-        """Apply the entries from offset ``start`` until a commit is needed, and return the offset reached.
+        """Apply the entries from offset ``start`` that are published together, and return the offset reached.
 
         Args:
             results: Receives one item for each entry.
@@ -585,6 +528,8 @@ class FsmRunner:
         """
         offset = start
         while offset < len(logs) and not self.stopping:
+            if offset > start and self.disk is None:
+                break  # without a commit to share, no result waits for a later call, which may block or fail
             log = logs[offset]
             if log.type is COMMAND:
                 offset = self._apply_commands(logs, futures, offset, results, errors)
@@ -611,104 +556,81 @@ class FsmRunner:
         errors: dict[int, Exception],
     ) -> int:
         """Apply the command at ``start``, and those that follow if the FSM takes batches, without a commit."""
-        end, encode, is_recorded = start + 1, self._encode_result, False
+        end, is_recorded = start + 1, False
+        failed: list[tuple[int, Any]] = []
         if self._batching is None:
             self.calling = "apply"
+            returned: Any = [None]
             try:
-                returned = [self._fsm.apply(logs[start])]
-            except Exception as raised:
-                returned, errors[start] = [None], raised
-            except BaseException as fatal:
-                self._fail(fatal, logs[start], futures[start])
+                returned[0] = self._fsm.apply(logs[start])
+            except BaseException as raised:
+                failed.append((start, raised))
+            if self._encode_result is not None and not failed:
+                self.outcomes.add(logs[start].index, self._encode_result(logs[start], returned[0]))
         else:
             while end < len(logs) and logs[end].type is COMMAND:
                 end += 1
             returned = self._call_apply_batch(self._batching, logs[start:end], futures[start:end])
             is_recorded = self._record_batch(logs[start:end], returned)
-        for offset, result in enumerate(returned, start):
-            log = logs[offset]
-            if self._batching is not None and isinstance(result, BaseException):
-                if not isinstance(result, Exception):
-                    self._fail(result, log, futures[offset])
-                else:
-                    errors[offset] = result
-            if offset in errors:
-                self._stop_if_fatal(errors[offset], log, futures[offset])
-                if not is_recorded:
-                    self.outcomes.add(log.index, exception_outcome(errors[offset]))
-            elif encode is not None and not is_recorded:
-                self.outcomes.add(log.index, encode(log, result))
-            results.append(result)
+            for offset, result in enumerate(returned, start):
+                if isinstance(result, BaseException):
+                    failed.append((offset, result))
+        results.extend(returned)
+        for offset, error in failed:
+            cause = self._fatal_cause(error)
+            if cause is not None:
+                # In memory, the earlier commands have taken effect. On disk, they are never committed.
+                if self.disk is None and offset > start:
+                    self._publish(logs, futures, start, offset, results, errors)
+                self._fail(cause, logs[offset], futures[offset])
+            errors[offset] = error
+            if not is_recorded:
+                self.outcomes.add(logs[offset].index, exception_outcome(error))
         self.calling = None
-        logs, futures, results, returned, result = (), (), [], [], None  # see _apply_one_by_one
+        logs, futures, results, failed = (), (), [], []  # see _apply_one_by_one
+        returned = result = error = None
         return end
 
-    def _restore_on_disk(self, disk: DiskFsm, event: Restore) -> None:
-        meta, fsm = event.meta, self._fsm
-        with disk.staging():
-            source = stoppable(open_state(event), self._is_stopping)
-            self.calling = "restore"
-            try:
-                with source:
-                    fsm.restore(source)
-                    if not read_to_end(source):
-                        open_state(event).close()  # the store verifies it now
-            except NodeFailedError:
-                raise
-            except BaseException as raised:
-                if self.stopping:
-                    return  # the next startup restores the snapshot
-                raise restore_failure(meta, raised) from raised
-            if not self.stopping:  # otherwise the FSM may have ignored the reader's error
-                self._install(disk, meta)
-
-    def _is_stopping(self) -> bool:
-        return self.stopping
-
-    def _install(self, disk: DiskFsm, meta: SnapshotMeta) -> None:
-        """Commit the staged snapshot ``meta`` and make it durable."""
-        self._configuration_index, self._configuration = meta.configuration_index, meta.configuration
+    def _call_apply_batch(self, fsm: BatchingFSM, logs: Sequence[Log], futures: Futures) -> Any:
+        self.calling = "apply_batch"
+        results: Any = logs  # a sentinel until apply_batch() returns
         try:
-            self._store_configuration()
+            results = fsm.apply_batch(logs)
+            count = len(results)
         except BaseException as raised:
-            raise restore_failure(meta, raised) from raised
-        if self._is_abandoned:
-            return
-        self.calling = "commit"
-        disk.commit(meta.index, meta.term, meta.lineage)
-        self.calling = "sync"
-        disk.sync()
-        self.calling = None
-        self.has_changed = True
-        self._restored_at = meta.index
-        self.outcomes = OutcomeHistory(self.outcomes.scheme, meta.index, is_installed=True)
-        self._set_position(meta)
-        disk.on_installed(meta)
+            if results is logs:
+                self._fail(raised, logs[0], futures[0])
+            message = (
+                f"apply_batch() must return a list with one result per command, got {type(results).__name__}"
+            )
+            self._fail(TypeError(message), logs[0], futures[0])
+        if count != len(logs):
+            self._fail(
+                ValueError(f"apply_batch() was given {len(logs)} commands and returned {count} results"),
+                logs[0],
+                futures[0],
+            )
+        try:
+            return results
+        finally:
+            del logs, futures, results  # see _apply_one_by_one
 
-    def _try_backup_on_disk(self, disk: DiskFsm, restore: StagedRestore) -> None:
-        with disk.staging():
-            self.calling = "restore"
-            started_at = self._runtime.measured()
-            error = restore.load_on_disk(self._fsm, self._is_stopping)
-            self.calling = None
-            self.metrics.restore_seconds.add(self._runtime.measured() - started_at)
-            restore.callback(error)
-            decision = restore.wait()
-            if decision is RestoreDecision.STOPPED:
-                self.stopping = True  # closing the state discards the backup
-                return
-            if decision is RestoreDecision.KEPT:
-                self._install(disk, restore.meta)
-            else:
-                self.calling = "open"
-                try:
-                    disk.reopen(self.applied_index)
-                except NodeFailedError as failure:
-                    restore.callback(failure)
-                    raise
-                self.calling = None
-                restore.callback(None)
-        self._stages_finished += 1
+    def _record_batch(self, logs: Sequence[Log], results: Any) -> bool:
+        """Record all outcomes of a batch and return True, unless the FSM cannot encode its results."""
+        if self._encode_result is None:
+            return False
+        if self._encode_batch is None:
+            encoded = list(map(self._outcome, logs, results))
+        else:
+            encoded = self._encode_batch(logs, results, self._outcome)
+        self.outcomes.add_batch(logs[0].index, encoded)
+        return True
+
+    def _outcome(self, log: Log, result: Any) -> Any:
+        if isinstance(result, BaseException):
+            return exception_outcome(result)
+        assert self._encode_result is not None
+        return self._encode_result(log, result)
 
     # configurations
 
@@ -777,71 +699,108 @@ class FsmRunner:
             # The snapshot is obsolete: the FSM is past it, or a newer one is queued and may have displaced
             # it.
             return
-        if self.disk is not None:
-            started_at = self._runtime.measured()
-            self._restore_on_disk(self.disk, event)
-            self.calling = None
-            if self.applied_index == meta.index:
-                self.metrics.restore_seconds.add(self._runtime.measured() - started_at)
-                _log.info("restored snapshot=%s index=%d bytes=%d", meta.id, meta.index, meta.size)
-            return
-        source = open_state(event)
+        started_at = self._runtime.measured()
+        with self._staging():
+            if self._load(event):
+                self._install(meta)
+        self.calling = None
+        if self.applied_index == meta.index:
+            self.metrics.restore_seconds.add(self._runtime.measured() - started_at)
+            _log.info("restored snapshot=%s index=%d bytes=%d", meta.id, meta.index, meta.size)
+
+    def _load(self, event: Restore) -> bool:
+        """Pass the snapshot to the FSM, and return False if a shutdown may have interrupted it."""
+        is_on_disk = self.disk is not None
+        source = stoppable(open_state(event), self._is_stopping) if is_on_disk else open_state(event)
         self.has_changed = True
         self.calling = "restore"
-        started_at = self._runtime.measured()
         try:
             with source:
                 self._fsm.restore(source)
-            self._set_position(meta)
-            self._restored_at = meta.index
-            self.outcomes = OutcomeHistory(self.outcomes.scheme, meta.index, is_installed=True)
-            self._store_configuration()
+                if is_on_disk and not read_to_end(source):
+                    open_state(event).close()  # the store verifies it now
         except NodeFailedError:
             raise
         except BaseException as raised:
-            raise restore_failure(meta, raised) from raised
-        self.calling = None
-        self.metrics.restore_seconds.add(self._runtime.measured() - started_at)
-        _log.info("restored snapshot=%s index=%d bytes=%d", meta.id, meta.index, meta.size)
+            if is_on_disk and self.stopping:
+                return False  # the next startup restores the snapshot
+            raise restore_failure(event.meta, raised) from raised
+        return not (is_on_disk and self.stopping)  # the FSM may have ignored the reader's error
 
     def _run_staged_restore(self, restore: StagedRestore) -> None:
-        if self.disk is not None:
-            self._try_backup_on_disk(self.disk, restore)
-            return
-        self.has_changed = True
-        self.calling = "restore"
-        started_at = self._runtime.measured()
-        error = restore.load(self._fsm)
-        self.calling = None
-        self.metrics.restore_seconds.add(self._runtime.measured() - started_at)
-        restore.callback(error)
-        match restore.wait():
-            case RestoreDecision.KEPT:
-                self._set_position(restore.meta)
-                self._restored_at = restore.meta.index
-                self.outcomes = OutcomeHistory(self.outcomes.scheme, restore.meta.index, is_installed=True)
-                self._store_configuration()
-            case RestoreDecision.ROLLED_BACK:
-                self.calling = "restore"
-                try:
-                    restore.roll_back(self._fsm)
-                except FSMFailedError as failure:
-                    restore.callback(failure)
-                    raise
-                self.calling = None
-                restore.callback(None)
-            case RestoreDecision.STOPPED:
-                self.stopping = True  # the state matches no log, so nothing may be applied to it
-                return
+        with self._staging():
+            self.has_changed = True
+            self.calling = "restore"
+            started_at = self._runtime.measured()
+            if self.disk is None:
+                error = restore.load(self._fsm)
+            else:
+                error = restore.load_on_disk(self._fsm, self._is_stopping)
+            self.calling = None
+            self.metrics.restore_seconds.add(self._runtime.measured() - started_at)
+            restore.callback(error)
+            match restore.wait():
+                case RestoreDecision.KEPT:
+                    self._install(restore.meta)
+                case RestoreDecision.ROLLED_BACK:
+                    self._roll_back(restore)
+                case RestoreDecision.STOPPED:
+                    # The state matches no log, so nothing may be applied to it. Closing an on-disk state
+                    # discards the backup.
+                    self.stopping = True
+                    return
         self._stages_finished += 1
 
-    def _stop_if_fatal(self, error: Exception, log: Log, future: RaftFuture[Any] | None) -> None:
+    def _roll_back(self, restore: StagedRestore) -> None:
         try:
-            fatal = self._fsm.is_fatal(error)
+            if self.disk is None:
+                self.calling = "restore"
+                restore.roll_back(self._fsm)
+            else:
+                self.calling = "open"
+                self.disk.reopen(self.applied_index)
+        except NodeFailedError as failure:
+            restore.callback(failure)
+            raise
+        self.calling = None
+        restore.callback(None)
+
+    def _install(self, meta: SnapshotMeta) -> None:
+        """Publish the position of the loaded snapshot ``meta``, once an on-disk state is committed and durable."""
+        disk = self.disk
+        self._configuration_index, self._configuration = meta.configuration_index, meta.configuration
+        try:
+            self._store_configuration()
         except BaseException as raised:
-            self._fail(raised, log, future)
-        if fatal:
-            self._fail(error, log, future)
+            raise restore_failure(meta, raised) from raised
+        if disk is not None:
+            if self._is_abandoned:
+                return
+            self.calling = "commit"
+            disk.commit(meta.index, meta.term, meta.lineage)
+            self.calling = "sync"
+            disk.sync()
+            self.calling = None
+        self._restored_at = meta.index
+        self.outcomes = OutcomeHistory(self.outcomes.scheme, meta.index, is_installed=True)
+        self._set_position(meta)
+        if disk is not None:
+            disk.on_installed(meta)
+
+    def _staging(self) -> AbstractContextManager[None]:
+        return nullcontext() if self.disk is None else self.disk.staging()
+
+    def _is_stopping(self) -> bool:
+        return self.stopping
+
+    # fatal errors
+
+    def _fatal_cause(self, error: BaseException) -> BaseException | None:
+        """Return the exception that must stop the server after a command failed with ``error``, if any."""
+        try:
+            return error if not isinstance(error, Exception) or self._fsm.is_fatal(error) else None
+        except BaseException as raised:
+            return raised
 
     def _fail(self, error: BaseException, log: Log, future: RaftFuture[Any] | None) -> None:
         """Stop the server, because the FSM's state may no longer match the log.

@@ -41,7 +41,7 @@ DURABLE_STEPS = Suite(
         (
             "on-disk-rejected-backup-not-discarded",
             "core/apply/fsm_runner.py",
-            "disk.reopen(self.applied_index)",
+            "self.disk.reopen(self.applied_index)",
             "pass",
         ),
         (

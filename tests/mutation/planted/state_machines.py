@@ -170,7 +170,7 @@ OUTCOMES = Suite(
         (
             "batch-exception-not-compared",
             "core/apply/fsm_runner.py",
-            "                    self.outcomes.add(log.index, exception_outcome(result))\n",
+            "                    self.outcomes.add(logs[offset].index, exception_outcome(error))\n",
             "                    pass\n",
         ),
         (
@@ -182,9 +182,8 @@ OUTCOMES = Suite(
         (
             "outcome-history-survives-restore",
             "core/apply/fsm_runner.py",
-            "            self.outcomes = OutcomeHistory(self.outcomes.scheme, meta.index, is_installed=True)\n"
-            "            self._store_configuration()\n",
-            "            self._store_configuration()\n",
+            "            self.outcomes = OutcomeHistory(self.outcomes.scheme, meta.index, is_installed=True)\n",
+            "",
         ),
         (
             "thinned-sum-taken-for-exact",

@@ -16,7 +16,7 @@ MUTANTS = [
         "applied-index-published-before-restore",
         "core/apply/fsm_runner.py",
         "                self._fsm.restore(source)\n",
-        "                self._set_position(meta)\n                self._fsm.restore(source)\n",
+        "                self._set_position(event.meta)\n                self._fsm.restore(source)\n",
         "dissertation §6.4, step 4: a read at the applied index must see the state at that index",
     ),
     Mutant(
@@ -73,8 +73,8 @@ MUTANTS = [
     Mutant(
         "fatal-fsm-error-returned-as-result",
         "core/apply/fsm_runner.py",
-        "        if fatal:\n            self._fail(error, log, future)",
-        "        if fatal and log is None:\n            self._fail(error, log, future)",
+        "or self._fsm.is_fatal(error) else None",
+        "else None",
         "docs/design/state-machines.md: a nondeterministic FSM error stops the server",
     ),
     Mutant(

@@ -36,7 +36,7 @@ MUTANTS = [
     Mutant(
         "overtaken-restore-takes-newer-position",
         "core/apply/fsm_runner.py",
-        "            self._set_position(meta)\n            self._restored_at = meta.index\n",
+        "            self._set_position(meta)\n",
         "            self._set_position(meta)\n"
         "            self._restored_at = self.applied_index = self._fsm_log.snapshot.index\n",
         "the log may be based on a newer snapshot by the time a restore returns",

@@ -74,8 +74,8 @@ MUTANTS = [
     Mutant(
         "installed-snapshot-not-restored",
         "core/apply/fsm_runner.py",
-        "                self._fsm.restore(source)\n            self._set_position(meta)\n",
-        "                source.read()\n            self._set_position(meta)\n",
+        "                self._fsm.restore(source)\n",
+        "                source.read()\n",
         "Figure 13, step 8: the state machine is reset from the snapshot's contents",
     ),
     Mutant(

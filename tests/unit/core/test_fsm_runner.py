@@ -11,6 +11,7 @@ import pytest
 
 from pyraft import BatchingFSM, ConfigurationStore
 from pyraft.configuration import encode_configuration
+from pyraft.core.apply.disk_fsm import DiskFsm
 from pyraft.core.apply.fsm_runner import FsmRunner
 from pyraft.core.rules.election import LogPosition
 from pyraft.errors import (
@@ -377,6 +378,47 @@ def test_invalid_batch_result_stops_server_and_completes_all_futures(results):
 
     assert isinstance(running.joined(), FSMFailedError)
     assert all(f.done() for f in given)
+
+
+@pytest.mark.parametrize("fatal", [MemoryError, SystemExit])
+def test_commands_before_a_fatal_batch_result_receive_their_results_first(fatal):
+    error, given, order = ValueError("no money"), futures(4), []
+    running = Running(Batching(lambda logs: (1, error, fatal(), 4)))
+    for future in given:
+        future.add_done_callback(lambda done: order.append(id(done)))
+
+    running.runner.committed(commands(b"a", b"b", b"c", b"d"), given)
+
+    failure = running.joined()
+    assert "FSM.apply_batch failed at entry 3" in str(failure)
+    assert (given[0].result(0), given[1].exception(0), given[2].exception(0)) == (1, error, failure)
+    assert given[3].exception(0).outcome_unknown
+    assert order == [id(future) for future in given]
+    assert running.runner.applied_index == 2
+
+
+def test_a_batch_keeps_its_results_if_the_next_batch_raises():
+    running = Running(Batching(lambda logs: [2 / (3 - log.index) for log in logs]))
+    given = futures(3)
+
+    running.runner.committed([*commands(b"a"), Log(2, 1, LogType.BARRIER), *commands(b"b", first=3)], given)
+
+    assert running.joined() is given[2].exception(WAIT_TIMEOUT)
+    assert [future.result(0) for future in given[:2]] == [1, None]
+    assert running.runner.applied_index == 2
+
+
+def test_a_fatal_batch_result_on_disk_commits_and_acknowledges_nothing(tmp_path):
+    commits, given = [], futures(2)
+    fsm = Batching(lambda logs: [1, MemoryError()])
+    fsm.commit = commits.append
+    disk = DiskFsm(RUNTIME, fsm, str(tmp_path))
+    runner = FsmRunner(RUNTIME, "n1", fsm, node_log(""), lambda: None, fail_futures_inline, disk=disk)
+    runner.committed(commands(b"a", b"b"), given)
+
+    assert in_thread(runner.run)() is given[1].exception(WAIT_TIMEOUT)
+    assert given[0].exception(0).outcome_unknown
+    assert (commits, runner.applied_index) == ([], 0)
 
 
 def test_a_batching_fsm_whose_is_fatal_raises_stops_the_server():
