@@ -7,6 +7,7 @@ import inspect
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, Protocol
@@ -102,23 +103,6 @@ class FSM(ABC):
             return True
         return isinstance(error, OSError) and error.errno in _SERVER_ERRNOS
 
-    def _find_digest_method(self) -> Callable[[], Digest] | None:
-        """Return the bound method that hashes the state, or None if there is none."""
-        method = inspect.getattr_static(type(self), "digest", None)
-        if not inspect.isfunction(method) or "digest" in getattr(self, "__dict__", ()):
-            return None
-        if _is_deferred(method):
-            return None
-        declared = signature(method)
-        try:
-            declared.bind(self)
-        except TypeError:
-            return None
-        returns = declared.return_annotation
-        if _NOT_A_DIGEST.match(returns.__name__ if isinstance(returns, type) else str(returns)):
-            return None
-        return partial(method, self)
-
 
 class BatchingFSM(FSM):
     """A state machine that applies several committed commands in one call."""
@@ -206,18 +190,6 @@ class DiskState(Protocol):
     def close(self) -> None: ...
 
 
-def disk_state(fsm: FSM) -> DiskState | None:
-    """Return the object that opens and commits the state of ``fsm``, or None if the state is in memory.
-
-    This function is internal. A wrapper such as ``Sessions`` provides the object through a ``_disk_state``
-    method, because whether it is on disk depends on the state machine that it wraps.
-    """
-    if isinstance(fsm, OnDiskFSM):
-        return fsm
-    hook: Callable[[FSM], DiskState | None] | None = getattr(type(fsm), "_disk_state", None)
-    return None if hook is None else hook(fsm)
-
-
 class BackupRewriter(FSM):
     """A state machine that adjusts a backup before the cluster adopts it.
 
@@ -260,6 +232,79 @@ class BackupRewriter(FSM):
         return self.snapshot()
 
 
+@dataclass(frozen=True, slots=True)
+class Capabilities:
+    """What a state machine offers beyond the methods of ``FSM``, or None where it does not. This class is internal.
+
+    Attributes:
+        fsm: The state machine.
+        batching: The object that applies batches.
+        configuration_store: The object that receives committed configurations.
+        backup_rewriter: The object that adjusts backups.
+        disk: The object that opens and commits the state.
+        find_digest: Returns the bound method that hashes the state, or None. It is called for each digest,
+            because the application may assign an attribute named ``digest`` at any time.
+        digest_schema: Returns a label for the layout of the state, on the FSM thread.
+        encode_result: Returns the form of a command's result that members compare, on the FSM thread.
+        encode_batch: Does the same for a batch, given its entries, their results and a fallback for one result.
+    """
+
+    fsm: FSM
+    batching: BatchingFSM | None
+    configuration_store: ConfigurationStore | None
+    backup_rewriter: BackupRewriter | None
+    disk: DiskState | None
+    find_digest: Callable[[], Callable[[], Digest] | None]
+    digest_schema: Callable[[], str] = lambda: ""
+    encode_result: Callable[[Log, Any], bytes] | None = None
+    encode_batch: Callable[..., Sequence[bytes]] | None = None
+
+    def capture_digest(self) -> Callable[[], bytes]:
+        """Capture the state, and return a function that computes its digest. See the function of this name."""
+        method, name = self.find_digest(), type(self.fsm).__name__
+        if method is None:
+            raise ConfigError(f"{name} has no digest() method. Define one that returns a hash of the state")
+        captured = method()
+
+        def compute() -> bytes:
+            digest: object = captured() if callable(captured) else captured
+            if not isinstance(digest, bytes):
+                raise ConfigError(
+                    f"{name}.digest() must return bytes, or a function that returns bytes, got "
+                    f"{type(digest).__name__}"
+                )
+            return digest
+
+        return compute
+
+
+def capabilities_of(fsm: FSM) -> Capabilities:
+    """Return the capabilities of ``fsm``. This function is internal.
+
+    They follow from its base classes and its ``digest`` method. The state machines of ``pyraft.store`` amend
+    that record in the method ``_pyraft_capabilities``. A wrapper that only forwards attributes does not count
+    as having the method, because it may change the results or have state of its own.
+    """
+    declared = Capabilities(
+        fsm,
+        batching=fsm if isinstance(fsm, BatchingFSM) else None,
+        configuration_store=fsm if isinstance(fsm, ConfigurationStore) else None,
+        backup_rewriter=fsm if isinstance(fsm, BackupRewriter) else None,
+        disk=fsm if isinstance(fsm, OnDiskFSM) else None,
+        find_digest=partial(_find_digest_method, fsm),
+    )
+    amend = getattr(type(fsm), "_pyraft_capabilities", None)
+    return declared if amend is None else amend(fsm, declared)
+
+
+def disk_state(fsm: FSM) -> DiskState | None:
+    """Return the object that opens and commits the state of ``fsm``, or None if the state is in memory.
+
+    This function is internal. For a wrapper such as ``Sessions``, the result depends on the wrapped state machine.
+    """
+    return capabilities_of(fsm).disk
+
+
 def has_digest(fsm: FSM) -> bool:
     """Return whether ``fsm`` can hash its state for state verification.
 
@@ -267,7 +312,7 @@ def has_digest(fsm: FSM) -> bool:
     belongs to the application and is never called, such as an attribute, a property or a method that is
     annotated to return ``str`` or ``None``.
     """
-    return _digest_method(fsm) is not None
+    return capabilities_of(fsm).find_digest() is not None
 
 
 def capture_digest(fsm: FSM) -> Callable[[], bytes]:
@@ -279,21 +324,7 @@ def capture_digest(fsm: FSM) -> Callable[[], bytes]:
     Raises:
         ConfigError: ``fsm`` has no digest. The returned function raises it if the digest is not bytes.
     """
-    method, name = _digest_method(fsm), type(fsm).__name__
-    if method is None:
-        raise ConfigError(f"{name} has no digest() method. Define one that returns a hash of the state")
-    captured = method()
-
-    def compute() -> bytes:
-        digest: object = captured() if callable(captured) else captured
-        if not isinstance(digest, bytes):
-            raise ConfigError(
-                f"{name}.digest() must return bytes, or a function that returns bytes, got "
-                f"{type(digest).__name__}"
-            )
-        return digest
-
-    return compute
+    return capabilities_of(fsm).capture_digest()
 
 
 def digest_schema(fsm: FSM) -> str:
@@ -301,13 +332,25 @@ def digest_schema(fsm: FSM) -> str:
 
     This function is internal. Call it on the FSM thread.
     """
-    schema = getattr(type(fsm), "_digest_schema", None)
-    return "" if schema is None else str(schema(fsm))
+    return capabilities_of(fsm).digest_schema()
 
 
-def _digest_method(fsm: FSM) -> Callable[[], Digest] | None:
-    # A class that is only registered with ``FSM`` does not inherit the method.
-    return getattr(type(fsm), "_find_digest_method", FSM._find_digest_method)(fsm)
+def _find_digest_method(fsm: FSM) -> Callable[[], Digest] | None:
+    """Return the bound method that hashes the state, or None if there is none."""
+    method = inspect.getattr_static(type(fsm), "digest", None)
+    if not inspect.isfunction(method) or "digest" in getattr(fsm, "__dict__", ()):
+        return None
+    if _is_deferred(method):
+        return None
+    declared = signature(method)
+    try:
+        declared.bind(fsm)
+    except TypeError:
+        return None
+    returns = declared.return_annotation
+    if _NOT_A_DIGEST.match(returns.__name__ if isinstance(returns, type) else str(returns)):
+        return None
+    return partial(method, fsm)
 
 
 def _is_deferred(method: object) -> bool:

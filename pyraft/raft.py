@@ -51,7 +51,7 @@ from .errors import (
     RaftShutdownError,
     WouldDeadlockError,
 )
-from .fsm import FSM, BackupRewriter, check_plain_methods, disk_state
+from .fsm import FSM, capabilities_of, check_plain_methods, disk_state
 from .futures import (
     ApplyFuture,
     ConfigurationFuture,
@@ -1477,8 +1477,8 @@ def _build_restore_request(
 
 
 def _allow_import(request: UserRestoreRequest, fsm: FSM, disk: DiskFsm | None) -> UserRestoreRequest:
-    if isinstance(fsm, BackupRewriter):
-        request = replace(request, is_partial=fsm.is_partial)
+    if (rewriter := capabilities_of(fsm).backup_rewriter) is not None:
+        request = replace(request, is_partial=rewriter.is_partial)
     try:
         from .store.sqlite.importing import open_database
     except ImportError:  # Python can be built without sqlite3, and must still restore backups.

@@ -167,7 +167,7 @@ class Node:
         if config.restore_committed_logs:
             self._restore_committed()
         self.app_rpc = AppRpc(self.context)
-        self.verifier = Verifier(self.context, fsm)
+        self.verifier = Verifier(self.context)
         self.coordinator = Coordinator(self.context)
         self.reader = ReadIndexThread(self.context)
         self.context.fsm.retry_reads = self.reader.resubmit

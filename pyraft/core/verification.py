@@ -29,7 +29,6 @@ from ..errors import (
     UnsupportedProtocolError,
     VerificationFailedError,
 )
-from ..fsm import FSM, capture_digest, digest_schema, has_digest
 from ..futures import IndexFuture, RaftFuture
 from ..log import Log, LogType
 from ..runtime.executor import DaemonExecutor
@@ -90,9 +89,9 @@ class Verifier:
         rpc: The channel for verification requests, which is separate from the application's.
     """
 
-    def __init__(self, node: NodeContext, fsm: FSM) -> None:
+    def __init__(self, node: NodeContext) -> None:
         self._node = node
-        self._fsm = fsm
+        self._capabilities = node.fsm.capabilities
         self._runtime = runtime = node.runtime
         self.rpc = AppRpc(node, VERIFY_CHANNEL, ("verify-call", "verify-answer"))
         self.rpc.handler = self._handle
@@ -319,7 +318,7 @@ class Verifier:
                 except (RaftError, TimeoutError) as error:
                     return {"error": str(error)}
             case {"step": "expect", "token": str(token), "seconds": float(seconds)}:
-                if not has_digest(self._fsm):
+                if self._capabilities.find_digest() is None:
                     return {"unchecked": "its state machine does not define digest()"}
                 try:
                     self._expect(token, seconds).is_wanted = True
@@ -377,7 +376,7 @@ class Verifier:
             expected.response.try_set_result({"unchecked": "its earlier digest() calls have not finished"})
             return
         try:
-            compute, schema = capture_digest(self._fsm), digest_schema(self._fsm)
+            compute, schema = self._capabilities.capture_digest(), self._capabilities.digest_schema()
             self._hashers.run_detached(partial(self._hash, expected, compute, schema))
         except BaseException as error:  # Includes SystemExit: user code must not end the FSM thread.
             self._finish_hash(expected, self._digest_failure(error))

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
+from dataclasses import replace
 from functools import partial, wraps
 from itertools import count
 from threading import RLock
@@ -22,7 +23,7 @@ from ..errors import (
     CorruptStoreError,
     ReadTimeoutError,
 )
-from ..fsm import FSM, ConfigurationStore, Digest, OnDiskFSM
+from ..fsm import FSM, Capabilities, ConfigurationStore, Digest, OnDiskFSM
 from ..log import Log
 from ..runtime.introspection import annotated_names, assigned_attributes
 from . import extensions
@@ -292,8 +293,13 @@ class Replicated(FSM):
                 packed = add_header(packed, version, self._replicated.clock, True)
             return partial(replicated_digest, packed)
 
-    def _find_digest_method(self) -> Callable[[], Digest]:
-        return partial(Replicated.digest, self)
+    def _pyraft_capabilities(self, declared: Capabilities) -> Capabilities:
+        return replace(
+            declared,
+            find_digest=lambda: partial(Replicated.digest, self),
+            digest_schema=self._digest_schema,
+            encode_result=self._comparable_result,
+        )
 
     def _digest_schema(self) -> str:
         # A new version of the class may add an attribute, which the members that run the old one lack.

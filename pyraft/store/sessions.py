@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 from typing import Any, BinaryIO
 
 from ..configuration import Configuration
@@ -11,15 +13,15 @@ from ..fsm import (
     FSM,
     BackupRewriter,
     BatchingFSM,
+    Capabilities,
     ConfigurationStore,
     Digest,
     DiskState,
     FSMSnapshot,
+    capabilities_of,
     capture_digest,
     check_plain_methods,
-    digest_schema,
     disk_state,
-    has_digest,
 )
 from ..log import Log
 from .codec import command_error, is_applying, pack_answer, pack_refusal
@@ -312,9 +314,19 @@ class Sessions(ConfigurationStore, BackupRewriter):
             return self.snapshot()
         return self._wrap(InnerSnapshot(open_backup, is_store=self._store is not None))
 
-    def _disk_state(self) -> DiskState | None:
-        inner = disk_state(self.fsm)
-        return None if inner is None else _SessionsOnDisk(self, inner)
+    def _pyraft_capabilities(self, declared: Capabilities) -> Capabilities:
+        inner = capabilities_of(self.fsm)
+        # Here, a wrapper that forwards attributes does supply the encoding of the state machine behind it.
+        # Members of all releases compare these outcomes, so the rule cannot change.
+        amend = getattr(self.fsm, "_pyraft_capabilities", None)
+        return replace(
+            declared,
+            disk=None if inner.disk is None else _SessionsOnDisk(self, inner.disk),
+            find_digest=lambda: declared.find_digest() if inner.find_digest() else None,
+            digest_schema=inner.digest_schema,
+            encode_result=partial(_comparable_result, None if amend is None else amend(inner).encode_result),
+            encode_batch=self._comparable_batch if isinstance(self, _BatchingSessions) else None,
+        )
 
     def digest(self) -> Digest:
         """Return a function that hashes the current sessions and inner state.
@@ -326,12 +338,6 @@ class Sessions(ConfigurationStore, BackupRewriter):
         if (side := self._enabled_side) is not None:
             inner = capture_both(inner, capture_digest(side))
         return capture_sessions(self._table, inner)
-
-    def _find_digest_method(self) -> Callable[[], Digest] | None:
-        return super()._find_digest_method() if has_digest(self.fsm) else None
-
-    def _digest_schema(self) -> str:
-        return digest_schema(self.fsm)
 
     def is_fatal(self, error: Exception) -> bool:
         """Return whether ``error`` must stop the server.
@@ -347,16 +353,6 @@ class Sessions(ConfigurationStore, BackupRewriter):
             self.fsm.store_configuration(index, configuration)
 
     # Applying entries
-
-    def _comparable_result(self, log: Log, result: Any) -> bytes:
-        """Return the form of a command's result that members compare. The FSM thread calls this."""
-        if log.extensions.startswith(MARK):
-            try:
-                return comparable_answer(result)
-            except (TypeError, LookupError):  # A subclass has replaced the encoded result.
-                return b""
-        inner = getattr(self.fsm, "_comparable_result", None)
-        return b"" if inner is None else inner(log, result)
 
     def _apply_all(self, logs: Sequence[Log]) -> list[Any]:
         """Apply ``logs`` and return one result for each entry.
@@ -640,6 +636,16 @@ _NO_SLOT = ResultSlot()
 """The placeholder slot for commands without a session."""
 
 _SUCCESS = pack_answer(None)[:2]
+
+
+def _comparable_result(inner: Callable[[Log, Any], bytes] | None, log: Log, result: Any) -> bytes:
+    """Return the form of a command's result that members compare. The FSM thread calls this."""
+    if log.extensions.startswith(MARK):
+        try:
+            return comparable_answer(result)
+        except (TypeError, LookupError):  # A subclass has replaced the encoded result.
+            return b""
+    return b"" if inner is None else inner(log, result)
 
 
 def _is_success(result: Any) -> bool:

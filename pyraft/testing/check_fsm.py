@@ -18,7 +18,7 @@ from types import ModuleType
 from typing import Any, BinaryIO, cast
 
 from ..errors import ConfigError
-from ..fsm import FSM, BatchingFSM, FSMSnapshot, capture_digest, disk_state, has_digest
+from ..fsm import FSM, FSMSnapshot, capabilities_of, capture_digest, disk_state, has_digest
 from ..log import Log
 from .conformance.common import NotImportableError, _ContractViolation, checking, short
 from .conformance.fsm import (
@@ -264,7 +264,8 @@ def batching_is_equivalent(fixture: _FsmFixture) -> None:
     Batches differ between servers, because they depend on which entries each server sees committed together.
     For the same reason, the results and state of an OnDiskFSM must not depend on when commit() is called.
     """
-    if not isinstance(fsm := fixture.make(), BatchingFSM) and disk_state(fsm) is None:
+    capabilities = capabilities_of(fixture.make())
+    if capabilities.batching is None and capabilities.disk is None:
         return
     outcomes, snapshot = fixture.expected()
     for size in (len(outcomes), 2, 3, 64):
@@ -272,8 +273,8 @@ def batching_is_equivalent(fixture: _FsmFixture) -> None:
         logs, actual = fixture.logs(), []
         for start in range(0, len(logs), size):
             batch = logs[start : start + size]
-            if isinstance(fsm, BatchingFSM):
-                for log, result in zip(batch, _batch(fsm, batch), strict=True):
+            if (batching := capabilities_of(fsm).batching) is not None:
+                for log, result in zip(batch, _batch(batching, batch), strict=True):
                     actual.append(_outcome(*_classify_result(fsm, log, result)))
             else:
                 actual += [_outcome(*_apply_uncommitted(fsm, log)) for log in batch]

@@ -27,7 +27,7 @@ from ...errors import (
     RaftShutdownError,
     SnapshotFailedError,
 )
-from ...fsm import FSM, BatchingFSM, ConfigurationStore, FSMSnapshot
+from ...fsm import FSM, BatchingFSM, FSMSnapshot, capabilities_of
 from ...futures import RaftFuture
 from ...log import COMMAND, Log, LogType
 from ...metrics import Metrics
@@ -38,7 +38,7 @@ from ..state.node_log import NodeLog
 from .disk_fsm import DiskFsm, read_to_end, stoppable
 from .errors import UnreadErrors, fsm_failure, open_state, restore_failure
 from .events import ApplyUpTo, Capture, CapturedState, Committed, IndexWaiters, ReadAt, Restore, StopFsm
-from .outcomes import EXCEPTIONS, RESULTS, OutcomeHistory, exception_outcome, find_hook
+from .outcomes import EXCEPTIONS, RESULTS, OutcomeHistory, exception_outcome
 from .staged_restore import RestoreDecision, StagedRestore
 
 if TYPE_CHECKING:
@@ -52,6 +52,7 @@ class FsmRunner:
 
     Attributes:
         applied_index: The index of the last entry reflected in the FSM. Any thread may read it.
+        capabilities: The optional capabilities of the FSM.
         metrics: The server's metrics, which are created here.
         has_changed: Whether the FSM has applied a command or restored a snapshot.
         unread_errors: The record of exceptions that commands raised.
@@ -110,10 +111,9 @@ class FsmRunner:
         self._fsm = fsm
         self.disk = disk
         self._is_abandoned = False
-        self._batching = fsm if isinstance(fsm, BatchingFSM) else None
-        # The state machines of pyraft.store can encode their results for comparison.
-        self._encode_result = find_hook(fsm, "_comparable_result")
-        self._encode_batch = find_hook(fsm, "_comparable_batch")
+        self.capabilities = capabilities_of(fsm)
+        self._batching = self.capabilities.batching
+        self._encode_result = self.capabilities.encode_result
         self.outcomes = OutcomeHistory(
             RESULTS if self._encode_result else EXCEPTIONS,
             self.applied_index,
@@ -619,10 +619,11 @@ class FsmRunner:
         """Record all outcomes of a batch and return True, unless the FSM cannot encode its results."""
         if self._encode_result is None:
             return False
-        if self._encode_batch is None:
-            encoded = list(map(self._outcome, logs, results))
+        encode_batch = self.capabilities.encode_batch
+        if encode_batch is None:
+            encoded: Sequence[bytes] = list(map(self._outcome, logs, results))
         else:
-            encoded = self._encode_batch(logs, results, self._outcome)
+            encoded = encode_batch(logs, results, self._outcome)
         self.outcomes.add_batch(logs[0].index, encoded)
         return True
 
@@ -642,9 +643,10 @@ class FsmRunner:
             self._fail(raised, log, future)
 
     def _store_configuration(self) -> None:
-        if isinstance(self._fsm, ConfigurationStore):
+        store = self.capabilities.configuration_store
+        if store is not None:
             self.calling = "store_configuration"
-            self._fsm.store_configuration(self._configuration_index, self._configuration)
+            store.store_configuration(self._configuration_index, self._configuration)
             self.calling = None
 
     # snapshots
@@ -732,10 +734,7 @@ class FsmRunner:
             self.has_changed = True
             self.calling = "restore"
             started_at = self._runtime.measured()
-            if self.disk is None:
-                error = restore.load(self._fsm)
-            else:
-                error = restore.load_on_disk(self._fsm, self._is_stopping)
+            error = restore.load(self.capabilities, self._is_stopping)
             self.calling = None
             self.metrics.restore_seconds.add(self._runtime.measured() - started_at)
             restore.callback(error)

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import accumulate
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from zlib import crc32
 
 BLOCK = 1024
@@ -126,14 +126,6 @@ def _thin(sums: _Sums) -> _Sums:
         totals.append(sums.totals[position - 1])
     indexes, totals = indexes[-MAX_BLOCKS:], totals[-MAX_BLOCKS:]
     return _Sums(indexes + old[position:], totals + sums.totals[position:], len(indexes), exact_from)
-
-
-def find_hook(fsm: object, name: str) -> Callable[..., Any] | None:
-    """Return the method ``name`` if the class of ``fsm`` has it.
-
-    A wrapper that only forwards attributes does not count, because it may change the results.
-    """
-    return getattr(fsm, name) if hasattr(type(fsm), name) else None
 
 
 def exception_outcome(error: BaseException) -> bytes:

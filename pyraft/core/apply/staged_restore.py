@@ -15,7 +15,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, BinaryIO, cast
 
 from ...errors import FSMFailedError, RaftError, SnapshotFailedError, UnsupportedProtocolError
-from ...fsm import FSM, BackupRewriter, FSMSnapshot
+from ...fsm import FSM, Capabilities, FSMSnapshot
 from ...runtime.threads import Runtime
 from ...snapshots.base import SnapshotMeta, SnapshotSink
 from .disk_fsm import read_to_end, stoppable
@@ -73,8 +73,7 @@ class StagedRestore:
 
     # -- FSM thread --
 
-    def load(self, fsm: FSM) -> SnapshotFailedError | None:
-        """Capture the current state of ``fsm`` and load the new one. Return the error if loading fails."""
+    def _capture_previous(self, fsm: FSM) -> None:
         try:
             previous = fsm.snapshot()
             if isinstance(previous, FSMSnapshot | bytes):
@@ -83,23 +82,24 @@ class StagedRestore:
                 self._rollback_error = f"FSM.snapshot returned {type(previous).__name__}"
         except BaseException as raised:  # not fatal: a broken state may be the reason for the restore
             self._rollback_error = f"FSM.snapshot failed with {raised!r}"
-        return self._restore(fsm, self._staged.read_back)
 
-    def load_on_disk(self, fsm: FSM, is_stopping: Callable[[], bool]) -> SnapshotFailedError | None:
-        """Stage the new state in an on-disk ``fsm``, whose current state stays intact until the next commit."""
-        return self._restore(fsm, lambda: stoppable(self._staged.read_back(), is_stopping), is_on_disk=True)
+    def load(self, capabilities: Capabilities, is_stopping: Callable[[], bool]) -> SnapshotFailedError | None:
+        """Load the new state into the FSM, and return the error if that fails.
 
-    def _restore(
-        self, fsm: FSM, open_source: Callable[[], BinaryIO], is_on_disk: bool = False
-    ) -> SnapshotFailedError | None:
+        A state in memory is captured first. A state on disk stays intact until the next commit.
+        """
+        rewriter, is_on_disk = capabilities.backup_rewriter, capabilities.disk is not None
+        if not is_on_disk:
+            self._capture_previous(capabilities.fsm)
         try:
-            with open_source() as source:
-                if not isinstance(fsm, BackupRewriter):
-                    fsm.restore(source)
-                elif (fsm.restore_partial if self._is_partial else fsm.restore_backup)(
+            reader = self._staged.read_back()
+            with stoppable(reader, is_stopping) if is_on_disk else reader as source:
+                if rewriter is None:
+                    capabilities.fsm.restore(source)
+                elif (rewriter.restore_partial if self._is_partial else rewriter.restore_backup)(
                     source, self.meta.index
                 ):
-                    self.rewritten = fsm.rewritten_backup(self._staged.read_back)
+                    self.rewritten = rewriter.rewritten_backup(self._staged.read_back)
                     if not isinstance(self.rewritten, FSMSnapshot | bytes):
                         raise TypeError(f"FSM.snapshot returned {type(self.rewritten).__name__}")
                 if is_on_disk:

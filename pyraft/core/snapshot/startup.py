@@ -19,7 +19,7 @@ from ...errors import (
     RaftError,
     StorageError,
 )
-from ...fsm import FSM, ConfigurationStore
+from ...fsm import FSM, capabilities_of
 from ...log import LogType
 from ...logstore.base import LogStore
 from ...snapshots.base import SnapshotMeta, SnapshotStore
@@ -229,7 +229,7 @@ def _restore(store: SnapshotStore, fsm: FSM, meta: SnapshotMeta) -> None:
     try:
         with source:
             fsm.restore(source)
-        if isinstance(fsm, ConfigurationStore):
-            fsm.store_configuration(meta.configuration_index, meta.configuration)
+        if (receiver := capabilities_of(fsm).configuration_store) is not None:
+            receiver.store_configuration(meta.configuration_index, meta.configuration)
     except Exception as error:
         raise restore_failure(meta, error) from error

@@ -13,12 +13,13 @@ import weakref
 from abc import abstractmethod
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from ...errors import ConfigError, CorruptStoreError
-from ...fsm import Digest, FSMSnapshot, OnDiskFSM, SnapshotStream, StreamableSnapshot
+from ...fsm import Capabilities, Digest, FSMSnapshot, OnDiskFSM, SnapshotStream, StreamableSnapshot
 from ...log import Log
 from ...runtime.fs import make_directory, sync_directory, write_durably
 from ..calls import QUERY_ABANDONED
@@ -182,8 +183,8 @@ class SqliteFSM(OnDiskFSM):
         """Return whether ``error`` depends on the machine, as a full disk or a corrupt database does."""
         return is_machine_error(error) or isinstance(error, _NotOpenError) or super().is_fatal(error)
 
-    def _digest_schema(self) -> str:
-        return FORMAT
+    def _pyraft_capabilities(self, declared: Capabilities) -> Capabilities:
+        return replace(declared, digest_schema=lambda: FORMAT)
 
     def _pyraft_query(self) -> AbstractContextManager[None]:
         """Return the context in which a ``@query`` method runs."""

@@ -19,7 +19,16 @@ from types import ModuleType
 from typing import Any, Self, cast
 
 from ...errors import ConfigError
-from ...fsm import FSM, BatchingFSM, DiskState, FSMSnapshot, capture_digest, disk_state, has_digest
+from ...fsm import (
+    FSM,
+    BatchingFSM,
+    DiskState,
+    FSMSnapshot,
+    capabilities_of,
+    capture_digest,
+    disk_state,
+    has_digest,
+)
 from ...log import Log
 from .common import MemorySink, _ContractViolation, call_in_subprocess, describe, short
 
@@ -253,8 +262,8 @@ def _apply(fsm: FSM, log: Log) -> tuple[str, Any]:
 
 
 def _apply_uncommitted(fsm: FSM, log: Log) -> tuple[str, Any]:
-    if isinstance(fsm, BatchingFSM):
-        return _classify_result(fsm, log, _batch(fsm, [log])[0])
+    if (batching := capabilities_of(fsm).batching) is not None:
+        return _classify_result(fsm, log, _batch(batching, [log])[0])
     try:
         result = fsm.apply(log)
     except BaseException as error:

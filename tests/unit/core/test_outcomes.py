@@ -14,7 +14,7 @@ from pyraft.core.apply.outcomes import RESULTS, OutcomeHistory
 from pyraft.core.rules.disputes import Dispute, assign_majorities
 from pyraft.core.state.node_log import NodeLog
 from pyraft.errors import CommandFailedError, ConflictError
-from pyraft.fsm import BatchingFSM
+from pyraft.fsm import BatchingFSM, capabilities_of
 from pyraft.log import Log, LogType
 from pyraft.logstore import InmemStore
 from pyraft.runtime.threads import ThreadRuntime
@@ -51,7 +51,22 @@ def test_digests_stay_correct_in_bounded_memory(monkeypatch, density, start):
 
 
 def compared(answer):
-    return Sessions(Store())._comparable_result(Log(1, 1, LogType.COMMAND, b"", _NO_SESSION), answer)
+    return capabilities_of(Sessions(Store())).encode_result(
+        Log(1, 1, LogType.COMMAND, b"", _NO_SESSION), answer
+    )
+
+
+def test_a_forwarding_wrapper_has_its_results_compared_only_inside_sessions():
+    class Forwarding(Recorder):
+        def __getattr__(self, name):
+            return getattr(store, name)
+
+    store, log = Store(), Log(1, 1)
+    encoded = capabilities_of(store).encode_result(log, 7)
+
+    assert capabilities_of(Forwarding()).encode_result is None
+    assert capabilities_of(Sessions(Forwarding())).encode_result(log, 7) == encoded != b""
+    assert capabilities_of(Sessions(Recorder())).encode_result(log, 7) == b""
 
 
 @pytest.mark.parametrize("kind", ["E", "E" * 31, "E" * 32, "E" * 300])
