@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
+from ..runtime.overrides import find_override
 from ..runtime.threads import Inbox, Runtime
 from .services import NodeServices
 
@@ -99,20 +100,18 @@ class DirectoryMonitor:
 
 def file_checks(*parts: object) -> list[Callable[[], None]]:
     """Return the ``check_files`` method of each distinct object in ``parts`` that has one."""
-    methods = [getattr(part, "check_files", None) for part in {id(part): part for part in parts}.values()]
+    methods = [find_override(part, "check_files") for part in {id(part): part for part in parts}.values()]
     return [check for check in methods if callable(check)]
-
-
-class _Store(Protocol):
-    def still_reaches(self, index: int) -> bool: ...
 
 
 class SnapshotMonitor:
     """A check for deleted snapshots. A server cannot restart from a compacted log without its snapshot."""
 
-    def __init__(self, node: NodeServices, store: _Store, request_snapshot: Callable[[], None]) -> None:
+    def __init__(
+        self, node: NodeServices, still_reaches: Callable[[int], bool], request_snapshot: Callable[[], None]
+    ) -> None:
         self._node = node
-        self._store = store
+        self._still_reaches = still_reaches
         self._request_snapshot = request_snapshot
         self._retry_at = 0.0
 
@@ -122,7 +121,7 @@ class SnapshotMonitor:
         first = entries.first_index
         needed = first - 1 if first else entries.snapshot.index
         now = self._node.runtime.now()
-        if not needed or self._store.still_reaches(needed):
+        if not needed or self._still_reaches(needed):
             self._retry_at = 0.0
         elif now >= self._retry_at:
             self._retry_at = now + _SNAPSHOT_RETRY_INTERVAL

@@ -35,6 +35,7 @@ from ..messages import (
     RequestVoteRequest,
     StandingRequest,
 )
+from ..runtime.overrides import find_override
 from ..runtime.threads import Inbox, NotifyChannel, Runtime, Task
 from ..runtime.waiters import Waiters
 from ..snapshots.base import SnapshotStore
@@ -182,9 +183,9 @@ class Node:
         self._parts = (log_store, stable_store, transport)
         self._fsm = fsm
         checks = file_checks(log_store, stable_store)
-        if disk is None and hasattr(snapshot_store, "still_reaches"):
+        if disk is None and (still_reaches := find_override(snapshot_store, "still_reaches")):
             checks.append(
-                SnapshotMonitor(self.context, snapshot_store, self.snapshotter.request_for_peer).check
+                SnapshotMonitor(self.context, still_reaches, self.snapshotter.request_for_peer).check
             )
         if config.stop_on_divergence:
             checks.append(DivergenceMonitor(self.context).check)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from contextlib import suppress
 
 from ..errors import ConfigError, LogNotFoundError
-from ..log import Log
+from ..log import Log, LogType
+from ..runtime.overrides import optional
 
 
 class LogStore(ABC):
@@ -115,6 +117,29 @@ class LogStore(ABC):
         """Return whether the store rejects gaps between indexes."""
         return False
 
+    @optional
+    def configuration_indexes(self) -> Sequence[int]:
+        """Return the indexes of the configuration entries in the log, in ascending order.
+
+        The default implementation reads every entry. Override it to shorten the startup with a long log.
+        """
+        indexes = []
+        for index in range(self.first_index() or 1, self.last_index() + 1):
+            with suppress(LogNotFoundError):  # Some log stores allow gaps.
+                if self.get_log(index).type is LogType.CONFIGURATION:
+                    indexes.append(index)
+        return tuple(indexes)
+
+    @optional  # noqa: B027
+    def check_files(self) -> None:
+        """Check that a restart would find the stored data. The default implementation checks nothing.
+
+        The server calls an override once a second, concurrently with reads and writes.
+
+        Raises:
+            StorageError: The files were deleted, moved or replaced. The server stops.
+        """
+
     def close(self) -> None:  # noqa: B027  (optional to override)
         """Release the store's files and memory. Idempotent."""
 
@@ -144,6 +169,10 @@ class StableStore(ABC):
         """Return the integer stored under ``key``, or 0 if it is not set."""
         value = self.get(key)
         return 0 if value is None else int.from_bytes(value, "big")
+
+    @optional  # noqa: B027
+    def check_files(self) -> None:
+        """Check that a restart would find the stored values, as ``LogStore.check_files`` does for the log."""
 
 
 def check_stores_available(log_store: LogStore, stable_store: StableStore, server_id: str) -> None:

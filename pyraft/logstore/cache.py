@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from ..errors import ConfigError
 from ..log import Log
+from ..runtime.overrides import find_override
 from .base import LogStore
 
 
@@ -33,10 +34,10 @@ class LogCache(LogStore):
         self._store = store
         self.directory = store.directory
         self._ring: list[Log | None] = [None] * capacity
-        # The server discovers these optional methods with getattr, so expose them only if the store has them.
+        # The server skips the optional methods that a store lacks, so expose them only if the store has them.
         for name in ("configuration_indexes", "stats", "check_files"):
-            if hasattr(store, name):
-                setattr(self, name, getattr(store, name))
+            if (method := find_override(store, name)) is not None:
+                setattr(self, name, method)
 
     def first_index(self) -> int:
         return self._store.first_index()

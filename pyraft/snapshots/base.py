@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, BinaryIO, Self
 
 from ..configuration import Configuration
+from ..runtime.overrides import optional
 
 if TYPE_CHECKING:
     from ..transport.base import Transport
@@ -157,6 +158,25 @@ class SnapshotStore(ABC):
             CorruptStoreError: The snapshot is corrupt.
             RaftError: The snapshot does not exist, or was deleted.
         """
+
+    @optional
+    def open_unverified(self, id: str) -> tuple[SnapshotMeta, BinaryIO]:
+        """Open the snapshot ``id`` for a reader that can discard what it has read.
+
+        If ``open`` verifies all the data in advance, override this method to save that pass. The stream must
+        then raise CorruptStoreError instead of returning the last bytes of a corrupt snapshot. The default
+        implementation calls ``open``.
+        """
+        return self.open(id)
+
+    @optional
+    def still_reaches(self, index: int) -> bool:
+        """Return False if the store no longer has a snapshot at ``index`` or later.
+
+        A server whose state is in memory calls an override once a second, concurrently with other methods, and
+        replaces a deleted snapshot that a restart would need. The default implementation returns True.
+        """
+        return True
 
     def remove(self, id: str) -> None:  # noqa: B027  (optional to override)
         """Delete the snapshot ``id`` if it exists.

@@ -211,7 +211,7 @@ class FileSnapshotStore(SnapshotStore):
     def open_unverified(self, id: str) -> tuple[SnapshotMeta, BinaryIO]:
         """Open the snapshot like ``open``, but verify the data only as it is read.
 
-        This method is internal. It is for readers that can discard what they have read. The snapshot is
+        This method is for readers that can discard what they have read. The snapshot is
         expected to be read once, so it does not stay in the page cache.
         """
         return self._open(id, verify=False)

@@ -11,6 +11,7 @@ from typing import BinaryIO
 
 from ...errors import RaftError, StoreFullError
 from ...fsm import FSMSnapshot
+from ...runtime.overrides import find_override
 from ...snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
 from ..apply.events import CapturedState
 from ..apply.persist import write_snapshot
@@ -71,7 +72,7 @@ class FullSnapshots:
         The stream verifies the data, and no reader relies on it before its end. A pass in advance is needed
         only on a retry, to find out whether the file was the cause.
         """
-        open_unverified = getattr(self._store, "open_unverified", None)
+        open_unverified = find_override(self._store, "open_unverified")
         if meta.id not in self._fresh or open_unverified is None:
             return None
         self._fresh.discard(meta.id)

@@ -14,6 +14,7 @@ from ...configuration import Configuration, decode_configuration
 from ...errors import REJOIN, CorruptStoreError, LogNotFoundError, NodeFailedError, StorageError
 from ...log import Log, LogType
 from ...logstore.base import LogStore, StableStore
+from ...runtime.overrides import find_override
 from ...snapshots.base import SnapshotMeta, SnapshotStore
 from ...status import RaftState as RaftState
 from ..rules.election import MAX_TERM, START_OF_LOG, CatchUpTarget, HardState, LogPosition
@@ -347,7 +348,7 @@ def _read_configurations(store: LogStore, log: NodeLog, snapshot: SnapshotMeta |
         configurations = Configurations.from_snapshot(snapshot.configuration, snapshot.configuration_index)
     if not log.first_index:
         return configurations
-    indexes = getattr(store, "configuration_indexes", None)
+    indexes = find_override(store, "configuration_indexes")
     for index in indexes() if indexes else range(log.first_index, log.last.index + 1):
         if index <= log.snapshot.index:
             continue

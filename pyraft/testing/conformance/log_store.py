@@ -15,6 +15,7 @@ from typing import Any
 from ...errors import LogNotFoundError
 from ...log import Log, LogType
 from ...logstore.base import LogStore, StableStore
+from ...runtime.overrides import find_override
 from .common import _ContractViolation
 
 NO_LIMIT = 1 << 40
@@ -247,16 +248,16 @@ def configuration_indexes_match_log(fixture: _LogStoreFixture) -> None:
     A server uses a configuration as soon as it is in the log, and reverts to the previous one if it is
     truncated (Raft dissertation, §4.1). A stale result makes the server use the wrong quorum.
     """
-    if not hasattr(fixture.store, "configuration_indexes"):
+    if find_override(fixture.store, "configuration_indexes") is None:
         return
 
+    def reported() -> tuple[int, ...]:
+        return tuple(find_override(fixture.store, "configuration_indexes")())
+
     def expect(indexes: tuple[int, ...], after: str) -> None:
-        _expect(
-            tuple(fixture.store.configuration_indexes()), indexes, f"configuration_indexes() after {after}"
-        )
+        _expect(reported(), indexes, f"configuration_indexes() after {after}")
         fixture.reopen()
-        reopened = tuple(fixture.store.configuration_indexes())
-        _expect(reopened, indexes, f"configuration_indexes() after {after} and reopening the store")
+        _expect(reported(), indexes, f"configuration_indexes() after {after} and reopening the store")
 
     def configuration(index: int, term: int = 1) -> Log:
         return log(index, term, type=LogType.CONFIGURATION)
