@@ -44,7 +44,6 @@ from .app_rpc import AppRpc
 from .apply.disk_fsm import DiskFsm
 from .apply.fsm_runner import FsmRunner
 from .context import NodeContext
-from .coordination.channel import CHANNEL
 from .coordination.coordinator import Coordinator
 from .disk_monitor import DirectoryMonitor, SnapshotMonitor, file_checks
 from .divergence_monitor import DivergenceMonitor, check_previous_stop, record_stop
@@ -78,7 +77,7 @@ from .state.node_state import NodeState, RaftState, load_hard_state
 from .state.problems import startup_warnings
 from .state.proposals import ProposalQueue, futures_of
 from .supervisor import Supervisor
-from .verification import VERIFY_CHANNEL, Verifier
+from .verification import Verifier
 
 _WITH_FUTURE = BootstrapRequested | CampaignRequested | LeaderRequest
 _VOTE_REQUESTS = (RequestVoteRequest, RequestPreVoteRequest)
@@ -170,6 +169,7 @@ class Node:
         self.app_rpc = AppRpc(self.context)
         self.verifier = Verifier(self.context)
         self.coordinator = Coordinator(self.context)
+        self._channels = (self.verifier.channel, self.coordinator.channel)
         self.reader = ReadIndexThread(self.context)
         self.context.fsm.retry_reads = self.reader.resubmit
         if disk is not None:
@@ -272,17 +272,11 @@ class Node:
         if error is not None:
             rpc.respond(error)
             return
-        if isinstance(request, AskRequest) and request.to.startswith(VERIFY_CHANNEL):
-            self.verifier.rpc.receive(rpc, request)
-            return
-        if isinstance(request, AskRequest) and request.to.startswith(CHANNEL):
-            self.coordinator.channel.rpc.receive(rpc, request)
-            return
         if context.divergences.is_stopping and isinstance(request, StandingRequest):
             rpc.respond(TransportError(f"{context.id} has diverged and may be about to stop"))
             return
         if isinstance(request, AskRequest):
-            self.app_rpc.receive(rpc, request)
+            self._receiver_of(request).receive(rpc, request)
             return
         if isinstance(request, ReadIndexRequest) and self.reader.submit_remote(rpc):
             return
@@ -292,6 +286,12 @@ class Node:
             )
             return
         self._inbox.put(rpc)
+
+    def _receiver_of(self, request: AskRequest) -> AppRpc:
+        for channel in self._channels:
+            if request.to.startswith(channel.prefix):
+                return channel.rpc
+        return self.app_rpc
 
     def receive_snapshot(
         self, request: InstallSnapshotRequest, source: SnapshotSource
@@ -406,6 +406,8 @@ class Node:
         try:
             self._reject_pending()
             stuck = self._threads.join(self._grace)
+            for channel in self._channels:
+                channel.rpc.join(0.0)
             self.verifier.join()
             self.coordinator.join()
             if stuck is not None:
@@ -445,6 +447,8 @@ class Node:
         self.app_rpc.stop()
         self.verifier.stop()
         self.coordinator.stop()
+        for channel in self._channels:
+            channel.rpc.stop()
         context.fsm.stop(drain=self._drain)
 
     def _finish(self, problem: RaftError | None) -> None:

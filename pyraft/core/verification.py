@@ -14,7 +14,6 @@ Tokens are kept only in memory, so a marker that is replayed after a restart is 
 from __future__ import annotations
 
 import hashlib
-import json
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import asdict
@@ -33,15 +32,9 @@ from ..futures import IndexFuture, RaftFuture
 from ..log import Log, LogType
 from ..runtime.executor import DaemonExecutor
 from ..status import Divergence, RaftState, Verification
-from .app_rpc import AppRpc
+from .channel import Channel, Message, OlderMemberError
 from .context import NodeContext
 
-VERIFY_CHANNEL = "\0verify\0"
-"""The prefix of the receiver's ID in a verification request.
-
-A member without state verification finds that the request is addressed to another server, and rejects it
-without calling the application's handler.
-"""
 _MARKER = b"pyraft verify "
 _MAX_CONCURRENT = 8
 """The maximum number of verifications that a leader runs, and of digests that a member computes, at a time."""
@@ -50,9 +43,6 @@ _STEP_SECONDS = 2.0
 _MAX_DIGEST_BYTES = 64
 _JOIN_SECONDS = 1.0
 _OTHER_SCHEMA = "it runs a version of the state machine with different attributes"
-
-_Message = dict[str, Any]
-"""A request or a response. A member that cannot take part responds with the reason under "unchecked"."""
 
 
 class _Expected:
@@ -68,7 +58,7 @@ class _Expected:
         self.expires_at = expires_at
         self.is_wanted = False
         self.reached: RaftFuture[int] = RaftFuture(node.runtime)
-        self.response: RaftFuture[_Message] = RaftFuture(node.runtime)
+        self.response: RaftFuture[Message] = RaftFuture(node.runtime)
 
 
 class _Run:
@@ -86,15 +76,14 @@ class Verifier:
     """The leader's and the member's side of state verification. All methods are thread-safe.
 
     Attributes:
-        rpc: The channel for verification requests, which is separate from the application's.
+        channel: The channel for verification requests, which is separate from the application's.
     """
 
     def __init__(self, node: NodeContext) -> None:
         self._node = node
         self._capabilities = node.fsm.capabilities
         self._runtime = runtime = node.runtime
-        self.rpc = AppRpc(node, VERIFY_CHANNEL, ("verify-call", "verify-answer"))
-        self.rpc.handler = self._handle
+        self.channel = Channel(node, "verify", self._respond)
         # The limits are enforced before a job is submitted, because a queued job would miss its deadline.
         self._runners, self._hashers = (
             DaemonExecutor(runtime, f"pyraft-{node.id}-{name}", 1 << 30, spawn=runtime.spawn_for_program)
@@ -122,7 +111,7 @@ class Verifier:
         elif may_forward and leader is not None and leader[0] != node.id:
             # The leader gets less time, so that its result arrives before this server gives up.
             request = {"step": "run", "seconds": timeout - min(timeout / 10, 1.0)}
-            call = self._call(Server(*leader), request, self._runtime.now() + timeout)
+            call = self.channel.send(Server(*leader), request, timeout)
             call.add_done_callback(lambda _: self._finish_forwarded(leader[0], call, future))
         else:
             future.try_set_exception(NotLeaderError(node.id, *(leader or (None, None))))
@@ -136,15 +125,11 @@ class Verifier:
         for waiting in list(self._expected.values()):
             waiting.reached.try_set_exception(self._node.shut_down_error())
             waiting.response.try_set_result({"unchecked": "it is shutting down"})
-        self.rpc.stop()
         self._runners.shutdown(wait=False)
         self._hashers.shutdown(wait=False)
 
     def join(self) -> None:
         """Wait briefly for the threads. A digest that is still being computed only reads a captured state."""
-        if self._expected:
-            self._node.fsm.wake_waiting()  # The FSM thread has not done this if it is stuck.
-        self.rpc.join(0.0)
         for executor in (self._runners, self._hashers):
             if not executor.is_terminated:
                 executor.join(_JOIN_SECONDS)
@@ -208,7 +193,7 @@ class Verifier:
         step = min(run.timeout / 4, _STEP_SECONDS)
         unchecked: dict[str, str] = {}
 
-        def ask(ids: Iterable[str], request: _Message, deadline: float) -> dict[str, _Message]:
+        def ask(ids: Iterable[str], request: Message, deadline: float) -> dict[str, Message]:
             members = [member for member in configuration.servers if member.id in ids]
             responses = self._ask(members, {**request, "token": run.token}, deadline)
             unchecked.update((id, r["unchecked"]) for id, r in responses.items() if "unchecked" in r)
@@ -266,22 +251,17 @@ class Verifier:
             self._runs.remove(run)
         self._record(result)
 
-    def _ask(self, members: list[Server], request: _Message, deadline: float) -> dict[str, _Message]:
+    def _ask(self, members: list[Server], request: Message, deadline: float) -> dict[str, Message]:
         """Send ``request`` to ``members`` in parallel, and return a response or a reason for each."""
-        own_id = self._node.id
-        calls = {m.id: self._call(m, request, deadline) for m in members if m.id != own_id}
+        own_id, now = self._node.id, self._runtime.now
+        calls = {m.id: self.channel.send(m, request, deadline - now()) for m in members if m.id != own_id}
         responses = {own_id: self._respond(request)} if len(calls) < len(members) else {}
         for id, call in calls.items():
             try:
-                responses[id] = json.loads(call.result(max(deadline - self._runtime.now(), 0.0)))
+                responses[id] = self.channel.result(call, max(deadline - now(), 0.0))
             except (RaftError, TimeoutError) as error:
                 responses[id] = {"unchecked": _reason(error)}
         return dict(sorted(responses.items()))
-
-    def _call(self, member: Server, request: _Message, deadline: float) -> RaftFuture[bytes]:
-        future: RaftFuture[bytes] = RaftFuture(self._runtime)
-        self.rpc.send(member, json.dumps(request).encode(), deadline, future)
-        return future
 
     # -- A follower that forwards a call to the leader --
 
@@ -289,7 +269,7 @@ class Verifier:
         self, leader: str, call: RaftFuture[bytes], future: RaftFuture[Verification]
     ) -> None:
         try:
-            response = json.loads(call.result())
+            response = self.channel.result(call)
             if "error" in response:
                 future.try_set_exception(VerificationFailedError(response["error"]))
             else:
@@ -298,7 +278,7 @@ class Verifier:
             text = f"the request to the leader {leader} failed because {_reason(error)}"
             if self._node.state.role is RaftState.SHUTDOWN:
                 future.try_set_exception(self._node.shut_down_error())
-            elif _is_unsupported(error):
+            elif isinstance(error, UnsupportedProtocolError):
                 text = f"cannot verify the state: {text}. Transfer leadership to a member that supports it"
                 future.try_set_exception(UnsupportedProtocolError(text))
             else:
@@ -306,11 +286,8 @@ class Verifier:
 
     # -- Every member --
 
-    def _handle(self, data: bytes) -> bytes:
-        """Respond to another member's request. Runs on a thread of its own, which may block."""
-        return json.dumps(self._respond(json.loads(data))).encode()
-
-    def _respond(self, request: _Message) -> _Message:
+    def _respond(self, request: Message) -> Message:
+        """Respond to a request. A member that cannot take part gives the reason under "unchecked". May block."""
         match request:
             case {"step": "run", "seconds": float(seconds)}:
                 try:
@@ -343,7 +320,7 @@ class Verifier:
             raise self._node.shut_down_error()
         return expected
 
-    def _collect(self, token: str, index: int, deadline: float) -> _Message:
+    def _collect(self, token: str, index: int, deadline: float) -> Message:
         fsm, expected = self._node.fsm, self._expected.get(token)
         if expected is None:
             return {"unchecked": "it restarted during the verification"}
@@ -386,17 +363,17 @@ class Verifier:
             digest = compute()
             if len(digest) > _MAX_DIGEST_BYTES:
                 digest = hashlib.sha256(digest).digest()
-            response: _Message = {"digest": digest.hex(), "schema": schema}
+            response: Message = {"digest": digest.hex(), "schema": schema}
         except BaseException as error:
             response = self._digest_failure(error)
         self._finish_hash(expected, response)
 
-    def _finish_hash(self, expected: _Expected, response: _Message) -> None:
+    def _finish_hash(self, expected: _Expected, response: Message) -> None:
         with self._lock:
             self._hashing -= 1
         expected.response.try_set_result(response)
 
-    def _digest_failure(self, error: BaseException) -> _Message:
+    def _digest_failure(self, error: BaseException) -> Message:
         if not self._is_stopped:
             self._node.log.warning("failed to compute the state's digest: %r", error, exc_info=error)
         return {"unchecked": f"its digest() failed with {error!r:.300}"}
@@ -417,7 +394,7 @@ class Verifier:
             node.divergences.report(divergence)
 
 
-def _comparable_digests(responses: dict[str, _Message]) -> dict[str, str]:
+def _comparable_digests(responses: dict[str, Message]) -> dict[str, str]:
     """Return the digests of the largest group of members whose states have the same layout."""
     schemas = [response.get("schema") for response in responses.values()]
     common = max(schemas, key=schemas.count, default=None)
@@ -442,20 +419,15 @@ def find_differing(digests: dict[str, str], configuration: Configuration) -> tup
     return tuple(sorted(digests)), False
 
 
-def _is_unsupported(error: Exception) -> bool:
-    # A member without state verification quotes the receiver's ID when it rejects the request.
-    return isinstance(error, UnsupportedProtocolError) or repr(VERIFY_CHANNEL)[1:-1] in str(error)
-
-
 def _reason(error: Exception) -> str:
+    if isinstance(error, OlderMemberError):
+        return "it runs a version of pyraft without state verification"
     if isinstance(error, UnsupportedProtocolError):
         return f"it does not support state verification ({error})"
-    if _is_unsupported(error):
-        return "it runs a version of pyraft without state verification"
     return f"it did not respond ({error})" if isinstance(error, RaftError) else "it did not respond in time"
 
 
-def _decode(fields: _Message) -> Verification:
+def _decode(fields: Message) -> Verification:
     found, divergence = fields["divergence"], None
     if found is not None:
         divergence = Divergence(

@@ -46,7 +46,7 @@ ORDERS = {
         "apply",
         "services",
         "snapshot replication direct_reads app_rpc disk_monitor divergence_monitor",
-        "context",
+        "context channel",
         "read_lease read_index verification",
         "rpc_handlers",
         "install_snapshot",

@@ -230,12 +230,13 @@ class FsmRunner:
         self._inbox.put(StopFsm())
 
     def abandon(self) -> None:
-        """Fail all pending futures on behalf of an FSM thread that is stuck in user code."""
+        """Fail all pending futures and wake all waiters on behalf of an FSM thread that is stuck in user code."""
         self._is_abandoned = self.stopping = True
         self._inbox.close(self._dispose)
         self._dispose(self._batch)
         for read in list(self._reads):
             self._dispose(read)
+        self.wake_waiting()
 
     # -- FSM thread --
 

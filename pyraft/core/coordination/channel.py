@@ -1,30 +1,19 @@
-"""The requests with which members coordinate membership changes and leader priorities.
-
-Each request and each response is a JSON object. They never reach the log, and hashicorp/raft and older versions
-of pyraft reject them without any effect.
-"""
+"""The requests with which members coordinate membership changes and leader priorities."""
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
-from typing import Any
 
-from ...configuration import Server
-from ...errors import RaftError, TransportError, UnsupportedProtocolError
+from ...errors import TransportError
 from ...futures import RaftFuture
 from ...status import RaftState
-from ..app_rpc import AppRpc
+from ..channel import Channel, Message
 from ..context import NodeContext
 
-CHANNEL = "\0members\0"
-"""The prefix of the receiver's ID in a request, which keeps it away from the application's handler."""
 _POLLS_PER_TIMEOUT = 50
 
-Message = dict[str, Any]
 
-
-class Channel:
+class MembersChannel(Channel):
     """One server's endpoint. All methods are thread-safe.
 
     Attributes:
@@ -32,16 +21,9 @@ class Channel:
     """
 
     def __init__(self, node: NodeContext) -> None:
+        super().__init__(node, "members", lambda request: self.handlers[request["kind"]](request))
         self._node = node
-        self.rpc = AppRpc(node, CHANNEL, ("members-call", "members-answer"))
-        self.rpc.handler = self._handle
         self.handlers: dict[str, Callable[[Message], Message]] = {"hello": self._on_hello}
-
-    def send(self, server: Server, request: Message, seconds: float) -> RaftFuture[bytes]:
-        """Send ``request`` and return a future to pass to ``response``."""
-        future: RaftFuture[bytes] = RaftFuture(self._node.runtime)
-        self.rpc.send(server, json.dumps(request).encode(), self._node.runtime.now() + seconds, future)
-        return future
 
     def response(self, call: RaftFuture[bytes]) -> Message:
         """Return the response to a call without waiting for it.
@@ -52,13 +34,7 @@ class Channel:
         """
         if not call.done():
             raise TransportError("no response")
-        try:
-            response: Message = json.loads(call.result())
-        except RaftError as error:
-            if repr(CHANNEL)[1:-1] in str(error):  # An older version quotes the receiver's ID.
-                raise UnsupportedProtocolError("it runs an older version of pyraft") from error
-            raise
-        return response
+        return self.result(call)
 
     def wait_until(self, condition: Callable[[], object], seconds: float) -> bool:
         """Poll ``condition`` for up to ``seconds``, and return whether it became true.
@@ -82,7 +58,3 @@ class Channel:
         if self._node.foreign_logs.checksum_mismatch(bytes.fromhex(request.get("lineage", ""))):
             response["is_foreign"] = True
         return response
-
-    def _handle(self, data: bytes) -> bytes:
-        request = json.loads(data)
-        return json.dumps(self.handlers[request["kind"]](request)).encode()

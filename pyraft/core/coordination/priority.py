@@ -14,10 +14,11 @@ from ...configuration import Server
 from ...errors import RaftError, RaftShutdownError, UnsupportedProtocolError
 from ...futures import RaftFuture
 from ...status import RaftState
+from ..channel import Message
 from ..context import NodeContext
 from ..leader.availability import fit_members
 from ..state.events import TransferRequested
-from .channel import Channel, Message
+from .channel import MembersChannel
 
 _HOLD_DELAYS = 30
 """The multiple of ``leader_priority_delay`` for which a requested transfer overrides the priorities."""
@@ -39,7 +40,7 @@ class _Claim(NamedTuple):
 class LeaderPriority:
     """The follower's and the leader's side of leader priority."""
 
-    def __init__(self, node: NodeContext, channel: Channel) -> None:
+    def __init__(self, node: NodeContext, channel: MembersChannel) -> None:
         self._node = node
         self._channel = channel
         channel.handlers.update(claim=self._on_claim, hold=self._on_hold)

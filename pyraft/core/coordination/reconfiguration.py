@@ -29,9 +29,10 @@ from ...errors import (
 from ...futures import RaftFuture
 from ...runtime.executor import DaemonExecutor
 from ...status import RaftState
+from ..channel import Message
 from ..context import NodeContext
 from ..rules.membership_plan import as_change
-from .channel import Channel, Message
+from .channel import MembersChannel
 from .steps import ERRORS, STEP_TIMEOUTS, StepRunner
 
 _MAX_CONCURRENT = 8
@@ -49,7 +50,7 @@ class _Steps(list[MembershipStep]):
 class Reconfigurations:
     """The running calls of ``Raft.change_members`` on one server. All methods are thread-safe."""
 
-    def __init__(self, node: NodeContext, channel: Channel) -> None:
+    def __init__(self, node: NodeContext, channel: MembersChannel) -> None:
         self._node = node
         self._channel = channel
         channel.handlers["step"] = StepRunner(node, channel).handle
@@ -115,7 +116,12 @@ class _Reconfiguration:
     """One call of ``Raft.change_members``."""
 
     def __init__(
-        self, node: NodeContext, channel: Channel, target: dict[str, str], timeout: float, dry_run: bool
+        self,
+        node: NodeContext,
+        channel: MembersChannel,
+        target: dict[str, str],
+        timeout: float,
+        dry_run: bool,
     ) -> None:
         self._node = node
         self._channel = channel

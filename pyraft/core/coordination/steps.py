@@ -27,6 +27,7 @@ from ...errors import (
 )
 from ...futures import IndexFuture
 from ...transport.base import check_newcomers
+from ..channel import Message
 from ..context import NodeContext
 from ..leader.availability import available_members, why_unfit
 from ..leader.peers import check_new_address
@@ -35,7 +36,7 @@ from ..rules.membership_plan import as_change, plan_change, spare_voters
 from ..state.events import MembershipRequested, TransferRequested
 from ..state.foreign_logs import FOREIGN_LOG_ADVICE, describe_foreign
 from ..state.leadership import Leadership, PeerReplication
-from .channel import Channel, Message
+from .channel import MembersChannel
 
 STEP_TIMEOUTS = 10
 """The election timeouts within which a step must be appended to the log."""
@@ -53,7 +54,7 @@ ERRORS: dict[str, type[RaftError]] = {
 class StepRunner:
     """The handler of "step" requests."""
 
-    def __init__(self, node: NodeContext, channel: Channel) -> None:
+    def __init__(self, node: NodeContext, channel: MembersChannel) -> None:
         self._node = node
         self._channel = channel
 

@@ -189,7 +189,7 @@ MUTANTS = [
         "application-rpc-bytes-leak",
         "core/node.py",
         "        if isinstance(request, AskRequest):\n"
-        "            self.app_rpc.receive(rpc, request)\n"
+        "            self._receiver_of(request).receive(rpc, request)\n"
         "            return\n",
         "",
         "application RPCs stay counted, until the server rejects all entries as busy",
@@ -199,7 +199,7 @@ MUTANTS = [
                 "            return\n        self._inbox.put(rpc)\n",
                 "            return\n"
                 "        if isinstance(request, AskRequest):\n"
-                "            self.app_rpc.receive(rpc, request)\n"
+                "            self._receiver_of(request).receive(rpc, request)\n"
                 "            return\n"
                 "        self._inbox.put(rpc)\n",
             ),

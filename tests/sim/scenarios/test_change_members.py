@@ -15,7 +15,6 @@ from pyraft import (
     RaftState,
     UnsupportedProtocolError,
 )
-from pyraft.core.coordination.channel import CHANNEL
 from pyraft.messages import AskResponse
 from pyraft.testing import faults as f
 from pyraft.testing.service.actors import ROLES
@@ -45,7 +44,7 @@ def run_older_version(server):
     raft = server.raft
 
     def reject(rpc, request):
-        text = f"the server at {server.address} is {server.id}, not {CHANNEL + server.id!r}"
+        text = f"the server at {server.address} is {server.id}, not {request.to!r}"
         rpc.respond(AskResponse(raft._node.context.header, refusal=text))
 
     raft._node.coordinator.channel.rpc.receive = reject
