@@ -11,8 +11,7 @@ from __future__ import annotations
 from ..configuration import Server
 from ..errors import RaftError, ReplicaDivergedError, StorageError, UnsupportedProtocolError
 from ..logstore.base import StableStore
-from ..messages import StandingRequest, StandingResponse
-from ..transport.base import ask_peer
+from ..messages import StandingResponse
 from .rules.election import is_elected
 from .services import NodeServices
 from .state.events import NodeFailed
@@ -61,9 +60,7 @@ class DivergenceMonitor:
     def _is_up_to_date(self, voter: Server, index: int) -> bool:
         node = self._node
         try:
-            response = ask_peer(
-                node.transport, voter, StandingRequest(node.header), node.config.election_timeout / 2
-            )
+            response = node.ask_standing(voter, node.config.election_timeout / 2)
         except UnsupportedProtocolError:
             return True  # A hashicorp/raft server, which is running and never stops for this reason.
         except RaftError:

@@ -10,11 +10,12 @@ from typing import Any
 
 from .._addresses import display_name
 from ..config import Config
+from ..configuration import Configuration, Server
 from ..errors import NodeFailedError, RaftShutdownError
-from ..messages import RpcHeader
+from ..messages import Response, RpcHeader, StandingRequest
 from ..runtime.threads import Inbox, Runtime
 from ..status import Divergence
-from ..transport.base import Transport
+from ..transport.base import Transport, ask_peer, transport_errors
 from .apply.fsm_runner import FsmRunner
 from .notifier import Notifier
 from .state.divergences import Divergences
@@ -54,6 +55,30 @@ class NodeServices:
 
     def _on_divergence(self, divergence: Divergence) -> None:
         self.log.error("%s", divergence)
+
+    def ask_standing(
+        self,
+        peer: Server,
+        timeout: float,
+        *,
+        first_members: Configuration = Configuration(),
+        check_id: bool = True,
+    ) -> Response:
+        """Request the term, last index and configuration of ``peer``. Blocks for up to ``timeout`` seconds.
+
+        Args:
+            first_members: The initial configuration with which this server would bootstrap a cluster.
+            check_id: Whether to reject the response of another server at the address of ``peer``.
+
+        Raises:
+            UnsupportedProtocolError: If the peer is a hashicorp/raft server.
+            RaftError: If there is no response, or it is rejected.
+        """
+        request = StandingRequest(self.header, first_members)
+        if check_id:
+            return ask_peer(self.transport, peer, request, timeout)
+        with transport_errors(self.transport):
+            return self.transport.call(peer, request, timeout)
 
     def shut_down_error(self, outcome_unknown: bool = False) -> RaftShutdownError:
         """Return the error for calls to a stopped server, including the cause if it failed."""

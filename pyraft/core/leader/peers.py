@@ -16,9 +16,8 @@ from typing import NamedTuple
 from ..._addresses import display_name
 from ...configuration import Server, Suffrage
 from ...errors import ConfigError, RaftError
-from ...messages import Response, StandingRequest, StandingResponse
+from ...messages import Response, StandingResponse
 from ...observers import PeerObservation
-from ...transport.base import transport_errors
 from ..context import NodeContext
 from ..direct_reads import DirectReads
 from ..replication.heartbeat import Heartbeat
@@ -290,8 +289,7 @@ def check_new_address(node: NodeContext, member: Server, address: str) -> Config
     # Short enough that a partitioned leader still appends the change before it steps down.
     timeout = check_quorum_timeout(node.config) / 2
     try:
-        with transport_errors(node.transport):
-            response = node.transport.call(Server(member.id, address), StandingRequest(node.header), timeout)
+        response = node.ask_standing(Server(member.id, address), timeout, check_id=False)
     except RaftError as error:
         node.log.warning(
             "changing the address of %r from %r to %r, but failed to identify a server at the new address: "

@@ -254,9 +254,7 @@ class Discovery:
         timeout = node.config.election_timeout
         response: Response
         try:
-            response = ask_peer(
-                node.transport, server, StandingRequest(node.header, self._configuration), timeout
-            )
+            response = node.ask_standing(server, timeout, first_members=self._configuration)
         except UnsupportedProtocolError:
             response = self._query_go_server(server, timeout)
             node.log.warning(

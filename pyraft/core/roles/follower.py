@@ -12,8 +12,8 @@ from math import inf
 from ...configuration import Configuration, Server, check_configuration, encode_configuration
 from ...errors import ConfigError, NodeFailedError, NotVoterError, RaftError
 from ...log import Log, LogType
-from ...messages import StandingRequest, StandingResponse, TimeoutNowRequest
-from ...transport.base import IncomingRpc, ask_peer, check_newcomers
+from ...messages import StandingResponse, TimeoutNowRequest
+from ...transport.base import IncomingRpc, check_newcomers
 from ..context import NodeContext
 from ..rpc_handlers import committed_position, finish_catch_up
 from ..rules.bootstrap import PeerInfo, bounded_by_leader, waits_for_target_index
@@ -277,9 +277,7 @@ class TargetRefresh:
         """Request the leader's log position. Blocks, so it runs on a separate thread."""
         node = self._node
         try:
-            response = ask_peer(
-                node.transport, leader, StandingRequest(node.header), node.config.election_timeout
-            )
+            response = node.ask_standing(leader, node.config.election_timeout)
         except RaftError as error:
             node.log.debug("failed to get the log position of leader=%s: %s; retrying", leader.id, error)
             return

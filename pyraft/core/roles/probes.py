@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from ...configuration import Server
 from ...errors import RaftError, UnsupportedProtocolError
-from ...messages import StandingRequest, StandingResponse
-from ...transport.base import ask_peer, transport_errors
+from ...messages import StandingResponse
+from ...transport.base import transport_errors
 from ..context import NodeContext
 from ..state.events import DuplicateIdChecked
 
@@ -68,10 +68,8 @@ class DuplicateIdCheck:
         node, text = self._node, None
         probes_before = node.own_probes_received
         try:
+            response = node.ask_standing(member, node.config.election_timeout / 2, check_id=False)
             with transport_errors(node.transport):
-                response = node.transport.call(
-                    member, StandingRequest(node.header), node.config.election_timeout / 2
-                )
                 # Drop the connection, because the host name may soon resolve to a different server.
                 node.transport.forget(member)
             # This server did not receive the request itself, so the response came from another one.
@@ -114,9 +112,7 @@ def probe_peers(node: NodeContext) -> None:
 def _probe_voter(node: NodeContext, voter: Server) -> None:
     def run() -> None:
         try:
-            response = ask_peer(
-                node.transport, voter, StandingRequest(node.header), node.config.election_timeout
-            )
+            response = node.ask_standing(voter, node.config.election_timeout)
         except UnsupportedProtocolError:
             return  # a hashicorp/raft server: keep the result of the last vote request
         except RaftError as error:

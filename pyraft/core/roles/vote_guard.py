@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from ...configuration import Configuration, Server
 from ...errors import RaftError, TransportError
-from ...messages import RequestPreVoteRequest, RequestVoteRequest, StandingRequest, StandingResponse
-from ...transport.base import IncomingRpc, ask_peer
+from ...messages import RequestPreVoteRequest, RequestVoteRequest, StandingResponse
+from ...transport.base import IncomingRpc
 from ..context import NodeContext
 from ..rules.election import is_only_other_voter, must_screen_candidates, predates_catch_up
 
@@ -30,7 +30,7 @@ def screen_candidate(node: NodeContext, rpc: IncomingRpc, admit: Callable[[Incom
     """
     candidate = Server(rpc.request.header.id, rpc.request.header.addr)
     try:
-        response = ask_peer(node.transport, candidate, StandingRequest(node.header), _TIMEOUT)
+        response = node.ask_standing(candidate, _TIMEOUT)
     except RaftError as error:
         rpc.respond(TransportError(f"{_REJECTION}; {candidate.id} did not report its voters: {error}"))
         return
