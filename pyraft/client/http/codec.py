@@ -1,4 +1,4 @@
-"""Decoding of session and read responses. The CLI does not import this module, which loads msgpack and the store."""
+"""Decoding of session and read responses. This module loads msgpack and the store."""
 
 from __future__ import annotations
 

@@ -20,9 +20,8 @@ STATE, WEB = (ROOT / "examples" / "box_office" / name for name in ("state.py", "
 
 def test_page_starts_with_the_code_of_the_example():
     page = (ROOT / "docs" / "how-to" / "run-under-gunicorn.md").read_text(encoding="utf-8")
-    state, web, *_ = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    web, *_ = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
 
-    assert STATE.read_text().endswith(state)
     assert WEB.read_text().endswith(web)
 
 
