@@ -28,7 +28,18 @@ def upgraded_cluster(monkeypatch):
     monkeypatch.setattr("pyraft.raft.RaftInternals.is_founder", False)
 
 
-def pytest_collection_finish() -> None:
-    """Freeze imported objects so that the garbage collection after each simulation does not scan them."""
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Suspend garbage collection while the tests are imported, because almost every new object stays alive."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_old_objects():
+    """Freeze imports and earlier tests' caches, so that the collection after each simulation skips them."""
     gc.collect()
     gc.freeze()

@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import copy
 import pickle
+import subprocess
+import sys
 
 import pytest
-from mypy import api as mypy
 
 from pyraft import Config, ConfigError, LogNotFoundError, NotLeaderError, Raft, RaftState, WouldDeadlockError
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.certificates import make_tls
 from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Cluster, Recorder, config, eventually
+from tests.support.project import PROJECT
 
 
 def open_alone(folder, **options):
@@ -171,5 +173,7 @@ def use(raft: Raft) -> list[object]:
 @pytest.mark.slow
 def test_type_checker_accepts_raft_futures_as_futures(tmp_path):
     (tmp_path / "use.py").write_text(USE_OF_FUTURES)
-    printed, errors, code = mypy.run(["--strict", "--config-file=", str(tmp_path / "use.py")])
-    assert code == 0, printed + errors
+    # In this process, mypy would change the garbage collector's settings for all later tests.
+    command = [sys.executable, "-m", "mypy", "--strict", "--config-file=", str(tmp_path / "use.py")]
+    done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
