@@ -25,7 +25,7 @@ from tests.support.serve_processes import Process
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("release", "with_tls"), [("3a9a34c", False), ("4baf5b55", True)])
 def test_upgrade_and_rollback_under_load_with_unchanged_command_lines(tmp_path, release, with_tls):
-    old, ports = code_of(release, tmp_path / "old"), free_ports(6)
+    old, ports = code_of(release), free_ports(6)
     member_ports = dict(zip(IDS, ports[:3], strict=True))
     members = [
         Process(tmp_path, id, port, member_ports, old) for id, port in zip(IDS, ports[3:], strict=True)
@@ -97,7 +97,7 @@ def test_upgrade_and_rollback_under_load_with_unchanged_command_lines(tmp_path, 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("joiner_is_old", [True, False])
 def test_a_member_joins_a_leader_of_another_release_and_receives_a_snapshot(tmp_path, joiner_is_old):
-    old, ports = code_of("3a9a34c", tmp_path / "old"), free_ports(4)
+    old, ports = code_of("3a9a34c"), free_ports(4)
     leader = Process(tmp_path, "n1", ports[0], {"n1": ports[1]}, PROJECT if joiner_is_old else old)
     leader.command += ["--set", "trailing_logs=1"]
     joiner = Process(tmp_path, "n2", ports[2], {}, old if joiner_is_old else PROJECT)

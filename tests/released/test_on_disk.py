@@ -42,8 +42,8 @@ with Raft.open(sys.argv[1], id="n1", fsm=Lines(), bootstrap=members, config=conf
 
 
 @pytest.fixture(scope="module", params=["3a9a34c", "4baf5b55"])
-def run_release(request, tmp_path_factory):
-    code = code_of(request.param, tmp_path_factory.mktemp("released"))
+def run_release(request):
+    code = code_of(request.param)
     return lambda path: subprocess.run(
         [sys.executable, "-c", PROGRAM, str(path)],
         cwd=code,

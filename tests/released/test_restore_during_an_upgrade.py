@@ -20,7 +20,7 @@ from tests.support.serve_processes import Process, is_ready
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_an_old_leader_enforces_the_delay_and_all_members_agree(tmp_path):
-    old, ports = code_of("3a9a34c", tmp_path / "old"), free_ports(6)
+    old, ports = code_of("3a9a34c"), free_ports(6)
     members = dict(zip(IDS, ports[:3], strict=True))
     servers = [
         Process(tmp_path, id, port, members, code)

@@ -20,7 +20,7 @@ from tests.support.serve_processes import Process, is_ready
 @pytest.mark.timeout(300)
 def test_rolling_upgrade_of_embedded_raft_servers(tmp_path):
     """Old and new servers exchange entries, votes and snapshots in both directions."""
-    old, members = code_of("2e38a56", tmp_path / "old"), dict(zip(IDS, free_addresses(len(IDS)), strict=True))
+    old, members = code_of("2e38a56"), dict(zip(IDS, free_addresses(len(IDS)), strict=True))
     servers = {id: Server(id, tmp_path / id, members, code=old) for id in IDS}
     try:
         count = len(write(servers, range(10)))
@@ -47,7 +47,7 @@ def test_rolling_upgrade_of_embedded_raft_servers(tmp_path):
 @pytest.mark.parametrize("release", ["589908f", "f95b1a6c"])
 def test_rolling_upgrade_of_key_value_store_members(tmp_path, release):
     """Each client command is applied exactly once, whichever version the leader runs."""
-    old, ports = code_of(release, tmp_path / "old"), free_ports(6)
+    old, ports = code_of(release), free_ports(6)
     members = dict(zip(IDS, ports[:3], strict=True))
     servers = [Process(tmp_path, id, port, members, old) for id, port in zip(IDS, ports[3:], strict=True)]
     for server in servers:
@@ -81,7 +81,7 @@ def test_rolling_upgrade_of_key_value_store_members(tmp_path, release):
 @pytest.mark.slow
 def test_watch_survives_an_upgrade_and_both_versions_accept_its_cursor(tmp_path):
     peer, port = free_ports(2)
-    server = Process(tmp_path, "n1", port, {"n1": peer}, code_of("589908f", tmp_path / "old"))
+    server = Process(tmp_path, "n1", port, {"n1": peer}, code_of("589908f"))
     server.start()
     try:
         eventually(lambda: is_ready(server), "the old server is ready")

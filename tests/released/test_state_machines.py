@@ -14,8 +14,8 @@ from tests.support.releases import code_of
 
 
 @pytest.fixture(scope="module")
-def released_code(tmp_path_factory):
-    return code_of("3a9a34c", tmp_path_factory.mktemp("released"))
+def released_code():
+    return code_of("3a9a34c")
 
 
 def random_entries(kind, seed):

@@ -24,7 +24,7 @@ def test_a_released_member_is_unchecked_until_it_is_upgraded(tmp_path, capsys, r
     members = dict(zip(IDS, ports[:3], strict=True))
     servers = [Process(tmp_path, id, port, members) for id, port in zip(IDS, ports[3:], strict=True)]
     new, _, old = servers
-    old.code = code_of(release, tmp_path / "old")
+    old.code = code_of(release)
 
     def run(*arguments, server=new):
         capsys.readouterr()
@@ -79,7 +79,7 @@ class Sql(SqliteFSM):
 def test_sqlite_members_of_two_releases_apply_a_cascading_drop_alike(tmp_path, capsys):
     ports = free_ports(6)
     members = dict(zip(IDS, ports[:3], strict=True))
-    released = code_of("f95b1a6c", tmp_path / "old")
+    released = code_of("f95b1a6c")
     servers = [
         Process(tmp_path, id, port, members, released) for id, port in zip(IDS, ports[3:], strict=True)
     ]

@@ -137,7 +137,7 @@ def lead(server, id):
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_all_members_end_with_the_same_state_and_the_version_rises_after_the_last_one(tmp_path):
-    members = make_members(tmp_path, code_of("3a9a34c", tmp_path / "old"))
+    members = make_members(tmp_path, code_of("3a9a34c"))
     with ExitStack() as stack:
         for member in members:
             member.start()
@@ -196,7 +196,7 @@ def test_all_members_end_with_the_same_state_and_the_version_rises_after_the_las
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_rollback_works_until_the_version_is_raised_and_then_stops_with_advice(tmp_path):
-    old, (peer, port) = code_of("3a9a34c", tmp_path / "old"), free_ports(2)
+    old, (peer, port) = code_of("3a9a34c"), free_ports(2)
     server = Process(tmp_path, "n1", port, {"n1": peer})
 
     def run(code, work):

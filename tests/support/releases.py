@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import atexit
+import compileall
+import functools
 import io
+import shutil
 import subprocess
 import tarfile
+import tempfile
+from pathlib import Path
 
 import pytest
 
@@ -12,8 +18,9 @@ from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.project import PROJECT
 
 
-def code_of(commit, folder):
-    """Extract the package at ``commit`` into ``folder`` and return the folder."""
+@functools.cache
+def code_of(commit):
+    """Return a folder with the package at ``commit``. Tests share the folder and must not change it."""
     command = ["git", "-C", str(PROJECT), "archive", commit, "pyraft"]
     try:
         found = subprocess.run(command, capture_output=True, timeout=WAIT_TIMEOUT)
@@ -21,10 +28,13 @@ def code_of(commit, folder):
         pytest.skip("needs git")
     if found.returncode:
         pytest.skip(f"needs the project's history: {found.stderr.decode().strip()}")
+    folder = Path(tempfile.mkdtemp(prefix=f"pyraft-{commit}-"))
+    atexit.register(shutil.rmtree, folder)
     with tarfile.open(fileobj=io.BytesIO(found.stdout)) as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, path: member)
         tar.extractall(folder)  # noqa: S202  (our own)
     if commit == "f95b1a6c":  # As released, it cannot be imported on Python 3.13.16, 3.14.8 and later.
         module = folder / "pyraft/store/domain/exceptions.py"
         module.write_text(module.read_text().replace("Context().traps", "DefaultContext.traps"))
+    compileall.compile_dir(folder, quiet=1)  # Otherwise, servers that start together each compile it.
     return folder
