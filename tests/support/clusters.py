@@ -98,15 +98,19 @@ class GatedRecorder(Recorder):
 def eventually(
     holds: Callable[[], object], what: str = "", timeout: float = WAIT_TIMEOUT, pause: float = 0.003
 ) -> object:
-    """Poll until ``holds()`` is true and return its result. On timeout, fail with ``what`` and all stacks."""
-    deadline = time.monotonic() + timeout
+    """Poll until ``holds()`` is true and return its result. On timeout, fail with ``what`` and all stacks.
+
+    The time between polls starts at ``pause`` and grows during a long wait, which leaves the CPU to the servers.
+    """
+    started = time.monotonic()
     while True:
         found = holds()
         if found:
             return found
-        if time.monotonic() > deadline:
+        waited = time.monotonic() - started
+        if waited > timeout:
             raise AssertionError(f"not within {timeout:g} s: {what or holds}\n{_stacks()}")
-        time.sleep(pause)
+        time.sleep(max(pause, min(waited / 10, 0.05)))
 
 
 def _stacks() -> str:
