@@ -56,9 +56,10 @@ def build_go(module: str, package: str, target: Path, *command: str) -> str | No
     go = shutil.which("go") or shutil.which("go", path="/usr/local/go/bin")
     if go is None:
         return "Go is not installed, so the hashicorp/raft programs cannot be built"
+    flags = ["-buildvcs=false", "-mod=readonly", "-ldflags=-w"]  # Linking is faster without debugger data.
     try:
         built = subprocess.run(
-            [go, *(command or ("build",)), "-buildvcs=false", "-mod=readonly", "-o", target, package],
+            [go, *(command or ("build",)), *flags, "-o", target, package],
             cwd=GO_MODULES / module,
             capture_output=True,
             text=True,

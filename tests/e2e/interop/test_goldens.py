@@ -29,7 +29,7 @@ def written_for_grpc():
 
 def test_go_decodes_python_messages_and_golden_files_are_current(tmp_path):
     program = tmp_path / "goldens.test"
-    built_or_skip("goldens", ".", program, "test", "-c")
+    built_or_skip("goldens", ".", program, "test", "-c", "-vet=off")  # vet analyzes every dependency.
     environment = dict(os.environ)
     for name, messages in (("GRPC", written_for_grpc()), ("TCP", tcp.written())):
         path = tmp_path / name
