@@ -15,6 +15,7 @@ from tests.released.make_data import IDS
 from tests.support.authorities import Authority
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import send_http
+from tests.support.pacing import Pace
 from tests.support.ports import free_ports
 from tests.support.project import PROJECT
 from tests.support.releases import code_of
@@ -63,11 +64,12 @@ def test_upgrade_and_rollback_under_load_with_unchanged_command_lines(tmp_path, 
         client = stack.enter_context(
             Client([member.clients for member in members], tls=tls, timeout=WAIT_TIMEOUT, ttl=120)
         )
-        stopping, counts = threading.Event(), []
+        stopping, counts, pace = threading.Event(), [], Pace(0.1)
 
         def count():
             while not stopping.wait(0.01):
                 counts.append(client.add("counter").result())
+                pace.pause()
 
         pool = stack.enter_context(ThreadPoolExecutor(1))
         stack.callback(stopping.set)
@@ -75,7 +77,10 @@ def test_upgrade_and_rollback_under_load_with_unchanged_command_lines(tmp_path, 
 
         def wait_for_progress():
             before = len(counts)
-            eventually(lambda: counting.result() if counting.done() else len(counts) > before + 5, "writes")
+            with pace.full_speed():
+                eventually(
+                    lambda: counting.result() if counting.done() else len(counts) > before + 5, "writes"
+                )
 
         for code in (PROJECT, old):
             for member in members:

@@ -10,6 +10,7 @@ from pyraft import Client
 from pyraft.server.http.watch import Cursor, encode_cursor
 from tests.released.make_data import IDS, Server, write
 from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.pacing import Pace
 from tests.support.ports import free_addresses, free_ports
 from tests.support.project import PROJECT
 from tests.support.releases import code_of
@@ -52,19 +53,21 @@ def test_rolling_upgrade_of_key_value_store_members(tmp_path, release):
     servers = [Process(tmp_path, id, port, members, old) for id, port in zip(IDS, ports[3:], strict=True)]
     for server in servers:
         server.start()
-    counted, is_over = [0], threading.Event()
+    counted, is_over, pace = [0], threading.Event(), Pace(0.1)
 
     def count():
         with Client([server.clients for server in servers], timeout=WAIT_TIMEOUT) as client:
             while not is_over.is_set():
                 counted.append(client.add("visits").result())
+                pace.pause()
 
     writer = threading.Thread(target=count)
     writer.start()
     try:
         for server in servers:
             seen = len(counted)
-            eventually(lambda seen=seen: len(counted) > seen + 3, "the client writes")
+            with pace.full_speed():
+                eventually(lambda seen=seen: len(counted) > seen + 3, "the client writes")
             server.process.terminate()
             server.process.wait(WAIT_TIMEOUT)
             server.code = PROJECT

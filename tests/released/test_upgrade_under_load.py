@@ -17,6 +17,7 @@ from pyraft.cli.main import main
 from tests.released.make_data import IDS
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import send_http
+from tests.support.pacing import Pace
 from tests.support.ports import free_addresses, free_ports
 from tests.support.project import PROJECT
 from tests.support.releases import code_of
@@ -82,6 +83,7 @@ class Load:
     def __init__(self, store, ledger):
         self.store, self.ledger = store, ledger
         self.stopping = threading.Event()
+        self.pace = Pace(0.3)
         self.steps = dict.fromkeys([self.rewrite_keys, self.lock, self.use_queue, self.call], 0)
 
     def run(self, step):
@@ -90,6 +92,7 @@ class Load:
                 return
             step(number)
             self.steps[step] = number
+            self.pace.pause()
 
     def rewrite_keys(self, number):
         writes = [self.store.put(f"alive/{key % 10}", b"%d" % number, ttl=3600) for key in range(30)]
@@ -157,13 +160,16 @@ def test_all_members_end_with_the_same_state_and_the_version_rises_after_the_las
 
         def wait_for_progress():
             before = dict(load.steps)
-            eventually(
-                lambda: (
-                    any(worker.done() and worker.result() for worker in workers)  # Raises a worker's error.
-                    or all(load.steps[step] > count + 2 for step, count in before.items())
-                ),
-                "every client makes progress",
-            )
+            with load.pace.full_speed():
+                eventually(
+                    lambda: (
+                        any(
+                            worker.done() and worker.result() for worker in workers
+                        )  # Raises a worker's error.
+                        or all(load.steps[step] > count + 2 for step, count in before.items())
+                    ),
+                    "every client makes progress",
+                )
 
         for position, member in enumerate(members):
             wait_for_progress()

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.pacing import Pace
 from tests.support.ports import free_addresses
 from tests.support.process_driver import Process, ServerExitedError
 
@@ -149,6 +150,7 @@ class Writer:
         self.acknowledged: list[int] = []
         self._cluster = cluster
         self._over = threading.Event()
+        self._pace = Pace()
         self._failure: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name="writer")
 
@@ -169,9 +171,10 @@ class Writer:
     def goes_on(self, count: int = 10) -> None:
         """Wait until ``count`` more writes are acknowledged."""
         target = len(self.acknowledged) + count
-        self._cluster.eventually(
-            lambda: self._failure or len(self.acknowledged) >= target, "more writes are acknowledged"
-        )
+        with self._pace.full_speed():
+            self._cluster.eventually(
+                lambda: self._failure or len(self.acknowledged) >= target, "more writes are acknowledged"
+            )
         if self._failure is not None:
             raise self._failure
 
@@ -191,5 +194,6 @@ class Writer:
                     leader = None
                 if outcome != "not applied":
                     number += 1
+                self._pace.pause()
         except BaseException as error:
             self._failure = error

@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from http.client import HTTPException
 
 import pytest
@@ -106,6 +107,7 @@ class Writer(threading.Thread):
                     server, "PUT", f"/v1/keys/{self.prefix}/{number}?timeout=3", b"%d" % number
                 )
             except (OSError, HTTPException):
+                time.sleep(0.02)  # Do not spin while the members restart.
                 continue
             if response.status == 204:
                 self.acknowledged.append(number)

@@ -6,6 +6,7 @@ import itertools
 import threading
 
 from tests.e2e.interop.clusters import Cluster, Member
+from tests.support.pacing import Pace
 from tests.support.process_driver import OperationError, ServerExitedError
 
 _RETRY_SECONDS = 0.02
@@ -25,6 +26,7 @@ class Writers:
     def __init__(self, cluster: Cluster, count: int = 2) -> None:
         self._cluster = cluster
         self._stopped = threading.Event()
+        self._pace = Pace()
         self._lock = threading.Lock()
         self._done = threading.Condition(self._lock)
         self._acknowledged: list[str] = []
@@ -46,7 +48,7 @@ class Writers:
 
     def wait_for_more(self, count: int = 20) -> None:
         """Wait until ``count`` more commands have been acknowledged."""
-        with self._done:
+        with self._pace.full_speed(), self._done:
             goal = len(self._acknowledged) + count
             assert self._done.wait_for(lambda: self._errors or len(self._acknowledged) >= goal, 60), (
                 "no progress"
@@ -68,6 +70,7 @@ class Writers:
                     self._stopped.wait(_RETRY_SECONDS)
                 if self._stopped.is_set():
                     return
+                self._pace.pause()
         except BaseException as error:
             with self._done:
                 self._errors.append(error)
