@@ -302,7 +302,7 @@ def imports(path: Path, package: Path, known: set[str]) -> Iterator[Import]:
                 yield from visit(child, True)
             for child in node.orelse:
                 yield from visit(child, type_only)
-        else:
+        elif not isinstance(node, ast.expr):  # An expression cannot contain an import statement.
             for child in ast.iter_child_nodes(node):
                 yield from visit(child, type_only)
 
@@ -425,13 +425,24 @@ ALLOWED = {
 }
 
 
-@pytest.fixture
-def empty_package(tmp_path):
-    """A copy of the package's tree in which every file is empty."""
-    package = tmp_path / "pyraft"
+@pytest.fixture(scope="module")
+def empty_tree(tmp_path_factory):
+    package = tmp_path_factory.mktemp("empty") / "pyraft"
     for path in PACKAGE.rglob("*.py"):
         write(package, path.relative_to(PACKAGE), "")
     return package
+
+
+@pytest.fixture
+def empty_package(empty_tree):
+    """A copy of the package's tree in which every file is empty. The test's changes are undone."""
+    files = set(empty_tree.rglob("*.py"))
+    yield empty_tree
+    for path in list(empty_tree.rglob("*.py")):
+        if path not in files:
+            path.unlink()
+        elif path.read_text().strip():
+            path.write_text("")
 
 
 def write(package: Path, file: str | Path, source: str) -> None:
