@@ -97,6 +97,11 @@ def test_retries_ended_sessions_and_restarted_watches_are_counted(servers):
 
 
 def test_collector_histogram_matches_raft_metrics(servers):
+    assert send_http(servers[0], "PUT", "/v1/keys/logged", b"1").status == 204
+    eventually(
+        lambda: all(server.raft.metrics()["log_write_seconds_le_50"] for server in servers),
+        "every server has timed a log write",
+    )
     registry = CollectorRegistry()
     registry.register(collector(*(server.raft for server in servers)))
     for server in servers:
