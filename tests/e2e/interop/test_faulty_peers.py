@@ -16,7 +16,8 @@ REFUSAL = "two clusters use the address"
 @TRANSPORTS
 def test_foreign_go_cluster_cannot_disrupt_a_cluster_whose_addresses_it_uses(go_server, tmp_path, transport):
     ours = Cluster(tmp_path / "ours", ("py", "go", "py"), transport, go_server)
-    theirs = Cluster(tmp_path / "theirs", ("go",), transport, go_server, ids="foreign")
+    # A single voter cannot lose its leadership, so a short election timeout is safe.
+    theirs = Cluster(tmp_path / "theirs", ("go",), transport, go_server, ids="foreign", timeout=0.2)
     with ours, theirs:
         for cluster in (ours, theirs):
             cluster.start()

@@ -22,6 +22,11 @@ from tests.support.http_proxies import NormalizingProxy
 from tests.support.ports import free_ports
 
 
+@pytest.fixture(autouse=True)
+def retry_often(monkeypatch):
+    monkeypatch.setattr("pyraft.server.join._RETRY_SECONDS", 0.2)
+
+
 def member(root, id, join, port):
     return Server(
         root / id, id=id, address=f"127.0.0.1:{port}", clients="127.0.0.1:0", join=join, config=config(1.0)

@@ -54,7 +54,8 @@ def test_route_admits_only_the_required_right_and_higher_ones(server, method, pa
     assert [status(right) for right in RIGHTS] == [403] * lower + [200] * (len(RIGHTS) - lower)
 
 
-def test_client_with_the_read_right_can_inspect_a_queue_but_not_change_it(server):
+def test_client_with_the_read_right_can_inspect_a_queue_but_not_change_it(server, monkeypatch):
+    monkeypatch.setattr("pyraft.client.http.retry._DENIAL_GRACE_SECONDS", 0.2)
     with Client(server.clients, token="read", timeout=WAIT_TIMEOUT) as client:
         queue = client.queue("inspected")
         assert (sum(queue.size().result()), queue.dead_letters().result()) == (0, [])
