@@ -190,8 +190,10 @@ class QuiescenceCheck:
         """Check that a command is rejected if only its extensions take it over ``max_command_bytes``."""
         cluster = self._cluster
         leader = cluster.leader()
+        # apply_log ignores the encoding, and computing it would copy many megabytes.
+        command = Log(data=b"?", extensions=bytes(cluster.config.max_command_bytes), encoded=b"")
         with suppress(CommandTooLargeError, ServerDownError):
-            leader.raft.apply_log(Log(data=b"?", extensions=bytes(cluster.config.max_command_bytes)), 0.0)
+            leader.raft.apply_log(command, 0.0)
             self._on_violation("limit", f"{leader.id} accepted a command that exceeds max_command_bytes")
             cluster.run(0)
 
