@@ -9,6 +9,7 @@ than a module, so that the copy is the only version of the library on the path.
 
 from __future__ import annotations
 
+import gc
 import json
 import logging
 import os
@@ -92,6 +93,9 @@ def main(arguments: list[str]) -> None:
         raise SystemExit(f"pyraft was imported from {found}, expected {copy}")
     logging.disable(logging.WARNING)  # Errors stay enabled, because the checker treats them as violations.
     _pin_to_cpu(int(os.environ.get("WORKER", "0")))
+    # Each run ends with a collection, which need not scan the imported objects.
+    gc.freeze()
+    gc.disable()
     if mode == "calm":
         run_calm()
     else:
