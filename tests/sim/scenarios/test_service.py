@@ -6,6 +6,7 @@ import copy
 import errno
 from dataclasses import replace
 from functools import partial
+from itertools import count
 
 import pytest
 
@@ -247,11 +248,12 @@ def find_with_naive_restores(monkeypatch):
     return find
 
 
-def test_restore_that_frees_a_held_lock_is_found_and_shrunk(find_with_naive_restores):
+def test_restore_that_frees_a_held_lock_is_found_and_shrunk(find_with_naive_restores, monkeypatch):
     clients = (ClientSpec(only=()), ClientSpec(3.0), ClientSpec(3.0))
     scenario = find_with_naive_restores(clients, "exclusion: ")
+    monkeypatch.setattr("pyraft.testing.runner.shrink.monotonic", count().__next__)  # One second per try.
 
-    shrunk = shrink(scenario, seconds=1.0)
+    shrunk = shrink(scenario, seconds=5.0)
 
     assert shrunk.result.invariant == "exclusion"
     assert shrunk.tries > 1
