@@ -48,8 +48,8 @@ def trace(seed):
     return events
 
 
-def test_two_runs_in_one_process_are_equal():
-    assert digest(11) == digest(11)
+def test_two_runs_in_one_process_are_equal_only_with_the_same_seed():
+    assert digest(11) == digest(11) != digest(12)
 
 
 def test_two_runs_in_one_process_have_the_same_trace():
@@ -58,10 +58,6 @@ def test_two_runs_in_one_process_have_the_same_trace():
     assert len(events) > 10
     # Compared event by event, so that a failure shows where the runs diverge.
     assert list(map(str, trace(11))) == list(map(str, events))
-
-
-def test_different_seeds_produce_different_runs():
-    assert digest(11) != digest(12)
 
 
 def test_runs_under_two_hash_seeds_are_equal():

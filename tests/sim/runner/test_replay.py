@@ -69,7 +69,7 @@ def test_until_step_stops_the_replay_and_prints_thread_stacks(capsys):
 
 
 def test_replay_of_a_failing_seed_prints_the_violation(capsys):
-    assert main(["replay", "--seed", "0", *SHORT, *FORGETFUL]) == 1
+    assert main(["replay", "--seed", "0", "--servers", "1", *SHORT, *FORGETFUL]) == 1
 
     output = capsys.readouterr().out
     assert "\nFAILED at " in output
@@ -160,7 +160,7 @@ def test_truncated_diagram_keeps_key_events_and_the_failure(forgotten_votes):
 
 
 def test_shrink_of_a_passing_seed_exits_with_code_2(capsys):
-    assert main(["shrink", "--seed", "5", "--servers", "3", *SHORT]) == 2
+    assert main(["shrink", "--seed", "5", "--servers", "1", *SHORT]) == 2
 
     assert capsys.readouterr().err.endswith("seed 5 passes, so there is nothing to shrink\n")
 

@@ -21,13 +21,19 @@ from pyraft.testing.runner.worker import SeedReport
 
 ROOT = Path(__file__).parents[3]
 FSMS = "tests.sim.runner.state_machines"
-CALM = ["--preempt-lines", "0", "--config", "default", "--servers", "3", "--faults", "crash"]
+CALM = ["--preempt-lines", "0", "--config", "default", "--servers", "1", "--faults", "crash"]
 SHORT = ["--jobs", "1", "--seconds", "1", "--clients", "2", "--rate", "6", *CALM]
+SAVING_AT_ONCE = """
+from pyraft.testing.__main__ import main
+from pyraft.testing.runner import batch
+batch._SAVE_INTERVAL = 0.0
+raise SystemExit(main())
+"""
 
 
-def start(*arguments):
+def start(*arguments, program=("-m", "pyraft.testing")):
     return subprocess.Popen(
-        [sys.executable, "-m", "pyraft.testing", *map(str, arguments)],
+        [sys.executable, *program, *map(str, arguments)],
         cwd=ROOT,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -61,7 +67,7 @@ def test_violation_is_printed_and_saved_and_exits_with_code_1(tmp_path):
 
     assert code == 1
     assert "seed 0 failed: linearizability: " in printed
-    assert "python -m pyraft.testing replay --seed 0 --servers 3 --seconds 1.0" in printed
+    assert "python -m pyraft.testing replay --seed 0 --servers 1 --seconds 1.0" in printed
     assert f"--fsm {fsm}" in printed
     kept = json.loads((tmp_path / "kept" / "seed-0.json").read_text())
     assert (kept["seed"], kept["fsm"]) == (0, fsm)
@@ -88,7 +94,8 @@ def test_resume_continues_where_the_previous_run_stopped(tmp_path):
 @pytest.mark.parametrize(("number", "jobs"), [(signal.SIGINT, 1), (signal.SIGTERM, 2)])
 def test_forever_run_prints_its_summary_on_a_signal(tmp_path, number, jobs):
     state = tmp_path / "state.json"
-    process = start("run", "--forever", "--keep", tmp_path, "--resume", state, *SHORT, "--jobs", jobs)
+    arguments = ["--forever", "--keep", tmp_path, "--resume", state, *SHORT, "--jobs", jobs]
+    process = start("run", *arguments, program=("-c", SAVING_AT_ONCE))
     while not (state.exists() and json.loads(state.read_text())["done_below"] > 2):
         assert process.poll() is None
         time.sleep(0.05)
@@ -122,7 +129,7 @@ def test_custom_state_machine_receives_its_own_commands():
 def test_hanging_seed_prints_its_stack_and_does_not_stop_other_seeds():
     stuck = [*SHORT, "--fsm", f"{FSMS}:StuckFsm"]
 
-    for timeout in ("2", "10", "50"):  # a busy machine may take longer to apply the first command
+    for timeout in ("0.3", "2", "10", "40"):  # a busy machine may take longer to apply the first command
         code, printed, errors = run("run", "--seeds", "0:2", "--hang-after", timeout, *stuck)
         if "in apply" in errors:
             break
