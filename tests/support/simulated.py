@@ -6,6 +6,7 @@ import pytest
 
 from pyraft import Config
 from pyraft.testing import Violation
+from pyraft.testing.liveness.final import FinalChecks
 from pyraft.testing.sim_kv import encode_command
 
 QUICK = Config(heartbeat_timeout=0.2, election_timeout=0.2, leader_lease_timeout=0.1)
@@ -36,3 +37,28 @@ def follower(cluster):
 def assert_violation(cluster, invariant, text, seconds=3.0):
     with pytest.raises(Violation, match=f"^{invariant}: .*{text}"):
         cluster.run(seconds)
+
+
+def check_outcome(cluster):
+    """Stop the faults, and check liveness, the states, the history, a restart from the disks and shutdown.
+
+    ``cluster.check()`` also puts the healed cluster through load and further failures, which cost several
+    times as much as a typical test.
+    """
+    checks, timeout = FinalChecks(cluster), 60.0
+    cluster.stop_faults()
+    checks.check_liveness(timeout)
+    if cluster.clients:
+        cluster.run(0.5)  # A lost write shows in the history only if the clients read it afterward.
+    cluster.stop_clients()
+    cluster.run_until(lambda: all(task.ended for task in cluster.askers), timeout)
+    checks.check_equal_states(timeout)
+    checks.check_quiescence()
+    checks.check_reads()
+    cluster.checker.futures.check_all()
+    cluster.check_history()
+    for server in cluster.checker.voter_sets.member_servers():
+        cluster.crash(server, power_loss=True)
+    checks.check_liveness(timeout)  # This restarts the servers.
+    checks.check_equal_states(timeout)
+    checks.check_shutdown()

@@ -38,6 +38,7 @@ from pyraft.testing.liveness.latency import LatencyScenarios, LoadChecks
 from pyraft.testing.liveness.leadership import MinorityLossChecks
 from pyraft.testing.sim_kv import encode_command
 from tests.support.compiled_core import patches_core
+from tests.support.simulated import check_outcome
 
 
 @pytest.fixture
@@ -226,9 +227,7 @@ def test_targeted_fault_reaches_its_trigger(kind, moment, monkeypatch):
     monkeypatch.setattr(FaultScript, "record", lambda plot, *what: noted.append(what[0]))
     with SimCluster(5, 3, faults=[kind(0.5, 2.0)]) as cluster:
         cluster.client(rate=40.0)
-        cluster.run(4.0)
-
-    assert moment in noted
+        cluster.run_until(lambda: moment in noted, 4.0)
 
 
 @pytest.mark.parametrize(
@@ -242,7 +241,7 @@ def test_cluster_recovers_from_a_targeted_fault(kind):
         cluster.client(rate=1.0, burst=50)
         cluster.run(5.0)
 
-        cluster.check()
+        check_outcome(cluster)
 
         assert cluster.strikes
 

@@ -10,6 +10,7 @@ from pyraft.errors import ConfigError
 from pyraft.log import Log
 from pyraft.testing import KvFsm, SimCluster, check_linearizable
 from pyraft.testing.sim_kv import encode_command
+from tests.support.simulated import check_outcome
 
 
 def commands_of(left_out):
@@ -17,7 +18,7 @@ def commands_of(left_out):
         cluster.leader()
         cluster.client(rate=20, left_out=left_out)
         cluster.run(3)
-        cluster.check()
+        check_outcome(cluster)
         return [(operation.key, operation.input[0]) for operation in cluster.history]
 
 
@@ -43,7 +44,7 @@ def test_burst_keeps_many_commands_in_flight_and_records_every_response():
         cluster.client(rate=2, burst=100)
         cluster.run_until(lambda: leader.raft.last_index > leader.raft.commit_index + 20)
         cluster.run_until(lambda: len(cluster.history) > 100)
-        cluster.check()
+        check_outcome(cluster)
 
         assert all(o.call <= o.returned for o in cluster.history)
 
@@ -56,7 +57,7 @@ def test_burst_ends_when_its_server_crashes():
         cluster.run_until(lambda: leader.raft.last_index > leader.raft.commit_index + 9)
         cluster.crash(leader)
 
-        cluster.check()
+        cluster.check()  # The client continues, so the log outgrows the checkers' caches.
         assert any(o.returned == float("inf") for o in cluster.history)
 
 
@@ -71,7 +72,7 @@ def test_command_sent_to_a_paused_server_may_be_applied_after_it_resumes():
 
         cluster.thaw(leader)
         cluster.run_until(lambda: leader.fsm.data == {"x": "1"}, 1.0)
-        cluster.check()
+        check_outcome(cluster)
 
 
 def test_clients_with_short_timeouts_hit_full_queues_without_causing_a_violation():
@@ -81,7 +82,7 @@ def test_clients_with_short_timeouts_hit_full_queues_without_causing_a_violation
         cluster.client(rate=5, burst=20, haste=1.0)
         cluster.client(rate=50, haste=1.0)
         cluster.run(3)
-        cluster.check()
+        check_outcome(cluster)
 
         reached = cluster.checker.coverage
         assert reached["refused: queue full"] and reached["answer after the caller gave up"]
@@ -147,7 +148,7 @@ def test_commands_that_raise_in_the_state_machine_are_checked_for_linearizabilit
         cluster.run(2)
         cluster.crash(cluster.leader())
         cluster.run(2)
-        cluster.check()
+        check_outcome(cluster)
 
         refused = [one.output for one in cluster.commands if isinstance(one.output, ValueError)]
         assert len(refused) > 3

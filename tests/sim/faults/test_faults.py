@@ -34,6 +34,7 @@ from pyraft.testing.sim.scheduler import Scheduler
 from pyraft.testing.sim.stores import SimStore
 from pyraft.testing.sim.tasks import TaskGroup
 from pyraft.testing.sim_kv import CommandRefused, encode_command
+from tests.support.simulated import check_outcome
 
 
 @pytest.fixture
@@ -174,7 +175,7 @@ def test_nothing_is_committed_while_all_servers_are_paused(start):
     relent(fault, cluster)
     cluster.run(3)
     assert len(cluster.checker.committed) > before
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_thread_is_paused_after_reading_the_clock(start):
@@ -246,7 +247,7 @@ def test_server_recovers_from_a_lost_disk(start, seed):
     cluster.run(1)
     relent(fault, cluster)
 
-    cluster.check()
+    check_outcome(cluster)
     coverage = cluster.checker.coverage
     assert coverage["disk wiped"] - coverage.get("removed server renewed", 0) == 1
 
@@ -314,7 +315,7 @@ def test_fsm_error_reaches_the_client_and_the_servers_keep_running(start, fsm):
     assert {key: state.data[key] for key in state.data if key.startswith("x")} == applied
     assert all(server.is_serving and server.incarnation == 1 for server in cluster.servers.values())
     cluster.crash(leader)  # The restarted server applies all commands again.
-    cluster.check()
+    check_outcome(cluster)
 
 
 # -- targeted faults --
@@ -336,10 +337,10 @@ def test_fsm_error_reaches_the_client_and_the_servers_keep_running(start, fsm):
 def test_targeted_fault_reaches_its_trigger(start, kind, servers, word):
     cluster = start(kind(every=0.5, lasting=6.0), servers=servers, clients=4)
 
-    cluster.run(10)
+    cluster.run_until(lambda: happened(cluster, word), 10)
+    cluster.run(2)  # The fault's script continues after its trigger.
 
-    assert happened(cluster, word)
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_two_logs_fault_causes_an_uncommitted_suffix_to_be_replaced(start):
@@ -347,7 +348,7 @@ def test_two_logs_fault_causes_an_uncommitted_suffix_to_be_replaced(start):
 
     cluster.run_until(lambda: cluster.checker.coverage.get("uncommitted suffix replaced"), 20.0)
 
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_a_former_leaders_entries_arrive_in_a_later_term(start):
@@ -359,7 +360,7 @@ def test_a_former_leaders_entries_arrive_in_a_later_term(start):
     cluster.run(6)
 
     assert cluster.network.counts["again"] > 0
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_old_leader_resumes_after_the_next_leader_commits(start):
@@ -374,7 +375,7 @@ def test_old_leader_resumes_after_the_next_leader_commits(start):
 
     assert max(server.raft.term for server in cluster.servers.values() if server is not old) > term
     relent(fault, cluster)
-    cluster.check()
+    check_outcome(cluster)
 
 
 # -- invalid arguments and fault profiles --
@@ -415,7 +416,7 @@ def test_default_mix_draws_every_fault_except_the_experimental_ones():
 
 @pytest.mark.parametrize("profile", PROFILES)
 def test_cluster_makes_progress_under_each_profile(start, profile):
-    cluster = start(*draw_faults(random.Random(5), profile), servers=5, seed=5, clients=4)
+    cluster = start(*draw_faults(random.Random(5), profile), servers=5, seed=5)
 
     cluster.run(4)
     cluster.check()

@@ -12,6 +12,7 @@ from pyraft.server.gateway.gateway import Gateway
 from pyraft.testing import SimCluster
 from pyraft.testing.sim_kv import encode_command
 from tests.support.compiled_core import patches_core
+from tests.support.simulated import check_outcome
 
 CONFIG = Config(commit_timeout=0.2)
 PROMPT = CONFIG.commit_timeout / 10
@@ -23,7 +24,7 @@ def cluster(start):
     cluster.leader()
     cluster.run(1)
     yield cluster
-    cluster.check()
+    check_outcome(cluster)
 
 
 def followers(cluster):
@@ -90,7 +91,7 @@ def test_former_leader_sends_its_commit_index_but_cannot_confirm_the_read():
 
         cluster.run_until(future.done)
         assert isinstance(future.exception(), ReadTimeoutError)
-        cluster.check()
+        check_outcome(cluster)
 
 
 @contextmanager

@@ -8,6 +8,7 @@ from pyraft.store import commands, read_answer
 from pyraft.store.extensions import do, open_session
 from pyraft.testing import SimCluster
 from tests.sim.scenarios.session_workload import SessionWorkload
+from tests.support.simulated import check_outcome
 
 SMALL_LOGS = Config(snapshot_threshold=40, snapshot_interval=1.0, trailing_logs=20)
 
@@ -35,7 +36,7 @@ def run(seed, with_session=True, seconds=4.0):
         workload = SessionWorkload(cluster, seed, str.encode, with_session=with_session, seconds=seconds)
         workload.run()
         names = list(cluster.leader().fsm.fsm.names)
-        cluster.check()
+        check_outcome(cluster)
     return workload, names
 
 

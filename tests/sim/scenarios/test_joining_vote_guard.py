@@ -10,7 +10,7 @@ from pyraft.errors import TransportError
 from pyraft.messages import StandingRequest
 from pyraft.testing import SimCluster
 from pyraft.testing.sim_kv import encode_command
-from tests.support.simulated import QUICK
+from tests.support.simulated import QUICK, check_outcome
 
 both_kinds_of_vote = pytest.mark.parametrize("pre_vote", [True, False])
 
@@ -68,7 +68,7 @@ def test_joining_server_rejects_a_candidate_that_lacks_an_acknowledged_write(pre
         assert (stale.raft.term == term) == pre_vote
         cluster.restart(stopped)
         assert get(cluster) == "acknowledged"
-        cluster.check()
+        check_outcome(cluster)
 
 
 def test_joining_server_rejects_a_candidate_that_does_not_report_its_voters(monkeypatch):

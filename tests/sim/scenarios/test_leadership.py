@@ -7,6 +7,7 @@ import pytest
 from pyraft.config import Config
 from pyraft.errors import TransferFailedError
 from pyraft.testing import SimCluster
+from tests.support.simulated import check_outcome
 
 
 def test_timeout_now_is_not_sent_after_the_transfer_has_failed():
@@ -22,7 +23,7 @@ def test_timeout_now_is_not_sent_after_the_transfer_has_failed():
         cluster.run(3)
 
         assert (cluster.leader(), leader.raft.term) == (leader, term)
-        cluster.check()
+        check_outcome(cluster)
 
 
 @pytest.mark.parametrize("seed", [12, 31])

@@ -12,7 +12,7 @@ from pyraft.messages import InstallSnapshotRequest
 from pyraft.testing import KvFsm, SimCluster
 from pyraft.testing.sim_kv import encode_command
 from pyraft.transport._snapshot_stream import DEAD_SECONDS
-from tests.support.simulated import get, put
+from tests.support.simulated import check_outcome, get, put
 
 
 @pytest.mark.parametrize("servers", [1, 2, 3, 5])
@@ -35,7 +35,7 @@ def test_acknowledged_write_survives_power_loss_on_every_server(start):
         cluster.restart(server)
 
     assert get(cluster, "x") == "1"
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_partitioned_leader_steps_down_and_its_uncommitted_entries_are_replaced(start):
@@ -55,7 +55,7 @@ def test_partitioned_leader_steps_down_and_its_uncommitted_entries_are_replaced(
     cluster.heal()
     cluster.run(2)
     assert cluster.checker.coverage["uncommitted suffix replaced"] == 1
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_paused_leader_is_replaced_and_becomes_a_follower_when_it_resumes(start):
@@ -70,7 +70,7 @@ def test_paused_leader_is_replaced_and_becomes_a_follower_when_it_resumes(start)
     cluster.thaw(old)
     cluster.run_until(lambda: old.raft.leader_id == put_through.id)
 
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_wiped_server_rejoins_and_catches_up(start):
@@ -83,7 +83,7 @@ def test_wiped_server_rejoins_and_catches_up(start):
     cluster.run_until(lambda: victim.raft and victim.raft.applied_index >= 3)
 
     assert victim.fsm.data == {"x": "1"}
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_wiped_server_repeats_discovery_after_crashing_during_it(start):
@@ -103,7 +103,7 @@ def test_wiped_server_repeats_discovery_after_crashing_during_it(start):
 
     assert other.raft.state.value == "Candidate"
     cluster.thaw(leader)
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_stalled_disk_causes_a_failover(start):
@@ -115,7 +115,7 @@ def test_stalled_disk_causes_a_failover(start):
     cluster.run_until(lambda: cluster.leader() is not old, timeout=8)
 
     cluster.slow_disk(old, 0.0)
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_clients_see_a_linearizable_store(start):
@@ -127,7 +127,7 @@ def test_clients_see_a_linearizable_store(start):
     cluster.crash(cluster.leader())
     cluster.run(5)
 
-    cluster.check()
+    check_outcome(cluster)
     assert len(cluster.history) > 50
 
 
@@ -149,7 +149,7 @@ def test_checker_detects_a_nondeterministic_state_machine(start):
     put(cluster, "x", "1")
 
     with pytest.raises(AssertionError, match=r"I5: the states of n\d and n\d differ"):
-        cluster.check()
+        check_outcome(cluster)
 
 
 @pytest.mark.parametrize(
@@ -222,7 +222,7 @@ def test_silently_dropped_snapshot_is_resent_while_heartbeats_succeed(start):
     cluster.run_until(lambda: len(late.fsm.data) == 30, timeout=DEAD_SECONDS + 10)
     first, second = dropper.lost_at
     assert second - first < DEAD_SECONDS <= cluster.now - second
-    cluster.check()
+    check_outcome(cluster)
 
 
 @pytest.fixture
@@ -246,7 +246,7 @@ def test_reads_with_a_timeout_below_the_round_trip_time_do_not_starve_other_read
         cluster.run(0.01)
 
     cluster.run_until(follower.read_index().done, timeout=1)
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_reads_that_share_a_request_time_out_at_their_own_deadlines(far_follower):

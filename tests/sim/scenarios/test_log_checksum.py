@@ -15,6 +15,7 @@ from pyraft.core.state.log_checksum import RunningChecksum
 from pyraft.testing import SimCluster, Violation
 from pyraft.testing.sim_kv import encode_command
 from tests.support.compiled_core import patches_core
+from tests.support.simulated import check_outcome
 
 pytestmark = patches_core
 
@@ -78,7 +79,7 @@ def run_adoption_race(monkeypatch):
         cluster.restart(server)
         put(cluster, 1)
         cluster.run_until(lambda: server.raft.applied_index == cluster.leader().raft.applied_index, 5.0)
-        cluster.check()
+        check_outcome(cluster)
 
 
 def test_follower_catches_up_after_a_restart(monkeypatch):

@@ -23,7 +23,7 @@ from pyraft.errors import (
 from pyraft.testing import KvFsm
 from pyraft.testing.faults.membership import Churn, Reads, Transfers, _add_duplicate_address
 from pyraft.testing.sim_kv import encode_command
-from tests.support.simulated import QUICK, follower, put
+from tests.support.simulated import QUICK, check_outcome, follower, put
 
 ONE_BY_ONE = {"max_append_entries": 4, "max_inflight_appends": 1}
 
@@ -85,8 +85,8 @@ def test_cluster_grows_from_one_server_to_five_and_shrinks_back_under_load(start
 
     assert members(cluster) == {"n5": Suffrage.VOTER}
     cluster.run_until(lambda: cluster.servers["n5"].raft.state is RaftState.LEADER)
-    cluster.check()
-    assert len(cluster.history) > 50
+    cluster.run_until(lambda: len(cluster.history) > 50, 3)
+    check_outcome(cluster)
 
 
 def test_add_server_uses_the_given_id_or_the_next_number(start):
@@ -110,7 +110,7 @@ def test_removed_leader_commits_its_removal_and_shuts_down(start):
     assert old.raft.failure is None
     assert cluster.leader() is not old
     assert cluster.checker.voter_sets.has_left(old)
-    cluster.check()
+    check_outcome(cluster)
     assert old.raft.state is RaftState.SHUTDOWN
     assert cluster.checker.coverage["leader removed itself"] == 1
 
@@ -126,7 +126,7 @@ def test_leader_that_demotes_itself_becomes_a_follower(start):
     assert members(cluster)[old.id] is Suffrage.NONVOTER
     assert old.raft.state is RaftState.FOLLOWER
     cluster.run_until(lambda: old.fsm.data == {"x": "1"})
-    cluster.check()
+    check_outcome(cluster)
     assert cluster.checker.coverage["leader demoted itself"] == 1
 
 
@@ -140,7 +140,7 @@ def test_leadership_transfer_under_load_applies_no_rejected_command(start):
         assert cluster.leader() is target
         cluster.run(0.3)
 
-    cluster.check()
+    check_outcome(cluster)
     assert cluster.checker.coverage["candidate told to stand"] >= 5
 
 
@@ -158,7 +158,7 @@ def test_commands_are_rejected_during_a_transfer_to_a_partitioned_server(start):
     assert "failed to transfer leadership" in str(future.exception(10))
     put(cluster, "x", "2")
     assert cluster.leader() is leader
-    cluster.check()
+    check_outcome(cluster)
     assert leader.fsm.data == {"x": "2"}
 
 
@@ -177,7 +177,7 @@ def test_server_removed_while_partitioned_does_not_disrupt_the_cluster(start):
     assert cluster.leader() is leader
     assert leader.raft.term == term
     assert cluster.checker.coverage["removed server knocked"] > 0
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_uncommitted_configuration_is_rolled_back(start):
@@ -198,7 +198,7 @@ def test_uncommitted_configuration_is_rolled_back(start):
     assert isinstance(future.exception(1), LeadershipLostError)
     assert old.raft.get_configuration().result().find(new_server.id) is None
     assert cluster.checker.coverage["configuration rolled back"] == 1
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_concurrent_membership_changes_are_serialized(start):
@@ -215,7 +215,7 @@ def test_concurrent_membership_changes_are_serialized(start):
     assert "configuration changed since" in str(refused.exception(10))
     assert waited.result(10) is None
     assert list(members(cluster)) == ["n1", "n2", "n3", "n4", "n5"]
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_voter_grants_a_vote_to_a_new_member_that_is_not_in_its_configuration_yet(start):
@@ -235,7 +235,7 @@ def test_voter_grants_a_vote_to_a_new_member_that_is_not_in_its_configuration_ye
 
     # Only the new voter has the complete log, and two of three voters are up.
     assert cluster.leader(10) is new
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_unreachable_voter_is_not_added_and_does_not_block_writes(start):
@@ -248,7 +248,7 @@ def test_unreachable_voter_is_not_added_and_does_not_block_writes(start):
 
     assert isinstance(future.exception(30), EnqueueTimeoutError)
     assert list(members(cluster)) == ["n1", "n2", "n3"]
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_server_changes_its_address_and_keeps_its_id(start):
@@ -264,7 +264,7 @@ def test_server_changes_its_address_and_keeps_its_id(start):
     cluster.run_until(lambda: moved.fsm.data == {"x": "1"})
     assert cluster.checker.members.find(moved.id).address == moved.address
     assert len(cluster.checker.members.voters) == 3
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_check_moves_a_server_to_the_address_known_to_the_only_electable_server(start):
@@ -277,7 +277,7 @@ def test_check_moves_a_server_to_the_address_known_to_the_only_electable_server(
     )
 
     cluster.run(3)  # no other server receives the configuration entry
-    cluster.check()
+    check_outcome(cluster)
 
     assert other.address == f"{other.id}:7001"
 
@@ -296,7 +296,7 @@ def test_resumed_stale_leader_does_not_serve_a_stale_read(start):
 
     assert future.result(10) >= acknowledged
     assert old.fsm.data == {"x": "new"}
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_verify_leader_fails_on_a_resumed_stale_leader(start):
@@ -309,7 +309,7 @@ def test_verify_leader_fails_on_a_resumed_stale_leader(start):
     cluster.thaw(old)
 
     assert isinstance(future.exception(10), NotLeaderError)
-    cluster.check()
+    check_outcome(cluster)
 
 
 @pytest.mark.parametrize("suffrage", ["voter", "nonvoter"])
@@ -323,7 +323,7 @@ def test_every_member_reads_acknowledged_writes(start, suffrage):
         for one in cluster.servers.values():
             one.raft.read_index(5).result(6)
             assert one.fsm.data["x"] == str(number)
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_read_on_a_partitioned_server_times_out(start):
@@ -333,7 +333,7 @@ def test_read_on_a_partitioned_server_times_out(start):
 
     assert isinstance(partitioned.raft.read_index(2).exception(10), ReadTimeoutError)
     cluster.heal()
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_new_voter_catches_up_from_a_snapshot_alone(start):
@@ -349,7 +349,7 @@ def test_new_voter_catches_up_from_a_snapshot_alone(start):
     cluster.run_until(lambda: len(server.fsm.data) == 30)
     assert server.disk.first_index > 1 or server.disk.last_index == 0
     assert cluster.checker.coverage["new voter had got a snapshot"] > 0
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_removed_server_can_be_added_again_with_its_old_disk_or_an_empty_one(start):
@@ -363,7 +363,7 @@ def test_removed_server_can_be_added_again_with_its_old_disk_or_an_empty_one(sta
         add(cluster, server)
         put(cluster, "x", f"with {is_renewed}")
         cluster.run_until(lambda: server.fsm.data == {"x": f"with {is_renewed}"})  # noqa: B023
-    cluster.check()
+    check_outcome(cluster)
     assert cluster.checker.coverage["removed server added again"] >= 2
 
 
@@ -395,7 +395,7 @@ def test_readded_empty_server_does_not_campaign_under_an_obsolete_configuration(
     add(cluster, first)
     put(cluster, "x", "1")
     cluster.run_until(lambda: first.fsm.data == leader.fsm.data)
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_server_that_is_still_catching_up_votes_for_an_up_to_date_candidate(start):
@@ -416,7 +416,7 @@ def test_server_that_is_still_catching_up_votes_for_an_up_to_date_candidate(star
     assert cluster.leader(10) is first
     put(cluster, "x", "1")
     cluster.run_until(lambda: second.fsm.data == first.fsm.data)
-    cluster.check()
+    check_outcome(cluster)
 
 
 def add_lagging_voter(cluster, leader, others=()):
@@ -470,7 +470,7 @@ def test_new_voter_does_not_wait_for_entries_that_its_leader_never_persisted(sta
     cluster.restart(first)
 
     assert cluster.leader(20) is first
-    cluster.check()
+    check_outcome(cluster)
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
@@ -490,7 +490,7 @@ def test_leader_that_gave_up_its_vote_campaigns_until_the_change_is_committed(st
     put(cluster, "x", "2")
     assert list(members(cluster)) == ([other.id] if is_removed else sorted([old.id, other.id]))
     assert [server.id for server in cluster.checker.members.voters] == [other.id]
-    cluster.check()
+    check_outcome(cluster)
 
 
 def compact(cluster, server):
@@ -521,7 +521,7 @@ def test_server_with_a_newer_snapshot_than_the_leader_can_be_added_again(start):
     wait_for_catch_up(cluster, server)
     assert cluster.leader() is leader
     assert "snapshot sent" not in cluster.checker.coverage
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_follower_that_compacted_its_log_while_its_responses_were_lost_catches_up(start):
@@ -542,7 +542,7 @@ def test_follower_that_compacted_its_log_while_its_responses_were_lost_catches_u
 
     wait_for_catch_up(cluster, server)
     assert cluster.leader() is leader
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_checker_does_not_forget_a_server_that_the_leader_is_adding(start):
@@ -572,7 +572,7 @@ def test_membership_changes_work_with_a_custom_state_machine(start):
     assert all(isinstance(server.fsm, Quiet) for server in cluster.servers.values())
     with pytest.raises(RaftError):
         cluster.leader().raft.remove_server("nobody").result(5)
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_churn_transfers_and_reads_faults_reach_their_target_situations(start):

@@ -6,6 +6,7 @@ import pytest
 
 from pyraft import Config, RaftState
 from pyraft.testing import SimCluster
+from tests.support.simulated import check_outcome
 
 PAUSE = 0.7  # seconds: longer than leader_lease_timeout, and shorter than heartbeat_timeout
 GRACE_PERIOD = 0.2
@@ -34,7 +35,7 @@ def test_leader_keeps_leadership_through_repeated_pauses(seed, running):
 
         assert (leader.raft.state, leader.raft.term) == (RaftState.LEADER, term)
         leader.raft.barrier().result(1)
-        cluster.check()
+        check_outcome(cluster)
 
 
 def test_isolated_leader_steps_down_one_grace_period_after_a_pause():

@@ -9,7 +9,7 @@ import pytest
 from pyraft.configuration import Suffrage
 from pyraft.testing.faults.recovering import LostMajority, recover
 from pyraft.testing.sim_kv import KvFsm, encode_command
-from tests.support.simulated import QUICK, get, put
+from tests.support.simulated import QUICK, check_outcome, get, put
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def test_cluster_recovered_from_one_server_grows_again(start, cuts):
     put(cluster, "x", "2")
     cluster.crash(left)  # the other two servers form a quorum
     assert get(cluster, "x") == "2"
-    cluster.check()
+    check_outcome(cluster)
     assert all(server.suffrage is Suffrage.VOTER for server in cluster.checker.members.servers)
 
 
@@ -50,7 +50,7 @@ def test_recovery_commits_entries_that_only_the_survivor_had(start):
     assert left is leader
     cluster.heal()
     assert get(cluster, "x") == "2"
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_no_server_is_started_while_a_recovery_is_in_progress(start):
@@ -60,7 +60,7 @@ def test_no_server_is_started_while_a_recovery_is_in_progress(start):
         cluster.run(0.1)
         cluster.revive_all()
 
-    cluster.check()
+    check_outcome(cluster)
     assert cluster.checker.coverage["majority lost and recovered"] > 1
 
 

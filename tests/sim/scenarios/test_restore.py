@@ -21,7 +21,7 @@ from pyraft.testing.faults.replication import TwoLogs
 from pyraft.testing.faults.restore import Restores, restore
 from pyraft.testing.sim.disk import StoredSnapshot
 from tests.support.compiled_core import patches_core
-from tests.support.simulated import QUICK, get, put
+from tests.support.simulated import QUICK, check_outcome, get, put
 
 OUTSIDE = json.dumps({"x": "outside"}).encode()
 
@@ -49,10 +49,10 @@ def test_checker_accepts_a_restored_state_in_another_serialization(start, is_the
     server.disk.keep_snapshot(StoredSnapshot(again, its_own))
 
     if is_the_same:
-        cluster.check()
+        check_outcome(cluster)
     else:
         with pytest.raises(Violation, match="I5: .* differs from the user restore"):
-            cluster.check()
+            check_outcome(cluster)
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -69,7 +69,7 @@ def test_clients_see_a_restore_as_one_write_of_every_key(start, seed):
         assert reply.error is None
         cluster.run(0.5)
 
-    cluster.check()
+    check_outcome(cluster)
     assert cluster.checker.coverage["state restored from outside"] == 3
 
 
@@ -82,7 +82,7 @@ def test_checker_fails_if_clients_observed_an_unrecorded_restore(start):
     cluster.restores.clear()
 
     with pytest.raises(AssertionError, match="is not linearizable"):
-        cluster.check()
+        check_outcome(cluster)
 
 
 def compact(cluster, server):
@@ -115,7 +115,7 @@ def test_leader_with_an_uncommitted_restore_stops_with_an_error_when_it_rejoins(
     assert isinstance(old.raft.failure, CorruptStoreError)
     assert "fails during a restore" in str(old.raft.failure)
     assert get(cluster, "y") == "2"
-    cluster.check()  # replaces the disk of the stopped server
+    check_outcome(cluster)  # replaces the disk of the stopped server
     assert old.fsm.data == {"y": "2"}
     assert cluster.checker.coverage["stopped by a snapshot from outside"] == 1
 
@@ -138,7 +138,7 @@ def test_diverged_server_stops_even_if_the_leaders_log_is_shorter_than_its_own(s
 
     cluster.run_until(lambda: not old.is_serving)
     assert "fails during a restore" in str(old.raft.failure)
-    cluster.check()
+    check_outcome(cluster)
 
 
 def run_until_precisely(cluster, condition):
@@ -186,7 +186,7 @@ def test_restore_on_a_majority_survives_an_unreplicated_entry_of_a_later_term(st
 
     cluster.run_until(lambda: [one.fsm.data for one in cluster.servers.values()] == [{"x": "outside"}] * 3)
     assert all(server.incarnation == 1 for server in cluster.servers.values())
-    cluster.check()
+    check_outcome(cluster)
 
 
 @pytest.mark.parametrize("is_compacted", [True, False])
@@ -201,7 +201,7 @@ def test_diverged_server_does_not_stop_for_uncommitted_conflicting_entries(start
     cluster.heal()
 
     cluster.run_until(lambda: third.fsm.data == {"x": "outside"})
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_diverged_server_serves_no_reads(start):
@@ -217,7 +217,7 @@ def test_diverged_server_serves_no_reads(start):
     assert isinstance(old.raft.read_index(1.0).exception(5), ReadTimeoutError)
 
     cluster.scheduler.unhold("streams")
-    cluster.check()
+    check_outcome(cluster)
 
 
 @pytest.mark.parametrize("fault", [Restores(), LostDisk(), DamagedSnapshot()], ids=lambda fault: fault.name)
@@ -244,7 +244,7 @@ def test_faults_do_not_destroy_a_second_server_while_one_has_diverged(start, fau
     cluster.run_until(lambda: not cluster.checker.is_lost(old))
     restore(cluster, cluster.leader(), OUTSIDE)
     assert len(cluster.restores) == 2
-    cluster.check()
+    check_outcome(cluster)
 
 
 @patches_core
@@ -257,7 +257,7 @@ def test_checker_detects_a_server_that_stops_for_uncommitted_conflicting_entries
     cluster.run_until(lambda: not old.is_serving)
 
     with pytest.raises(Violation, match="stopped itself"):
-        cluster.check()
+        check_outcome(cluster)
 
 
 def test_diverged_server_stops_even_if_the_leaders_no_op_is_delayed(start, monkeypatch):
@@ -302,7 +302,7 @@ def test_figure_8_fault_is_skipped_while_a_server_has_an_uncommitted_restore(sta
 
     assert [server.incarnation for server in cluster.servers.values()] == lives
     cluster.heal()
-    cluster.check()
+    check_outcome(cluster)
 
 
 def supersede_restore(cluster):
@@ -337,7 +337,7 @@ def test_superseded_restore_does_not_roll_a_server_back_on_restart(start):
 
     assert slow.raft.last_index > 4  # the server still has the entries that it acknowledged
     assert get(cluster, "y") == "2"
-    cluster.check()
+    check_outcome(cluster)
 
 
 def test_snapshot_of_a_superseded_restore_is_never_sent(start):
