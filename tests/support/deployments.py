@@ -5,7 +5,6 @@ from __future__ import annotations
 from pyraft import CommandFailedError, Sessions
 from pyraft.store import encode_call, read_answer
 from pyraft.store.calls import MARK
-from pyraft.testing import SimCluster
 from tests.support.gateways import Scenario
 from tests.support.shop import Shop
 from tests.support.simulated import QUICK
@@ -15,12 +14,11 @@ class Deployment(Scenario):
     """A simulated cluster whose servers start with the class in ``code``."""
 
     def __init__(self, store=False, code=Shop):
+        self.code, self.store, self.number = code, store, 0
         super().__init__(3, 7, QUICK)
-        self.code, self.store = code, store
-        self.cluster = SimCluster(
-            servers=3, seed=7, config=QUICK, fsm=lambda: Sessions(self.code(), store=self.store)
-        )
-        self.number = 0
+
+    def new_state_machine(self):
+        return Sessions(self.code(), store=self.store)
 
     def upgrade(self, server, code):
         self.code = code

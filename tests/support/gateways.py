@@ -15,6 +15,10 @@ TTL_FRACTION = 0.95
 """The fraction of the TTL for which a client relies on its session after a successful request."""
 
 
+class _GatewayCluster(SimCluster):
+    _has_builtin_fsm = True  # These state machines can run on greenlets, which switch faster than threads.
+
+
 class Scenario:
     """A simulated cluster with a gateway per member, which records how long clients rely on their sessions.
 
@@ -32,9 +36,11 @@ class Scenario:
                 super().session_ended(session, log)
 
         self.ends, self.believed, self.gateways = {}, {}, {}
-        self.cluster = SimCluster(
-            size, seed, fsm=lambda: Sessions((store or RecordingStore)()), config=config
-        )
+        self._store_class = store or RecordingStore
+        self.cluster = _GatewayCluster(size, seed, fsm=self.new_state_machine, config=config)
+
+    def new_state_machine(self):
+        return Sessions(self._store_class())
 
     def gateway(self, server=None):
         server = server or self.cluster.leader()
