@@ -103,7 +103,7 @@ def test_upgrade_and_rollback_under_load_with_unchanged_command_lines(tmp_path, 
 @pytest.mark.parametrize("joiner_is_old", [True, False])
 def test_a_member_joins_a_leader_of_another_release_and_receives_a_snapshot(tmp_path, joiner_is_old):
     old, ports = code_of("3a9a34c"), free_ports(4)
-    leader = Process(tmp_path, "n1", ports[0], {"n1": ports[1]}, PROJECT if joiner_is_old else old)
+    leader = Process(tmp_path, "n1", ports[0], {"n1": ports[1]}, old)
     leader.command += ["--set", "trailing_logs=1"]
     joiner = Process(tmp_path, "n2", ports[2], {}, old if joiner_is_old else PROJECT)
     at = joiner.command.index("--members")
@@ -120,6 +120,11 @@ def test_a_member_joins_a_leader_of_another_release_and_receives_a_snapshot(tmp_
         with Client(leader.clients, timeout=WAIT_TIMEOUT) as client:
             for key, value in values.items():
                 client.put(key, value).result()
+            if joiner_is_old:  # Only an upgraded cluster accepts an older release.
+                leader.kill()
+                leader.code = PROJECT
+                leader.start()
+                client.put("upgraded", b"").result()
         assert send_http(leader, "POST", "/v1/snapshot").status == 200
         joiner.start()
         stack.callback(joiner.kill)

@@ -229,6 +229,7 @@ def test_rollback_works_until_the_version_is_raised_and_then_stops_with_advice(t
         assert send_http(server, "POST", "/v1/snapshot").status < 300
         return client.get("a")
 
+    run(old, lambda client: client.put("a", b"0"))
     run(PROJECT, lambda client: (client.put("a", b"1", ttl=3600).result(), snapshot_and_read(client))[1])
     assert run(old, lambda client: client.get("a")).value == b"1"
 

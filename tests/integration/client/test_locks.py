@@ -256,7 +256,7 @@ def test_dropped_waits_and_grants_are_given_up_without_the_garbage_collector(ser
         eventually(unread.done, "the item is granted")
         del unread
         job = jobs.take(WAIT_TIMEOUT).result()
-        assert job is not None and job.attempt == 2
+        assert job is not None and job.attempt == 1  # A delivery that nobody has seen does not count.
         job.done().result()
     finally:
         gc.enable()
