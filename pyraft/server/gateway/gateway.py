@@ -36,7 +36,7 @@ from ...store.dispatch import (
     store_of,
 )
 from ...store.internals import NO_SESSION
-from ...store.versions import MAX_VERSION, TYPED_CALLS
+from ...store.versions import TYPED_CALLS
 from .counters import RequestCounters
 from .forwarder import Forwarder
 from .futures import chain
@@ -208,7 +208,7 @@ class Gateway:
         """
         if type(command) is not bytes or not self._is_leader():
             return None
-        if versions.current < MAX_VERSION and versions.admit([command], ()) is not None:
+        if versions.is_holding() or commands.required_version(command) > versions.current:
             return None
         deadline = self._runtime.now() + timeout
         try:

@@ -206,18 +206,24 @@ class SessionHandler:
         store_commands: Sequence[bytes],
         submit: Callable[[RaftFuture[Any] | None], None],
         done: OutcomeCallback,
+        session: int = 0,
     ) -> None:
         """Call ``submit`` once the cluster has what the commands require, or is known to lack it.
 
-        ``submit`` receives the completed future of ``ClusterVersions.admit``, or None if there was none.
+        ``submit`` receives the completed future of ``ClusterVersions.admit``, or None if there was none. If the
+        commands have to wait, their arrival counts as activity of ``session``.
         """
-        admission = self.versions.admit(commands, store_commands)
-        if admission is None:
-            submit(None)
-            return
 
-        def resume(_: object) -> None:
-            error = admission.exception()
+        def start() -> None:
+            admission = self.versions.admit(commands, store_commands)
+            if admission is None:
+                finish(None)
+            else:
+                self._expiry.record_activity(session)
+                admission.add_done_callback(finish)
+
+        def finish(admission: Any) -> None:
+            error = None if admission is None else admission.exception()
             if error is not None and not isinstance(error, UnsupportedProtocolError):
                 done(ProposalOutcome(NOT_LEADER, str(error)))  # Nothing was submitted, so a retry is safe.
                 return
@@ -226,7 +232,11 @@ class SessionHandler:
             except RaftError as failure:
                 done(ProposalOutcome(classify_error(failure), str(failure)))
 
-        admission.add_done_callback(resume)
+        if self.versions.is_holding():
+            self._expiry.record_activity(session)
+            self.versions.hold(start)
+        else:
+            start()
 
     def _submit_one(
         self,
@@ -373,11 +383,8 @@ class SessionHandler:
         if invalid is not None:
             self._reject_invalid(session, request, invalid, done)
             return
-        # Record the activity first: an expiry that was decided earlier then precedes these commands in the
-        # log. A resend that is rejected counts too, because a batch may take longer than the TTL to apply.
-        self._expiry.record_activity(session)
         submit = partial(self._submit, session, request, done, trace)
-        self._admit(request.inner_commands(), request.store_commands(), submit, done)
+        self._admit(request.inner_commands(), request.store_commands(), submit, done, session)
 
     def _submit(
         self,
@@ -394,13 +401,15 @@ class SessionHandler:
             self._reject_invalid(session, request, outcome, done)
             return
         if admission is not None:
-            self._expiry.record_activity(session)  # The admission may have outlasted the term.
             commands = [
                 (command if number in request.for_store else self.versions.harmless(command), ttl)
                 for number, (command, ttl) in enumerate(request.commands, request.number)
             ]
             request = request._replace(commands=commands)
         request = self._with_preferred_forms(request)
+        # Record the activity first: an expiry that was decided earlier then precedes these commands in the
+        # log. A resend that is rejected counts too, because a batch may take longer than the TTL to apply.
+        self._expiry.record_activity(session)
         self._reserve(session, request)
         futures: list[RaftFuture[bytes]] = []
         try:

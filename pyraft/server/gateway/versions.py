@@ -16,6 +16,7 @@ A ``Store`` beside the state machine is enabled as soon as every member has one.
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from math import inf
@@ -39,7 +40,7 @@ from ...store.dispatch import (
 )
 from ...store.internals import SessionsInternals, preferred_version
 from ...store.versions import INITIAL_VERSION, MAX_VERSION, SAFE_DROPS, SIDE_STORE, raise_version
-from .futures import chain
+from .futures import chain, when_all_done
 from .proposals import STORE_DISABLED
 from .survey import (
     PROBE_TIMEOUT,
@@ -86,6 +87,7 @@ class ClusterVersions:
         self._lock = runtime.lock()
         self._attempts: dict[Features, RaftFuture[Any]] = {}  # The attempts in progress.
         self._first_attempts: dict[bool, RaftFuture[Any]] = {}  # By whether the state was unprotected.
+        self._held: deque[Callable[[], None]] = deque()  # The commands that wait for a first attempt.
         self._migration_failed_at = self._retry_at = self._polled_at = -inf
         self._logged_errors: dict[str, str] = {}
         self._supported_since: dict[int, float] = {}  # Since when all members have supported each version.
@@ -113,8 +115,6 @@ class ClusterVersions:
             if the calls also work with the current class version.
         """
         sessions, version, class_version = self._sessions, INITIAL_VERSION, 1
-        if sessions.cluster_version < MAX_VERSION and (first := self._first_attempt()) is not None:
-            return self._then(first, lambda _: self.admit(commands, store_commands))
         for command in commands:
             if (needed := required_version(sessions, command)) > INITIAL_VERSION:
                 version = max(version, needed)
@@ -132,12 +132,38 @@ class ClusterVersions:
             else self._then(attempt, partial(self._migrate, commands, class_version))
         )
 
+    def is_holding(self) -> bool:
+        """Return whether a new command must pass through ``hold`` before ``admit``."""
+        return bool(self._held) or self._first_attempt() is not None
+
+    def hold(self, resume: Callable[[], None]) -> None:
+        """Call ``resume`` after the first attempt and the commands that were held earlier."""
+        with self._lock:
+            self._held.append(resume)
+            if len(self._held) > 1:
+                return
+        attempt = self._first_attempt()
+        when_all_done([] if attempt is None else [attempt], self._release_held)
+
+    def _release_held(self) -> None:
+        while True:
+            try:
+                self._held[0]()  # It stays in the queue meanwhile, or a new command would overtake it.
+            except Exception:  # All later commands would wait forever.
+                _log.exception("failed to submit a command")
+            with self._lock:
+                self._held.popleft()
+                if not self._held:
+                    return
+
     def _first_attempt(self) -> RaftFuture[Any] | None:
         """Return this server's first attempt to raise the version of a new cluster or an unprotected state.
 
         Commands wait until it is done, and are appended whatever its outcome. They do not wait for later
         attempts, which would slow every command for as long as a member is old or down.
         """
+        if self.current >= MAX_VERSION:
+            return None
         is_unprotected = self.current < SAFE_DROPS <= expected_version(self._sessions)
         attempt = self._first_attempts.get(is_unprotected)
         if attempt is None and (is_unprotected or self._surveyor.is_new_cluster):

@@ -60,6 +60,23 @@ def test_first_command_of_a_new_cluster_is_applied_at_the_highest_version(tmp_pa
         assert max(server.fsm.cluster_version for server in servers) == MAX_VERSION
 
 
+@pytest.mark.parametrize("ttl", [0, 60], ids=["direct", "proposal"])
+def test_commands_that_wait_for_the_version_of_a_new_cluster_keep_their_order(ttl):
+    with scenario() as sim:
+        gateway, cluster = sim.gateway(), sim.cluster
+        futures = [gateway.apply(commands.add("n", 1), ttl=ttl) for _ in range(20)]
+
+        def submit_while_they_are_released():
+            while gateway.versions.current < MAX_VERSION:
+                cluster.scheduler.switch()
+            futures.extend(gateway.apply(commands.add("n", 1), ttl=ttl) for _ in range(20))
+
+        cluster.scheduler.spawn("caller", submit_while_they_are_released, cluster.leader().group)
+        cluster.run_until(lambda: len(futures) == 40)
+
+        assert [sim.wait(future) for future in futures] == list(range(1, 41))
+
+
 @pytest.mark.parametrize("has_reported", [True, False])
 def test_new_cluster_has_every_feature_although_its_first_leader_dies_at_once(has_reported):
     sim = Scenario(3, 7, QUICK)

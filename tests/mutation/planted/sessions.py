@@ -47,8 +47,8 @@ SESSION_EXPIRY = Suite(
         (
             "commands-do-not-renew-session",
             "server/gateway/sessions.py",
-            "        self._expiry.record_activity(session)\n        submit = partial(",
-            "      \n        submit = partial(",
+            "        self._expiry.record_activity(session)\n        self._reserve(session, request)",
+            "      \n        self._reserve(session, request)",
         ),
     ),
 )

@@ -29,8 +29,8 @@ MUTANTS = [
     Mutant(
         "decision-command-counts-as-activity-once-applied",
         "server/gateway/sessions.py",
-        "        self._expiry.record_activity(session)\n        submit = partial(",
-        "        submit = partial(",
+        "        self._expiry.record_activity(session)\n        self._reserve(",
+        "        self._reserve(",
         "an expiry must not follow a command of the same session in the log",
         also=(
             Edit(
