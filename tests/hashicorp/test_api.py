@@ -28,6 +28,7 @@ from pyraft.transport._grpc import codec as grpc_codec
 from pyraft.transport._grpc import entries as grpc_entries
 from tests.support.clusters import (
     SINGLE_SERVER_TIMEOUT,
+    STABLE_TIMEOUT,
     WAIT_TIMEOUT,
     Cluster,
     GatedRecorder,
@@ -39,18 +40,6 @@ from tests.support.clusters import (
 )
 from tests.support.logs import entries
 from tests.support.nodes import append_request, pre_vote_request, scripted_cluster, server, vote_request
-
-STABLE_TIMEOUT = 2.0
-"""An election timeout, in seconds, that is long enough for a busy machine."""
-
-
-@pytest.fixture
-def trio():
-    with Cluster(settings=config(STABLE_TIMEOUT)) as made:
-        made.start()
-        made.leader()
-        yield made
-
 
 API_CALLS = {
     "apply": lambda raft: raft.apply(b"x"),

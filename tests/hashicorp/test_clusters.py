@@ -37,19 +37,8 @@ from pyraft.messages import (
 from pyraft.snapshots import InmemSnapshotStore
 from pyraft.transport._grpc import codec as grpc_codec
 from pyraft.transport._grpc import codec as wire_snapshots
-from tests.support.clusters import WAIT_TIMEOUT, Cluster, config, eventually, members_of
+from tests.support.clusters import STABLE_TIMEOUT, WAIT_TIMEOUT, Cluster, config, eventually, members_of
 from tests.support.nodes import NO_SNAPSHOTS, server
-
-STABLE_TIMEOUT = 2.0
-"""An election timeout, in seconds, that is long enough for a busy machine."""
-
-
-@pytest.fixture
-def trio():
-    with Cluster(settings=config(STABLE_TIMEOUT)) as made:
-        made.start()
-        made.leader()
-        yield made
 
 
 def test_row_11_a_follower_that_missed_a_hundred_entries_catches_up(trio):

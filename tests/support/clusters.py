@@ -59,6 +59,8 @@ def config(timeout: float = 0.3, **changes: object) -> Config:
     return Config(**values)  # type: ignore[arg-type]
 
 
+STABLE_TIMEOUT = 2.0
+"""An election timeout, in seconds, that is long enough for a busy machine."""
 SINGLE_SERVER_TIMEOUT = 0.05
 """The timeout for single-server clusters, which need no heartbeats."""
 

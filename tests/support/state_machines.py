@@ -36,3 +36,14 @@ class Counter(FSM):
 
     def restore(self, source):
         self.value = int(source.read())
+
+
+class Stateless(FSM):
+    def apply(self, log):
+        return None
+
+    def snapshot(self):
+        return b""
+
+    def restore(self, source):
+        source.read()

@@ -4,22 +4,12 @@ from __future__ import annotations
 
 import shutil
 
-from pyraft import FSM, Config, Raft, StorageError
+from pyraft import Config, Raft, StorageError
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import Recorder, eventually
+from tests.support.state_machines import Stateless
 
 PATIENCE = 60
-
-
-class Stateless(FSM):
-    def apply(self, log):
-        return None
-
-    def snapshot(self):
-        return b""
-
-    def restore(self, source):
-        source.read()
 
 
 def delete(path):

@@ -23,6 +23,7 @@ from tests.support.authorities import Authority
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running
 from tests.support.project import environment
+from tests.support.rpcs import peer_of
 
 HEARTBEAT = AppendEntriesRequest(RpcHeader("a", "127.0.0.1:1"), 7, 0, 0, (), 0)
 ACCEPTED = AppendEntriesResponse(RpcHeader("b", "127.0.0.1:2"), 7, 0, True)
@@ -59,12 +60,8 @@ def serving():
         yield serve
 
 
-def peer(transport):
-    return Server("b", transport.local_address)
-
-
 def call(sender, receiver):
-    return sender.call(peer(receiver), HEARTBEAT, WAIT_TIMEOUT)
+    return sender.call(peer_of(receiver), HEARTBEAT, WAIT_TIMEOUT)
 
 
 def succeeds(sender, receiver):
@@ -76,7 +73,7 @@ def succeeds(sender, receiver):
 def open_pipeline(sender, receiver):
     """Send one request on a new pipeline, and return the pipeline and the queue of its responses and errors."""
     events = SimpleQueue()
-    pipeline = sender.pipeline(peer(receiver), events.put, events.put)
+    pipeline = sender.pipeline(peer_of(receiver), events.put, events.put)
     with suppress(TransportError):
         pipeline.send(HEARTBEAT)
     return pipeline, events
@@ -123,9 +120,9 @@ def test_a_pipeline_that_an_old_peer_declines_is_reopened_over_grpc(serving):
 def test_an_old_peer_is_not_offered_tcp_for_every_request(serving):
     sender, receiver = serving(DualTransport), serving(GrpcTransport)
     call(sender, receiver)
-    declined_at = sender._pool(peer(receiver))._declined_at
+    declined_at = sender._pool(peer_of(receiver))._declined_at
     call(sender, receiver)
-    assert sender._pool(peer(receiver))._declined_at == declined_at > 0
+    assert sender._pool(peer_of(receiver))._declined_at == declined_at > 0
 
 
 def test_the_caller_filter_sees_the_same_certificate_on_both_protocols(serving, ca):
@@ -274,11 +271,11 @@ def test_a_forked_child_holds_neither_the_port_nor_the_connections_of_a_dead_par
 
 def test_a_peer_that_lost_its_connections_silently_fails_only_one_request(serving):
     sender, receiver = serving(DualTransport), serving(DualTransport)
-    pool = sender._pool(peer(receiver))
+    pool = sender._pool(peer_of(receiver))
     for pooled in [pool.acquire(sender._runtime.now() + WAIT_TIMEOUT) for _ in range(3)]:
         pool.release(pooled, True)
     for inbound in receiver._inbound:  # As after a power failure, only new connections get a response.
         inbound._dispatch = lambda *request: None
     with pytest.raises(TransportError, match="no response"):
-        sender.call(peer(receiver), HEARTBEAT, 0.05)
-    assert sender.call(peer(receiver), HEARTBEAT, 5) == ACCEPTED
+        sender.call(peer_of(receiver), HEARTBEAT, 0.05)
+    assert sender.call(peer_of(receiver), HEARTBEAT, 5) == ACCEPTED

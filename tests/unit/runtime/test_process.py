@@ -9,21 +9,10 @@ import threading
 
 import pytest
 
-from pyraft import FSM, ConfigError, Raft
+from pyraft import ConfigError, Raft
 from pyraft.runtime import process
 from pyraft.transport import GrpcTransport, InmemNetwork, InmemTransport, TcpTransport
-
-
-class Nothing(FSM):
-    def apply(self, log):
-        return None
-
-    def snapshot(self):
-        return b""
-
-    def restore(self, source):
-        source.read()
-
+from tests.support.state_machines import Stateless
 
 PATCHES = {
     "gevent": "from gevent import monkey; monkey.patch_all()",
@@ -35,14 +24,14 @@ import sys
 from pyraft import ConfigError, FSM, Raft
 from pyraft.transport import GrpcTransport, InmemNetwork, InmemTransport, TcpTransport
 
-class Nothing(FSM):
+class Stateless(FSM):
     def apply(self, log): pass
     def snapshot(self): return b""
     def restore(self, source): source.read()
 
 for attempt in (
-    lambda: Raft.open(sys.argv[1], id="n1", fsm=Nothing(), address="127.0.0.1:0"),
-    lambda: Raft.open(sys.argv[1], id="n1", fsm=Nothing(), transport=InmemTransport(InmemNetwork(), "n1")),
+    lambda: Raft.open(sys.argv[1], id="n1", fsm=Stateless(), address="127.0.0.1:0"),
+    lambda: Raft.open(sys.argv[1], id="n1", fsm=Stateless(), transport=InmemTransport(InmemNetwork(), "n1")),
     lambda: GrpcTransport("127.0.0.1:0"),
     lambda: TcpTransport("127.0.0.1:0"),
 ):
@@ -112,7 +101,7 @@ def test_disabled_gil_is_rejected_with_advice(monkeypatch, tmp_path):
     transport = InmemTransport(InmemNetwork(), "n1")
 
     with pytest.raises(ConfigError, match="PYTHON_GIL=1"):
-        Raft.open(tmp_path, id="n1", fsm=Nothing(), transport=transport)
+        Raft.open(tmp_path, id="n1", fsm=Stateless(), transport=transport)
 
     monkeypatch.setattr(sys, "_is_gil_enabled", lambda: True)
-    Raft.open(tmp_path, id="n1", fsm=Nothing(), transport=transport).shutdown().result()
+    Raft.open(tmp_path, id="n1", fsm=Stateless(), transport=transport).shutdown().result()
