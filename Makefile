@@ -75,8 +75,8 @@ env: $(STAMP)
 demo: $(RUNS)
 	@PYTHONPATH="$(CURDIR)" $(VENV_PY) examples/failover_demo/main.py $(ARGS)
 
-# Three workers per two CPUs, because many tests spend their time waiting for other processes.
-WORKERS = $$(($$(getconf _NPROCESSORS_ONLN) * 3 / 2))
+# Five workers per two CPUs, because many tests spend their time waiting for other processes.
+WORKERS = $$(($$(getconf _NPROCESSORS_ONLN) * 5 / 2))
 
 test: $(STAMP)
 	$(VENV_PY) -m pytest -n $(WORKERS) --dist worksteal $(ARGS)
