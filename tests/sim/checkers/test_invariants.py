@@ -284,7 +284,7 @@ def test_future_whose_result_changes_is_detected(busy):
 def test_candidate_that_wins_with_only_its_own_vote_is_detected(start, monkeypatch):
     monkeypatch.setattr(candidate, "is_elected", lambda configuration, votes: True)
 
-    assert_violation(start(), "I1", "without a quorum", 5)
+    assert_violation(start(), "I1", "without a quorum", seconds=5)
 
 
 @patches_core
@@ -295,14 +295,14 @@ def test_committing_older_term_entries_by_counting_replicas_is_detected(start, m
         lambda now, matched, first: max(now, sorted(matched)[(len(matched) - 1) // 2]),
     )
 
-    assert_violation(start(), "I6", "of term 1 by counting", 5)
+    assert_violation(start(), "I6", "of term 1 by counting", seconds=5)
 
 
 @patches_core
 def test_commit_without_a_quorum_is_detected(start, monkeypatch):
     monkeypatch.setattr(inflight, "leader_commit_index", lambda now, matched, first: max(matched))
 
-    assert_violation(start(servers=5), "I6", "durable on only", 5)
+    assert_violation(start(servers=5), "I6", "durable on only", seconds=5)
 
 
 def test_hard_state_kept_only_in_memory_is_detected(start, monkeypatch):
@@ -310,7 +310,7 @@ def test_hard_state_kept_only_in_memory_is_detected(start, monkeypatch):
         NodeState, "save_hard_state", lambda self, ballot: setattr(self, "hard_state", ballot)
     )
 
-    assert_violation(start(), "I8", "is acting on", 5)
+    assert_violation(start(), "I8", "is acting on", seconds=5)
 
 
 def test_leader_that_skips_check_quorum_is_detected(busy, monkeypatch):
@@ -318,7 +318,7 @@ def test_leader_that_skips_check_quorum_is_detected(busy, monkeypatch):
 
     busy.partition([busy.leader()])
 
-    assert_violation(busy, "lease", "without a response from a quorum", 5)
+    assert_violation(busy, "lease", "without a response from a quorum", seconds=5)
 
 
 def test_leader_that_skips_check_quorum_is_detected_despite_pauses(busy, monkeypatch):
@@ -536,7 +536,7 @@ def test_results_delivered_to_the_wrong_callers_are_detected(start, monkeypatch)
     cluster = start()
     cluster.client(rate=50, burst=20)
 
-    assert_violation(cluster, "I11", "succeeded", 5)
+    assert_violation(cluster, "I11", "succeeded", seconds=5)
 
 
 def test_future_that_can_be_resolved_twice_is_detected(start, monkeypatch):
@@ -570,7 +570,7 @@ def test_thread_leaked_by_a_failed_server_is_detected(busy, monkeypatch):
 
     busy.apply(PUT)
 
-    assert_violation(busy, "I12", "stopped itself and left threads", 8)
+    assert_violation(busy, "I12", "stopped itself and left threads", seconds=8)
 
 
 def test_logged_error_is_a_violation(busy, monkeypatch):
@@ -582,7 +582,7 @@ def test_logged_error_is_a_violation(busy, monkeypatch):
 
     monkeypatch.setattr(Heartbeat, "_beat", complain)
 
-    assert_violation(busy, "log", "this should not be", 1)
+    assert_violation(busy, "log", "this should not be", seconds=1)
 
 
 def test_errors_logged_by_a_crashing_server_are_ignored(busy):
