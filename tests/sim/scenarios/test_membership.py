@@ -595,3 +595,16 @@ def test_churn_transfers_and_reads_faults_reach_their_target_situations(start):
     assert 3 < len(cluster.servers) <= 6
     assert any(operation.client.startswith("reads") for operation in cluster.history)
     assert all(task.ended for task in cluster.askers)
+
+
+def test_nonvoter_without_a_leader_says_that_it_waits_for_the_voters(start):
+    cluster = start(servers=1, seed=1)
+    server = cluster.add_server()
+    change(cluster, lambda raft: raft.add_nonvoter(server.id, server.address))
+    server.raft.read_index(5).result(6)
+
+    cluster.crash("n1")
+
+    cluster.run_until(
+        lambda: "is waiting for the voters (n1)" in server.raft._node.context.problems.why_no_leader()
+    )
