@@ -25,6 +25,7 @@ from tests.support.ports import free_ports
 @pytest.fixture(autouse=True)
 def retry_often(monkeypatch):
     monkeypatch.setattr("pyraft.server.join._RETRY_SECONDS", 0.2)
+    monkeypatch.setattr("pyraft.server.join._MAX_CLUSTER_CHECKS", 50)  # Keep checking for ten seconds.
 
 
 def member(root, id, join, port):
