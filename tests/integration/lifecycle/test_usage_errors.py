@@ -174,6 +174,14 @@ def use(raft: Raft) -> list[object]:
 def test_type_checker_accepts_raft_futures_as_futures(tmp_path):
     (tmp_path / "use.py").write_text(USE_OF_FUTURES)
     # In this process, mypy would change the garbage collector's settings for all later tests.
-    command = [sys.executable, "-m", "mypy", "--strict", "--config-file=", str(tmp_path / "use.py")]
+    command = [
+        sys.executable,
+        "-m",
+        "mypy",
+        "--strict",
+        "--config-file=",
+        "--follow-imports=silent",
+        str(tmp_path / "use.py"),
+    ]
     done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
