@@ -14,7 +14,7 @@ from pyraft import Config, ConfigError, LogNotFoundError, NotLeaderError, Raft, 
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.certificates import make_tls
 from tests.support.clusters import SINGLE_SERVER_TIMEOUT, WAIT_TIMEOUT, Cluster, Recorder, config, eventually
-from tests.support.project import PROJECT
+from tests.support.project import environment
 
 
 def open_alone(folder, **options):
@@ -174,14 +174,7 @@ def use(raft: Raft) -> list[object]:
 def test_type_checker_accepts_raft_futures_as_futures(tmp_path):
     (tmp_path / "use.py").write_text(USE_OF_FUTURES)
     # In this process, mypy would change the garbage collector's settings for all later tests.
-    command = [
-        sys.executable,
-        "-m",
-        "mypy",
-        "--strict",
-        "--config-file=",
-        "--follow-imports=silent",
-        str(tmp_path / "use.py"),
-    ]
-    done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True)
+    command = [sys.executable, "-m", "mypy", "--strict", "--config-file=", "use.py"]
+    # On PYTHONPATH, pyraft counts as an installed package, whose own errors mypy does not report.
+    done = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
