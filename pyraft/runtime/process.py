@@ -7,16 +7,19 @@ fail immediately. The server would hang or hold elections indefinitely without r
 from __future__ import annotations
 
 import _thread
+import mmap
 import os
 import queue
 import select
 import socket
 import sys
 import threading
+from contextlib import suppress
 
 from ..errors import ConfigError, ForkedProcessError
 
 _forks = 0
+_MADV_WIPEONFORK = 18  # From <sys/mman.h> of Linux 4.14 or later. The mmap module lacks it.
 
 _PATCHING_LIBRARIES = frozenset({"gevent", "eventlet"})
 
@@ -35,6 +38,26 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_count_fork)
 
 
+def _new_pid_cache() -> memoryview | None:
+    """Return room for a PID that the kernel resets to 0 in a forked child, or None if it cannot do that."""
+    if sys.platform == "linux":
+        with suppress(OSError):
+            page = mmap.mmap(-1, mmap.PAGESIZE, mmap.MAP_PRIVATE)
+            page.madvise(_MADV_WIPEONFORK)
+            return memoryview(page).cast("i")
+    return None
+
+
+_pid_cache = _new_pid_cache()  # Without it, every command would make two or three system calls for the PID.
+
+
+def _read_pid() -> int:
+    pid = os.getpid()
+    if _pid_cache is not None:
+        _pid_cache[0] = pid
+    return pid
+
+
 class ForkGuard:
     """A detector for use after ``fork``. A child process inherits an object's memory but not its threads."""
 
@@ -42,13 +65,14 @@ class ForkGuard:
 
     def __init__(self) -> None:
         self._forks_at_creation = _forks
-        self._pid = os.getpid()
+        self._pid = _read_pid()
 
     @property
     def is_child(self) -> bool:
         """Whether the current process was forked after this guard was created."""
         # uWSGI forks in C and runs no hooks. The PID alone is not enough, because a descendant may reuse it.
-        return _forks != self._forks_at_creation or os.getpid() != self._pid
+        pid = (_pid_cache is not None and _pid_cache[0]) or _read_pid()
+        return pid != self._pid or _forks != self._forks_at_creation
 
     def check(self, what: str) -> None:
         """Raise ForkedProcessError in a forked child. ``what`` names the guarded object in the message."""

@@ -105,3 +105,25 @@ def test_disabled_gil_is_rejected_with_advice(monkeypatch, tmp_path):
 
     monkeypatch.setattr(sys, "_is_gil_enabled", lambda: True)
     Raft.open(tmp_path, id="n1", fsm=Stateless(), transport=transport).shutdown().result()
+
+
+FORK_WITHOUT_HOOKS = """
+import ctypes, os, sys
+from pyraft.runtime import process
+
+if sys.argv[1] == "uncached":
+    process._pid_cache = None
+guard = process.ForkGuard()
+if not ctypes.PyDLL(None).fork():
+    print(guard.is_child, process.ForkGuard().is_child, guard.is_child, flush=True)
+    os._exit(0)
+os.wait()
+print(guard.is_child)
+"""
+
+
+@pytest.mark.parametrize("pid", ["cached", "uncached"])
+def test_fork_that_runs_no_hooks_is_detected(pid):
+    output = subprocess.check_output([sys.executable, "-c", FORK_WITHOUT_HOOKS, pid], text=True, timeout=60)
+
+    assert output.split() == ["True", "False", "True", "False"]

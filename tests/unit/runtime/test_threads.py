@@ -430,10 +430,3 @@ def test_fork_guard_rejects_use_in_forked_child(monkeypatch):
 
     with pytest.raises(ForkedProcessError, match="server n1"):
         guard.check("server n1")
-
-
-def test_fork_guard_notices_a_fork_that_ran_no_hooks(monkeypatch):
-    guard = ForkGuard()
-    with monkeypatch.context() as patch:
-        patch.setattr("os.getpid", lambda: 0)
-        assert guard.is_child
