@@ -6,7 +6,7 @@ import io
 
 from pyraft import Config, RaftError
 from pyraft.store import commands, extensions
-from tests.support.gateways import TTL, scenario
+from tests.support.gateways import TTL, followers, scenario
 
 SLOW = Config(heartbeat_timeout=2.0, election_timeout=2.0, leader_lease_timeout=2.0)
 
@@ -62,6 +62,33 @@ def test_new_leader_does_not_reject_a_session_that_it_has_not_applied_yet():
         session = sim.open_session()
         sim.cluster.crash(old)
         assert sim.is_alive(session)
+
+
+def test_reelected_leader_does_not_reject_a_session_that_it_has_not_applied_yet():
+    with scenario() as sim:
+        first = sim.cluster.leader()
+        assert sim.is_alive(sim.open_session())
+        sim.wait(first.raft.leadership_transfer())
+        sim.cluster.run(0.5)
+        first.fsm_delay = 2.0
+        session = sim.open_session()
+        sim.wait(sim.cluster.leader().raft.leadership_transfer(first.id))
+        assert not first.fsm.is_open(session)
+
+        assert sim.is_alive(session, first)
+
+
+def test_expiry_that_a_failed_transfer_rejects_is_proposed_again():
+    with scenario(config=SLOW) as sim:
+        target, session = followers(sim)[0], sim.open_session(0.5)
+        sim.cluster.freeze(target)
+        transfer = sim.cluster.leader().raft.leadership_transfer(target.id)
+        sim.cluster.run(1.5)
+        assert not transfer.done() and session not in sim.ends
+
+        sim.cluster.run(5)
+
+        assert session in sim.ends
 
 
 def test_paused_leader_does_not_expire_sessions_when_it_resumes():
