@@ -269,6 +269,7 @@ class FailingSnapshots(InmemSnapshotStore):
     """A snapshot store that raises ``error`` in the method named by ``fails_at``."""
 
     fails_at = ""
+    flushed_on = ""
     error: Exception = OSError("the disk is on fire")
 
     def on_flush(self):
