@@ -215,7 +215,11 @@ class SessionHandler:
         """
 
         def start() -> None:
-            admission = self.versions.admit(commands, store_commands)
+            try:
+                admission = self.versions.admit(commands, store_commands)
+            except Exception as failure:  # A command that was held has no caller left to receive it.
+                done(ProposalOutcome(classify_error(failure), str(failure)))
+                return
             if admission is None:
                 finish(None)
             else:

@@ -77,6 +77,19 @@ def test_commands_that_wait_for_the_version_of_a_new_cluster_keep_their_order(tt
         assert [sim.wait(future) for future in futures] == list(range(1, 41))
 
 
+def test_waiting_command_fails_if_its_admission_raises(monkeypatch):
+    def admit(*_):
+        raise ConfigError("the class cannot be loaded")
+
+    with scenario() as sim:
+        gateway = sim.gateway()
+        monkeypatch.setattr(gateway.versions, "admit", admit)
+        assert gateway.versions.is_holding()
+
+        with pytest.raises(ConfigError, match="cannot be loaded"):
+            sim.wait(gateway.apply(PUT))
+
+
 @pytest.mark.parametrize("has_reported", [True, False])
 def test_new_cluster_has_every_feature_although_its_first_leader_dies_at_once(has_reported):
     sim = Scenario(3, 7, QUICK)
