@@ -15,6 +15,7 @@
     ├── OutcomeUnknownError           The command may be applied, so do not retry blindly.
     │   ├── LeadershipLostError
     │   ├── AbortedByRestoreError
+    │   ├── ResultUnavailableError    The command was applied; only its result is unknown.
     │   └── SessionEndedError
     ├── ConflictError                 Read the current values and try again.
     ├── StateFullError                Delete something first.
@@ -142,6 +143,14 @@ class LeadershipLostError(OutcomeUnknownError):
 
 class AbortedByRestoreError(OutcomeUnknownError):
     """``Raft.restore`` replaced the cluster's state while the command was in flight."""
+
+
+class ResultUnavailableError(OutcomeUnknownError):
+    """A forwarded command was applied, but this server received a snapshot in place of its entry.
+
+    Only the state machine's result or exception is unknown, so do not retry the command. The local state includes
+    it, unless the snapshot came from ``Raft.restore``, which replaces the effects of all earlier commands.
+    """
 
 
 class SessionEndedError(OutcomeUnknownError):

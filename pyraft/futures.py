@@ -193,18 +193,18 @@ class RaftFuture(Future[T]):
 
         This method is internal. ``on_read`` is called whenever a caller retrieves the exception.
         """
-        self.__dict__["_on_read"] = on_read  # set before completion, so that every reader finds it
+        self.__dict__["_raised"] = error, on_read  # set before completion, so that every reader finds it
         return self._finish(None, error)
 
     @property
     def has_raised(self) -> bool:
         """Whether the future's exception was raised by the state machine, as the command's result."""
-        return "_on_read" in self.__dict__
+        # A timeout or a shutdown may have completed the future first.
+        return self._is_done and "_raised" in self.__dict__ and self.__dict__["_raised"][0] is self._exception
 
     def _mark_exception_retrieved(self) -> None:
-        on_read: Callable[[], None] | None = self.__dict__.get("_on_read")
-        if on_read is not None:
-            on_read()
+        if self.has_raised:
+            self.__dict__["_raised"][1]()
 
     def try_finish_quietly(self, value: T | None, error: BaseException | None) -> bool:
         """Complete the future and wake its waiters, but leave the callbacks for ``run_callbacks``.

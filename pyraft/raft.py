@@ -13,6 +13,7 @@ from concurrent.futures import Future
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
+from math import inf
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar, overload
 
@@ -21,12 +22,14 @@ from .config import Config, ReloadableConfig
 from .configuration import Configuration, MembershipStep, Server, check_configuration, encode_configuration
 from .core.app_rpc import MAX_APP_RPC_BYTES
 from .core.apply.disk_fsm import DiskFsm
+from .core.forwarding.commands import Command
 from .core.leader.availability import failure_tolerance
 from .core.node import Node
 from .core.read_index import StateRead
 from .core.read_lease import leads_by_lease, lease_read_index
 from .core.rules.election import HardState, may_have_participated
 from .core.rules.membership import Change, MembershipChange
+from .core.services import NodeServices
 from .core.snapshot.disk_startup import closed_on_failure
 from .core.snapshot.user_restore import MAX_RESTORE_INDEX, UserRestoreRequest
 from .core.state.events import (
@@ -391,12 +394,13 @@ class Raft:
 
     # Commands
 
-    def apply(self, cmd: bytes, timeout: float | None = None) -> ApplyFuture:
+    def apply(self, cmd: bytes, timeout: float | None = None, *, forward: bool = False) -> ApplyFuture:
         """Replicate a command and apply it to the state machine of every server.
 
-        Call this method on the leader. It does not wait for consensus. If the future fails, the type of the
-        error shows whether a retry is safe: always after a NotAppliedError, but after an OutcomeUnknownError
-        only if the state machine detects duplicates. See sections 5.3 and 8 of the Raft paper.
+        Call this method on the leader, or with ``forward=True`` on any member. It does not wait for consensus.
+        If the future fails, the type of the error shows whether a retry is safe: always after a NotAppliedError,
+        but after an OutcomeUnknownError only if the state machine detects duplicates. See sections 5.3 and 8 of
+        the Raft paper.
 
         Do not call this method from a signal handler. A handler that interrupts another ``apply()`` would
         deadlock on a lock that its own thread holds. Have the handler set an event that a thread waits for.
@@ -405,7 +409,11 @@ class Raft:
             cmd: The command. pyraft does not interpret it, and it may be empty.
             timeout: Seconds to wait for space if the proposal queue is full. It does not limit the time to
                 commit; use ``result(timeout)`` for that. The call never waits on a pyraft thread or on a
-                thread that runs an asyncio event loop.
+                thread that runs an asyncio event loop. With ``forward``, the timeout covers the whole operation,
+                and None fails the command only once this server has known no leader for 30 seconds.
+            forward: Whether to send the command to the leader, whichever member that is. It waits out elections
+                and leadership transfers, and is sent again only if it was certainly not applied. The forwarded
+                commands of one thread that succeed are applied in order.
 
         Returns:
             A future that resolves to the return value of ``FSM.apply`` on this server, or fails with the
@@ -420,18 +428,24 @@ class Raft:
             LeadershipTransferInProgressError: Through the future, during a leadership transfer.
             LeadershipLostError: Through the future, if this server lost leadership after appending the
                 command. The command may still be applied.
+            NotAppliedError: Through the future, with ``forward``, if no leader accepted the command in time, or
+                the leader runs hashicorp/raft or a version of pyraft before 0.4.
+            OutcomeUnknownError: Through the future, with ``forward``, if the command was sent and this server did
+                not learn its outcome. These two errors replace the three about leadership.
+            ResultUnavailableError: Through the future, with ``forward``, if the command was applied but this
+                server received a snapshot in its place.
         """
         future = ApplyFuture(self._runtime)
-        self._propose(COMMAND, cmd, b"", timeout, future)
+        self._propose(COMMAND, cmd, b"", timeout, future, forward)
         return future
 
-    def apply_log(self, log: Log, timeout: float | None = None) -> ApplyFuture:
+    def apply_log(self, log: Log, timeout: float | None = None, *, forward: bool = False) -> ApplyFuture:
         """Replicate a command like ``apply``, using the ``data`` and ``extensions`` of ``log``.
 
         The other fields of ``log`` are ignored.
         """
         future = ApplyFuture(self._runtime)
-        self._propose(COMMAND, log.data, log.extensions, timeout, future)
+        self._propose(COMMAND, log.data, log.extensions, timeout, future, forward)
         return future
 
     def barrier(self, timeout: float | None = None) -> IndexFuture[int]:
@@ -445,7 +459,13 @@ class Raft:
         return future
 
     def _propose(
-        self, type: LogType, data: bytes, extensions: bytes, timeout: float | None, future: IndexFuture[Any]
+        self,
+        type: LogType,
+        data: bytes,
+        extensions: bytes,
+        timeout: float | None,
+        future: IndexFuture[Any],
+        forward: bool = False,
     ) -> None:
         """Queue a proposal for the leader loop, or fail ``future`` if the server cannot accept it."""
         if data.__class__ is not bytes or extensions.__class__ is not bytes:
@@ -460,6 +480,10 @@ class Raft:
             self._check_usable()
         if timeout is not None:  # Like the condition above, this one saves a function call per command.
             timeout = checked_timeout(timeout)
+        if forward:
+            deadline = inf if timeout is None else self._runtime.now() + timeout
+            self._node.forwarder.put(Command(data, extensions, deadline, future), may_wait=True)
+            return
         state = self._state
         if state.role is not _LEADER:
             # Reject without involving the main thread. The role may change at any time, but the rejection was
@@ -1329,6 +1353,11 @@ class RaftInternals:
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
         self._context = raft._node.context
+
+    @property
+    def services(self) -> NodeServices:
+        """What a ``Forwarder`` needs from the server."""
+        return self._context
 
     @property
     def transport(self) -> Transport:

@@ -36,6 +36,10 @@ _JOIN_TIMEOUT = 5.0
 """Seconds that sender threads get to notice that the transport is closed."""
 
 
+class OlderMemberError(UnsupportedProtocolError):
+    """The receiver runs a version of pyraft that lacks the channel."""
+
+
 class AppRpc:
     """The sender and receiver of one server's application RPCs. All methods are thread-safe."""
 
@@ -109,6 +113,8 @@ class AppRpc:
                     f"{peer.id} sent an unexpected {type(response).__name__} in response to an application "
                     "request"
                 )
+            elif self._channel and repr(self._channel)[1:-1] in response.refusal:
+                error = OlderMemberError("it runs an older version of pyraft")  # It quotes the receiver's ID.
             elif response.refusal:
                 error = NotDeliveredError(f"the request to {peer.id} was not delivered: {response.refusal}")
         except RaftError as failure:

@@ -1,7 +1,6 @@
 """The channels on which members exchange pyraft's own requests outside the log.
 
-Each request and each response is a JSON object. hashicorp/raft and the versions of pyraft that lack a channel
-reject its requests without any effect.
+hashicorp/raft and the versions of pyraft that lack a channel reject its requests without any effect.
 """
 
 from __future__ import annotations
@@ -11,19 +10,14 @@ from collections.abc import Callable
 from typing import Any
 
 from ..configuration import Server
-from ..errors import RaftError, UnsupportedProtocolError
 from ..futures import RaftFuture
-from .app_rpc import AppRpc
+from .app_rpc import AppRpc, Handler
 from .services import NodeServices
 
 Message = dict[str, Any]
 
 
-class OlderMemberError(UnsupportedProtocolError):
-    """The receiver runs a version of pyraft that lacks the channel."""
-
-
-class Channel:
+class BytesChannel:
     """One server's endpoint of a channel. All methods are thread-safe.
 
     Attributes:
@@ -32,7 +26,7 @@ class Channel:
         rpc: The sender and receiver, which ``Node`` routes requests to, stops and joins.
     """
 
-    def __init__(self, node: NodeServices, name: str, respond: Callable[[Message], Message]) -> None:
+    def __init__(self, node: NodeServices, name: str, respond: Handler) -> None:
         """Create the endpoint without starting a thread.
 
         Args:
@@ -42,13 +36,24 @@ class Channel:
         self._runtime = node.runtime
         self.prefix = f"\0{name}\0"
         self.rpc = AppRpc(node, self.prefix, (f"{name}-call", f"{name}-answer"))
-        self.rpc.handler = lambda data: json.dumps(respond(json.loads(data))).encode()
+        self.rpc.handler = respond
+
+    def call(self, server: Server, request: bytes, seconds: float) -> RaftFuture[bytes]:
+        """Send ``request`` and return a future for the response. Never blocks."""
+        future: RaftFuture[bytes] = RaftFuture(self._runtime)
+        self.rpc.send(server, request, self._runtime.now() + seconds, future)
+        return future
+
+
+class Channel(BytesChannel):
+    """A channel on which each request and each response is a JSON object."""
+
+    def __init__(self, node: NodeServices, name: str, respond: Callable[[Message], Message]) -> None:
+        super().__init__(node, name, lambda data: json.dumps(respond(json.loads(data))).encode())
 
     def send(self, server: Server, request: Message, seconds: float) -> RaftFuture[bytes]:
         """Send ``request`` and return a future to pass to ``result``. Never blocks."""
-        future: RaftFuture[bytes] = RaftFuture(self._runtime)
-        self.rpc.send(server, json.dumps(request).encode(), self._runtime.now() + seconds, future)
-        return future
+        return self.call(server, json.dumps(request).encode(), seconds)
 
     def result(self, call: RaftFuture[bytes], timeout: float | None = None) -> Message:
         """Wait up to ``timeout`` seconds for the response to a call, and return it.
@@ -57,10 +62,5 @@ class Channel:
             UnsupportedProtocolError: If the server is running, but does not support these requests.
             RaftError, TimeoutError: If there is no response.
         """
-        try:
-            response: Message = json.loads(call.result(timeout))
-        except RaftError as error:
-            if repr(self.prefix)[1:-1] in str(error):  # An older version quotes the receiver's ID.
-                raise OlderMemberError("it runs an older version of pyraft") from error
-            raise
+        response: Message = json.loads(call.result(timeout))
         return response

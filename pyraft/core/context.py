@@ -23,7 +23,7 @@ from .replication.outcomes import OutcomeCheck
 from .rules.election import LogPosition
 from .rules.membership import Configurations
 from .services import NodeServices
-from .state.events import CompactionPending, ConfigReloaded, DisputesChanged, SnapshotTaken
+from .state.events import CommandsForwarded, CompactionPending, ConfigReloaded, DisputesChanged, SnapshotTaken
 from .state.foreign_logs import ForeignLogFilter
 from .state.leadership import Leadership
 from .state.lease_grant import LeaseGrant
@@ -73,6 +73,7 @@ class NodeContext(NodeServices):
             notifier=notifier,
         )
         self.proposals = proposals
+        self.forwarded_requests: dict[int, CommandsForwarded] = {}  # See leader/forwarded.py.
         self.spawn = spawn
         self.rng: random.Random = runtime.random(f"election:{config.local_id}")
         self.foreign_logs = ForeignLogFilter(state, self.header)

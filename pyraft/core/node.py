@@ -47,6 +47,7 @@ from .context import NodeContext
 from .coordination.coordinator import Coordinator
 from .disk_monitor import DirectoryMonitor, SnapshotMonitor, file_checks
 from .divergence_monitor import DivergenceMonitor, check_previous_stop, record_stop
+from .forwarding.commands import CommandForwarder
 from .install_snapshot import receive_snapshot
 from .leader.leader import Leader
 from .notifier import Notifier
@@ -169,7 +170,8 @@ class Node:
         self.app_rpc = AppRpc(self.context)
         self.verifier = Verifier(self.context)
         self.coordinator = Coordinator(self.context)
-        self._channels = (self.verifier.channel, self.coordinator.channel)
+        self.forwarder = CommandForwarder(self.context)
+        self._channels = (self.forwarder.channel, self.verifier.channel, self.coordinator.channel)
         self.reader = ReadIndexThread(self.context)
         self.context.fsm.retry_reads = self.reader.resubmit
         if disk is not None:
@@ -394,7 +396,7 @@ class Node:
 
         Applying entries frees capacity for proposals and may make a snapshot due.
         """
-        if len(proposals):
+        if len(proposals) or self.context.forwarded_requests:
             proposals.channel.poke()
         self.snapshotter.on_applied()
 
@@ -435,6 +437,7 @@ class Node:
             # The main thread may have failed partway through this request, so its outcome is unknown.
             context.notifier.fail([context.current_event.future], lambda: make_error(outcome_unknown=True))
         self._inbox.close(lambda event: _dispose(event, context.notifier, make_error))
+        self.forwarder.stop()
         self.reader.stop()
         self.snapshotter.stop()
         self.backups.stop()

@@ -353,7 +353,7 @@ def _append_reply(
         state.log.last.index,
         success,
         no_retry_backoff,
-        awaits_commit=node.awaits_commit(),
+        awaits_commit=bool(node.fsm.forwarded.placements) or node.awaits_commit(),
     )
 
 

@@ -32,7 +32,8 @@ from ..futures import IndexFuture, RaftFuture
 from ..log import Log, LogType
 from ..runtime.executor import DaemonExecutor
 from ..status import Divergence, RaftState, Verification
-from .channel import Channel, Message, OlderMemberError
+from .app_rpc import OlderMemberError
+from .channel import Channel, Message
 from .context import NodeContext
 
 _MARKER = b"pyraft verify "

@@ -64,6 +64,7 @@ _T = TypeVar("_T", bound="FaultSpec | ClientSpec | Scenario")
 _VERSION = 1
 _MAX_SERVERS = 25
 _EPISODE_PROBABILITY = 0.25  # the probability that a seed runs episodes instead of other faults
+_FORWARD_PROBABILITY = 0.3  # of the seeds of the other workloads than the service
 _JOBS_PROBABILITY = 0.3  # of the seeds of the service workload
 _BESIDE_PROBABILITY = 0.2  # of the seeds of the service workload
 _TIGHT_LIMITS_PROBABILITY = 0.25  # of the seeds of the service workload
@@ -120,6 +121,7 @@ class ClientSpec:
         burst: The maximum number of commands to submit before waiting for a result.
         only: The numbers of the operations to perform, counted from 1. None means all.
         haste: The probability of using a timeout that may be too short for a result or for queue space.
+        forward: Whether to submit on random servers with ``forward=True``. The service workload always forwards.
     """
 
     rate: float = 6.0
@@ -127,6 +129,7 @@ class ClientSpec:
     burst: int = 1
     only: tuple[int, ...] | None = None
     haste: float = 0.0
+    forward: bool = False
 
     def __post_init__(self) -> None:
         _check_number("client: rate", self.rate, "operations per second")
@@ -423,8 +426,16 @@ def draw_scenario(
     )
     if workload == "service":
         return _with_service(scenario, faults)
-    scenario = _with_episodes(replace(scenario, workload=workload), episodes)
+    scenario = _with_forwarding(_with_episodes(replace(scenario, workload=workload), episodes))
     return _with_checkpoints(scenario) if workload == "on-disk" else scenario
+
+
+def _with_forwarding(scenario: Scenario) -> Scenario:
+    """Return ``scenario``, sometimes changed so that all clients but the first forward their commands."""
+    if Random(f"scenario/{scenario.seed}/forward").random() >= _FORWARD_PROBABILITY:
+        return scenario
+    first, *others = scenario.clients
+    return replace(scenario, clients=(first, *(replace(client, forward=True) for client in others)))
 
 
 def _with_checkpoints(scenario: Scenario) -> Scenario:
@@ -626,6 +637,8 @@ def _run(scenario: Scenario, fsm: Callable[[], FSM], recorder: Recorder | None) 
         for client in scenario.clients:
             left_out = () if client.only is None else _AllBut(client.only)
             cluster.client(client.rate, client.keys, client.burst, left_out, haste=client.haste)
+            if client.forward and cluster.clients:
+                cluster.clients[-1].forwards = True
         cluster.run(scenario.seconds)
         cluster.check()
     except Exception as error:

@@ -47,7 +47,7 @@ ORDERS = {
         "services",
         "snapshot replication direct_reads app_rpc disk_monitor divergence_monitor",
         "context channel",
-        "read_lease read_index verification",
+        "read_lease read_index verification forwarding",
         "rpc_handlers",
         "install_snapshot",
         "roles",
@@ -162,6 +162,7 @@ SERVER_MAY_IMPORT = [
     "_advice",
     "_open",
     "transport._dual",
+    "core.forwarding.forwarder",
     "core.rules.*",
     "core.state.problems",
 ]

@@ -122,12 +122,15 @@ class UnreadErrors:
     def record(self, log: Log, error: Exception, future: RaftFuture[Any] | None) -> None:
         """Record that a command raised ``error``, and fail its future if it has one. FSM thread only."""
         self._metrics.apply_errors_total += 1
-        command_error = _CommandError(log.index, error)
         if future is None:
-            self._remote_error = command_error
+            self._remote_error = _CommandError(log.index, error)
             self._remote_count += 1
         else:
-            future.try_set_raised(error, _ErrorTracker(self, command_error).mark_retrieved)
+            self.fail(future, log.index, error)
+
+    def fail(self, future: RaftFuture[Any], index: int, error: BaseException) -> None:
+        """Fail ``future`` with the exception of the command at ``index``, and log it if nobody retrieves it."""
+        future.try_set_raised(error, _ErrorTracker(self, _CommandError(index, error)).mark_retrieved)
 
     def _on_unretrieved(self, command_error: _CommandError) -> None:
         is_first = not self._unread

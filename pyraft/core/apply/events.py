@@ -70,6 +70,10 @@ class Restore(NamedTuple):
     open: Callable[[], BinaryIO]
 
 
+class Wake:
+    """A request to look at the forwarded commands again."""
+
+
 class StopFsm:
     pass
 

@@ -37,7 +37,8 @@ from ..rules.election import LogPosition
 from ..state.node_log import NodeLog
 from .disk_fsm import DiskFsm, read_to_end, stoppable
 from .errors import UnreadErrors, fsm_failure, open_state, restore_failure
-from .events import ApplyUpTo, Capture, CapturedState, Committed, IndexWaiters, ReadAt, Restore, StopFsm
+from .events import ApplyUpTo, Capture, CapturedState, Committed, IndexWaiters, ReadAt, Restore, StopFsm, Wake
+from .forwarded import ForwardedOutcomes
 from .outcomes import EXCEPTIONS, RESULTS, OutcomeHistory, exception_outcome
 from .staged_restore import RestoreDecision, StagedRestore
 
@@ -56,6 +57,7 @@ class FsmRunner:
         metrics: The server's metrics, which are created here.
         has_changed: Whether the FSM has applied a command or restored a snapshot.
         unread_errors: The record of exceptions that commands raised.
+        forwarded: The commands that this server has forwarded and whose outcomes are still open.
         outcomes: The outcomes of the applied commands, which members compare. A restore replaces it.
         calling: The name of the user code that is running, for error messages, or None.
         retry_reads: Called with the futures of reads whose index a restore has overtaken. Must not block.
@@ -90,11 +92,13 @@ class FsmRunner:
         if restored is not None:
             self._set_position(restored)
         self._restored_at = self.applied_index  # the index of the latest restored snapshot
+        self._restored_term = self._applied_term
         self.has_changed = restored is not None
         self.retry_reads: Callable[[Sequence[RaftFuture[int]]], None] = lambda futures: None
         self.on_marker: Callable[[Log], None] = lambda log: None
         self.metrics = Metrics()
         self.unread_errors = UnreadErrors(server_id, self.metrics)
+        self.forwarded = ForwardedOutcomes(runtime, self.unread_errors, fail)
         self._runtime = runtime
         self.calling: str | None = None
         self.stopping = False
@@ -158,6 +162,10 @@ class FsmRunner:
     def read_at(self, index: int, futures: Sequence[RaftFuture[int]]) -> None:
         """Resolve ``futures`` with ``index`` once that index is applied, unless they are already done."""
         self._inbox.put(ReadAt(index, futures))
+
+    def wake(self) -> None:
+        """Have the thread settle forwarded commands, after a change to one of their placements."""
+        self._inbox.put(Wake())
 
     def can_read_at(self, index: int) -> bool:
         """Return whether a read at ``index`` may complete now. If not, ``read_at`` must decide."""
@@ -265,6 +273,11 @@ class FsmRunner:
                     self.apply_up_to(event.target)
                 elif isinstance(event, StopFsm):
                     return
+                if self.forwarded.placements and not self.stopping:
+                    self.forwarded.settle(
+                        LogPosition(self._applied_term, self.applied_index),
+                        LogPosition(self._restored_term, self._restored_at),
+                    )
                 if self._reads:
                     self._finish_reads()
                 self._on_progress()
@@ -412,6 +425,8 @@ class FsmRunner:
                 f"the log has a gap: entry {logs[0].index} would be applied after entry "
                 f"{self.applied_index}. Keep the data directory and report a bug"
             )
+        if self.forwarded.placements and logs:
+            futures = self.forwarded.add_futures(logs, futures)
         before = self.applied_index
         if not self.has_changed:
             self.has_changed = any(log.type is COMMAND for log in logs)
@@ -782,6 +797,7 @@ class FsmRunner:
             disk.sync()
             self.calling = None
         self._restored_at = meta.index
+        self._restored_term = meta.term
         self.outcomes = OutcomeHistory(self.outcomes.scheme, meta.index, is_installed=True)
         self._set_position(meta)
         if disk is not None:

@@ -20,6 +20,7 @@ from ..roles.base import RoleName, Transition
 from ..rules.log_checksum import unique_noop_data
 from ..state.leadership import Leadership
 from ..state.proposals import Proposal, futures_of
+from .forwarded import ForwardedCommands
 from .inflight import InflightBatch, InflightList
 from .peers import Peers
 from .transfer import LeadershipTransfer
@@ -36,6 +37,7 @@ class Appender:
 
     Attributes:
         batch_delay: The delay that lets more proposals join a batch.
+        forwarded: The commands that members have forwarded.
         taken: Proposals that have left the queue but are not in the in-flight list yet.
     """
 
@@ -55,6 +57,8 @@ class Appender:
         self._transfers = transfers
         self._restore = restore
         self.batch_delay = BatchDelay(node)
+        self.forwarded = ForwardedCommands(node, leadership.term)
+        self._is_forwarded_turn = False
         self.taken: list[Proposal] = []
         self._unapplied: deque[tuple[int, int]] = deque()  # (last index, size in bytes) of each batch
         self._unapplied_bytes = 0
@@ -80,21 +84,31 @@ class Appender:
         entries, size = self._capacity()
         if not entries or not size:
             return None  # the FSM thread sends a notification when it makes progress
-        proposals = node.proposals.take(
+        logs, futures = self._next_batch(
             min(entries, config.max_append_entries), min(size, config.max_append_bytes)
         )
+        transition = self.append(logs, futures) if logs else None
+        if len(node.proposals) or node.forwarded_requests:
+            node.proposals.channel.poke()  # via the inbox, so that pending RPCs are handled first
+            self.batch_delay.has_backlog = True
+        return transition
+
+    def _next_batch(self, max_count: int, max_bytes: int) -> tuple[list[Log], list[RaftFuture[Any] | None]]:
+        """Take local or forwarded commands. If both are waiting, they alternate, so that neither starves."""
+        node = self._node
+        if node.forwarded_requests and (self._is_forwarded_turn or not len(node.proposals)):
+            self._is_forwarded_turn = False
+            logs = self.forwarded.take(max_count, max_bytes)
+            return logs, [None] * len(logs)
+        self._is_forwarded_turn = True
+        proposals = node.proposals.take(max_count, max_bytes)
         if not proposals:
-            return None
+            return [], []
         self.taken = proposals  # if anything fails from here on, these futures must be failed
         queue_seconds = node.proposals.longest_wait()
         if queue_seconds is not None:
             node.metrics.queue_seconds.add(queue_seconds)
-        logs, futures = self._entries_for(proposals)
-        transition = self.append(logs, futures)
-        if len(node.proposals):
-            node.proposals.channel.poke()  # via the inbox, so that pending RPCs are handled first
-            self.batch_delay.has_backlog = True
-        return transition
+        return self._entries_for(proposals)
 
     def append(self, logs: list[Log], futures: list[RaftFuture[Any] | None]) -> Transition | None:
         """Add entries to the in-flight list, start replicating them, and write them to the local log.
@@ -157,6 +171,7 @@ class Appender:
         node, config = self._node, self._node.config
         waiting = node.proposals.take(config.max_proposals, config.max_proposal_bytes)
         node.notifier.fail(futures_of(waiting), transfer_in_progress(node.id))
+        self.forwarded.reject_all()
         if len(node.proposals):
             node.proposals.channel.poke()
 
@@ -168,10 +183,11 @@ class Appender:
         while self._unapplied and self._unapplied[0][0] <= applied:
             self._unapplied_bytes -= self._unapplied.popleft()[1]
         ahead = self._node.state.log.last.index - max(applied, self._inflight.first_of_term - 1)
+        count = len(waiting)
+        for request in self._node.forwarded_requests.values():
+            count += len(request.commands)
         return (
-            _usable_capacity(
-                ahead, config.max_uncommitted_entries, min(len(waiting), config.max_append_entries)
-            ),
+            _usable_capacity(ahead, config.max_uncommitted_entries, min(count, config.max_append_entries)),
             _usable_capacity(
                 self._unapplied_bytes,
                 config.max_uncommitted_bytes,

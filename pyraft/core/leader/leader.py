@@ -31,6 +31,7 @@ from ..state.events import (
     AddressProbed,
     BootstrapRequested,
     CampaignRequested,
+    CommandsForwarded,
     ConfigReloaded,
     DuplicateIdChecked,
     ForeignLogFound,
@@ -143,6 +144,8 @@ class Leader:
                     wake_at = self._next_timer()
                 case IncomingRpc():
                     transition = self._on_rpc(event)
+                case CommandsForwarded():
+                    self._appender.forwarded.add(event)
                 case PeerResponded():
                     self._reads.poll()
                     self._transfers.advance()  # it may be waiting for voters to release their lease grants
@@ -407,6 +410,7 @@ class Leader:
         self._transfers.on_step_down()
         self._changes.fail_all(self._not_leader_error)
         self._reads.fail_all(self._not_leader_error)
+        self._appender.forwarded.reject_all()
         futures = self._inflight.drain() + futures_of(self._appender.taken)
         failure = self._failure
 

@@ -145,6 +145,20 @@ class ReadIndexRequested(LeaderQuery):
 
 
 @dataclass(frozen=True, slots=True)
+class CommandsForwarded(LeaderQuery):
+    """A member, possibly this one, asks the leader of ``term`` to append commands.
+
+    The response is the ``range`` of the indexes of those that were appended, or a ``RaftError``.
+    """
+
+    term: int
+    sender: int
+    number: int
+    commands: list[tuple[bytes, bytes]]
+    """The data and extensions of each command."""
+
+
+@dataclass(frozen=True, slots=True)
 class RestorePosition:
     """The log position and configuration that the leader assigns to a user restore."""
 

@@ -38,7 +38,7 @@ from ...store.dispatch import (
 from ...store.internals import NO_SESSION
 from ...store.versions import TYPED_CALLS
 from .counters import RequestCounters
-from .forwarder import Forwarder
+from .forwarding import ProposalForwarder
 from .futures import chain
 from .membership import JoinHandler, change_members
 from .overview import Overview
@@ -142,9 +142,9 @@ class Gateway:
         self.versions = None if self._sessions is None else self._sessions.versions
         self.ages = None if self._sessions is None else self._sessions.ages
         self._leader_clients: tuple[tuple[str | None, int], str | None] = (None, 0), None
-        self._forwarder = Forwarder(
-            raft, self._runtime, f"pyraft-{self._id}-forward", self._execute_or_forward
-        )
+        self._forwarder = ProposalForwarder(raft, "forward", self._execute_or_forward)
+        # Membership changes can take minutes, so they have a queue of their own.
+        self._change_forwarder = ProposalForwarder(raft, "forward-change", self._execute_or_forward, 1)
         self.overview = Overview(self, self._runtime)
         self._join_handler = JoinHandler(raft, self._runtime)
         RaftInternals(raft).request_commits_while(self.requests.has_watchers)
@@ -155,6 +155,7 @@ class Gateway:
         self.raft.answer_with(None)
         self.overview.close()
         self._forwarder.stop()
+        self._change_forwarder.stop()
         if self.tracing is not None:
             self.tracing.stop()
         if self._sessions is not None:
@@ -580,7 +581,7 @@ class Gateway:
             or type(proposal.command) is not bytes
             or required_version(self.fsm, proposal.command) < TYPED_CALLS
         ):
-            self._forwarder.put(pending)
+            (self._change_forwarder if type(proposal) is ChangeMembers else self._forwarder).put(pending)
             return
 
         def resume(attempt: Any) -> None:

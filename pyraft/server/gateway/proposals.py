@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from ...core.forwarding.forwarder import Pending
 from ...errors import (
     CommandTooLargeError,
     ConfigError,
@@ -189,10 +190,10 @@ class ProposalOutcome(NamedTuple):
         raise error(str(self.data))
 
 
-class PendingProposal:
+class PendingProposal(Pending):
     """A proposal with its wire form, its deadline and the future that receives its outcome."""
 
-    __slots__ = ("deadline", "fields", "future", "proposal")
+    __slots__ = ("fields", "proposal")
 
     def __init__(
         self, proposal: Proposal, fields: WireProposal, deadline: float, future: RaftFuture[Any]
@@ -201,11 +202,7 @@ class PendingProposal:
         self.fields = fields
         self.deadline = deadline
         self.future = future
-
-    @property
-    def size(self) -> int:
-        """The approximate size in bytes."""
-        return 64 + sum(len(field) for field in self.fields if isinstance(field, bytes | str))
+        self.size = 64 + sum(len(field) for field in self.fields if isinstance(field, bytes | str))
 
     def finish(self, outcome: ProposalOutcome) -> None:
         """Complete the future with the outcome's result or error."""

@@ -55,6 +55,7 @@ def submit_all(
     server: SimServer,
     commands: Sequence[bytes | Log],
     timeouts: CallTimeouts,
+    forward: bool = False,
 ) -> list[CommandOutcome]:
     """Submit the commands on one thread of the server's process, then wait for all results.
 
@@ -66,7 +67,7 @@ def submit_all(
         return outcomes
     done = SimSignal(cluster.world)
     server.callers[done] = None
-    work = partial(_submit_and_wait, cluster, server, raft, outcomes, timeouts, done)
+    work = partial(_submit_and_wait, cluster, server, raft, outcomes, timeouts, done, forward)
     cluster.scheduler.spawn(f"user-{server.id}", work, group)
     started = cluster.now
     is_done = done.wait(timeouts.results + 1.0)
@@ -77,6 +78,11 @@ def submit_all(
             outcome.asked_at = started
             outcome.fail(TimeoutError("no response"))
         cluster.checker.answered(outcome)
+    indexes = [outcome.index for outcome in outcomes if outcome.error is None]
+    if forward and indexes != sorted(set(indexes)):
+        cluster.checker.violate(
+            "I11", f"a thread on {server.id} forwarded commands that became entries {indexes}"
+        )
     return outcomes
 
 
@@ -87,6 +93,7 @@ def _submit_and_wait(
     outcomes: list[CommandOutcome],
     timeouts: CallTimeouts,
     done: SimSignal,
+    forward: bool,
 ) -> None:
     """Submit the commands and fill in their outcomes. Runs on a thread of the server's process."""
     group, checker = server.group, cluster.checker
@@ -98,12 +105,16 @@ def _submit_and_wait(
         # Earlier commands in the burst may have used up most of the timeout waiting for queue space.
         outcome.in_haste |= deadline - cluster.now < timeouts.results / 2
         command, enqueue_timeout = outcome.command, min(max(deadline - cluster.now, 0.0), timeouts.enqueue)
+        if (
+            forward
+        ):  # It would otherwise still wait for a leader when an episode expects every future to be done.
+            enqueue_timeout = min(enqueue_timeout, 10 * cluster.config.election_timeout)
         term = leader_term(server)
         try:
             future = (
-                raft.apply_log(command, enqueue_timeout)
+                raft.apply_log(command, enqueue_timeout, forward=forward)
                 if isinstance(command, Log)
-                else raft.apply(command, enqueue_timeout)
+                else raft.apply(command, enqueue_timeout, forward=forward)
             )
         except Exception as error:
             outcome.fail(error)
@@ -121,6 +132,8 @@ def _submit_and_wait(
             outcome.error = None  # Set this last, because the client may read the outcome at any moment.
         except Exception as error:
             outcome.fail(error)
+            if forward and server not in checker.voter_sets.member_servers():
+                outcome.in_haste = True  # Only a member is sure to find a leader.
             outcome.gave_up = isinstance(error, TimeoutError) and not future.done()
             if future.has_raised and future.exception() is error:
                 outcome.has_raised = True
@@ -142,7 +155,10 @@ class KvClient:
     Attributes:
         task: The client's thread.
         last_started: The number of the most recently started operation, or 0.
+        forwards: Whether the client submits on random servers with ``forward=True``, rather than on the leader.
     """
+
+    forwards = False
 
     def __init__(
         self,
@@ -257,9 +273,9 @@ class KvClient:
     def _submit(
         self, target: str, commands: Sequence[bytes | Log], timeouts: CallTimeouts
     ) -> list[CommandOutcome]:
-        outcomes = submit_all(self._cluster, self._cluster.servers[target], commands, timeouts)
+        outcomes = submit_all(self._cluster, self._cluster.servers[target], commands, timeouts, self.forwards)
         last_error = outcomes[-1].error
-        self._target = target if last_error is None else None
+        self._target = target if last_error is None and not self.forwards else None
         if isinstance(last_error, NotLeaderError):
             self._target = last_error.leader_id
         return outcomes

@@ -70,7 +70,7 @@ MUTANTS = [
     ),
     Mutant(
         "attempts-forwarder-retries-lost-response",
-        "server/gateway/forwarder.py",
+        "server/gateway/forwarding.py",
         "        if isinstance(error, NotDeliveredError):\n",
         "        if isinstance(error, TransportError):\n",
         "the leader may have applied a batch whose response was lost",
@@ -78,20 +78,17 @@ MUTANTS = [
     ),
     Mutant(
         "attempts-forwarder-keeps-first-verdict",
-        "server/gateway/forwarder.py",
-        "            if pending.deadline <= now:\n"
-        "                pending.future.try_set_exception(_timeout_error())\n",
-        "            if pending.deadline <= now:\n"
-        "                error = _shutdown_error() if self._not_before > 0 else _timeout_error()\n"
-        "                pending.future.try_set_exception(error)\n",
+        "core/forwarding/forwarder.py",
+        "        self._fail(late, timeout_error)\n",
+        "        self._fail(late, partial(NotAppliedError, text) if self._not_before > 0 else timeout_error)\n",
         "an attempt that follows a rejection may be applied",
         workload="service",
     ),
     Mutant(
         "attempts-forwarder-retries-unknown-outcome",
-        "server/gateway/forwarder.py",
-        "if outcome.kind == NOT_LEADER and not self._is_stopping:",
-        "if outcome.kind in (NOT_LEADER, UNKNOWN) and not self._is_stopping:",
+        "server/gateway/forwarding.py",
+        "if outcome.kind == NOT_LEADER:",
+        "if outcome.kind in (NOT_LEADER, UNKNOWN):",
         "a later rejection would hide that the first attempt may have been applied",
         workload="service",
     ),

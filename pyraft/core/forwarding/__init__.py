@@ -1,0 +1,1 @@
+"""Forwarding of proposals from any member to the leader."""

@@ -1,0 +1,206 @@
+"""``Raft.apply(forward=True)``: have the leader append commands, and take their results from the local FSM.
+
+The leader responds with the log index of the first command, without waiting for the commit (leader/forwarded.py).
+The FSM thread then decides each outcome from the entries that it applies (apply/forwarded.py). Two rules keep the
+commands in order: only one request is without a response at a time, and nothing is sent in a new term until the
+fate of every command of an earlier term is settled.
+
+A request is a header, the sizes of each command's data and extensions, and their bytes. Receivers ignore trailing
+bytes in requests and responses.
+"""
+
+from __future__ import annotations
+
+import struct
+from functools import cached_property, partial
+from itertools import accumulate, pairwise
+from typing import Any, NamedTuple
+
+from ...configuration import Server
+from ...errors import CommandTooLargeError, NotAppliedError, NotDeliveredError, RaftError
+from ...futures import IndexFuture, RaftFuture
+from ..app_rpc import MAX_APP_RPC_BYTES
+from ..apply.forwarded import Placement
+from ..channel import BytesChannel
+from ..services import NodeServices
+from ..state.events import CommandsForwarded
+from .forwarder import Batch, Forwarder, Pending
+
+_REQUEST = struct.Struct(">QQQI")  # term, sender, request number, number of commands
+_RESPONSE = struct.Struct(">?QIQ")  # leads in that term, first index, commands appended, max_command_bytes
+_SIZES_BYTES = 8  # per command
+_MAX_BYTES = MAX_APP_RPC_BYTES - _REQUEST.size
+_MIN_BYTES_PER_SECOND = 16 * 1024
+"""The lowest bandwidth that the timeout of a request allows for."""
+
+
+class Command(Pending):
+    """A command that is waiting for its outcome."""
+
+    __slots__ = ("data", "extensions")
+    future: IndexFuture[Any]
+
+    def __init__(self, data: bytes, extensions: bytes, deadline: float, future: IndexFuture[Any]) -> None:
+        self.data = data
+        self.extensions = extensions
+        self.deadline = deadline
+        self.future = future
+        self.size = len(data) + len(extensions) + _SIZES_BYTES
+        if self.size > _MAX_BYTES:
+            raise _too_large("the limit for forwarding", _MAX_BYTES - _SIZES_BYTES)
+
+
+class _Request(NamedTuple):
+    batch: Batch[Command]
+    placement: Placement
+    sent_at: float
+
+
+class CommandForwarder(Forwarder[Command]):
+    """Both ends of the channel on which members forward commands."""
+
+    def __init__(self, node: NodeServices) -> None:
+        super().__init__(node, "apply", node.config.max_proposals, node.config.max_proposal_bytes)
+        self.channel = BytesChannel(node, "apply", self._receive)
+        self._number = 0  # of the latest request
+        self._unanswered: _Request | None = None
+        self._must_query = False  # whether the RPC for the unanswered request has failed
+
+    @cached_property
+    def _sender(self) -> int:
+        """A number that identifies this run of the server, whose request numbers start from 1."""
+        runtime = self._node.runtime
+        return runtime.random(f"{self._name}:{runtime.wall_time_ns()}").getrandbits(64)
+
+    # -- sending --
+
+    def _advance(self) -> None:
+        request, node = self._unanswered, self._node
+        if (
+            request is not None
+            and request.batch.term < node.state.hard_state.term
+            and node.runtime.now() >= request.sent_at + node.config.election_timeout
+        ):
+            # Only the former leader knows where it put the commands, and it may never respond.
+            self._unanswered, request.placement.is_abandoned = None, True
+            node.fsm.wake()
+        super()._advance()
+
+    def _send(self, leader: Server, term: int) -> None:
+        node = self._node
+        if self._in_flight and next(iter(self._in_flight)).term != term:
+            return
+        if self._unanswered is not None:
+            if self._must_query:
+                self._request(leader, self._unanswered, [])
+        elif self._waiting:
+            max_bytes = min(node.config.max_append_bytes, _MAX_BYTES)
+            batch = self._next_batch(term, node.config.max_append_entries, max_bytes)
+            placement = Placement(
+                term,
+                batch.proposals,
+                node.fsm.applied_index,
+                lambda offsets: self._inbox.put(partial(self._on_settled, batch, offsets)),
+            )
+            node.fsm.forwarded.placements[placement] = None  # before any of its entries can exist
+            self._number += 1
+            self._unanswered = _Request(batch, placement, node.runtime.now())
+            self._request(leader, self._unanswered, batch.proposals)
+
+    def _request(self, leader: Server, request: _Request, commands: list[Command]) -> None:
+        """Send the commands of ``request`` or, without ``commands``, ask what has become of them."""
+        self._must_query = False
+        header = request.batch.term, self._sender, self._number
+        if leader.id == self._node.id:
+            response = self._submit(*header, [(command.data, command.extensions) for command in commands])
+        else:
+            parts = [part for command in commands for part in (command.data, command.extensions)]
+            sizes = struct.pack(f">{len(parts)}I", *map(len, parts))
+            data = b"".join([_REQUEST.pack(*header, len(commands)), sizes, *parts])
+            seconds = self._node.config.election_timeout * 2 + len(data) / _MIN_BYTES_PER_SECOND
+            response = self.channel.call(leader, data, seconds)
+        self._when_done(response, partial(self._on_response, request, not commands))
+
+    def _on_response(self, request: _Request, is_query: bool, response: RaftFuture[bytes]) -> None:
+        if request is not self._unanswered:
+            return
+        error = response.exception()
+        if error is None and len(response.result()) >= _RESPONSE.size:
+            is_leader, first, count, limit = _RESPONSE.unpack_from(response.result())
+            if is_leader or not is_query:  # A former leader no longer knows what it appended.
+                self._place(request, first, count)
+                if is_leader and not count:
+                    too_large = partial(_too_large, "the leader's max_command_bytes", limit)
+                    self._drop_waiting(lambda command: command.size - _SIZES_BYTES > limit, too_large)
+                return
+        self._back_off(has_failed=True)
+        if isinstance(error, NotDeliveredError) and not is_query:
+            self._place(request, 0, 0)
+        else:
+            self._must_query = True
+
+    def _place(self, request: _Request, first: int, count: int) -> None:
+        """Record that the leader appended the first ``count`` commands from index ``first``, and no others."""
+        batch, fsm = request.batch, self._node.fsm
+        self._unanswered = None
+        if count:
+            self._enqueue(batch.proposals[count:])
+            batch.proposals = batch.proposals[:count]
+            request.placement.indexes = range(first, first + len(batch.proposals))
+            fsm.wake()
+        else:
+            fsm.forwarded.placements.pop(request.placement, None)
+            self._finish(batch, batch.proposals)
+            self._back_off()
+
+    def _on_settled(self, batch: Batch[Command], retries: list[int]) -> None:
+        if self._unanswered is not None and self._unanswered.batch is batch:
+            self._unanswered = None
+        # A response may have arrived meanwhile. What it rejected is queued already, and must not be queued twice.
+        if batch in self._in_flight:
+            self._finish(batch, [batch.proposals[i] for i in retries if i < len(batch.proposals)])
+
+    def _ask(self, leader: Server, request: bytes, seconds: float) -> RaftFuture[bytes]:
+        return self.channel.call(leader, request, seconds)
+
+    def _unsupported_error(self, leader: Server, cause: BaseException) -> RaftError:
+        return NotAppliedError(
+            f"cannot forward the command to the leader {leader.id} at {leader.address}: {cause}. Forwarding "
+            "requires pyraft 0.4 or later on the leader, and hashicorp/raft does not support it. Nothing was "
+            "changed; apply the command on the leader, or transfer leadership"
+        )
+
+    def _stopped_error(self, was_sent: bool) -> RaftError:
+        return self._node.shut_down_error(outcome_unknown=was_sent)
+
+    # -- receiving, on any thread --
+
+    def _receive(self, data: bytes) -> RaftFuture[bytes]:
+        term, sender, number, count = _REQUEST.unpack_from(data)
+        sizes = struct.unpack_from(f">{2 * count}I", data, _REQUEST.size)
+        offsets = list(accumulate(sizes, initial=_REQUEST.size + count * _SIZES_BYTES))
+        if offsets[-1] > len(data):
+            raise ValueError("the forwarded commands are truncated")
+        parts = [data[start:end] for start, end in pairwise(offsets)]
+        return self._submit(term, sender, number, list(zip(parts[::2], parts[1::2], strict=True)))
+
+    def _submit(
+        self, term: int, sender: int, number: int, commands: list[tuple[bytes, bytes]]
+    ) -> RaftFuture[bytes]:
+        response: RaftFuture[bytes] = RaftFuture(self._node.runtime)
+
+        def respond(indexes: range | RaftError) -> None:
+            fields = (True, indexes.start, len(indexes)) if isinstance(indexes, range) else (False, 0, 0)
+            response.try_set_result(
+                _RESPONSE.pack(*fields, min(self._node.config.max_command_bytes, _MAX_BYTES))
+            )
+
+        self._node.inbox.put(CommandsForwarded(respond, term, sender, number, commands))
+        return response
+
+
+def _too_large(name: str, limit: int) -> CommandTooLargeError:
+    return CommandTooLargeError(
+        f"the command exceeds {name} ({limit} bytes). Split it, or store the data elsewhere and replicate a "
+        "reference"
+    )
