@@ -41,7 +41,14 @@ class OlderMemberError(UnsupportedProtocolError):
 
 
 class AppRpc:
-    """The sender and receiver of one server's application RPCs. All methods are thread-safe."""
+    """The sender and receiver of one server's application RPCs. All methods are thread-safe.
+
+    Attributes:
+        is_inline: Whether the handler and the callbacks of responses never block, so that they can run on the
+            transport's threads. That saves two thread switches per request.
+    """
+
+    is_inline = False
 
     def __init__(
         self, node: NodeServices, channel: str = "", threads: tuple[str, str] = ("question", "answer")
@@ -126,7 +133,9 @@ class AppRpc:
             )
         finally:
             self._release_outbound()
-        if error is None:
+        if error is None and self.is_inline:
+            future.try_set_result(response.data)  # type: ignore[union-attr]
+        elif error is None:
             node.notifier.resolve(future, response.data)  # type: ignore[union-attr]
         else:
             node.notifier.fail_one(future, error)
@@ -156,6 +165,8 @@ class AppRpc:
         elif not self._admit(rpc):
             node.metrics.rejected_rpcs_total += 1
             self._reject(rpc, f"{node.id} is busy with other application requests")
+        elif self.is_inline:
+            self._handle(handler, rpc, request.data)
         else:
             try:
                 self._handlers.run_detached(partial(self._handle, handler, rpc, request.data))
@@ -185,7 +196,7 @@ class AppRpc:
             self._inbound.discard(rpc)
 
     def _handle(self, handler: Handler, rpc: IncomingRpc, data: bytes) -> None:
-        """Run the application's handler and send its response. Runs on a dedicated thread."""
+        """Run the application's handler and send its response. Runs on a dedicated thread, unless inline."""
         if rpc.abandoned:
             self._release_inbound(rpc)
             return

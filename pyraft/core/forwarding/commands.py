@@ -19,17 +19,17 @@ from typing import Any, NamedTuple
 from ...configuration import Server
 from ...errors import CommandTooLargeError, NotAppliedError, NotDeliveredError, RaftError
 from ...futures import IndexFuture, RaftFuture
-from ..app_rpc import MAX_APP_RPC_BYTES
 from ..apply.forwarded import Placement
 from ..channel import BytesChannel
-from ..services import NodeServices
+from ..context import NodeContext
 from ..state.events import CommandsForwarded
 from .forwarder import Batch, Forwarder, Pending
 
 _REQUEST = struct.Struct(">QQQI")  # term, sender, request number, number of commands
 _RESPONSE = struct.Struct(">?QIQ")  # leads in that term, first index, commands appended, max_command_bytes
 _SIZES_BYTES = 8  # per command
-_MAX_BYTES = MAX_APP_RPC_BYTES - _REQUEST.size
+_MAX_BATCH_DELAY = 0.01  # seconds
+_FEW_CALLERS = 10  # Normally, far more callers than this submit within that delay.
 _MIN_BYTES_PER_SECOND = 16 * 1024
 """The lowest bandwidth that the timeout of a request allows for."""
 
@@ -46,8 +46,6 @@ class Command(Pending):
         self.deadline = deadline
         self.future = future
         self.size = len(data) + len(extensions) + _SIZES_BYTES
-        if self.size > _MAX_BYTES:
-            raise _too_large("the limit for forwarding", _MAX_BYTES - _SIZES_BYTES)
 
 
 class _Request(NamedTuple):
@@ -59,9 +57,11 @@ class _Request(NamedTuple):
 class CommandForwarder(Forwarder[Command]):
     """Both ends of the channel on which members forward commands."""
 
-    def __init__(self, node: NodeServices) -> None:
+    def __init__(self, node: NodeContext) -> None:
         super().__init__(node, "apply", node.config.max_proposals, node.config.max_proposal_bytes)
         self.channel = BytesChannel(node, "apply", self._receive)
+        self.channel.rpc.is_inline = True
+        self._proposals = node.proposals
         self._number = 0  # of the latest request
         self._unanswered: _Request | None = None
         self._must_query = False  # whether the RPC for the unanswered request has failed
@@ -73,6 +73,24 @@ class CommandForwarder(Forwarder[Command]):
         return runtime.random(f"{self._name}:{runtime.wall_time_ns()}").getrandbits(64)
 
     # -- sending --
+
+    def _take_arrivals(self) -> None:
+        """Wait first for the callers that are being woken and may submit again, like the leader's ``BatchDelay``."""
+        runtime = self._node.runtime
+        all_woken = runtime.signal()
+
+        def on_woken() -> None:
+            all_woken.set()
+            if len(self._proposals):  # This callback may have replaced that of the leader.
+                self._proposals.channel.insist()
+
+        if (
+            runtime.after_callers(on_woken)
+            and not all_woken.wait(_MAX_BATCH_DELAY)
+            and len(self._arrived) < _FEW_CALLERS
+        ):
+            runtime.hurry_callers()  # Another thread is keeping the GIL from them.
+        super()._take_arrivals()
 
     def _advance(self) -> None:
         request, node = self._unanswered, self._node
@@ -94,8 +112,7 @@ class CommandForwarder(Forwarder[Command]):
             if self._must_query:
                 self._request(leader, self._unanswered, [])
         elif self._waiting:
-            max_bytes = min(node.config.max_append_bytes, _MAX_BYTES)
-            batch = self._next_batch(term, node.config.max_append_entries, max_bytes)
+            batch = self._next_batch(term, node.config.max_append_entries, node.config.max_append_bytes)
             placement = Placement(
                 term,
                 batch.proposals,
@@ -130,7 +147,7 @@ class CommandForwarder(Forwarder[Command]):
             if is_leader or not is_query:  # A former leader no longer knows what it appended.
                 self._place(request, first, count)
                 if is_leader and not count:
-                    too_large = partial(_too_large, "the leader's max_command_bytes", limit)
+                    too_large = partial(_too_large, limit)
                     self._drop_waiting(lambda command: command.size - _SIZES_BYTES > limit, too_large)
                 return
         self._back_off(has_failed=True)
@@ -191,16 +208,14 @@ class CommandForwarder(Forwarder[Command]):
 
         def respond(indexes: range | RaftError) -> None:
             fields = (True, indexes.start, len(indexes)) if isinstance(indexes, range) else (False, 0, 0)
-            response.try_set_result(
-                _RESPONSE.pack(*fields, min(self._node.config.max_command_bytes, _MAX_BYTES))
-            )
+            response.try_set_result(_RESPONSE.pack(*fields, self._node.config.max_command_bytes))
 
         self._node.inbox.put(CommandsForwarded(respond, term, sender, number, commands))
         return response
 
 
-def _too_large(name: str, limit: int) -> CommandTooLargeError:
+def _too_large(limit: int) -> CommandTooLargeError:
     return CommandTooLargeError(
-        f"the command exceeds {name} ({limit} bytes). Split it, or store the data elsewhere and replicate a "
-        "reference"
+        f"the command exceeds the leader's max_command_bytes ({limit}). Split it, and use the same setting on all "
+        "servers"
     )

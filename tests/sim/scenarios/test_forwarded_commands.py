@@ -21,6 +21,7 @@ from pyraft.errors import (
     UnsupportedProtocolError,
 )
 from pyraft.messages import AskRequest, AskResponse
+from pyraft.runtime.limits import Limits
 from pyraft.testing import SimCluster
 from pyraft.testing.faults import Crash, Partition
 from tests.support.simulated import QUICK, roles
@@ -125,7 +126,7 @@ def test_every_member_gets_its_own_results_and_exceptions(fsm, delay):
 
 def test_extensions_are_forwarded_and_the_commit_is_announced_at_once():
     with start(commit_timeout=0.15) as cluster:
-        leader, follower, _ = roles(cluster)
+        _, follower, _ = roles(cluster)
         for _ in range(5):
             follower.raft.apply_log(Log(data=b"a", extensions=b"b"), forward=True).result(0.1)
         assert follower.fsm.items == [b"ab"] * 5
@@ -258,6 +259,9 @@ def test_outcomes_kept_for_a_missing_response_are_bounded(monkeypatch):
 def test_snapshot_overtakes_the_entry(has_response, new_leader):
     with start(trailing_logs=0) as cluster:
         leader, follower, other = roles(cluster)
+        cluster.use_limits(
+            Limits(recent_entries=1, chunk_entries=0)
+        )  # Do not send compacted entries from memory.
         forward(follower, b"first").result(5)
         cluster.block(leader, follower)
         if has_response:  # Deliver it by hand, because the link is down.
@@ -279,8 +283,6 @@ def test_snapshot_overtakes_the_entry(has_response, new_leader):
         cluster.apply(b"last")
         cluster.leader().raft.snapshot().result(5)
         cluster.run(1)
-        cluster.network.reset_connections(follower.address)  # The entry is still queued on a stream.
-        cluster.run(20)
         cluster.heal()
         assert type(future.exception(20)) is (OutcomeUnknownError if new_leader else ResultUnavailableError)
         assert new_leader or (future.index == 4 and "was applied" in str(future.exception()))
@@ -291,7 +293,7 @@ def test_snapshot_overtakes_the_entry(has_response, new_leader):
 @pytest.mark.parametrize(("timeout", "seconds"), [(1.0, 1.0), (None, 30.0)])
 def test_timeouts_tell_sent_commands_from_unsent_ones(timeout, seconds):
     with start() as cluster:
-        leader, follower, _ = roles(cluster)
+        _, follower, _ = roles(cluster)
         forward(follower).result(5)
         cluster.partition(follower)
         sent = forward(follower, timeout=timeout)
