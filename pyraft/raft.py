@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import partial
 from math import inf
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar, overload
+from typing import TYPE_CHECKING, Any, BinaryIO, Generic, TypeVar, overload
 
 from ._addresses import check_new_id, display_name
 from .config import Config, ReloadableConfig
@@ -76,15 +76,21 @@ from .status import PeerState, PeerStatus, PendingLeader, RaftState, ServerInfo,
 from .transport.base import Transport, check_newcomers
 
 if TYPE_CHECKING:
+    import typing_extensions  # Type checkers bundle it. The standard TypeVar has no default before Python 3.13.
+
     from ._open import ServerComponents
     from .transport.tls import Tls
 
+    _FSM_co = typing_extensions.TypeVar("_FSM_co", bound=FSM, covariant=True, default=Any)
+else:
+    _FSM_co = TypeVar("_FSM_co", bound=FSM, covariant=True)
 
+_FSM = TypeVar("_FSM", bound=FSM)
 _T = TypeVar("_T")
 _LEADER = RaftState.LEADER  # read for every command, so the enum lookup is cached, as in log.COMMAND
 
 
-class Raft:
+class Raft(Generic[_FSM_co]):
     """One server of a Raft cluster.
 
     Create a server with ``Raft.open``, or pass your own stores and transport to the constructor. Start it
@@ -96,12 +102,14 @@ class Raft:
 
     Timeouts are in seconds. None means no limit unless stated otherwise, and a timeout that is not a number
     raises ConfigError.
+
+    In annotations, ``Raft[Counter]`` is a server whose state machine is a ``Counter``, and ``Raft`` is any server.
     """
 
     def __init__(
         self,
         config: Config,
-        fsm: FSM,
+        fsm: _FSM_co,
         log_store: LogStore,
         stable_store: StableStore,
         snapshot_store: SnapshotStore,
@@ -196,7 +204,7 @@ class Raft:
         path: str | os.PathLike[str],
         *,
         id: str,
-        fsm: FSM,
+        fsm: _FSM,
         address: str | None = None,
         bootstrap: Mapping[str, str] | Configuration | None = None,
         config: Config | None = None,
@@ -206,7 +214,7 @@ class Raft:
         snapshot_store: SnapshotStore | None = None,
         retain: int | None = None,
         joining: bool = False,
-    ) -> Raft:
+    ) -> Raft[_FSM]:
         """Open a server that keeps all of its state in the directory ``path``.
 
         By default, the server stores its log, term and vote in LMDB, keeps snapshots in files and listens for
@@ -301,7 +309,7 @@ class Raft:
             self._started = True
         self._node.start(self)
 
-    def __enter__(self) -> Raft:
+    def __enter__(self) -> Raft[_FSM_co]:
         self.start()
         return self
 
@@ -324,7 +332,7 @@ class Raft:
                     "wait for it. In a coroutine, use `async with` instead of `with`"
                 ) from None
 
-    async def __aenter__(self) -> Raft:
+    async def __aenter__(self) -> Raft[_FSM_co]:
         """Start the server. Leaving the block shuts it down without blocking the event loop."""
         self.start()
         return self
@@ -772,7 +780,7 @@ class Raft:
         return ImmediateFuture(self._runtime, index)
 
     @overload
-    def read(self, function: Callable[[Any], _T], timeout: float | None = None) -> RaftFuture[_T]: ...
+    def read(self, function: Callable[[_FSM_co], _T], timeout: float | None = None) -> RaftFuture[_T]: ...
     @overload
     def read(self, function: Callable[[], _T], timeout: float | None = None) -> RaftFuture[_T]: ...
     def read(self, function: Callable[..., _T], timeout: float | None = None) -> RaftFuture[_T]:

@@ -168,11 +168,32 @@ def use(raft: Raft) -> list[object]:
     wait(futures)
     return [done.result() for done in as_completed(futures)]
 """
+USE_OF_READ = """
+from typing import Any, assert_type
+class Counter(FSM):
+    count = 0
+    def apply(self, log: Any) -> None: ...
+    def snapshot(self) -> bytes: return b""
+    def restore(self, source: Any) -> None: ...
+class Other(Counter): ...
+class Subclass(Raft):
+    def __enter__(self) -> Raft: return self
+async def read(bare: Raft, subclass: Subclass, part: Any) -> tuple[list[Raft], list[Raft[FSM]]]:
+    with Raft.open("n1", id="n1", fsm=Counter()) as opened:
+        assert_type(opened.read(lambda fsm: fsm.count).result(), int)
+        assert_type(opened.read(lambda: int("1")).result(), int)
+    async with Raft(part, Other(), part, part, part, part) as built:
+        assert_type(await built.read(lambda fsm: fsm), Other)
+    bare.read(lambda fsm: fsm.anything)
+    subclass.read(lambda fsm: fsm.anything)
+    servers = [opened, built]
+    return servers, [opened, built, bare, subclass]
+"""
 
 
 @pytest.mark.slow
-def test_type_checker_accepts_raft_futures_as_futures(tmp_path):
-    (tmp_path / "use.py").write_text(USE_OF_FUTURES)
+def test_type_checker_knows_the_types_of_futures_and_of_the_fsm(tmp_path):
+    (tmp_path / "use.py").write_text(USE_OF_FUTURES + USE_OF_READ)
     # In this process, mypy would change the garbage collector's settings for all later tests.
     command = [sys.executable, "-m", "mypy", "--strict", "--config-file=", "use.py"]
     # On PYTHONPATH, pyraft counts as an installed package, whose own errors mypy does not report.
