@@ -7,7 +7,7 @@ from math import isfinite
 
 from .configuration import check_sendable
 from .errors import ConfigError
-from .runtime.durations import to_seconds
+from .runtime.durations import DurationField, to_seconds
 
 MAX_MESSAGE_BYTES = 3 * 1024 * 1024
 """The maximum payload of one message, safely below the 4 MiB that Python and Go gRPC servers accept."""
@@ -31,7 +31,7 @@ class Config:
     local_id: str = ""
     """The server's permanent ID, unique within the cluster. ``Raft.open(id=...)`` sets it."""
 
-    heartbeat_timeout: float = 1.0
+    heartbeat_timeout: DurationField = DurationField(1.0)
     """How long a follower waits without contact from a leader before it starts an election.
 
     The actual timeout is randomized between this value and twice this value. The leader's heartbeat interval
@@ -40,14 +40,14 @@ class Config:
     late and cause needless elections.
     """
 
-    election_timeout: float = 1.0
+    election_timeout: DurationField = DurationField(1.0)
     """How long a candidate waits for votes before it starts a new election.
 
     The actual timeout is randomized between this value and twice this value. It must be at least
     ``heartbeat_timeout``.
     """
 
-    leader_lease_timeout: float = 0.5
+    leader_lease_timeout: DurationField = DurationField(0.5)
     """How long a leader waits without responses from a quorum before it steps down.
 
     etcd calls this mechanism CheckQuorum. The value must not exceed ``heartbeat_timeout``. The leader waits
@@ -55,7 +55,7 @@ class Config:
     process was paused first waits for one more round of heartbeats. A read lease never outlasts this value.
     """
 
-    commit_timeout: float = 0.05
+    commit_timeout: DurationField = DurationField(0.05)
     """How long an idle leader waits before it sends a new commit index to a follower.
 
     The actual delay is randomized between this value and twice this value. The leader does not wait if the
@@ -124,7 +124,7 @@ class Config:
     assumptions about clocks that are described in docs/how-to/read-consistently.md.
     """
 
-    snapshot_interval: float = 120.0
+    snapshot_interval: DurationField = DurationField(120.0)
     """How often the server checks whether a snapshot is due.
 
     The actual interval is randomized between this value and twice this value.
@@ -177,14 +177,14 @@ class Config:
     hashicorp/raft or an older pyraft.
     """
 
-    leader_priority_delay: float = 10.0
+    leader_priority_delay: DurationField = DurationField(10.0)
     """How long this server must keep up with the leader before its ``leader_priority`` takes effect.
 
     The delay doubles, up to 64 times this value, after each transfer to this server that fails or does not
     last. A transfer that is requested on this server suspends the priorities for 30 times this value.
     """
 
-    shutdown_grace: float = 10.0
+    shutdown_grace: DurationField = DurationField(10.0)
     """How long ``shutdown()`` waits by default for application code, such as the state machine, to return."""
 
     def __post_init__(self) -> None:
@@ -211,13 +211,18 @@ class ReloadableConfig:
     Each field has the same meaning as in ``Config``.
     """
 
-    heartbeat_timeout: float = 1.0
-    election_timeout: float = 1.0
-    snapshot_interval: float = 120.0
+    heartbeat_timeout: DurationField = DurationField(1.0)
+    election_timeout: DurationField = DurationField(1.0)
+    snapshot_interval: DurationField = DurationField(120.0)
     snapshot_threshold: int = 8192
     trailing_logs: int = 10_240
     snapshot_bytes: int = 256 * 1024 * 1024
     trailing_bytes: int = 256 * 1024 * 1024
+
+    def __post_init__(self) -> None:
+        for name in _SECONDS:
+            if hasattr(self, name):
+                object.__setattr__(self, name, to_seconds(getattr(self, name)))
 
     @classmethod
     def of(cls, config: Config) -> ReloadableConfig:

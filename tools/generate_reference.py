@@ -300,7 +300,8 @@ def signature(name: str, function: griffe.Function, *, constructor: bool = False
         stars = {kinds.var_positional: "*", kinds.var_keyword: "**"}.get(one.kind, "")
         annotation = f": {one.annotation}" if one.annotation else ""
         default = f" = {one.default}" if one.default is not None and not stars else ""
-        words.append(f"{stars}{one.name}{annotation}{default}")
+        word = f"{stars}{one.name}{annotation}{default}"
+        words.append(re.sub(r"DurationField = DurationField\((.*)\)", r"Duration = \1", word))
     prefixes = {"classmethod": "@classmethod\n", "staticmethod": "@staticmethod\n", "async": "async "}
     start = "".join(text for label, text in prefixes.items() if label in function.labels)
     start += f"class {name}" if constructor else f"def {name}"
@@ -339,7 +340,7 @@ def entry(name: str, obj: griffe.Object, level: int = 2) -> Iterator[str]:
     members = documented_members(obj)
     fields = [
         f"- `{key}`"
-        + (f" (`{one.annotation}`)" if one.annotation else "")
+        + (f" (`{one.annotation}`)".replace("DurationField", "float") if one.annotation else "")
         + (f": {inline(one.docstring.value)}" if one.docstring else "")
         for key, one in members.items()
         if not is_callable(one) and (one.docstring or is_declared(one))

@@ -4,10 +4,25 @@ from __future__ import annotations
 
 import re
 from datetime import timedelta
-from typing import TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 Duration: TypeAlias = float | timedelta | str
 """A number of seconds, a ``timedelta``, or text with units, such as "500ms", "10s", "5m" or "1h30m"."""
+
+if TYPE_CHECKING:
+
+    class DurationField(float):
+        """A dataclass field that accepts a ``Duration`` and holds seconds. ``__post_init__`` must convert it.
+
+        Type checkers take the type of the constructor's argument from ``__set__``, and the type of the
+        attribute from ``__get__``. At run time, the field is a plain float.
+        """
+
+        def __get__(self, instance: object, owner: type | None = None) -> float: ...
+        def __set__(self, instance: object, value: Duration) -> None: ...
+
+else:
+    DurationField = float
 
 EXAMPLES = "such as 500ms, 10s, 5m or 1h30m"
 
