@@ -59,7 +59,7 @@ ORDERS = {
     "client": ["http", "futures", "outbox", "tracing reads session exit", "context", "recipes", "client"],
     "server": ["gateway", "http", "trust reload join verification state_kind", "server"],
     "testing": [
-        "sim_kv",
+        "sim_kv local",
         "sim",
         "conformance check_fsm check_log_store check_snapshot_store check_transport",
         "checkers",
