@@ -24,6 +24,7 @@ from pyraft.core.rpc_handlers import handle_request, on_append_entries, on_reque
 from pyraft.logstore import InmemStore, LogCache
 from pyraft.messages import AppendEntriesRequest, InstallSnapshotRequest, RpcHeader
 from pyraft.snapshots import InmemSnapshotStore
+from pyraft.testing import local_cluster
 from pyraft.transport._grpc import codec as grpc_codec
 from pyraft.transport._grpc import entries as grpc_entries
 from tests.support.clusters import (
@@ -262,9 +263,8 @@ def test_row_38_barrier_waits_for_all_earlier_commands(trio):
 
 
 def test_row_40_verify_leader_succeeds_on_a_single_server():
-    raft = start_single_server()
-    assert raft.verify_leader().result(WAIT_TIMEOUT) is None
-    raft.shutdown().result(WAIT_TIMEOUT)
+    with local_cluster(Recorder, 1) as [raft]:
+        assert raft.verify_leader().result(WAIT_TIMEOUT) is None
 
 
 def test_row_41_verify_leader_fails_if_a_peer_has_a_later_term():

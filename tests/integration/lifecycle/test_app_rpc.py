@@ -16,8 +16,9 @@ from pyraft import (
     WouldDeadlockError,
 )
 from pyraft.core.app_rpc import MAX_APP_RPC_BYTES
+from pyraft.testing import local_cluster
 from pyraft.transport import InmemTransport
-from tests.support.clusters import WAIT_TIMEOUT, Cluster, assert_no_thread_leak, config, eventually
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, assert_no_thread_leak, config, eventually
 
 
 @pytest.fixture(params=["memory", "grpc", "tcp"])
@@ -179,8 +180,7 @@ def test_custom_transport_without_app_requests_still_works():
 
 
 def test_invalid_request_arguments_are_rejected_immediately():
-    with Cluster(("n1",)) as cluster:
-        raft = cluster.start().leader().raft
+    with local_cluster(Recorder, 1) as [raft]:
         with pytest.raises(TypeError, match="must be bytes, got str"):
             raft.ask("n1", "text")
         with pytest.raises(CommandTooLargeError, match="smaller requests"):

@@ -9,6 +9,7 @@ import pytest
 from pyraft import Configuration, RaftError, RaftShutdownError
 from pyraft.errors import StoreFullError
 from pyraft.logstore import InmemStore
+from pyraft.testing import local_cluster
 from tests.support.clusters import (
     SINGLE_SERVER_TIMEOUT,
     WAIT_TIMEOUT,
@@ -82,7 +83,7 @@ def test_every_call_on_failed_server_reports_cause(die):
 
 
 def test_error_after_clean_shutdown_has_no_cause():
-    with start_single_server(Recorder()) as raft:
+    with local_cluster(Recorder, 1) as [raft]:
         raft.wait_for_leader(WAIT_TIMEOUT)
 
     with pytest.raises(RaftShutdownError, match=r"shut down: open it again") as raised:

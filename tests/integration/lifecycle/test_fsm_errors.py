@@ -13,6 +13,7 @@ from pyraft import (
     RaftShutdownError,
     ReloadableConfig,
 )
+from pyraft.testing import local_cluster
 from tests.support.clusters import (
     WAIT_TIMEOUT,
     Cluster,
@@ -131,17 +132,16 @@ def test_is_fatal_decides_whether_server_stops(fatal):
 
     fsm = Deciding()
     fsm.failure = ValueError("mine") if fatal else OSError(errno.EIO, "mine")
-    raft = start_single_server(fsm)
-    error = raft.apply(b"fatal").exception(timeout=WAIT_TIMEOUT)
+    with local_cluster(lambda: fsm, 1) as [raft]:
+        error = raft.apply(b"fatal").exception(timeout=WAIT_TIMEOUT)
 
-    if fatal:
-        assert type(error) is FSMFailedError
-        assert error.__cause__ is fsm.failure
-        assert raft.wait_stopped(timeout=WAIT_TIMEOUT)
-    else:
-        assert error is fsm.failure
-        assert raft.apply(b"next").result(timeout=WAIT_TIMEOUT) == 1
-    raft.shutdown().result(timeout=WAIT_TIMEOUT)
+        if fatal:
+            assert type(error) is FSMFailedError
+            assert error.__cause__ is fsm.failure
+            assert raft.wait_stopped(timeout=WAIT_TIMEOUT)
+        else:
+            assert error is fsm.failure
+            assert raft.apply(b"next").result(timeout=WAIT_TIMEOUT) == 1
 
 
 def test_exception_in_is_fatal_stops_server():
@@ -178,16 +178,15 @@ class Batching(BatchingFSM):
 
 def test_batch_results_may_contain_exceptions():
     fsm = Batching(lambda logs: [LookupError(log.data) if log.data == b"bad" else log.data for log in logs])
-    raft = start_single_server(fsm)
-    futures = [raft.apply(command) for command in (b"1", b"bad", b"3")]
-    assert [type(future.exception(timeout=WAIT_TIMEOUT)) for future in futures] == [
-        type(None),
-        LookupError,
-        type(None),
-    ]
-    assert futures[2].result(timeout=0) == b"3"
-    assert raft.failure is None
-    raft.shutdown().result(timeout=WAIT_TIMEOUT)
+    with local_cluster(lambda: fsm, 1) as [raft]:
+        futures = [raft.apply(command) for command in (b"1", b"bad", b"3")]
+        assert [type(future.exception(timeout=WAIT_TIMEOUT)) for future in futures] == [
+            type(None),
+            LookupError,
+            type(None),
+        ]
+        assert futures[2].result(timeout=0) == b"3"
+        assert raft.failure is None
 
 
 def _raise(error):

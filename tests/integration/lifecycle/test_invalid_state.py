@@ -36,6 +36,7 @@ from pyraft import (
 from pyraft.logstore import InmemStore
 from pyraft.messages import RequestVoteRequest, RpcHeader
 from pyraft.snapshots import DiscardSnapshotStore, InmemSnapshotStore, SnapshotMeta
+from pyraft.testing import local_cluster
 from pyraft.transport import GrpcTransport, InmemNetwork, InmemTransport, TcpTransport
 from tests.support.clusters import (
     SINGLE_SERVER_TIMEOUT,
@@ -253,16 +254,14 @@ def test_huge_timeout_behaves_like_no_timeout(timeout):
 
 @pytest.mark.parametrize("timeout", [math.nan, "5", True], ids=repr)
 def test_non_numeric_timeout_is_rejected_on_calling_thread(timeout):
-    raft = start_single_server()
+    with local_cluster(Recorder, 1) as [raft]:
+        for call in TIMED_CALLS.values():
+            with pytest.raises(
+                ConfigError, match=f"timeout must be a number of seconds.* None for no limit, got {timeout!r}"
+            ):
+                call(raft, timeout)
 
-    for call in TIMED_CALLS.values():
-        with pytest.raises(
-            ConfigError, match=f"timeout must be a number of seconds.* None for no limit, got {timeout!r}"
-        ):
-            call(raft, timeout)
-
-    assert raft.apply(b"it goes on").result(timeout=WAIT_TIMEOUT) == 1
-    raft.shutdown().result(timeout=WAIT_TIMEOUT)
+        assert raft.apply(b"it goes on").result(timeout=WAIT_TIMEOUT) == 1
 
 
 # -- full proposal queue --
@@ -354,14 +353,13 @@ def test_apply_from_callback_on_full_queue_fails_immediately():
 
 def test_callback_may_apply_while_queue_has_capacity():
     fsm = Recorder()
-    raft = start_single_server(fsm)
-    chained = []
-    raft.apply(b"first").add_done_callback(lambda done: chained.append(raft.apply(b"second")))
+    with local_cluster(lambda: fsm, 1) as [raft]:
+        chained = []
+        raft.apply(b"first").add_done_callback(lambda done: chained.append(raft.apply(b"second")))
 
-    eventually(lambda: chained, "the callback ran")
-    assert chained[0].result(timeout=WAIT_TIMEOUT) == 2
-    assert fsm.applied == [b"first", b"second"]
-    raft.shutdown().result(timeout=WAIT_TIMEOUT)
+        eventually(lambda: chained, "the callback ran")
+        assert chained[0].result(timeout=WAIT_TIMEOUT) == 2
+        assert fsm.applied == [b"first", b"second"]
 
 
 def test_apply_on_asyncio_loop_with_full_queue_fails_immediately():
@@ -389,19 +387,18 @@ def test_awaiting_apply_returns_fsm_result_or_raises_its_exception():
                 raise KeyError("bad")
             return super().apply(log)
 
-    raft = start_single_server(RejectingFSM())
+    with local_cluster(RejectingFSM, 1) as [raft]:
 
-    async def client():
-        assert await raft.apply(b"one") == 1
-        done = raft.apply(b"two")
-        others = await asyncio.gather(*(_await(raft.apply(b"more")) for _ in range(20)))
-        assert sorted([await done, *others]) == list(range(2, 23))
-        with pytest.raises(KeyError):
-            await raft.apply(b"bad")
-        assert await done == 2  # a future can be awaited again
+        async def client():
+            assert await raft.apply(b"one") == 1
+            done = raft.apply(b"two")
+            others = await asyncio.gather(*(_await(raft.apply(b"more")) for _ in range(20)))
+            assert sorted([await done, *others]) == list(range(2, 23))
+            with pytest.raises(KeyError):
+                await raft.apply(b"bad")
+            assert await done == 2  # a future can be awaited again
 
-    asyncio.run(client())
-    raft.shutdown().result(timeout=WAIT_TIMEOUT)
+        asyncio.run(client())
 
 
 async def _await(future):
@@ -485,39 +482,37 @@ FORBIDDEN = {
 @pytest.mark.parametrize("what", FORBIDDEN)
 def test_waiting_inside_apply_raises_instead_of_deadlocking(what):
     fsm = JobFSM()
-    raft = start_single_server(fsm)
-    own = concurrent.futures.Future()
-    fsm.job = lambda: FORBIDDEN[what](raft, own.result(timeout=WAIT_TIMEOUT))
+    with local_cluster(lambda: fsm, 1) as [raft]:
+        own = concurrent.futures.Future()
+        fsm.job = lambda: FORBIDDEN[what](raft, own.result(timeout=WAIT_TIMEOUT))
 
-    future = raft.apply(b"outer")
-    own.set_result(future)
+        future = raft.apply(b"outer")
+        own.set_result(future)
 
-    error = future.exception(timeout=WAIT_TIMEOUT)
-    assert type(error) is WouldDeadlockError
-    assert isinstance(error, RuntimeError)
-    assert "pyraft-n1-fsm" in str(error)
-    assert "another thread" in str(error) or "add_done_callback" in str(error)
+        error = future.exception(timeout=WAIT_TIMEOUT)
+        assert type(error) is WouldDeadlockError
+        assert isinstance(error, RuntimeError)
+        assert "pyraft-n1-fsm" in str(error)
+        assert "another thread" in str(error) or "add_done_callback" in str(error)
 
-    fsm.job = lambda: "fine"
-    assert raft.apply(b"next").result(timeout=WAIT_TIMEOUT) == "fine"
-    assert raft.failure is None
-    raft.shutdown().result(timeout=WAIT_TIMEOUT)
+        fsm.job = lambda: "fine"
+        assert raft.apply(b"next").result(timeout=WAIT_TIMEOUT) == "fine"
+        assert raft.failure is None
 
 
 def test_command_may_be_proposed_inside_apply_without_waiting():
     fsm = JobFSM()
-    raft = start_single_server(fsm)
-    inner = []
+    with local_cluster(lambda: fsm, 1) as [raft]:
+        inner = []
 
-    def propose():
-        if fsm.applied == [b"outer"]:
-            inner.append(raft.apply(b"inner"))
-        return len(fsm.applied)
+        def propose():
+            if fsm.applied == [b"outer"]:
+                inner.append(raft.apply(b"inner"))
+            return len(fsm.applied)
 
-    fsm.job = propose
-    assert raft.apply(b"outer").result(timeout=WAIT_TIMEOUT) == 1
-    assert inner[0].result(timeout=WAIT_TIMEOUT) == 2
-    raft.shutdown().result(timeout=WAIT_TIMEOUT)
+        fsm.job = propose
+        assert raft.apply(b"outer").result(timeout=WAIT_TIMEOUT) == 1
+        assert inner[0].result(timeout=WAIT_TIMEOUT) == 2
 
 
 def test_waiting_in_callback_on_notify_thread_raises():
@@ -545,20 +540,19 @@ def test_waiting_in_callback_on_notify_thread_raises():
 
 
 def test_exception_in_callback_affects_neither_server_nor_other_callbacks(caplog):
-    raft = start_single_server()
+    with local_cluster(Recorder, 1) as [raft]:
 
-    def explode(_):
-        raise RuntimeError("a callback's own trouble")
+        def explode(_):
+            raise RuntimeError("a callback's own trouble")
 
-    future = raft.apply(b"x")
-    called = []
-    for callback in (explode, lambda done: sys.exit(3), called.append):
-        future.add_done_callback(callback)
-    future.result(timeout=WAIT_TIMEOUT)
-    eventually(lambda: called, "later callbacks are called")
-    raft.apply(b"y").result(timeout=WAIT_TIMEOUT)
-    assert "a callback's own trouble" in caplog.text
-    raft.shutdown().result(timeout=WAIT_TIMEOUT)
+        future = raft.apply(b"x")
+        called = []
+        for callback in (explode, lambda done: sys.exit(3), called.append):
+            future.add_done_callback(callback)
+        future.result(timeout=WAIT_TIMEOUT)
+        eventually(lambda: called, "later callbacks are called")
+        raft.apply(b"y").result(timeout=WAIT_TIMEOUT)
+        assert "a callback's own trouble" in caplog.text
 
 
 # -- a forked child ------------------------------------------------------------------------------------

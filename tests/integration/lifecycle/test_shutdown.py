@@ -42,6 +42,7 @@ from pyraft.logstore import InmemStore
 from pyraft.runtime.threads import NotifyChannel, ThreadInbox, ThreadRuntime
 from pyraft.runtime.waiters import Waiters
 from pyraft.snapshots import DiscardSnapshotStore, InmemSnapshotStore
+from pyraft.testing import local_cluster
 from pyraft.transport import InmemNetwork, InmemTransport
 from tests.support.clusters import (
     SINGLE_SERVER_TIMEOUT,
@@ -988,26 +989,25 @@ def test_apply_that_passed_role_check_before_step_down_is_rejected():
 
 def test_notification_between_clear_and_poll_is_not_lost():
     """The consumer clears the flag and then polls the queue. A producer that runs in between notifies again."""
-    raft = start_single_server()
-    channel = raft._proposals.channel
-    clear, nested = channel.clear, []
+    with local_cluster(Recorder, 1) as [raft]:
+        channel = raft._proposals.channel
+        clear, nested = channel.clear, []
 
-    class Clearing:
-        def __getattr__(self, name):
-            return getattr(channel, name)
+        class Clearing:
+            def __getattr__(self, name):
+                return getattr(channel, name)
 
-        def clear(self):
-            clear()
-            if not nested:
-                nested.append(None)
-                nested.append(raft.apply(b"in between", timeout=0))
+            def clear(self):
+                clear()
+                if not nested:
+                    nested.append(None)
+                    nested.append(raft.apply(b"in between", timeout=0))
 
-    raft._proposals.channel = Clearing()
-    first = raft.apply(b"first")
+        raft._proposals.channel = Clearing()
+        first = raft.apply(b"first")
 
-    assert first.result(timeout=WAIT_TIMEOUT) == 1
-    assert nested[1].result(timeout=WAIT_TIMEOUT) == 2
-    raft.shutdown().result(timeout=WAIT_TIMEOUT)
+        assert first.result(timeout=WAIT_TIMEOUT) == 1
+        assert nested[1].result(timeout=WAIT_TIMEOUT) == 2
 
 
 def test_bootstrap_request_after_inbox_closes_is_rejected():

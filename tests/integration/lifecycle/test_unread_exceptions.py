@@ -11,7 +11,8 @@ import textwrap
 import pytest
 
 from pyraft import BatchingFSM
-from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, eventually, start_single_server
+from pyraft.testing import local_cluster
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, eventually
 
 WARNING_TEXT = "the exception was never retrieved"
 
@@ -42,7 +43,7 @@ def warning_records(caplog):
 
 @pytest.mark.parametrize("fsm", [RaisingFSM, RaisingBatchFSM])
 def test_unread_exceptions_are_counted_and_logged_with_reason(fsm, caplog):
-    with start_single_server(fsm()) as raft:
+    with local_cluster(fsm, 1) as [raft]:
         for _ in range(7):
             raft.apply(b"sell")
 
@@ -57,7 +58,7 @@ def test_unread_exceptions_are_counted_and_logged_with_reason(fsm, caplog):
 
 @pytest.mark.parametrize("read", ["result", "exception", "response", "callback"])
 def test_retrieved_exception_is_not_logged(read, caplog):
-    with start_single_server(RaisingFSM()) as raft:
+    with local_cluster(RaisingFSM, 1) as [raft]:
         future = raft.apply(b"sell")
         if read == "callback":
             future.add_done_callback(lambda done: done.exception())
@@ -76,7 +77,7 @@ def test_retrieved_exception_is_not_logged(read, caplog):
 
 
 def test_future_dropped_after_shutdown_is_logged(caplog):
-    with start_single_server(RaisingFSM()) as raft:
+    with local_cluster(RaisingFSM, 1) as [raft]:
         future = raft.apply(b"sell")
         eventually(future.done, "the future is done")
     assert not warning_records(caplog)

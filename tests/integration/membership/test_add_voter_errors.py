@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from pyraft import RaftError
+from pyraft.testing import local_cluster
 from pyraft.transport import GrpcTransport, TcpTransport
 from tests.support.certificates import make_tls
-from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, config, start_single_server
+from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, config
 
 
 @pytest.fixture(params=["over_tcp", "over_grpc"])
@@ -60,6 +61,6 @@ def test_error_suggests_transport_or_tls_mismatch(leader, there, tmp_path):
 
 
 def test_nonvoter_can_be_added_before_it_runs():
-    with start_single_server(Recorder()) as raft:
+    with local_cluster(Recorder, 1) as [raft]:
         raft.add_nonvoter("n4", "n4.test:1").result(WAIT_TIMEOUT)
         assert raft.get_configuration().configuration.find("n4") is not None

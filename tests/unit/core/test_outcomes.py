@@ -21,7 +21,8 @@ from pyraft.runtime.threads import ThreadRuntime
 from pyraft.store import Sessions, Store, commands
 from pyraft.store.codec import pack_answer, pack_refusal
 from pyraft.store.extensions import _NO_SESSION
-from tests.support.clusters import Recorder, start_single_server
+from pyraft.testing import local_cluster
+from tests.support.clusters import Recorder
 
 THREE = Configuration(tuple(Server(id, id) for id in "abc"))
 
@@ -166,7 +167,7 @@ def test_dispute_ends_when_the_diverged_member_is_removed():
     [b"\x01", b"\x02\x01\x00", b"\x01\x01\x02short", b"\x01\x01\x00[1]", b"\x01\x01\x00[[1,2,[],null,0]]"],
 )
 def test_request_in_an_unknown_or_broken_format_is_ignored(request_):
-    with start_single_server() as raft:
+    with local_cluster(Recorder, 1) as [raft]:
         check = raft._node.context.outcome_check
 
         assert check.respond(b"\x01\x01\x00")
