@@ -7,19 +7,34 @@ from typing import TYPE_CHECKING
 from .base import Transport
 
 if TYPE_CHECKING:
+    from .bytes_transport import BytesTransport
+    from .codec import decode_message, encode_message
     from .grpc_transport import GrpcTransport
     from .inmem import InmemNetwork, InmemTransport
     from .tcp_transport import TcpTransport
     from .tls import Tls
 
-__all__ = ["GrpcTransport", "InmemNetwork", "InmemTransport", "TcpTransport", "Tls", "Transport"]
+__all__ = [
+    "BytesTransport",
+    "GrpcTransport",
+    "InmemNetwork",
+    "InmemTransport",
+    "TcpTransport",
+    "Tls",
+    "Transport",
+    "decode_message",
+    "encode_message",
+]
 
 _LAZY_MODULES = {
+    "BytesTransport": "bytes_transport",
     "GrpcTransport": "grpc_transport",
     "InmemNetwork": "inmem",
     "InmemTransport": "inmem",
     "TcpTransport": "tcp_transport",
     "Tls": "tls",
+    "decode_message": "codec",
+    "encode_message": "codec",
 }
 
 if not TYPE_CHECKING:  # Hidden from type checkers, which would otherwise accept any attribute name.

@@ -30,7 +30,7 @@ would wait for its full timeout, which is long enough to allow for a slow disk.
 
 _POLL_SECONDS = 0.1
 """How often a waiting sender checks for cancellation."""
-_RESPONSE_TIMEOUT_FACTOR = 10
+RESPONSE_TIMEOUT_FACTOR = 10
 """The response timeout as a multiple of the chunk timeout.
 
 A Go server restores the snapshot before it responds.
@@ -64,7 +64,7 @@ class SnapshotSender:
         self._source = source
         self._timeout = timeout
         self._is_canceled = is_over
-        self._chunk_bytes = chunk_bytes
+        self.chunk_bytes = chunk_bytes
         self._inbox: Inbox = runtime.inbox(what)
         self._outcome: InstallSnapshotResponse | RaftError | None = None
 
@@ -92,7 +92,7 @@ class SnapshotSender:
         """
         remaining = self._request.size
         while remaining > 0:
-            chunk = self._read(min(remaining, self._chunk_bytes))
+            chunk = self._read(min(remaining, self.chunk_bytes))
             if not self._wait_for_credit():
                 break  # The peer responded without reading the rest.
             send_chunk(chunk)
@@ -118,7 +118,7 @@ class SnapshotSender:
         return self._outcome is None
 
     def _wait_for_response(self) -> InstallSnapshotResponse:
-        timeout = self._timeout * _RESPONSE_TIMEOUT_FACTOR
+        timeout = self._timeout * RESPONSE_TIMEOUT_FACTOR
         while self._outcome is None:
             if not self._wait(timeout):
                 raise TransportError(f"{self.what}: no response within {timeout:g} s after the last byte")

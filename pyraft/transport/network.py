@@ -172,7 +172,7 @@ class NetworkTransport(Transport, Generic[C]):
         try:
             self._current_handler().receive(rpc)
         except Exception as error:
-            rpc.respond(_to_raft_error(error, name))
+            rpc.respond(to_raft_error(error, name))
 
     def _deliver_snapshot(
         self, name: str, request: InstallSnapshotRequest, source: SnapshotSource
@@ -181,7 +181,7 @@ class NetworkTransport(Transport, Generic[C]):
         try:
             return self._current_handler().receive_snapshot(request, source)
         except Exception as error:
-            return _to_raft_error(error, name)
+            return to_raft_error(error, name)
 
     def _current_handler(self) -> RpcHandler:
         handler = self._handler
@@ -190,7 +190,8 @@ class NetworkTransport(Transport, Generic[C]):
         return handler
 
 
-def _to_raft_error(error: Exception, name: str) -> RaftError:
+def to_raft_error(error: Exception, name: str) -> RaftError:
+    """Return the error to send to a peer whose request ``name`` made the handler raise ``error``."""
     if isinstance(error, RaftError):
         return error
     _log.error("failed to handle %s", name, exc_info=error)

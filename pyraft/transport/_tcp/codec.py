@@ -203,7 +203,7 @@ _CALLS: dict[type[Any], RpcType] = {
         (*HEADER_FIELDS, b"Data", b"Refusal"),
     ),
 }
-_BY_NUMBER = {call.number: call for call in _CALLS.values()}
+BY_NUMBER = {call.number: call for call in _CALLS.values()}
 
 APPEND_ENTRIES = _CALLS[AppendEntriesRequest]
 INSTALL_SNAPSHOT = _CALLS[InstallSnapshotRequest]
@@ -238,7 +238,7 @@ def read_request(reader: MessageReader) -> tuple[RpcType, Fields]:
         MalformedError: The request is malformed or has an unknown type.
     """
     number = reader.value()
-    call = _BY_NUMBER.get(number) if type(number) is int else None
+    call = BY_NUMBER.get(number) if type(number) is int else None
     if call is None:
         raise MalformedError(f"unknown rpc type {number!r:.60}")
     if call is APPEND_ENTRIES:

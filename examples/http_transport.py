@@ -1,0 +1,55 @@
+"""A transport over HTTP, using only the standard library.
+
+    Raft.open("data/n1", id="n1", fsm=fsm, bootstrap=members, transport=HttpTransport("127.0.0.1:7001"))
+
+It has no authentication or encryption, so use it only on a trusted network.
+"""
+
+from contextlib import closing, suppress
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from threading import Thread
+
+from pyraft import NotDeliveredError, TransportError
+from pyraft.transport import BytesTransport
+
+
+class Post(BaseHTTPRequestHandler):
+    timeout = 30  # Seconds after which a silent connection is dropped.
+
+    def do_POST(self):
+        with suppress(OSError, ValueError, TransportError):  # Hang up on a bad request or a lost peer.
+            size = int(self.headers.get("Content-Length", 0))
+            if 0 < size <= BytesTransport.MAX_BYTES:
+                response = self.server.handler(self.rfile.read(size))
+                self.send_response_only(200)
+                self.end_headers()
+                self.wfile.write(response)
+
+
+class HttpTransport(BytesTransport):
+    def __init__(self, address):
+        host, port = address.rsplit(":", 1)
+        self.server = ThreadingHTTPServer((host, int(port)), Post)
+        self.server.socket.listen(128)  # The default backlog of 5 drops connections under load.
+        self.thread = Thread(target=self.server.serve_forever, args=(0.05,), daemon=True)
+        self.local_address = f"{host}:{self.server.server_port}"
+
+    def listen(self, handler):
+        self.server.handler = handler
+        self.thread.start()
+
+    def request(self, address, data, timeout):
+        with closing(HTTPConnection(address, timeout=timeout)) as connection:
+            try:
+                connection.connect()
+            except OSError as error:  # Only here is it certain that nothing was sent.
+                raise NotDeliveredError(f"failed to connect: {error}") from error
+            connection.request("POST", "/raft", data)
+            with connection.getresponse() as response:
+                return response.read(self.MAX_BYTES)
+
+    def close(self):
+        if self.thread.is_alive():
+            self.server.shutdown()
+        self.server.server_close()

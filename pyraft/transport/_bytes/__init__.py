@@ -1,0 +1,1 @@
+"""The protocol that ``BytesTransport`` runs over an exchange of bytes."""

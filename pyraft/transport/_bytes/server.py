@@ -1,0 +1,118 @@
+"""The receiving side of a ``BytesTransport``, which runs on the application's threads."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import Future
+from functools import partial
+from typing import Any
+
+from ...errors import TransportError
+from ...messages import InstallSnapshotRequest, Request
+from .._snapshot_stream import RECEIVE_TIMEOUT_SECONDS, SnapshotReceiver
+from .._tcp.values import Fields, get_bool, get_bytes, get_uint
+from ..base import IncomingRpc, RpcHandler
+from ..codec import decode_message, encode_message
+from ..network import to_raft_error
+from .endpoint import Endpoint, resolve
+from .frames import decode_frame, encode_frame
+
+_MAX_TRANSFERS = 4
+"""The number of snapshot transfers to remember. A finished one is kept, because its response may be lost."""
+
+
+class _Transfer:
+    """An inbound snapshot."""
+
+    def __init__(self, endpoint: Endpoint, size: int, timeout: float) -> None:
+        self.source = SnapshotReceiver(endpoint.runtime, size, self._on_consumed, timeout)
+        self.chunks = 0
+        self.consumed: Future[None] = Future()  # Resolved when the handler starts to read the latest chunk.
+        self.response: Future[Any] = Future()
+
+    def put(self, number: int, data: bytes) -> None:
+        """Queue a chunk, unless it is a repetition."""
+        if number < self.chunks:
+            return
+        if number > self.chunks or (number and not self.consumed.done()):
+            raise TransportError(f"snapshot chunk {number} arrived out of order")
+        self.chunks += 1
+        self.consumed = Future()
+        if data:
+            self.source.put(data)
+        else:
+            self.source.close()
+
+    def _on_consumed(self) -> None:
+        resolve(self.consumed)
+
+
+class Responder:
+    """The adapter from frames to an ``RpcHandler``."""
+
+    def __init__(self, endpoint: Endpoint, handler: RpcHandler) -> None:
+        self._endpoint = endpoint
+        self._handler = handler
+        self._lock = endpoint.runtime.lock()
+        self._transfers: dict[bytes, _Transfer] = {}
+        endpoint.closed.add_done_callback(self._on_closed)
+
+    def handle(self, data: bytes) -> bytes:
+        """Return the response to a frame, raising ``TransportError`` if ``data`` is not a frame."""
+        messages, fields = decode_frame(data)
+        id_, timeout = get_bytes(fields, b"ID"), get_uint(fields, b"TimeoutMs") / 1000
+        if self._endpoint.closed.done():
+            return encode_frame([], ReplyTo=id_, Closed=True)
+        responses = []
+        try:
+            for response in self._deliver(messages, fields, timeout):
+                responses.append(encode_message(response))
+        except Exception as error:
+            responses.append(encode_message(to_raft_error(error, "a request")))
+        return encode_frame(responses, ReplyTo=id_)
+
+    def _deliver(self, messages: list[bytes], fields: Fields, timeout: float) -> Iterator[Any]:
+        """Deliver all requests before waiting for any response, so that they can share a disk write."""
+        now = self._endpoint.runtime.now
+        deadline = now() + timeout
+        pending: list[Future[Any]] = []
+        for data in messages:
+            request = decode_message(data)
+            if isinstance(request, InstallSnapshotRequest):
+                yield from self._deliver_chunk(request, fields, timeout)
+            elif isinstance(request, Request):
+                pending.append(Future())
+                respond: Any = partial(resolve, pending[-1])
+                self._handler.receive(IncomingRpc(request, respond, len(data), lambda: now() > deadline))
+            else:
+                raise TransportError(f"expected a request, got {type(request).__name__}")
+        for response in pending:
+            self._endpoint.wait(timeout, response)
+            yield response.result()
+
+    def _deliver_chunk(self, request: InstallSnapshotRequest, fields: Fields, timeout: float) -> list[Any]:
+        """Wait until the handler takes the chunk or responds, and return its response, if any."""
+        endpoint, id_, number = self._endpoint, get_bytes(fields, b"Transfer"), get_uint(fields, b"Chunk")
+        with self._lock:
+            transfer = self._transfers.get(id_)
+            if transfer is None:
+                if number:
+                    raise TransportError("unknown snapshot transfer: the receiver may have restarted")
+                transfer = _Transfer(endpoint, request.size, max(timeout, RECEIVE_TIMEOUT_SECONDS))
+                self._transfers[id_] = transfer
+                if len(self._transfers) > _MAX_TRANSFERS:
+                    self._transfers.pop(next(iter(self._transfers))).source.fail("replaced by a newer one")
+            if get_bool(fields, b"Abort"):  # This may overtake the first chunk.
+                transfer.source.fail("the sender canceled the transfer")
+                return []
+            if number == transfer.chunks == 0:
+                receive = self._handler.receive_snapshot
+                transfer.response = endpoint.start(endpoint.streams, receive, request, transfer.source)
+            transfer.put(number, get_bytes(fields, b"Data"))
+        endpoint.wait(timeout, transfer.consumed, transfer.response)
+        return [transfer.response.result()] if transfer.response.done() else []
+
+    def _on_closed(self, _: object) -> None:
+        with self._lock:
+            for transfer in self._transfers.values():
+                transfer.source.fail("the transport was closed")

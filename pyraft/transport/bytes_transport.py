@@ -1,0 +1,122 @@
+"""A base class for transports that only move bytes."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable
+from functools import partial
+from typing import Any, BinaryIO, Self
+
+from ..configuration import Server
+from ..errors import RaftError
+from ..messages import (
+    AppendEntriesResponse,
+    InstallSnapshotRequest,
+    InstallSnapshotResponse,
+    Request,
+    Response,
+)
+from ..runtime.process import check_threads_not_patched
+from ._bytes.client import Pipeline, decode_response, exchange, send_snapshot
+from ._bytes.endpoint import Endpoint
+from ._bytes.frames import MAX_FRAME_BYTES
+from ._bytes.server import Responder
+from ._snapshot_stream import SnapshotSender
+from .base import AppendPipeline, RpcHandler, Transport
+from .codec import encode_message
+
+
+class _MissingAddress:
+    """A placeholder that, unlike an abstract property, an instance attribute can override."""
+
+    def __get__(self, instance: object, owner: type) -> str:
+        raise AttributeError(f"{owner.__name__} must define local_address, as an attribute or a property")
+
+
+class BytesTransport(Transport):
+    """A transport over any channel that can send bytes and return the bytes of the response.
+
+    A subclass defines ``local_address``, ``listen``, ``request`` and ``close``, and never needs to call
+    ``super()``. This class supplies the encoding, pipelines, snapshots and application RPCs. It does not
+    authenticate or encrypt anything.
+
+    Attributes:
+        local_address: The address at which peers reach this server, as an attribute or a property.
+        MAX_BYTES: The size limit of a request or a response, 16 MiB. Do not read more from the network.
+    """
+
+    MAX_BYTES = MAX_FRAME_BYTES
+    carries_questions = True
+    local_address: Any = _MissingAddress()
+    __endpoint: Endpoint
+
+    def __new__(cls, *args: Any, **kwargs: Any) -> Self:
+        # Set up here and wrap close(), because a subclass that forgot to call super() would hang at shutdown.
+        check_threads_not_patched()
+        self = super().__new__(cls)
+        self.__endpoint = Endpoint(lambda address, data, timeout: self.request(address, data, timeout))
+        vars(self)["close"] = partial(self.__endpoint.close, self.close)
+        return self
+
+    @abstractmethod
+    def listen(self, handler: Callable[[bytes], bytes]) -> None:
+        """Start responding to each incoming request with ``handler(data)``, and return. Called once.
+
+        The handler blocks until the server has responded, which may take a disk write. Call it concurrently,
+        with a thread for each request, or heartbeats will wait behind entries. It raises ``TransportError``
+        if ``data`` is malformed or too large; fail only that request.
+        """
+
+    @abstractmethod
+    def request(self, address: str, data: bytes, timeout: float) -> bytes:
+        """Send ``data`` to the handler at ``address`` and return its result, within ``timeout`` seconds.
+
+        Many threads call this method at once, and one call must not wait for another. Never resend data that
+        may have arrived, because a forwarded command could be applied twice.
+
+        Raises:
+            NotDeliveredError: The handler certainly did not and will not receive ``data``, so pyraft may send
+                it again. ``ConnectionRefusedError`` means the same.
+            Exception: Any other failure, which pyraft reports as a ``TransportError``.
+        """
+
+    @abstractmethod
+    def close(self) -> None:
+        """Stop listening and release all resources. Runs at most once, possibly without a call of ``listen``.
+
+        pyraft first fails the RPCs in flight and unblocks the handler. A ``request`` that this method does not
+        interrupt keeps a daemon thread until it returns.
+        """
+
+    def serve(self, handler: RpcHandler) -> None:
+        self.__endpoint.check_open()
+        self.listen(Responder(self.__endpoint, handler).handle)
+
+    def call(self, peer: Server, request: Request, timeout: float) -> Response:
+        try:
+            responses = exchange(self.__endpoint, peer, [encode_message(request)], timeout)
+            response: Response = decode_response(responses, 0, type(request))
+        except RaftError as error:
+            error.args = (f"{type(request).__name__} to {peer.id} at {peer.address}: {error}",)
+            raise
+        return response
+
+    def pipeline(
+        self,
+        peer: Server,
+        on_reply: Callable[[AppendEntriesResponse], None],
+        on_error: Callable[[RaftError], None],
+    ) -> AppendPipeline:
+        return Pipeline(self.__endpoint, peer, on_reply, on_error)
+
+    def install_snapshot(
+        self,
+        peer: Server,
+        request: InstallSnapshotRequest,
+        source: BinaryIO,
+        timeout: float,
+        is_over: Callable[[], bool],
+    ) -> InstallSnapshotResponse:
+        what = f"snapshot to {peer.id} at {peer.address}"
+        sender = SnapshotSender(self.__endpoint.runtime, what, request, source, timeout, is_over)
+        return send_snapshot(self.__endpoint, peer, request, sender, timeout)
