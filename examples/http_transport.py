@@ -23,6 +23,7 @@ class Post(BaseHTTPRequestHandler):
             if 0 < size <= BytesTransport.MAX_BYTES:
                 response = self.server.handler(self.rfile.read(size))
                 self.send_response_only(200)
+                self.send_header("Content-Length", str(len(response)))
                 self.end_headers()
                 self.wfile.write(response)
 
