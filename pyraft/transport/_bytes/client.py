@@ -50,8 +50,9 @@ def exchange(
     if not sent.done():
         raise TransportError("the request was canceled")
     if (error := sent.exception()) is not None:
-        is_unsent = isinstance(error, NotDeliveredError | ConnectionRefusedError)
-        raise (NotDeliveredError if is_unsent else TransportError)(repr(error)) from error
+        if isinstance(error, NotDeliveredError | ConnectionRefusedError):
+            raise NotDeliveredError(repr(error)) from error
+        raise TransportError(f"no response: {error!r}") from error
     responses, fields = decode_frame(sent.result())
     # A connection that is reused after a timeout yields the response to the earlier request. The leader
     # would take it as the acknowledgment of entries that the peer may not have.
