@@ -11,6 +11,11 @@ from ast import literal_eval
 from collections.abc import Callable
 from shlex import quote
 
+TLS_WITH_TRANSPORT = (
+    "tls cannot secure a custom transport, so the members might send plain text. Omit tls, configure "
+    "encryption in the transport, and put a proxy with TLS in front of the client port"
+)
+
 # Hints whose CLI form is more than a translated call. Messages must use these constants.
 NO_CLUSTER_HINT = "pass bootstrap= to open(), call bootstrap_cluster(), or add it to a cluster"
 OTHER_TRANSPORT_HINT = "perhaps it uses another transport"

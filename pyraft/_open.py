@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
 
 from ._addresses import check_dialable, check_new_id, split_address
 from .config import Config
 from .configuration import Configuration, Server, check_configuration
-from .core.state.node_state import is_empty
+from .core.state.node_state import is_empty, load_hard_state
 from .errors import ConfigError
 from .fsm import FSM
-from .logstore._lmdb.directory import store_exists
+from .logstore._custom import GuardedLog, claim, lost_part_error
+from .logstore._lmdb.directory import CustomDirectory, store_exists
+from .logstore.base import LogStore, StableStore, check_stores_available
+from .logstore.cache import LogCache
 from .logstore.lmdb_store import LMDBStore
 from .recovery import STATE_FOLDER
 from .runtime.fs import check_directory_path
@@ -27,10 +32,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ServerComponents:
-    """The components of a server, and a function that closes the store that was opened for it."""
+    """The components of a server, and a function that releases its directory and default store."""
 
     config: Config
-    store: LMDBStore
+    store: LogStore
+    stable_store: StableStore
     snapshot_store: SnapshotStore
     transport: Transport
     initial_configuration: Configuration | None
@@ -40,6 +46,8 @@ class ServerComponents:
     If it is set, the server first asks the other members whether the cluster already exists (discovery).
     """
     close: Callable[[], None]
+    abort: Callable[[], None]
+    """Closes everything that was opened, if no server can be created. The caller keeps what it passed in."""
     state_directory: str | None = None
 
 
@@ -56,11 +64,12 @@ def open_components(
     snapshot_store: SnapshotStore | None,
     retain: int | None,
     new_transport: Callable[[str, str | None, Tls | None], Transport] | None = None,
+    stores: tuple[LogStore | None, StableStore | None] = (None, None),
 ) -> ServerComponents:
     """Validate the arguments as far as possible, then open the stores and the transport.
 
     If ``transport`` is None, ``new_transport`` creates it from ``address``, ``advertise`` and ``tls``. The
-    default is ``GrpcTransport``.
+    default is ``GrpcTransport``. ``stores`` are the caller's log store and stable store.
 
     Raises:
         ConfigError, StorageError, TransportError: As described in ``Raft.open``. Nothing is left open.
@@ -72,42 +81,89 @@ def open_components(
     _check_transport(transport, tls)
     _check_addresses(address, advertise, transport)
     _check_snapshot_options(snapshot_store, retain)
+    log_store, stable_store = stores[0], _custom_stable_store(*stores)
     initial_members = _initial_configuration(bootstrap, id)
     check_address = check_dialable if transport is None else transport.check_address
     newcomers = initial_members or Configuration()
     if not store_exists(path):
         check_new_id(id)
         check_newcomers(check_address, newcomers)
-    store = LMDBStore(os.fspath(path), server_id=id)
-    own_transport: Transport | None = None
-    try:
+    with ExitStack() as opened:
+        storage = opened.enter_context(ExitStack())
+        is_custom, directory = stable_store is not None, None
+        if is_custom and not _is_default_store(path, log_store, stable_store):
+            directory = CustomDirectory(Path(path).absolute(), id)
+            storage.callback(directory.release)
+        if log_store is None:
+            log_store = LMDBStore(os.path.join(path, "log") if is_custom else os.fspath(path), server_id=id)
+            storage.callback(log_store.close)
+        if stable_store is None:
+            stable_store = cast("LMDBStore", log_store)
         if transport is None:
             from .transport.grpc_transport import GrpcTransport
 
             assert address is not None
-            transport = own_transport = (new_transport or GrpcTransport)(address, advertise, tls)
+            transport = (new_transport or GrpcTransport)(address, advertise, tls)
+            opened.callback(transport.close)
         _check_own_address(initial_members, id, transport)
         if snapshot_store is None:
             snapshot_store = FileSnapshotStore(path, RETAIN if retain is None else retain)
-        is_new = is_empty(store, store, snapshot_store)
+        is_new = is_empty(log_store, stable_store, snapshot_store)
         if is_new:
             check_newcomers(check_address, newcomers, Configuration((Server(id, ""),)))
-    except BaseException:
-        if own_transport is not None:
-            own_transport.close()  # the caller still owns a transport that it passed in
-        store.close()
-        raise
+        if is_custom:
+            log_store = _adopt_stores(id, directory, log_store, stable_store, snapshot_store)
+        abort = opened.pop_all().close
     discovery_members = initial_members if is_new else None
     return ServerComponents(
         config,
-        store,
+        log_store,
+        stable_store,
         snapshot_store,
         transport,
         initial_members,
         discovery_members,
-        store.close,
+        storage.close,
+        abort,
         os.path.join(os.fsdecode(path), STATE_FOLDER),
     )
+
+
+def _custom_stable_store(log_store: object, stable_store: object) -> StableStore | None:
+    """Check the types of the stores, and return the stable store, or None if both are the default."""
+    if not isinstance(log_store, LogStore | None):
+        raise ConfigError(f"log_store must be an instance of pyraft.LogStore, got {log_store!r}")
+    store = log_store if stable_store is None else stable_store
+    if store is None or isinstance(store, StableStore):
+        return store
+    raise ConfigError(
+        f"stable_store, which defaults to log_store, must be an instance of pyraft.StableStore, got {store!r}. "
+        "Subclass StableStore too, or pass a separate stable_store for the term and vote"
+    )
+
+
+def _is_default_store(path: str | os.PathLike[str], log: LogStore | None, stable: StableStore | None) -> bool:
+    """Return whether the caller has opened the ``LMDBStore`` in ``path`` itself, which locks the directory."""
+    if not isinstance(log, LMDBStore | LogCache) or not isinstance(stable, LMDBStore):
+        return False
+    return log.directory == stable.directory and Path(str(log.directory)).resolve() == Path(path).resolve()
+
+
+def _adopt_stores(
+    id: str, directory: CustomDirectory | None, log: LogStore, stable: StableStore, snapshots: SnapshotStore
+) -> LogStore:
+    """Check that custom stores are complete and belong to this server, and return the log store to use."""
+    check_stores_available(log, stable, id)
+    hard_state, has_snapshot = load_hard_state(stable), bool(snapshots.list())
+    if not hard_state.term and (has_snapshot or log.last_index()):
+        raise lost_part_error(f"the stable store of {id} is empty, but its log or snapshots are not")
+    store_id = claim(stable, id, directory and directory.store_id)
+    guarded = GuardedLog(log, stable)
+    if directory is not None and directory.store_id is None:
+        if log.first_index() > 1 and not has_snapshot and not (directory.path / STATE_FOLDER).exists():
+            raise lost_part_error(f"the log of {id} is compacted, but {directory.path} has no snapshot")
+        directory.bind(store_id)
+    return guarded
 
 
 def _config_for(id: str, config: Config | None) -> Config:

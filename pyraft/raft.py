@@ -93,7 +93,7 @@ _LEADER = RaftState.LEADER  # read for every command, so the enum lookup is cach
 class Raft(Generic[_FSM_co]):
     """One server of a Raft cluster.
 
-    Create a server with ``Raft.open``, or pass your own stores and transport to the constructor. Start it
+    Create a server with ``Raft.open``, which also accepts your own stores and transport. Start it
     with ``start()``, a ``with`` block or an ``async with`` block. All methods are thread-safe.
 
     Most methods return a ``RaftFuture`` and report failures through it; only incorrect use, such as an
@@ -120,7 +120,8 @@ class Raft(Generic[_FSM_co]):
     ) -> None:
         """Validate the arguments and restore the server's state from the stores.
 
-        No thread runs until ``start()`` is called.
+        No thread runs until ``start()`` is called. Prefer ``Raft.open``: the constructor cannot detect stores
+        that were wiped, and a server that votes with such stores can lose acknowledged writes.
 
         Args:
             config: The server's settings. ``local_id`` is required.
@@ -211,11 +212,13 @@ class Raft(Generic[_FSM_co]):
         advertise: str | None = None,
         transport: Transport | None = None,
         tls: Tls | None = None,
+        log_store: LogStore | None = None,
+        stable_store: StableStore | None = None,
         snapshot_store: SnapshotStore | None = None,
         retain: int | None = None,
         joining: bool = False,
     ) -> Raft[_FSM]:
-        """Open a server that keeps all of its state in the directory ``path``.
+        """Open a server on the data directory ``path``.
 
         By default, the server stores its log, term and vote in LMDB, keeps snapshots in files and listens for
         gRPC on ``address``. Start it with ``start()`` or a ``with`` block. Shutdown closes everything that
@@ -238,6 +241,10 @@ class Raft(Generic[_FSM_co]):
             transport: A transport to use instead of gRPC, such as a ``TcpTransport``. It is closed when the
                 server stops.
             tls: The certificates for the gRPC transport.
+            log_store: A log store to use instead of LMDB. The caller closes it after shutdown. Pass the same
+                stores at every start, and keep or delete them together with the directory.
+            stable_store: The store for the term, the vote and the server's ID. Defaults to the log store. The
+                caller closes it after shutdown. Without ``log_store``, LMDB uses the subdirectory ``log``.
             snapshot_store: A snapshot store to use instead of files under ``path``. The caller keeps
                 ownership of it. It must keep its snapshots for as long as the directory exists: the entries
                 that a snapshot covers are removed from the log, and the server cannot start without that
@@ -248,8 +255,9 @@ class Raft(Generic[_FSM_co]):
                 may lack a committed entry, except the other voter of a two-voter cluster.
 
         Raises:
-            ConfigError: If an argument is invalid or the directory belongs to another server ID.
-            StorageError: If the directory is in use, corrupt or not writable.
+            ConfigError: If an argument is invalid, the directory or a store belongs to another server ID, or
+                the directory was created with custom stores and is opened without them, or the reverse.
+            StorageError: If the directory is in use, corrupt or not writable, or a part of the data is lost.
             TransportError: If the server cannot listen on the address.
         """
         # Check this first, because opening the stores and the transport may already wait for a thread.
@@ -257,14 +265,23 @@ class Raft(Generic[_FSM_co]):
         from ._open import open_components
 
         components = open_components(
-            path, id, fsm, address, bootstrap, config, advertise, transport, tls, snapshot_store, retain
+            path,
+            id,
+            fsm,
+            address,
+            bootstrap,
+            config,
+            advertise,
+            transport,
+            tls,
+            snapshot_store,
+            retain,
+            stores=(log_store, stable_store),
         )
-        return cls._from_components(components, fsm, joining, owns_transport=transport is None)
+        return cls._from_components(components, fsm, joining)
 
     @classmethod
-    def _from_components(
-        cls, components: ServerComponents, fsm: FSM, joining: bool, *, owns_transport: bool
-    ) -> Raft:
+    def _from_components(cls, components: ServerComponents, fsm: FSM, joining: bool) -> Raft:
         """Create a server from ``components``, or close them if that fails."""
         raft = cls.__new__(cls)
         try:
@@ -272,7 +289,7 @@ class Raft(Generic[_FSM_co]):
                 components.config,
                 fsm,
                 components.store,
-                components.store,
+                components.stable_store,
                 components.snapshot_store,
                 components.transport,
                 None,
@@ -281,9 +298,7 @@ class Raft(Generic[_FSM_co]):
                 components.state_directory,
             )
         except BaseException:
-            components.close()
-            if owns_transport:
-                components.transport.close()
+            components.abort()
             raise
         raft._node.initial_configuration = components.initial_configuration
         raft._node.context.is_joining = joining

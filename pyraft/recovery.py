@@ -37,6 +37,7 @@ from .core.state.node_state import HARD_STATE_KEY, encode_hard_state, load_hard_
 from .errors import ConfigError, FSMFailedError, NodeFailedError, RaftError, SnapshotFailedError, StorageError
 from .fsm import FSM, FSMSnapshot, check_plain_methods, disk_state
 from .log import Log, LogType
+from .logstore._custom import allow_empty_log
 from .logstore.base import LogStore, StableStore, check_stores_available
 from .runtime.fs import check_directory_path
 from .runtime.threads import Runtime, ThreadRuntime
@@ -151,6 +152,7 @@ def _recover_with_snapshot(
     # No leader remains that could help this server reach its catch-up target.
     if hard_state.catch_up is not None:
         _save_hard_state(stable_store, replace(hard_state, catch_up=None))
+    allow_empty_log(stable_store)
     log.reset(log.last)
 
 

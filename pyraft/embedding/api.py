@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 from weakref import finalize
 
 from .._addresses import split_address
+from .._advice import TLS_WITH_TRANSPORT
 from ..client import Client
 from ..config import Config
 from ..errors import ConfigError
@@ -21,12 +22,15 @@ from ..runtime.durations import Duration, to_seconds
 from ..runtime.fs import check_directory_path
 from ..runtime.process import is_before_uwsgi_fork
 from .attachment import MemberAttachment
-from .protocol import MEMBER_SOCKET, Message, Request
+from .protocol import MEMBER_SOCKET, PARTS, Message, Request
 
 if TYPE_CHECKING:
     from ..client.context import ClientRuntime
     from ..fsm import FSM
+    from ..logstore.base import LogStore, StableStore
     from ..server import AccessList
+    from ..snapshots.base import SnapshotStore
+    from ..transport.base import Transport
     from ..transport.tls import Tls
 
 own_directory: str | None = None
@@ -54,6 +58,10 @@ def embed(
     timeout: Duration = 10.0,
     linger: Duration = 10.0,
     start_timeout: Duration = 60.0,
+    log_store: str | Callable[[str], LogStore] | None = None,
+    stable_store: str | Callable[[str], StableStore] | None = None,
+    snapshot_store: str | Callable[[str], SnapshotStore] | None = None,
+    transport: str | Callable[[str], Transport] | None = None,
 ) -> Client:
     """Start this machine's member unless it is running, and return a client that is connected to it.
 
@@ -83,9 +91,14 @@ def embed(
         ttl, timeout: As for ``Client``.
         linger: Seconds that the member keeps running after its last client was closed or has exited.
         start_timeout: Seconds to wait for the member to start.
+        log_store, stable_store, snapshot_store, transport: Factories for these arguments of
+            ``pyraft.server.Server``, each a class or function that is imported like ``fsm``. The member calls
+            ``factory(location)`` at every start, and closes the result when it stops. The location of the
+            transport is ``address``, which then need not be "host:port". That of a store is a path at which
+            it may create a file or directory: the argument's name in ``directory``.
 
     Raises:
-        ConfigError: An argument is invalid, or the state machine cannot be imported.
+        ConfigError: An argument is invalid, or the state machine or a factory cannot be loaded.
         StorageError: The directory cannot be opened or is corrupt.
         TransportError: The member cannot listen on its address.
         NodeFailedError: The member died while starting, or did not start in time.
@@ -95,9 +108,16 @@ def embed(
         raise ConfigError(f"store must be True or False, got {store!r:.80}")
     path = os.path.realpath(directory)
     server = _member_addresses(id, members, address, advertise, join)
+    if transport is None:
+        for name, listed in (members or {}).items():
+            split_address(listed, f"members[{name!r}]")
+    elif tls is not None:
+        raise ConfigError(TLS_WITH_TRANSPORT)
+    parts = zip(PARTS, (log_store, stable_store, snapshot_store, transport), strict=True)
     settings = {
         "server": {"id": id, "verify_interval": to_seconds(verify_interval), "store": store, **server},
-        "fsm": _fsm_name(fsm),
+        "fsm": _import_name("fsm", fsm),
+        **{name: _import_name(name, factory) for name, factory in parts if factory is not None},
         "tls": _encode_tls(tls),
         "config": _encode_config(config),
     }
@@ -142,8 +162,6 @@ def _member_addresses(
             )
         if id not in members:
             raise ConfigError(f"members lists {[*members]} but not this member, {id!r}")
-        for name, listed in members.items():
-            split_address(listed, f"members[{name!r}]")
         address, advertise = address or members[id], advertise or members[id]
     if address is None:
         raise ConfigError('join= needs address="host:port", on which this member listens for the others')
@@ -155,16 +173,17 @@ def _member_addresses(
     }
 
 
-def _fsm_name(fsm: object) -> str | None:
-    if fsm is None:
+def _import_name(argument: str, factory: object) -> str | None:
+    if factory is None:
         return None
-    name = f"{fsm.__module__}:{fsm.__qualname__}" if callable(fsm) and hasattr(fsm, "__qualname__") else fsm
+    has_name = callable(factory) and hasattr(factory, "__qualname__")
+    name = f"{factory.__module__}:{cast('type', factory).__qualname__}" if has_name else factory
     module, _, attribute = name.partition(":") if isinstance(name, str) else ("", "", "")
     is_valid = all(module.split(".")) and all(part.isidentifier() for part in attribute.split("."))
     if not is_valid or module in ("__main__", "__mp_main__"):
         raise ConfigError(
-            "fsm must name a class that another process can import, as in 'myapp.state:Accounts', got "
-            f"{name!r:.200}. Define the class at the top level of a module other than the main script"
+            f"{argument} must name a class that another process can import, as in 'myapp.state:Accounts', got "
+            f"{name!r:.200}. Define the class or function at the top level of a module other than the main script"
         )
     return f"{module}:{attribute}"
 
@@ -211,7 +230,7 @@ def _encode_client_port(
 
 def _request(settings: Message, linger: float) -> Request:
     # The locations are part of the key, because a deployment may put the new code into a new directory.
-    locations = [_location(name) for name in ("pyraft", settings["fsm"]) if name]
+    locations = [_location(name) for name in ("pyraft", settings["fsm"], *map(settings.get, PARTS)) if name]
     try:
         description = json.dumps([settings, locations], sort_keys=True)
     except TypeError as error:

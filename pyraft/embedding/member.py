@@ -10,8 +10,8 @@ import sys
 import sysconfig
 import threading
 import traceback
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from importlib import import_module, machinery
 from operator import attrgetter
 from pathlib import Path
@@ -21,7 +21,7 @@ from .. import errors
 from .._advice import SECOND_WORKER_HINT
 from ..cli.serve import configure_process, exit_code, stored_server_id
 from ..config import Config
-from ..errors import ConfigError, RaftError
+from ..errors import ConfigError, RaftError, StorageError, TransportError
 from ..fsm import FSM
 from ..runtime import ThreadRuntime
 from ..runtime.fs import write_durably
@@ -31,7 +31,17 @@ from ..status import RaftState
 from ..store.dispatch import is_store
 from ..transport.tls import Tls
 from . import api
-from .protocol import FSM_NAME, MEMBER_SOCKET, STOP_SECONDS, STORE_ONLY, Channel, Message, failure, file_hash
+from .protocol import (
+    FSM_NAME,
+    MEMBER_SOCKET,
+    PARTS,
+    STOP_SECONDS,
+    STORE_ONLY,
+    Channel,
+    Message,
+    failure,
+    file_hash,
+)
 
 _log = logging.getLogger("pyraft.embedding.member")
 _POLL_INTERVAL = 0.05
@@ -54,10 +64,22 @@ def main(directory: str, channel: Channel, lock: int) -> int:
     api.own_directory = directory
     try:
         arguments = _load(directory, settings)
+        factories = {name: _import(name, settings[name]) for name in PARTS if name in settings}
         channel.send({"sources": _sources()})
         may_open.wait()
         if not stopping.is_set():
-            _serve(directory, arguments, settings["fsm"], channel, stopping)
+            with ExitStack() as opened:  # Only now has the previous member closed its stores and its port.
+                for name, factory in factories.items():
+                    location = (
+                        arguments.pop("address") if name == "transport" else os.path.join(directory, name)
+                    )
+                    with _loading(name, settings[name], StorageError, TransportError):
+                        part = arguments[name] = factory(location)
+                    if part is None:  # The server would silently use its default.
+                        raise ConfigError(f"{name}={settings[name]!r} returned None: return what it creates")
+                    if hasattr(part, "close"):
+                        opened.callback(part.close)
+                _serve(directory, arguments, settings["fsm"], channel, stopping)
     except Exception as error:
         _log.error("the member failed: %s", _describe(error)["text"], exc_info=error)
         with suppress(OSError):
@@ -126,7 +148,7 @@ class _SourceLoader(machinery.SourceFileLoader):
         raise OSError  # The import system then compiles the source.
 
 
-def _create_fsm(name: str) -> FSM:
+def _import(argument: str, name: str) -> Any:
     hook = machinery.FileFinder.path_hook(
         (machinery.ExtensionFileLoader, machinery.EXTENSION_SUFFIXES),
         (_SourceLoader, machinery.SOURCE_SUFFIXES),
@@ -135,8 +157,17 @@ def _create_fsm(name: str) -> FSM:
     sys.path_hooks.insert(0, hook)
     sys.path_importer_cache.clear()
     module, _, attribute = name.partition(":")
+    with _loading(argument, name):
+        return attrgetter(attribute)(import_module(module))
+
+
+@contextmanager
+def _loading(argument: str, name: str, *unchanged: type[Exception]) -> Iterator[None]:
+    """Report an error in the application's code as a ConfigError, unless its class is one of ``unchanged``."""
     try:
-        fsm = attrgetter(attribute)(import_module(module))()
+        yield
+    except unchanged:
+        raise
     except (Exception, SystemExit) as error:
         frames = [
             frame for frame in traceback.extract_tb(error.__traceback__)[1:] if frame.name == "<module>"
@@ -148,8 +179,14 @@ def _create_fsm(name: str) -> FSM:
                 ". The module uses the client when it is imported; move the state machine to its own module"
             )
         raise ConfigError(
-            f"cannot load fsm={name!r}: {type(error).__name__}: {error}{place}{hint}"
+            f"cannot load {argument}={name!r}: {type(error).__name__}: {error}{place}{hint}"
         ) from error
+
+
+def _create_fsm(name: str) -> FSM:
+    factory = _import("fsm", name)
+    with _loading("fsm", name):
+        fsm = factory()
     if not isinstance(fsm, FSM):
         raise ConfigError(f"fsm={name!r} must be a subclass of pyraft.FSM, but returned {type(fsm).__name__}")
     return fsm

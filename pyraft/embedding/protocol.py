@@ -12,6 +12,8 @@ import os
 import socket
 from typing import Any, NotRequired, TypedDict
 
+PARTS = ("log_store", "stable_store", "snapshot_store", "transport")
+"""The settings that name a factory for the argument of ``Server`` with the same name."""
 MEMBER_SOCKET = "member.sock"
 SUPERVISOR_SOCKET = "supervisor.sock"
 SUPERVISOR_LOCK = "supervisor.lock"

@@ -34,7 +34,12 @@ after it finds a leader.
 
 
 def join_cluster(
-    raft: Raft, address: str, stopping: Signal, report: Callable[[str | None], None], tls: Tls | None = None
+    raft: Raft,
+    address: str,
+    stopping: Signal,
+    report: Callable[[str | None], None],
+    tls: Tls | None = None,
+    probe: bool = True,
 ) -> None:
     """Join the cluster of the member at ``address``, and block until this server is a member or is stopped.
 
@@ -43,10 +48,11 @@ def join_cluster(
     Args:
         stopping: A signal that is set when the server stops.
         report: A callback that receives the current problem as text, and None once the server has joined.
+        probe: Whether ``address`` may be a client port. A custom transport may itself respond to HTTP.
     """
     status = raft.status()
     last_error = ""
-    target = _JoinTarget(address, tls)
+    target = _JoinTarget(address, tls, probe)
     if _is_member(raft):
         _check_same_cluster(raft, target, stopping, report)
         return
@@ -73,10 +79,10 @@ class _JoinTarget:
     would fill with invalid HTTP requests. The address is therefore probed with HTTP first.
     """
 
-    def __init__(self, address: str, tls: Tls | None) -> None:
+    def __init__(self, address: str, tls: Tls | None, probe: bool) -> None:
         self.address = address
         self._tls = tls
-        self._is_client_port: bool | None = None
+        self._is_client_port: bool | None = None if probe else False
 
     def is_client_port(self) -> bool:
         """Return whether the address is a client port. The first successful probe is cached.

@@ -16,7 +16,7 @@ from weakref import WeakSet
 
 from .. import __version__
 from .._addresses import check_dialable, is_wildcard_host, split_address, unix_path
-from .._advice import SECOND_WORKER_HINT
+from .._advice import SECOND_WORKER_HINT, TLS_WITH_TRANSPORT
 from .._open import open_components
 from ..client import Client
 from ..client.context import ClientRuntime
@@ -35,6 +35,7 @@ from ..runtime.process import check_sockets_not_patched, check_threads_not_patch
 from ..runtime.unix_sockets import listen_unix
 from ..status import RaftState
 from ..store import Sessions, Store
+from ..transport.base import Transport
 from .gateway.gateway import Gateway
 from .gateway.health import is_loopback
 from .http.app import App
@@ -58,6 +59,8 @@ if TYPE_CHECKING:
 
     import uvicorn
 
+    from ..logstore.base import LogStore, StableStore
+    from ..snapshots.base import SnapshotStore
     from ..transport._dual import DualTransport
     from ..transport.grpc_transport import GrpcTransport
     from ..transport.tls import Tls
@@ -89,7 +92,7 @@ class Server:
         path: str | os.PathLike[str],
         *,
         id: str,
-        address: str = "127.0.0.1:7000",
+        address: str | None = None,
         clients: str = "127.0.0.1:7100",
         bootstrap: Mapping[str, str] | None = None,
         join: str | None = None,
@@ -103,18 +106,23 @@ class Server:
         advertise: str | None = None,
         verify_interval: Duration = 300.0,
         standby: bool = False,
+        log_store: LogStore | None = None,
+        stable_store: StableStore | None = None,
+        snapshot_store: SnapshotStore | None = None,
+        transport: Transport | None = None,
     ) -> None:
         """Bind both ports and open the data directory. Nothing runs until ``start`` is called.
 
         Args:
             path, id, address, bootstrap, config, advertise: As for ``Raft.open``. Pass the same values at
-                every start.
+                every start. Without ``transport``, ``address`` defaults to "127.0.0.1:7000".
             clients: The "host:port" on which to serve HTTP. Port 0 selects a free port. An address other than
                 loopback requires ``tls``, ``rights`` or ``insecure``. With ``tls`` but no ``rights``, clients
                 must present a certificate. "unix:PATH" is a Unix socket that only this user can open. It never
                 uses TLS, and is not advertised to the clients of other members.
             join: The "host:port" of any member of an existing cluster that this server should join. Either
-                the member port or the client port works, and the latter may be a URL.
+                the member port or the client port works, and the latter may be a URL. With ``transport``, it
+                must be the address of that member's transport.
             fsm: A custom state machine. Defaults to a new ``Store``.
             store: Whether to serve keys, locks and queues beside a custom ``fsm``. The leader enables them once
                 every member has this option. From then on, a member without it stops with an error.
@@ -127,6 +135,8 @@ class Server:
                 or 0 for none. Each run appends one small entry to the log.
             standby: Whether the server waits to be added by ``Raft.change_members`` or ``add_voter``, instead
                 of using ``bootstrap`` or ``join``. It has the effect of ``joining`` in ``Raft.open``.
+            log_store, stable_store, snapshot_store: As for ``Raft.open``. The caller closes them after ``stop``.
+            transport: As for ``Raft.open``. It must support ``Raft.ask``, and cannot be combined with ``tls``.
 
         Raises:
             ConfigError: If an argument is invalid, the ``server`` extra is not installed, or the directory
@@ -142,23 +152,28 @@ class Server:
         _check_access_control(host, clients, None if self._socket_path else tls, rights, insecure)
         if standby and (bootstrap is not None or join is not None):
             raise ConfigError("standby cannot be combined with bootstrap or join")
-        if join is not None:
+        if transport is not None:
+            _check_custom_transport(transport, tls, join)
+        if address is None:
+            address = "127.0.0.1:7000" if transport is None else transport.local_address
+        if join is not None and transport is None:
             if needs_tls([join], None if tls is None else "the server's certificate") and tls is None:
                 raise ConfigError("join starts with https://, but this server has no TLS certificate")
             join = strip_url(join, "join")
             split_address(join, "join")
             check_dialable(join)
-            if join in (clients, address, advertise):
-                raise ConfigError(
-                    f"join={join!r} is this server's own address: give the address of a member of the "
-                    "cluster to join"
-                )
+        if join is not None and join in (clients, address, advertise):
+            raise ConfigError(
+                f"join={join!r} is this server's own address: give the address of a member of the "
+                "cluster to join"
+            )
         inner = Store() if fsm is None else fsm
         if store and isinstance(inner, Sessions) and inner.store is None:
             raise ConfigError("fsm is already wrapped in Sessions, so pass store=True to Sessions instead")
         sessions = inner if isinstance(inner, Sessions) else Sessions(inner, store=store)
         self.fsm: FSM = sessions
         self._join = join
+        self._has_default_transport = transport is None
         self._bootstrap = bootstrap
         self._exposure: str | None = None
         self._rights = rights
@@ -185,16 +200,15 @@ class Server:
                 bootstrap,
                 config,
                 advertise,
-                None,
+                transport,
                 tls,
-                None,
+                snapshot_store,
                 None,
                 _member_transport,
+                (log_store, stable_store),
             )
             check_state_kind(self._directory, components, sessions)
-            self.raft = RaftInternals.from_components(
-                components, self.fsm, standby or join is not None, owns_transport=True
-            )
+            self.raft = RaftInternals.from_components(components, self.fsm, standby or join is not None)
         except BaseException:
             self._socket.close()
             raise
@@ -381,7 +395,12 @@ class Server:
         """Return the host that other members advertise to clients for this server."""
         host = self.clients.rpartition(":")[0]
         if is_wildcard_host(host.strip("[]")):  # For a wildcard address, use the host of the member address.
-            host = self.raft.status().address.rpartition(":")[0]
+            address = self.raft.status().address
+            try:
+                split_address(address, "address")
+            except ConfigError:  # The address of a custom transport need not name a host.
+                return socket.gethostname()
+            host = address.rpartition(":")[0]
         return host
 
     def _about(self) -> dict[str, Any]:
@@ -409,7 +428,8 @@ class Server:
         if tls is not None and rights is not None and rights.limits_certificates and shares_ca(tls):
             caller_filter = MemberPortFilter(rights, tls, self._known_members)
         transport = cast("DualTransport | GrpcTransport", RaftInternals(self.raft).transport)
-        transport.caller_filter = caller_filter
+        if self._has_default_transport:
+            transport.caller_filter = caller_filter
         if self._socket_path and tls is not None:
             return  # Clients of a Unix socket have no certificates.
         previous, self._exposure = self._exposure, exposure(tls, rights, transport.local_address)
@@ -434,7 +454,14 @@ class Server:
 
     def _join_cluster(self) -> None:
         assert self._join is not None
-        join_cluster(self.raft, self._join, self._stopping, self._set_join_problem, self._tls)
+        join_cluster(
+            self.raft,
+            self._join,
+            self._stopping,
+            self._set_join_problem,
+            self._tls,
+            self._has_default_transport,
+        )
 
     def _set_join_problem(self, text: str | None) -> None:
         self._join_problem = text
@@ -449,6 +476,20 @@ def _member_transport(address: str, advertise: str | None, tls: Tls | None) -> D
     except ConfigError:  # Only the TCP protocol depends on Python's sockets.
         return GrpcTransport(address, advertise, tls)
     return DualTransport(address, advertise, tls)
+
+
+def _check_custom_transport(transport: object, tls: Tls | None, join: str | None) -> None:
+    if not isinstance(transport, Transport) or not transport.carries_questions:
+        raise ConfigError(
+            "transport must be an instance of pyraft.Transport that supports Raft.ask (carries_questions), which "
+            f"members need to forward requests, got {transport!r}. Subclass BytesTransport"
+        )
+    if tls is not None:
+        raise ConfigError(TLS_WITH_TRANSPORT)
+    if join is not None:
+        if not join or not isinstance(join, str):
+            raise ConfigError(f"join must be the address of a member's transport, got {join!r:.80}")
+        transport.check_address(join)
 
 
 def _check_extra() -> None:

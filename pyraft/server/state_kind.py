@@ -46,8 +46,7 @@ def check_state_kind(directory: str, components: ServerComponents, fsm: Sessions
     try:
         _check_switch(marker, recorded, components, fsm)
     except BaseException:
-        components.transport.close()
-        components.close()
+        components.abort()
         raise
     with suppress(OSError):  # The member must be able to start on a full disk.
         write_durably(marker, kind + b"\n")

@@ -44,6 +44,8 @@ _WITHOUT_JOURNAL = 1
 """The previous format, which has no journal and is upgraded on open. The format number changed so that an
 older version of pyraft rejects the store instead of ignoring the entries in the journal.
 """
+_CUSTOM = "custom stores"
+"""The format of a directory whose log or votes are in the application's stores. Older versions reject it."""
 
 _GONE = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ESTALE, errno.ELOOP})
 """The errors that mean a file is gone. Other errors, such as EACCES, do not show whether it exists."""
@@ -60,6 +62,8 @@ class StoreDirectory:
             and the journal exist.
         has_data_file: Whether data.mdb already existed. If so, it has been verified.
     """
+
+    _second_lock = JOURNAL
 
     def __init__(self, path: Path, server_id: str | None) -> None:
         """Create the directory if necessary, lock it, and check its contents.
@@ -133,7 +137,7 @@ class StoreDirectory:
         if self._journal_lock is not None:
             self._journal_lock.release()
         with suppress(FileNotFoundError):
-            self._journal_lock = _FileLock(self.journal_file)
+            self._journal_lock = _FileLock(self.path / self._second_lock)
             self._journal_lock.acquire()
 
     def _inspect(self, server_id: str | None) -> None:
@@ -148,6 +152,7 @@ class StoreDirectory:
             }
             self._discard_incomplete_store()
         else:
+            _check_format(self.path, identity)
             self._identity = self._check_identity(identity, server_id)
             # A killed process may have written the identity file without making its directory entry durable.
             sync_directory(self.path)
@@ -178,10 +183,8 @@ class StoreDirectory:
         """Validate ``identity`` and return it, with ``server_id`` recorded as the owner if it had none.
 
         Raises:
-            StorageError: The store format is unknown.
             ConfigError: The directory belongs to a different server ID.
         """
-        _check_format(self.path, identity)
         owner = identity.get("server_id")
         if server_id is None or owner == server_id:
             return identity
@@ -196,6 +199,32 @@ class StoreDirectory:
 
     def _write_identity(self, identity: dict[str, object]) -> None:
         write_durably(self.path / IDENTITY, json.dumps(identity, indent=1).encode() + b"\n")
+
+
+class CustomDirectory(StoreDirectory):
+    """The exclusively locked directory of a server that has a custom log store or stable store.
+
+    Attributes:
+        store_id: The ID of the stable store that the directory belongs with, or None if the directory is new.
+    """
+
+    _second_lock = IDENTITY
+
+    def _inspect(self, server_id: str | None) -> None:
+        self._identity = _read_identity(self.path) or {"format": _CUSTOM, "server_id": server_id}
+        if self._identity.get("format") != _CUSTOM or self.journal_file.exists():
+            raise ConfigError(
+                f"{self.path} holds a log and votes in the default store, which custom stores would lack. Omit "
+                "log_store and stable_store. To change stores, let the server rejoin with an empty directory"
+            )
+        self._check_identity(self._identity, server_id)
+        self.store_id = self._identity.get("store_id")
+
+    def bind(self, store_id: str) -> None:
+        """Record the ID of the stable store, which must already be durable in that store."""
+        with disk_errors(f"cannot record the identity in {self.path}"):
+            self._write_identity({**self._identity, "store_id": store_id})
+            self._lock_journal()
 
 
 class StoppedDirectory:
@@ -280,6 +309,12 @@ def _read_identity(path: Path) -> dict[str, object] | None:
 
 
 def _check_format(path: Path, identity: dict[str, object]) -> None:
+    if identity.get("format") == _CUSTOM:
+        raise ConfigError(
+            f"{path} belongs to a server that keeps its log or votes in custom stores. Start it with the same "
+            "log_store= and stable_store= as before. The pyraft command cannot open such stores; to recover from "
+            "a loss of quorum, pass them to pyraft.recover_cluster"
+        )
     if identity.get("format") not in (_WITHOUT_JOURNAL, FORMAT):
         raise StorageError(
             f"{path} has store format {identity.get('format')!r}, but this version of pyraft supports only "

@@ -306,3 +306,45 @@ def test_deploy_flips_a_symlink_deletes_the_old_release_and_rolls_back(machine, 
     assert client.call(counter.add, 1).result() == 3
     client.close()
     wait_until_gone(machine.directory)
+
+
+PARTS = """
+from pathlib import Path
+from pyraft.logstore import LMDBStore
+from pyraft.transport import InmemNetwork, InmemTransport
+
+class Store(LMDBStore):
+    def close(self):
+        super().close()
+        Path(self.directory, "closed").touch()
+
+def transport(address):
+    return InmemTransport(InmemNetwork(), address)
+
+def nothing(path):
+    pass
+"""
+
+
+def test_member_opens_and_closes_custom_parts(machine, tmp_path, monkeypatch):
+    (tmp_path / "own_parts.py").write_text(PARTS)
+    monkeypatch.syspath_prepend(tmp_path)
+    options = {
+        "members": {"n1": "bus://n1"},
+        "log_store": "own_parts:Store",
+        "stable_store": "own_parts:Store",
+        "snapshot_store": "pyraft.snapshots:FileSnapshotStore",
+        "transport": "own_parts:transport",
+    }
+    for change, text in [
+        ({"log_store": lambda path: None}, "log_store must name"),
+        ({"tls": make_tls(tmp_path, "ca")}, "tls cannot secure"),
+        ({"log_store": "own_parts:nothing"}, "returned None"),
+        ({"log_store": "os:getpid"}, "cannot load log_store='os:getpid': TypeError"),
+    ]:
+        with pytest.raises(ConfigError, match=text):
+            machine.embed(**options | change)
+    machine.embed(**options).put("a", b"1").result()
+    assert machine.embed(**options, config=CONFIG).get("a").result().value == b"1"
+    assert {path.parent.name for path in machine.directory.glob("*/closed")} == {"log_store", "stable_store"}
+    assert (machine.directory / "snapshot_store").is_dir()
