@@ -160,7 +160,8 @@ def _adopt_stores(
     store_id = claim(stable, id, directory and directory.store_id)
     guarded = GuardedLog(log, stable)
     if directory is not None and directory.store_id is None:
-        if log.first_index() > 1 and not has_snapshot and not (directory.path / STATE_FOLDER).exists():
+        is_compacted = hard_state.term > 1 and log.first_index() != 1  # Compaction may empty the log.
+        if is_compacted and not has_snapshot and not (directory.path / STATE_FOLDER).exists():
             raise lost_part_error(f"the log of {id} is compacted, but {directory.path} has no snapshot")
         directory.bind(store_id)
     return guarded

@@ -82,6 +82,14 @@ def test_wiped_directory_is_accepted_only_with_a_complete_log(tmp_path):
     assert write(tmp_path / "c", log_store=store) == 3
 
 
+def test_wiped_directory_is_rejected_if_its_snapshot_replaced_the_entire_log(tmp_path):
+    store = InmemStore()
+    write(tmp_path / "a", True, trailing=0, log_store=store)
+    assert store.last_index() == 0
+    with pytest.raises(CorruptStoreError, match="has no snapshot"):
+        open_alone(tmp_path / "b", log_store=store)
+
+
 def test_parts_of_another_server_are_rejected(tmp_path, stores):
     write(tmp_path / "a", **stores)
     with pytest.raises(ConfigError, match="store belongs to the server 'n1'"):
