@@ -1,0 +1,64 @@
+"""A log store and stable store on sqlite3, with only the required methods."""
+
+import sqlite3
+import threading
+from pathlib import Path
+
+from pyraft import Log, LogNotFoundError, LogStore, LogType, StableStore
+
+SETUP = """
+PRAGMA locking_mode = EXCLUSIVE;  -- Two servers on one file would overwrite each other's log and vote.
+PRAGMA journal_mode = WAL;
+PRAGMA synchronous = FULL;        -- A commit must survive a power failure.
+PRAGMA fullfsync = ON;            -- On macOS, fsync alone does not flush the disk's cache.
+CREATE TABLE IF NOT EXISTS log (idx INTEGER PRIMARY KEY, term, type, data, extensions, appended_at);
+CREATE TABLE IF NOT EXISTS stable (key BLOB PRIMARY KEY, value);
+"""
+
+
+class SqliteLogStore(LogStore, StableStore):
+    """Keeps the log, term and vote in the file ``path``, or in ``log.db`` if ``path`` is a directory."""
+
+    def __init__(self, path):
+        path = Path(path)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        self._lock = threading.Lock()  # Other threads read while the server's main thread writes.
+        self._db = sqlite3.connect(path / "log.db" if path.is_dir() else path, check_same_thread=False)
+        self._db.executescript(SETUP)
+
+    def _execute(self, sql, *parameters):
+        with self._lock, self._db:  # One transaction, which commits at the end of the block.
+            return self._db.execute(sql, parameters).fetchone()
+
+    def first_index(self):
+        return self._execute("SELECT min(idx) FROM log")[0] or 0
+
+    def last_index(self):
+        return self._execute("SELECT max(idx) FROM log")[0] or 0
+
+    def get_log(self, index):
+        row = self._execute("SELECT term, type, data, extensions, appended_at FROM log WHERE idx = ?", index)
+        if row is None:
+            raise LogNotFoundError(index)
+        term, kind, data, extensions, appended_at = row
+        return Log(index, term, LogType(kind), data, extensions, int(appended_at))
+
+    def store_logs(self, logs):
+        # The timestamp is stored as text, because it can exceed SQLite's 64-bit integers.
+        rows = [(e.index, e.term, e.type, e.data, e.extensions, str(e.appended_at)) for e in logs]
+        with self._lock, self._db:
+            self._db.executemany("REPLACE INTO log VALUES (?, ?, ?, ?, ?, ?)", rows)
+
+    def delete_range(self, first, last):
+        self._execute("DELETE FROM log WHERE idx BETWEEN ? AND ?", first, last)
+
+    def set(self, key, value):
+        self._execute("REPLACE INTO stable VALUES (?, ?)", key, value)
+
+    def get(self, key):
+        row = self._execute("SELECT value FROM stable WHERE key = ?", key)
+        return None if row is None else row[0]
+
+    def close(self):
+        with self._lock:
+            self._db.close()

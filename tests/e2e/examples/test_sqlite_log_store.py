@@ -1,0 +1,32 @@
+"""The example log store on sqlite3."""
+
+import importlib
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from pyraft.testing import check_log_store
+
+
+@pytest.fixture
+def open_store(monkeypatch):
+    monkeypatch.syspath_prepend(Path(__file__).parents[3] / "examples")
+    return importlib.import_module("sqlite_log_store").SqliteLogStore
+
+
+def test_store_passes_the_conformance_check(open_store, tmp_path):
+    check_log_store(open_store, tmp_path)
+    assert list(tmp_path.glob("*/killed/log.db")), "the check skipped the contract that kills a process"
+
+
+def test_reopened_file_is_locked_before_the_first_write(open_store, tmp_path):
+    path = tmp_path / "n1" / "raft.db"
+    open_store(path).close()
+    with (
+        closing(open_store(path)),
+        closing(sqlite3.connect(path, timeout=0)) as other,
+        pytest.raises(sqlite3.OperationalError, match="locked"),
+    ):
+        other.execute("SELECT * FROM log")
