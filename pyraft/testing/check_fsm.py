@@ -20,7 +20,7 @@ from typing import Any, BinaryIO, cast
 from ..errors import ConfigError
 from ..fsm import FSM, FSMSnapshot, capabilities_of, capture_digest, disk_state, has_digest
 from ..log import Log
-from .conformance.common import NotImportableError, _ContractViolation, checking, short
+from .conformance.common import NotImportableError, _ContractViolation, short
 from .conformance.fsm import (
     _DIGEST_LABEL,
     FsmFactory,
@@ -42,6 +42,7 @@ from .conformance.fsm import (
     shifted_clock_and_random,
 )
 from .conformance.on_disk import ON_DISK_CONTRACTS
+from .conformance.report import Report
 
 
 def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
@@ -65,7 +66,9 @@ def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
             command.
 
     Raises:
-        AssertionError: The state machine violates a contract. The message names and explains the contract.
+        AssertionError: The state machine violates contracts. The message names and explains each one. Fix
+            the first one first, because the later ones rely on determinism and on snapshots. A contract counts
+            as hung after 45 seconds plus half a second per command.
         ConfigError: ``factory`` or ``commands`` is invalid.
     """
     checked = _checked_commands(commands)
@@ -73,9 +76,15 @@ def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
     on_disk = () if disk_state(factory()) is None else ON_DISK_CONTRACTS
     # The on-disk contracts compare instances, so they follow those that establish determinism.
     split = CONTRACTS.index(results_do_not_change)
-    for contract in (*CONTRACTS[:split], *on_disk, *CONTRACTS[split:]):
-        with checking("state machine", contract), _FsmFixture(factory, checked) as fixture:
+
+    def run(contract: Callable[[_FsmFixture], None]) -> None:
+        with _FsmFixture(factory, checked) as fixture:
             contract(fixture)
+
+    report = Report("state machine", extra_seconds=len(checked) / 2)
+    for contract in (*CONTRACTS[:split], *on_disk, *CONTRACTS[split:]):
+        report.check(contract, run)
+    report.raise_failures()
 
 
 # Argument validation

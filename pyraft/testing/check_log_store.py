@@ -14,9 +14,10 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from ..errors import ConfigError, LogNotFoundError
-from ..log import Log, LogType
+from ..log import Log
 from ..logstore.base import LogStore, StableStore
-from .conformance.common import NotImportableError, _ContractViolation, call_in_subprocess, checking
+from .conformance.common import NotImportableError, _ContractViolation, call_in_subprocess
+from .conformance.fields import field_types, samples
 from .conformance.log_store import (
     NO_LIMIT,
     _ConcurrentReader,
@@ -36,6 +37,7 @@ from .conformance.log_store import (
     returned_entries_do_not_change,
     values_round_trip,
 )
+from .conformance.report import Report
 
 
 def check_log_store(
@@ -43,32 +45,38 @@ def check_log_store(
 ) -> None:
     """Check that a log store satisfies every contract of the ``LogStore`` interface.
 
-    If the store is also a ``StableStore``, that interface is checked too. The optional methods
-    ``is_monotonic`` and ``configuration_indexes`` are checked if the store implements them.
+    For example, ``check_log_store(lambda directory: MyStore(directory / "log.db"), tempfile.mkdtemp())``.
+
+    A store needs only the abstract methods, and must allow reads from other threads during a write. Overrides
+    of the other methods are checked too, and so is ``StableStore`` if the store implements it. If ``open_store``
+    is a top-level function or class outside ``__main__``, writes must also survive a killed subprocess.
 
     Args:
         open_store: A callable that opens the store in the given directory. The directory is empty on the
             first call, and is passed again after ``close()`` to reopen the store.
-        directory: An existing directory in which each contract creates a subdirectory.
+        directory: An existing, empty directory in which each contract creates a subdirectory.
         durable: Whether the store keeps its data after it is closed. If False, it is never reopened.
 
     Raises:
-        AssertionError: The store violates a contract. The message names and explains the contract.
+        AssertionError: The store violates contracts, or hangs in one for 45 seconds. The message names and
+            explains each contract.
         ConfigError: ``open_store`` or ``directory`` is invalid.
     """
     _check_arguments(open_store, directory)
-    for contract in CONTRACTS:
-        home = Path(directory) / contract.__name__
-        home.mkdir()
-        fixture = _LogStoreFixture(open_store, home, durable)
-        with checking("store", contract):
-            try:
-                contract(fixture)
+
+    def run(contract: Callable[[_LogStoreFixture], None]) -> None:
+        fixture = _LogStoreFixture(open_store, Path(directory) / contract.__name__, durable)
+        try:
+            contract(fixture)
+        finally:
+            with suppress(Exception):  # This is only cleanup. A separate contract checks close().
                 fixture.close()
-            except Exception:
-                with suppress(Exception):  # Report the first failure, not a later one from close().
-                    fixture.close()
-                raise
+
+    report = Report("store")
+    for contract in CONTRACTS:
+        (Path(directory) / contract.__name__).mkdir()
+        report.check(contract, run)
+    report.raise_failures()
 
 
 def _check_arguments(open_store: Any, directory: Any) -> None:
@@ -94,7 +102,8 @@ def _check_arguments(open_store: Any, directory: Any) -> None:
             raise ConfigError(
                 f"open_store={open_store!r} returned {store!r}, which is not an instance of LogStore"
             )
-        store.close()
+        with suppress(Exception):  # A contract checks close().
+            store.close()
 
 
 # LogStore contracts
@@ -110,20 +119,43 @@ def new_store_is_empty(fixture: _LogStoreFixture) -> None:
 
 
 def all_fields_round_trip(fixture: _LogStoreFixture) -> None:
-    """An entry is read back with the same index, term, type, data, extensions and appended_at.
+    """An entry is read back with all its fields intact.
 
     The leader replicates what it reads from its store, so a field lost there is lost on every server. The
     data must be bytes and the type a LogType, because pyraft and state machines rely on those types.
     """
+    entries = [*samples(Log), log(0, data=bytes(range(256)) * 4096)]
     stored = [
-        Log(1, 1, LogType.CONFIGURATION, b"\x00\xff" * 9, b"ext\x00", 1_700_000_000_123_456_789),
-        Log(2, 1, LogType.NOOP),
-        Log(3, 2**40, LogType.BARRIER, b"", b"e"),
-        Log(4, 2**40, LogType.COMMAND, bytes(range(256)) * 4096, b"", 1),
+        Log(**{name: getattr(entry, name) for name in field_types(Log)} | {"index": n, "term": 2**40 + n})
+        for n, entry in enumerate(entries, 1)
     ]
-    fixture.store.store_logs(stored[:3])
-    fixture.store.store_log(stored[3])
-    fixture.expect_log(stored, "storing four entries with all fields set")
+    fixture.store.store_logs(stored[:-1])
+    fixture.store.store_log(stored[-1])
+    fixture.expect_log(stored, "storing entries with all fields set")
+    fixture.store.replace_suffix(logs(1, 2))
+    fixture.store.replace_suffix(stored)
+    fixture.expect_log(stored, "replacing the log with entries that have all fields set")
+
+
+def commit_index_is_stored_with_entries(fixture: _LogStoreFixture) -> None:
+    """get_commit_index() never exceeds the index that was staged before the last successful write of entries.
+
+    A restarted server applies its log up to that index. A staged index may cover entries that the write is
+    about to replace, so storing it any earlier lets a crash commit the wrong ones. Returning 0 is always safe.
+    """
+    steps: list[tuple[int, Callable[[], object], int, str]] = [
+        (0, lambda: fixture.store.store_logs(logs(1, 5)), 0, "storing 1 to 5"),
+        (3, lambda: fixture.store.store_logs(logs(6, 9)), 3, "storing 6 to 9"),
+        (6, lambda: None, 3, "storing no entries"),
+        (6, lambda: fixture.store.delete_range(9, 9), 3, "only deleting an entry"),
+        (6, lambda: fixture.store.replace_suffix(logs(5, 8, term=2)), 6, "replacing 5 to 8"),
+    ]
+    for staged, write, highest, action in steps:
+        fixture.store.stage_commit_index(staged)
+        for step, when in ((write, action), (fixture.reopen, f"{action}, then reopening the store")):
+            step()
+            if (actual := fixture.store.get_commit_index()) > highest:
+                raise _ContractViolation(f"get_commit_index() is {actual} after staging {staged} and {when}")
 
 
 def writes_survive_reopening(fixture: _LogStoreFixture) -> None:
@@ -345,6 +377,7 @@ CONTRACTS: tuple[Callable[[_LogStoreFixture], None], ...] = (
     what_was_stored_survives_a_kill,
     gaps_are_rejected_or_preserved,
     configuration_indexes_match_log,
+    commit_index_is_stored_with_entries,
     concurrent_reads_are_consistent,
     close_is_idempotent,
     values_round_trip,

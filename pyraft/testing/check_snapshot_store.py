@@ -7,6 +7,7 @@ come from §7 of the Raft paper and from hashicorp/raft's SnapshotStore interfac
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -16,7 +17,9 @@ from ..configuration import Configuration, Server, Suffrage
 from ..errors import RaftError
 from ..snapshots.base import SnapshotMeta, SnapshotSink, SnapshotStore
 from ..transport.inmem import InmemNetwork, InmemTransport
-from .conformance.common import _ContractViolation, checking
+from .conformance.common import _ContractViolation
+from .conformance.fields import expect_intact, samples
+from .conformance.report import Report
 
 LARGEST = 2**64 - 1
 
@@ -34,21 +37,29 @@ def check_snapshot_store(
 ) -> None:
     """Check that a snapshot store satisfies every contract of the ``SnapshotStore`` interface.
 
+    For example, ``check_snapshot_store(MyStore, tempfile.mkdtemp())``. The store may keep any number of older
+    snapshots besides the newest.
+
     Args:
         open_store: A callable that opens the store in the given directory. The directory is empty on the
             first call, and is passed again without closing anything, to simulate a crash.
-        directory: An existing directory in which each contract creates a subdirectory. The checks write about
-            30 MB.
+        directory: An existing, empty directory in which each contract creates a subdirectory. The checks write
+            about 30 MB.
         durable: Whether the store keeps its data after the process exits. If False, it is never reopened.
 
     Raises:
-        AssertionError: The store violates a contract. The message names and explains the contract.
+        AssertionError: The store violates contracts, or hangs in one for 45 seconds. The message names and
+            explains each contract.
     """
+
+    def run(contract: Callable[[_SnapshotStoreFixture], None]) -> None:
+        contract(_SnapshotStoreFixture(open_store, Path(directory) / contract.__name__, durable))
+
+    report = Report("store")
     for contract in CONTRACTS:
-        home = Path(directory) / contract.__name__
-        home.mkdir()
-        with checking("store", contract):
-            contract(_SnapshotStoreFixture(open_store, home, durable))
+        (Path(directory) / contract.__name__).mkdir()
+        report.check(contract, run)
+    report.raise_failures()
 
 
 class _SnapshotStoreFixture:
@@ -160,24 +171,28 @@ def ties_are_listed_newest_first(fixture: _SnapshotStoreFixture) -> None:
 
 
 def all_fields_round_trip(fixture: _SnapshotStoreFixture) -> None:
-    """The index, term, configuration, configuration index, size and version are read back unchanged.
+    """Every field of SnapshotMeta is read back unchanged, except that a store may leave lineage empty.
 
     After the log is compacted, the snapshot is the only record of the cluster's membership (Raft paper, §7).
     """
-    for term, index, members, members_index in (
-        (1, 1, MEMBERS, 1),
-        (2, 2**32 + 1, Configuration(), 0),
-        (LARGEST, LARGEST, MEMBERS, LARGEST - 1),
-    ):
-        sink = fixture.store.create(1, index, term, members, members_index, fixture.transport)
-        sink.write(state(index, term))
+    empty = SnapshotMeta("", 2**32 + 1, 2, Configuration(), 0, 9)
+    largest = SnapshotMeta("", LARGEST, LARGEST, MEMBERS, LARGEST - 1, 9)
+    derived = samples(SnapshotMeta, size=9, version=1, configuration_index=2**40)
+    for sent in sorted([empty, *derived, largest], key=lambda meta: meta.term):
+        sink = fixture.store.create(
+            1, sent.index, sent.term, sent.configuration, sent.configuration_index, fixture.transport
+        )
+        for name in SnapshotSink.__annotations__:  # The fields that create() does not take.
+            setattr(sink, name, getattr(sent, name))
+        sink.write(bytes(sent.size))
         sink.close()
-        expected = SnapshotMeta(sink.id, index, term, members, members_index, len(state(index, term)), 1)
         for _ in range(2):
-            _expect(fixture.store.list()[0], expected, "list()[0]")
-            meta, reader = fixture.store.open(sink.id)
+            opened, reader = fixture.store.open(sink.id)
             reader.close()
-            _expect(meta, expected, "the metadata returned by open()")
+            for meta, source in ((fixture.store.list()[0], "list()[0]"), (opened, "open()")):
+                expect_intact(
+                    meta, replace(sent, id=sink.id, lineage=sent.lineage if meta.lineage else b""), source
+                )
             fixture.reopen()
 
 

@@ -10,35 +10,27 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, get_args
 
 from ..configuration import Server
 from ..errors import ConfigError, RaftError, TransportError
-from ..log import Log, LogType
+from ..log import Log
 from ..messages import (
     AppendEntriesRequest,
     AppendEntriesResponse,
     AskRequest,
-    AskResponse,
-    ReadIndexRequest,
-    ReadIndexResponse,
     Request,
-    RequestPreVoteRequest,
-    RequestPreVoteResponse,
     RequestVoteRequest,
     RequestVoteResponse,
     Response,
-    StandingRequest,
-    StandingResponse,
-    TimeoutNowRequest,
-    TimeoutNowResponse,
 )
 from ..transport.base import Transport
+from .conformance.fields import differences, expect_intact, samples
+from .conformance.report import Report
 from .conformance.transport import (
     SNAPSHOT_CONTRACTS,
-    _BackgroundCall,
     close_fails_pending_calls,
     close_fails_pipelines,
     close_stops_all_threads,
@@ -51,7 +43,9 @@ from .conformance.transport_pair import (
     _EVENT_TIMEOUT,
     _SHORT_TIMEOUT,
     MakePair,
+    _BackgroundCall,
     _call_with_timeout,
+    _close_all,
     _entries,
     _eventually,
     _expect_transport_error,
@@ -64,36 +58,39 @@ from .conformance.transport_pair import (
 def check_transport(make_pair: MakePair) -> None:
     """Check that a transport satisfies every contract of the ``Transport`` interface.
 
-    The snapshot contracts are skipped unless the transport overrides ``install_snapshot``.
+    For example, ``check_transport(lambda: (MyTransport("127.0.0.1:0"), MyTransport("127.0.0.1:0")))``.
+
+    Every field of every message must arrive intact. The contracts also cover timeouts, errors, ordering,
+    messages of 3 MiB, and threads: none may start before ``serve`` or outlive ``close``. Snapshots are skipped
+    unless the transport overrides ``install_snapshot``, and ``AskRequest`` unless it sets ``carries_questions``.
 
     Args:
-        make_pair: A callable that returns two new transports that can reach each other and are not serving
-            yet. It is called for each contract, and the checks close the transports.
+        make_pair: A callable that returns two new transports that are not serving yet. Each must already know
+            the ``local_address`` at which the other can reach it. It is called for each contract, and the
+            checks close the transports.
 
     Raises:
-        AssertionError: The transport violates a contract. A note on the exception quotes the contract.
+        AssertionError: The transport violates contracts, or hangs. The message names and explains each
+            contract, and a note on the exception quotes it.
         ConfigError: ``make_pair`` does not return two distinct transports.
     """
-    _check_arguments(make_pair)
-    for contract in CONTRACTS:
-        pair = _Pair(make_pair)
-        if contract in SNAPSHOT_CONTRACTS and not pair.sends_snapshots:
-            pair.close()
-            continue
-        try:
+    close_timeout = _close_all(_checked_pair(make_pair), _EVENT_TIMEOUT)
+    report = Report("transport")
+    opened: list[_Pair] = []
+
+    def run(contract: Callable[[_Pair], None]) -> None:
+        opened.append(pair := _Pair(make_pair))
+        if pair.sends_snapshots or contract not in SNAPSHOT_CONTRACTS:
             contract(pair)
-        except AssertionError as failure:
-            failure.add_note(f"violated contract: {contract.__doc__}")
-            raise
-        except Exception as error:
-            unexpected = AssertionError(f"expected success or a TransportError, got {error!r}")
-            unexpected.add_note(f"violated contract: {contract.__doc__}")
-            raise unexpected from error
-        finally:
-            pair.close()
+
+    for contract in CONTRACTS:
+        report.check(contract, run)
+        while opened:  # Even if the contract hangs, because the next pair may use the same addresses.
+            close_timeout = opened.pop().close(close_timeout)
+    report.raise_failures(*(f"violated contract: {contract.__doc__}" for contract in report.failures))
 
 
-def _check_arguments(make_pair: Any) -> None:
+def _checked_pair(make_pair: Any) -> Sequence[Transport]:
     if not callable(make_pair):
         raise ConfigError(
             f"make_pair={make_pair!r} is not callable; pass a function that returns two transports"
@@ -108,18 +105,24 @@ def _check_arguments(make_pair: Any) -> None:
         raise ConfigError(f"make_pair={make_pair!r} returned {pair!r}, which is not a pair of transports")
     if pair[0] is pair[1]:
         raise ConfigError(f"make_pair={make_pair!r} returned the same transport twice; it must create two")
-    for transport in pair:
-        with suppress(Exception, AssertionError):  # Separate contracts check close().
-            _call_with_timeout(transport.close)
+    return pair
 
 
-def _entries_of_every_kind() -> list[Log]:
-    return [
-        Log(4, 2, LogType.COMMAND, b"set x", b"trace", 1_700_000_000_123_456_789),
-        Log(5, 3, LogType.NOOP),
-        Log(6, 3, LogType.BARRIER),
-        Log(2**63, 2**63, LogType.CONFIGURATION, bytes(range(256))),
-    ]
+def _expect_fields_intact(
+    pair: _Pair, handler: _Handler, kinds: list[Any], call: Callable[[Any], object]
+) -> None:
+    """Send heartbeats and sample requests of ``kinds`` with ``call``, and report each class that is damaged."""
+    heartbeats = samples(
+        AppendEntriesRequest, prev_log_entry=0, prev_log_term=0, entries=(), leader_commit_index=0
+    )
+    findings: dict[type, str] = {}
+    for requests in (*map(samples, kinds), heartbeats):
+        for request, response in pair.exchanges(requests):
+            handler.respond = lambda _, response=response: response  # type: ignore[misc]
+            for actual, sent in ((call(request), response), (handler.next(f"{request}").request, request)):
+                if found := differences(actual, sent):
+                    findings.setdefault(type(sent), found)
+    assert not findings, "; ".join(findings.values())
 
 
 # Contracts
@@ -141,46 +144,8 @@ def addresses_are_unique(pair: _Pair) -> None:
 
 def messages_arrive_intact(pair: _Pair) -> None:
     """Requests and responses of every type arrive with all their fields intact."""
-    entries = _entries_of_every_kind()
-    header, reply = pair.header, pair.reply_header
-    exchanges: list[tuple[Request, Response]] = [
-        (
-            AppendEntriesRequest(header, 7, 3, 2, entries, 3),
-            AppendEntriesResponse(reply, 8, 3, False, True),
-        ),
-        (AppendEntriesRequest(header, 7), AppendEntriesResponse(reply, 7, 3, True, False)),
-        (RequestVoteRequest(header, 7, 6, 3, True), RequestVoteResponse(reply, 7, True)),
-        (RequestVoteRequest(header, 7, 6, 3), RequestVoteResponse(reply, 7, False)),
-        (RequestPreVoteRequest(header, 8, 6, 3), RequestPreVoteResponse(reply, 7, True)),
-        (TimeoutNowRequest(header), TimeoutNowResponse(reply)),
-        (TimeoutNowRequest(header, 7), TimeoutNowResponse(reply)),
-        (StandingRequest(header), StandingResponse(reply, 7, 6)),
-        (ReadIndexRequest(header), ReadIndexResponse(reply, 7, 6)),
-    ]
-    if pair.a.carries_questions:
-        exchanges += [
-            (AskRequest(header, "b", bytes(range(256)) * 99), AskResponse(reply, b"\x00answer\xff")),
-            (AskRequest(header, "b"), AskResponse(reply, refusal="no handler is registered")),
-        ]
-    responses = [response for _, response in exchanges]
-    handler = pair.serve(lambda request: responses.pop(0))
-    for request, response in exchanges:
-        actual = _call_with_timeout(lambda request=request: pair.a.call(pair.peer, request, _EVENT_TIMEOUT))  # type: ignore[misc]
-        assert actual == response, f"the response {response} arrived as {actual}"
-        received = handler.next(f"{request}").request
-        assert _same(received, request), f"the request {request} arrived as {received}"
-
-
-def _same(received: Request, sent: Request) -> bool:
-    if isinstance(received, AppendEntriesRequest) and isinstance(sent, AppendEntriesRequest):
-        return (
-            list(received.entries) == list(sent.entries)
-            and [log.encoded for log in received.entries] == [log.encoded for log in sent.entries]
-            and (received.header, received.term, received.prev_log_entry, received.prev_log_term)
-            == (sent.header, sent.term, sent.prev_log_entry, sent.prev_log_term)
-            and received.leader_commit_index == sent.leader_commit_index
-        )
-    return received == sent
+    kinds = [kind for kind in get_args(Request) if kind is not AskRequest or pair.a.carries_questions]
+    _expect_fields_intact(pair, pair.serve(None), kinds, pair.call)
 
 
 def both_ends_serve_and_call(pair: _Pair) -> None:
@@ -198,7 +163,7 @@ def both_ends_serve_and_call(pair: _Pair) -> None:
 def size_bytes_includes_entries(pair: _Pair) -> None:
     """IncomingRpc.size_bytes is at least the total size of the commands, because it is used to bound queues."""
     handler = pair.serve(pair.appended)
-    _call_with_timeout(lambda: pair.a.call(pair.peer, pair.append(1, _entries(100, 1000)), _EVENT_TIMEOUT))
+    pair.call(pair.append(1, _entries(100, 1000)))
     size = handler.next("the request").size_bytes
     assert size >= 100_000, f"100 commands of 1000 bytes have size_bytes={size}"
 
@@ -238,9 +203,7 @@ def pending_requests_do_not_block_others(pair: _Pair) -> None:
         lambda: len(calls) == 4, "pending requests prevented other requests from reaching the handler"
     )
     assert pair.vote() == pair.granted()
-    heartbeat = AppendEntriesRequest(pair.header, 7)
-    replied = _call_with_timeout(lambda: pair.a.call(pair.peer, heartbeat, _EVENT_TIMEOUT))
-    assert replied == AppendEntriesResponse(pair.reply_header, 7)
+    assert pair.call(AppendEntriesRequest(pair.header, 7)) == AppendEntriesResponse(pair.reply_header, 7)
     pair.b.close()
     for call in waiting:
         _expect_transport_error(call.result, "a call whose peer closed")
@@ -298,17 +261,20 @@ def unreachable_peer_error_includes_address(pair: _Pair) -> None:
 
 
 def large_messages_are_delivered(pair: _Pair) -> None:
-    """Both calls and pipelines can carry a 3 MiB entry and a request with 4096 entries."""
+    """Both calls and pipelines can carry a 3 MiB entry, a request with 4096 entries, and 64-bit indexes."""
     handler = pair.serve(pair.appended)
     stream = _RecordedPipeline(pair)
-    for entries in (_entries(1, 3 * 1024 * 1024), _entries(4096)):
+    for entries in (
+        _entries(1, 3 * 1024 * 1024),
+        _entries(4096),
+        [Log(2**63, 2**63, data=bytes(range(256)))],
+    ):
         request = pair.append(1, entries)
-        _call_with_timeout(lambda request=request: pair.a.call(pair.peer, request, _EVENT_TIMEOUT))  # type: ignore[misc]
+        pair.call(request)
         stream.send(request)
         assert isinstance(stream.next("the response"), AppendEntriesResponse)
         for _ in range(2):
-            received = handler.next("the request").request
-            assert _same(received, request), "the received entries differ from those sent"
+            expect_intact(handler.next("the request").request, request, "a large request")
 
 
 def pipeline_preserves_order(pair: _Pair) -> None:
@@ -333,26 +299,14 @@ def pipeline_preserves_all_fields(pair: _Pair) -> None:
     A follower stores the bytes that it receives, so a field that the pipeline drops is lost on every
     follower.
     """
-    entries = _entries_of_every_kind()
-    requests = [
-        AppendEntriesRequest(pair.header, 7, 3, 2, entries, 3),
-        AppendEntriesRequest(pair.header, 8, 6, 3, (), 4),
-        AppendEntriesRequest(pair.header, 9, 6, 3, entries[:1], 6),
-    ]
-    responses = [
-        AppendEntriesResponse(pair.reply_header, 7, 6, True, False),
-        AppendEntriesResponse(pair.reply_header, 8, 5, False, True),
-        AppendEntriesResponse(pair.reply_header, 2**40, 2**41, False, False),
-    ]
-    unsent = list(responses)
-    handler = pair.serve(lambda request: unsent.pop(0))
+    handler = pair.serve(None)
     stream = _RecordedPipeline(pair)
-    for request, response in zip(requests, responses, strict=True):
+
+    def call(request: AppendEntriesRequest) -> object:
         stream.send(request)
-        actual = stream.next(f"the response to {request}")
-        assert actual == response, f"the response {response} arrived as {actual}"
-        received = handler.next(f"{request}").request
-        assert _same(received, request), f"the request {request} arrived as {received}"
+        return stream.next(f"the response to {request}")
+
+    _expect_fields_intact(pair, handler, [AppendEntriesRequest], call)
 
 
 def pipeline_send_does_not_block(pair: _Pair) -> None:

@@ -1,7 +1,6 @@
 """Helpers shared by the conformance suites.
 
-``checking`` reports a contract violation, and ``captured_bytes`` serializes a state machine's snapshot
-without a snapshot store.
+``captured_bytes`` serializes a state machine's snapshot without a snapshot store.
 
 ``call_in_subprocess`` runs user code in a separate process, which can have a different environment and can
 exit abruptly. That code must be importable: a top-level function or class in a module other than
@@ -19,8 +18,8 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Mapping, Set
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping, Set
+from contextlib import suppress
 from enum import Enum
 from functools import reduce
 from pathlib import Path
@@ -41,19 +40,6 @@ _MAX_DEPTH = 60
 
 class _ContractViolation(Exception):
     """Raised when an implementation violates a contract. The message describes the observed behavior."""
-
-
-@contextmanager
-def checking(subject: str, contract: Callable[..., None]) -> Iterator[None]:
-    """Convert any exception in the block into an AssertionError that names and quotes ``contract``."""
-    try:
-        yield
-    except Exception as error:
-        finding = str(error) if isinstance(error, _ContractViolation) else f"unexpected exception {error!r}"
-        reason = " ".join((contract.__doc__ or "").split())
-        raise AssertionError(
-            f"the {subject} violates the contract {contract.__name__}: {finding}. Contract: {reason}"
-        ) from error
 
 
 class MemorySink(SnapshotSink):

@@ -16,7 +16,8 @@ from ...errors import LogNotFoundError
 from ...log import Log, LogType
 from ...logstore.base import LogStore, StableStore
 from ...runtime.overrides import find_override
-from .common import _ContractViolation
+from .common import _ContractViolation, short
+from .fields import expect_intact
 
 NO_LIMIT = 1 << 40
 
@@ -95,7 +96,11 @@ class _ConcurrentReader(threading.Thread):
 
 def _expect(actual: object, expected: object, description: str) -> None:
     if actual != expected:
-        raise _ContractViolation(f"{description}: expected {_short(expected)}, got {_short(actual)}")
+        if isinstance(expected, Log | list):
+            expect_intact(actual, expected, description)
+        raise _ContractViolation(
+            f"{description}: expected {short(repr(expected))}, got {short(repr(actual))}"
+        )
     if isinstance(expected, bytes | int) and not isinstance(actual, type(expected)):
         raise _ContractViolation(
             f"{description}: expected type {type(expected).__name__}, got {type(actual).__name__}"
@@ -115,13 +120,6 @@ def _expect_types(entry: Log, description: str) -> None:
             )
 
 
-def _short(value: object) -> str:
-    text = repr(value)
-    if isinstance(value, Log):
-        text = f"{value} data={value.data!r} extensions={value.extensions!r} at {value.appended_at}"
-    return text if len(text) <= 200 else text[:200] + "…"
-
-
 def _expect_log(store: LogStore, expected: list[Log], after: str) -> None:
     ends = (expected[0].index, expected[-1].index) if expected else (0, 0)
     _expect((store.first_index(), store.last_index()), ends, f"(first_index(), last_index()) after {after}")
@@ -139,9 +137,7 @@ def _expect_missing(store: LogStore, indexes: Iterable[int]) -> None:
         except LogNotFoundError as error:
             _expect(error.index, max(index, 0), "LogNotFoundError.index")
             continue
-        raise _ContractViolation(
-            f"get_log({index}) returned {_short(entry)} instead of raising LogNotFoundError"
-        )
+        raise _ContractViolation(f"get_log({index}) returned {entry!r} instead of raising LogNotFoundError")
 
 
 def get_logs_respects_limits(fixture: _LogStoreFixture) -> None:

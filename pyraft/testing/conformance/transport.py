@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from queue import Empty, SimpleQueue
-from typing import BinaryIO, Generic, cast
+from typing import BinaryIO, cast
 
 from ...configuration import Configuration, Server, Suffrage
 from ...errors import RaftError, TransportError
@@ -19,10 +19,11 @@ from ...messages import (
     RequestVoteRequest,
 )
 from ...transport.base import SnapshotSource
+from .fields import expect_intact, samples
 from .transport_pair import (
     _EVENT_TIMEOUT,
     _SHORT_TIMEOUT,
-    T,
+    _BackgroundCall,
     _call_with_timeout,
     _entries,
     _eventually,
@@ -31,7 +32,6 @@ from .transport_pair import (
     _Pair,
     _pattern,
     _PatternSource,
-    _raise,
     _RecordedPipeline,
 )
 
@@ -121,13 +121,27 @@ def snapshot_arrives_intact(pair: _Pair) -> None:
         received = _SnapshotReceiver(handler, _installed(pair), max_bytes)
         sending = _BackgroundInstall(pair, size)
         request, data = received.result()
-        assert request == sending.request, f"the request {sending.request} arrived as {request}"
+        expect_intact(request, sending.request, "the request")
         assert isinstance(data, bytes), f"reading a snapshot of {size} bytes failed with {data!r}"
         assert data == _pattern(0, size), (
             f"the snapshot data differs: sent {size} bytes, received {len(data)} bytes"
         )
-        response = sending.result()
-        assert response == _installed(pair), f"the response {_installed(pair)} arrived as {response}"
+        expect_intact(sending.result(), _installed(pair), "the response")
+
+
+def snapshot_preserves_all_fields(pair: _Pair) -> None:
+    """The request and the response of install_snapshot() arrive with all their fields intact."""
+    handler = pair.serve(None)
+    requests = samples(InstallSnapshotRequest, size=100, snapshot_version=1)
+    # Version 0 has only the addresses of the voters, as of the snapshot's index.
+    voters = Configuration.of_voters({"a:1": "a:1"})
+    requests.append(InstallSnapshotRequest(pair.header, 7, 42, 6, voters, 42, 100, 0))
+    for request, response in pair.exchanges(requests):
+        received = _SnapshotReceiver(handler, response)
+        source = cast("BinaryIO", _PatternSource(100))
+        actual = pair.a.install_snapshot(pair.peer, request, source, _EVENT_TIMEOUT, lambda: False)
+        expect_intact(received.result()[0], request, "the request")
+        expect_intact(actual, response, "the response")
 
 
 def snapshot_error_reaches_sender(pair: _Pair) -> None:
@@ -137,7 +151,11 @@ def snapshot_error_reaches_sender(pair: _Pair) -> None:
     for size in (100, _ENDLESS):
         error = _BackgroundInstall(pair, size).expect_error("that was rejected")
         assert "boom 42" in str(error), f"the handler's error message is missing from: {error}"
-    handler.on_snapshot = lambda request, source: _raise(RaftError(f"boom {len(source.read(100))}"))
+
+    def reject(request: InstallSnapshotRequest, source: SnapshotSource) -> InstallSnapshotResponse:
+        raise RaftError(f"boom {len(source.read(100))}")
+
+    handler.on_snapshot = reject
     error = _BackgroundInstall(pair, _ENDLESS).expect_error("that was rejected mid-stream")
     assert "boom 100" in str(error), f"the handler's error message is missing from: {error}"
 
@@ -200,7 +218,7 @@ def snapshot_does_not_block_other_requests(pair: _Pair) -> None:
     sending = _BackgroundInstall(pair, _ENDLESS)
     assert received.started.wait(_EVENT_TIMEOUT), "the snapshot never reached the peer's handler"
     for request in (AppendEntriesRequest(pair.header, 7), pair.append(1, _entries(1))):
-        response = _call_with_timeout(lambda request=request: pair.a.call(pair.peer, request, _EVENT_TIMEOUT))  # type: ignore[misc]
+        response = pair.call(request)
         assert response == pair.appended(request)
     assert pair.vote() == pair.granted()
     sending.canceled = True
@@ -250,32 +268,9 @@ def sender_close_aborts_snapshots(pair: _Pair) -> None:
     received.expect_broken("after the sender closed")
 
 
-class _BackgroundCall(Generic[T]):
-    """A function call that runs on a background thread."""
-
-    def __init__(self, function: Callable[[], T]) -> None:
-        self._done: SimpleQueue[T | BaseException] = SimpleQueue()
-        self._function = function
-        threading.Thread(target=self._run, daemon=True, name="check-transport").start()
-
-    def _run(self) -> None:
-        try:
-            self._done.put(self._function())
-        except BaseException as error:
-            self._done.put(error)
-
-    def result(self) -> T:
-        try:
-            outcome = self._done.get(timeout=_EVENT_TIMEOUT)
-        except Empty:
-            raise AssertionError(f"a call was still blocked after {_EVENT_TIMEOUT:g} s") from None
-        if isinstance(outcome, BaseException):
-            raise outcome
-        return outcome
-
-
 SNAPSHOT_CONTRACTS: tuple[Callable[[_Pair], None], ...] = (
     snapshot_arrives_intact,
+    snapshot_preserves_all_fields,
     snapshot_error_reaches_sender,
     early_response_stops_snapshot,
     source_failure_aborts_snapshot,

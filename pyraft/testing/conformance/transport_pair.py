@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from io import RawIOBase
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
 
+from ... import messages
 from ...configuration import Server
 from ...errors import RaftError, TransportError
 from ...log import Log, LogType
@@ -25,6 +27,7 @@ from ...messages import (
     RpcHeader,
 )
 from ...transport.base import AppendPipeline, IncomingRpc, SnapshotSource, Transport
+from .fields import samples
 
 MakePair = Callable[[], tuple[Transport, Transport]]
 _OnSnapshot = Callable[[InstallSnapshotRequest, SnapshotSource], InstallSnapshotResponse | RaftError]
@@ -42,12 +45,12 @@ class _Handler:
     """
 
     def __init__(self, respond: Callable[[Request], Response | RaftError | None] | None) -> None:
-        self._respond = respond
+        self.respond = respond
         self.received: SimpleQueue[IncomingRpc] = SimpleQueue()
         self.on_snapshot: _OnSnapshot = lambda request, source: TransportError("unexpected snapshot")
 
     def receive(self, rpc: IncomingRpc) -> None:
-        response = None if self._respond is None else self._respond(rpc.request)
+        response = None if self.respond is None else self.respond(rpc.request)
         if response is not None:
             rpc.respond(response)
         self.received.put(rpc)
@@ -83,6 +86,20 @@ class _Pair:
         self.a.serve(_Handler(None))
         return handler
 
+    def exchanges(self, requests: list[Any]) -> Iterator[tuple[Any, Any]]:
+        """Pair ``requests`` of one class with sample responses and headers, using each at least once."""
+        responses = samples(
+            getattr(messages, type(requests[0]).__name__.removesuffix("Request") + "Response")
+        )
+        headers = [samples(RpcHeader, h.id, id=h.id, addr=h.addr) for h in (self.header, self.reply_header)]
+        columns = (requests, responses, *headers)
+        for row in range(max(map(len, columns))):
+            request, response, header, reply_header = (column[row % len(column)] for column in columns)
+            yield replace(request, header=header), replace(response, header=reply_header)
+
+    def call(self, request: Request) -> Response:
+        return _call_with_timeout(lambda: self.a.call(self.peer, request, _EVENT_TIMEOUT))
+
     def vote(self, timeout: float = _EVENT_TIMEOUT, term: int = 7) -> Response:
         return _call_with_timeout(lambda: self.a.call(self.peer, self.vote_request(term), timeout), timeout)
 
@@ -103,13 +120,20 @@ class _Pair:
         new = set(threading.enumerate()) - self.threads_before
         return sorted(thread.name for thread in new if thread.name != "check-transport")
 
-    def close(self) -> None:
+    def close(self, timeout: float) -> float:
         for source in self.sources:  # Stop any transport that would otherwise keep sending after the check.
             source.end()
-        for transport in (self.a, self.b):
-            # This is only cleanup. Separate contracts check close().
-            with suppress(Exception, AssertionError):
-                _call_with_timeout(transport.close)
+        return _close_all((self.a, self.b), timeout)
+
+
+def _close_all(transports: Sequence[Transport], timeout: float) -> float:
+    """Close ``transports``, and return the timeout for the next ones, which is short once close() has hung."""
+    for transport in transports:
+        call = _BackgroundCall(transport.close)
+        with suppress(Exception):  # This is only cleanup. Separate contracts check close().
+            call.result(timeout)
+        timeout = _SHORT_TIMEOUT if call.timed_out else timeout
+    return timeout
 
 
 class _RecordedPipeline:
@@ -141,28 +165,35 @@ class _RecordedPipeline:
             )
 
 
+class _BackgroundCall(Generic[T]):
+    """A function call that runs on a background thread."""
+
+    def __init__(self, function: Callable[[], T]) -> None:
+        self._done: SimpleQueue[tuple[T] | BaseException] = SimpleQueue()
+        self.timed_out = False
+        threading.Thread(target=self._run, args=(function,), daemon=True, name="check-transport").start()
+
+    def _run(self, function: Callable[[], T]) -> None:
+        try:
+            self._done.put((function(),))
+        except BaseException as error:
+            self._done.put(error)
+
+    def result(self, timeout: float | None = None) -> T:
+        timeout = timeout or _EVENT_TIMEOUT
+        try:
+            outcome = self._done.get(timeout=timeout)
+        except Empty:
+            self.timed_out = True
+            raise AssertionError(f"a call did not return within {timeout:g} s") from None
+        if isinstance(outcome, BaseException):
+            raise outcome
+        return outcome[0]
+
+
 def _call_with_timeout(function: Callable[[], T], timeout: float = 0.0) -> T:
     """Call ``function`` on another thread and return its result. Raise AssertionError if it hangs."""
-    outcome: SimpleQueue[Callable[[], T]] = SimpleQueue()
-
-    def run() -> None:
-        try:
-            result = function()
-        except BaseException as error:
-            caught = error
-            outcome.put(lambda: _raise(caught))
-        else:
-            outcome.put(lambda: result)
-
-    threading.Thread(target=run, daemon=True, name="check-transport").start()
-    try:
-        return outcome.get(timeout=timeout + _EVENT_TIMEOUT)()
-    except Empty:
-        raise AssertionError(f"a call did not return within {timeout + _EVENT_TIMEOUT:g} s") from None
-
-
-def _raise(error: BaseException) -> Any:
-    raise error
+    return _BackgroundCall(function).result(timeout + _EVENT_TIMEOUT)
 
 
 def _expect_transport_error(function: Callable[[], object], when: str) -> TransportError:

@@ -213,6 +213,7 @@ def test_transport_without_snapshot_support_passes(monkeypatch, pair):
 
 
 def test_every_snapshot_contract_is_violated_by_a_broken_transport():
-    assert set(BROKEN.values()) | {transport_snapshots.sender_close_aborts_snapshots} == set(
-        transport_snapshots.SNAPSHOT_CONTRACTS
-    )
+    assert set(BROKEN.values()) | {
+        transport_snapshots.sender_close_aborts_snapshots,
+        transport_snapshots.snapshot_preserves_all_fields,
+    } == set(transport_snapshots.SNAPSHOT_CONTRACTS)

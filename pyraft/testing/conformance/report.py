@@ -1,0 +1,61 @@
+"""Runs the contracts of a conformance suite, and reports all their failures together."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+from .common import _ContractViolation
+from .transport_pair import _BackgroundCall
+
+_TIME_LIMIT = 45.0  # Seconds for one contract.
+_SHORTEST_LIMIT = 1.0
+_SLOW_FAILURE = 9.0  # Seconds. A contract that waits in vain for an event takes longer than this to fail.
+
+
+class Report:
+    """The outcome of the contracts checked so far.
+
+    One defect can hang every contract, so each slow failure shortens the time limit. A contract that exceeds a
+    shortened limit may only be slow, and is reported as undecided.
+    """
+
+    def __init__(self, subject: str, extra_seconds: float = 0.0) -> None:
+        self._subject = subject
+        self._limit = self._full_limit = _TIME_LIMIT + extra_seconds
+        self._undecided: list[str] = []
+        self.failures: dict[Callable[..., None], Exception] = {}
+
+    def check(self, contract: Callable[..., None], run: Callable[[Any], None]) -> None:
+        """Call ``run(contract)`` on another thread, which is abandoned if it hangs, and record any failure."""
+        started = time.monotonic()
+        call = _BackgroundCall(lambda: run(contract))
+        try:
+            call.result(self._limit)
+        except Exception as error:
+            if call.timed_out and self._limit < self._full_limit:
+                self._undecided.append(contract.__name__)
+            else:
+                self.failures[contract] = error
+            if call.timed_out or time.monotonic() - started > _SLOW_FAILURE:
+                self._limit = max(self._limit / 3, _SHORTEST_LIMIT)
+
+    def raise_failures(self, *notes: str) -> None:
+        """Raise one AssertionError that names and quotes each violated contract, if there is any."""
+        lines = []
+        for contract, error in self.failures.items():
+            is_finding = isinstance(error, _ContractViolation | AssertionError) and str(error)
+            finding = str(error) if is_finding else f"unexpected exception {error!r}"
+            reason = " ".join((contract.__doc__ or "").split())
+            lines.append(
+                f"the {self._subject} violates the contract {contract.__name__}: {finding}. Contract: {reason}"
+            )
+        if self._undecided:
+            lines.append(
+                f"undecided, because earlier hangs left too little time: {', '.join(self._undecided)}"
+            )
+        if lines:
+            failure = AssertionError("\n\n".join(lines))
+            failure.__notes__ = list(notes)
+            raise failure from next(iter(self.failures.values()))
