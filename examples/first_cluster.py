@@ -36,6 +36,6 @@ with Raft.open(
     print("leader:", raft.wait_for_leader().id, flush=True)
     for line in sys.stdin:  # one number per line, until Ctrl-D
         try:
-            print("counter:", raft.apply(line.encode(), timeout=10).result(), flush=True)
+            print("counter:", raft.apply(line.encode(), timeout=30, forward=True).result(), flush=True)
         except Exception as error:
             print(error, flush=True)

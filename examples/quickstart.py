@@ -26,5 +26,5 @@ with TemporaryDirectory() as data, ExitStack() as stack:
     for name, address in members.items():
         raft = Raft.open(f"{data}/{name}", id=name, address=address, fsm=Counter(), bootstrap=members)
         servers[name] = stack.enter_context(raft)
-    leader = servers[servers["n1"].wait_for_leader(timeout=30).id]
-    print("counter:", leader.apply(b"5").result(timeout=10))  # Returns once a quorum has it on disk.
+    future = servers["n2"].apply(b"5", timeout=30, forward=True)  # Works on any server.
+    print("counter:", future.result())  # Returns once a quorum has the command on disk.

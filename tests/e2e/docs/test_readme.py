@@ -14,7 +14,7 @@ from tests.support.ports import free_addresses, free_ports
 from tests.support.project import PROJECT
 
 README = (PROJECT / "README.md").read_text(encoding="utf-8")
-PROGRAM, CLIENT_PROGRAM, EMBED_PROGRAM = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+PROGRAM, PARTS_PROGRAM, CLIENT_PROGRAM, EMBED_PROGRAM = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 TUTORIAL = (PROJECT / "docs" / "tutorial" / "1-replicated-counter.md").read_text(encoding="utf-8")
 QUICKSTART = PROJECT / "examples" / "quickstart.py"
 EXAMPLE = PROJECT / "examples" / "first_cluster.py"
@@ -61,6 +61,13 @@ def test_the_quickstart_prints_the_output_shown_in_the_readme(tmp_path):
 
     assert run_program(program, tmp_path) == "counter: 5\n"
     assert 'python examples/quickstart.py      # prints "counter: 5"' in README
+
+
+def test_the_example_with_custom_parts_starts_twice(tmp_path):
+    program = f"import sys; sys.path.append({str(EXAMPLE.parent)!r})\n" + PROGRAM.partition("members =")[0]
+    program += PARTS_PROGRAM.replace("127.0.0.1:7211", free_addresses(1)[0])
+
+    assert [run_program(program, tmp_path) for _ in range(2)] == ["counter: 1\n", "counter: 2\n"]
 
 
 def test_the_client_example_runs_against_a_server(tmp_path):
@@ -123,26 +130,17 @@ def test_example_survives_a_killed_leader_that_rejoins_with_an_empty_disk(tmp_pa
     servers = {id: Terminal(program, id) for id in ("n1", "n2", "n3")}
     try:
         eventually(lambda: all(server.lines() for server in servers.values()), "all report a leader")
-        responses = {}
+        assert [server.enter(5) for server in servers.values()] == [f"counter: {n}" for n in (5, 10, 15)]
 
-        def try_add(number):
-            """Send ``number`` to every running server. Return the ID of the one that applied it, or None."""
-            responses.update({id: server.enter(number) for id, server in servers.items()})
-            return next((id for id, response in responses.items() if response.startswith("counter: ")), None)
-
-        leader = eventually(lambda: try_add(5), "the leader applies the command")
-        assert responses[leader] == "counter: 5"
-        assert any(" is not the leader: send the command to " in response for response in responses.values())
-
+        leader = servers["n1"].lines()[0].removeprefix("leader: ")
         servers.pop(leader).kill()
-        responses.clear()
-        second = eventually(lambda: try_add(2), "the new leader applies the command")
-        assert responses[second] == "counter: 7"
+        assert [server.enter(2) for server in servers.values()] == ["counter: 17", "counter: 19"]
 
         shutil.rmtree(tmp_path / "data" / leader)
         servers[leader] = Terminal(program, leader)
         eventually(servers[leader].lines, "the lost disk is replaced")
         assert servers[leader].lines()[0].startswith("leader: ")
+        assert servers[leader].enter(1) == "counter: 20"
     finally:
         for server in servers.values():
             server.kill()
