@@ -126,10 +126,11 @@ def all_fields_round_trip(fixture: _LogStoreFixture) -> None:
     """
     entries = [*samples(Log), log(0, data=bytes(range(256)) * 4096)]
     stored = [
-        Log(**{name: getattr(entry, name) for name in field_types(Log)} | {"index": n, "term": 2**40 + n})
+        Log(**{name: getattr(entry, name) for name in field_types(Log)} | {"index": n, "term": 2**40 + n})  # type: ignore[arg-type]
         for n, entry in enumerate(entries, 1)
     ]
-    fixture.store.store_logs(stored[:-1])
+    fixture.store.store_logs(stored[:3])
+    fixture.store.store_logs(stored[3:-1])
     fixture.store.store_log(stored[-1])
     fixture.expect_log(stored, "storing entries with all fields set")
     fixture.store.replace_suffix(logs(1, 2))

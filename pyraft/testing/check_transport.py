@@ -118,7 +118,7 @@ def _expect_fields_intact(
     findings: dict[type, str] = {}
     for requests in (*map(samples, kinds), heartbeats):
         for request, response in pair.exchanges(requests):
-            handler.respond = lambda _, response=response: response  # type: ignore[misc]
+            handler.respond = lambda _, response=response: response
             for actual, sent in ((call(request), response), (handler.next(f"{request}").request, request)):
                 if found := differences(actual, sent):
                     findings.setdefault(type(sent), found)

@@ -85,7 +85,7 @@ def differences(actual: object, expected: object) -> str:
 
 def _differences(actual: Any, expected: Any, path: str) -> Iterator[tuple[str, str]]:
     if isinstance(actual, type(expected)) and _has_fields(type(expected)):
-        names = [*field_types(Log), "encoded"] if isinstance(expected, Log) else field_types(type(expected))
+        names = [*field_types(Log), "encoded"] if isinstance(expected, Log) else field_types(type(expected))  # type: ignore[arg-type]
         for name in names:
             yield from _differences(getattr(actual, name), getattr(expected, name), f"{path}.{name}")
     elif isinstance(expected, list | tuple) and isinstance(actual, Sequence) and len(actual) == len(expected):

@@ -38,8 +38,9 @@ class Report:
                 self._undecided.append(contract.__name__)
             else:
                 self.failures[contract] = error
-            if call.timed_out or time.monotonic() - started > _SLOW_FAILURE:
-                self._limit = max(self._limit / 3, _SHORTEST_LIMIT)
+            elapsed = time.monotonic() - started
+            if call.timed_out or elapsed > _SLOW_FAILURE:
+                self._limit = max(self._limit - elapsed, self._limit / 3, _SHORTEST_LIMIT)
 
     def raise_failures(self, *notes: str) -> None:
         """Raise one AssertionError that names and quotes each violated contract, if there is any."""
