@@ -41,11 +41,10 @@ class SqliteLogStore(LogStore, StableStore):
         if row is None:
             raise LogNotFoundError(index)
         term, kind, data, extensions, appended_at = row
-        return Log(index, term, LogType(kind), data, extensions, int(appended_at))
+        return Log(index, term, LogType(kind), data, extensions, appended_at)
 
     def store_logs(self, logs):
-        # The timestamp is stored as text, because it can exceed SQLite's 64-bit integers.
-        rows = [(e.index, e.term, e.type, e.data, e.extensions, str(e.appended_at)) for e in logs]
+        rows = [(e.index, e.term, e.type, e.data, e.extensions, e.appended_at) for e in logs]
         with self._lock, self._db:
             self._db.executemany("REPLACE INTO log VALUES (?, ?, ?, ?, ?, ?)", rows)
 
