@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from contextlib import suppress
 
-from ..errors import ConfigError, LogNotFoundError
+from ..errors import ConfigError, CorruptStoreError, LogNotFoundError
 from ..log import Log, LogType
 from ..runtime.overrides import optional
 
@@ -14,11 +14,16 @@ from ..runtime.overrides import optional
 class LogStore(ABC):
     """Durable storage for the log of one server.
 
-    One thread (the server's main thread) writes, and any number of threads read concurrently.
+    The abstract methods are enough for a safe store. One thread (the server's main thread) writes, and any
+    number of threads read concurrently. A read that races with a deletion must return intact entries or raise
+    LogNotFoundError.
 
-    Once a write method returns, the change must survive a power failure. If it raises, either nothing has
-    changed or the store must reject every later write with StorageError. A read that races with a deletion
-    must return intact entries or raise LogNotFoundError.
+    Once a write method returns, the change must survive a power failure. A write that fails may raise any
+    exception, and may leave only what a crash could leave. The server then stops with StorageError.
+
+    Persist the ``index``, ``term``, ``type``, ``data``, ``extensions`` and ``appended_at`` of each entry, and
+    pass them to ``Log`` when reading it, with the type as a ``LogType``. The numbers fit in signed 64-bit
+    integers. An empty log must accept any first index.
 
     Attributes:
         in_use_by: The ID of the server in this process that is using the store, or None.
@@ -50,13 +55,16 @@ class LogStore(ABC):
     def store_logs(self, logs: Sequence[Log]) -> None:
         """Store ``logs``, whose indexes must ascend, replacing any entries with the same indexes.
 
+        A crash during the call may leave a prefix of ``logs``, but never part of an entry, or an entry without
+        those before it.
+
         Raises:
             StorageError: The disk is full or failing. The server must stop rather than retry.
         """
 
     @abstractmethod
     def delete_range(self, first: int, last: int) -> None:
-        """Atomically delete the entries from ``first`` to ``last``, inclusive."""
+        """Atomically delete the entries from ``first`` to ``last``, inclusive. Ignore missing indexes."""
 
     def store_log(self, log: Log) -> None:
         """Store a single entry."""
@@ -88,22 +96,39 @@ class LogStore(ABC):
     def replace_suffix(self, logs: Sequence[Log]) -> None:
         """Replace all entries from the first index in ``logs`` onward with ``logs``.
 
-        The default implementation truncates and then appends. A crash between the two steps can lose entries
-        that this server has acknowledged, so override it unless the store rules that out. ``LMDBStore`` does
-        both in one transaction.
+        The default implementation keeps the entries that are already stored, deletes from the first one that
+        differs, and then appends. A crash between the steps is safe. An override can save one disk sync by
+        using a single transaction.
+
+        Raises:
+            ConfigError: The indexes do not ascend. Nothing was changed.
         """
-        # Access every element first, so that an invalid one raises before any entry is deleted.
-        first = min(log.index for log in logs)
+        new = _by_index(logs)
+        if not new:
+            return
+        start = conflict = max(logs[0].index, self.first_index())
         last = self.last_index()
-        if last >= first:
-            self.delete_range(first, last)
-        self.store_logs(logs)
+        # An entry that both logs share may count toward a quorum, so it must never be absent from the disk.
+        with suppress(LogNotFoundError, CorruptStoreError):
+            while conflict <= last and self.get_log(conflict) == new.get(conflict):
+                conflict += 1
+        # The leader lacks every entry from the conflict on (§5.3), so none was committed up to its term
+        # (§5.4.3), and this server has acknowledged nothing in a later term. A crash after the deletion leaves
+        # a prefix of the leader's log, as on any follower that is behind. The opposite order is unsafe: a
+        # crash would leave old entries after the new ones, which violates Log Matching.
+        if conflict <= last:
+            self.delete_range(conflict, last)
+        if missing := [log for log in logs if not start <= log.index < conflict]:
+            self.store_logs(missing)
 
     def stage_commit_index(self, index: int) -> None:  # noqa: B027  (optional to override)
         """Stage a commit index, to be stored atomically with the next entries or not at all.
 
         This is optional. It lets a restarted server apply the entries that it knew to be committed without
-        waiting for a leader.
+        waiting for a leader, and refuse to start if they were removed from its disk.
+
+        The index may refer to the last of the next entries. Never store it before them, such as in
+        ``delete_range``.
         """
 
     def get_commit_index(self) -> int:
@@ -114,7 +139,11 @@ class LogStore(ABC):
         return 0
 
     def is_monotonic(self) -> bool:
-        """Return whether the store rejects gaps between indexes."""
+        """Return whether the store rejects gaps between indexes.
+
+        Only ``check_log_store`` uses the result, to decide whether a gap must be rejected or preserved. A
+        server never leaves a gap: it empties the log before it continues after a snapshot.
+        """
         return False
 
     @optional
@@ -173,6 +202,21 @@ class StableStore(ABC):
     @optional  # noqa: B027
     def check_files(self) -> None:
         """Check that a restart would find the stored values, as ``LogStore.check_files`` does for the log."""
+
+
+def _by_index(logs: Sequence[Log]) -> dict[int, Log]:
+    """Return ``logs`` by index. Raise ConfigError if the indexes do not ascend."""
+    added: dict[int, Log] = {}
+    previous = 0
+    for log in logs:
+        if log.index <= previous:
+            raise ConfigError(
+                f"cannot store log entry {log.index}: its index must be at least {previous + 1}, because "
+                "indexes are positive and strictly increasing within a batch"
+            )
+        previous = log.index
+        added[previous] = log
+    return added
 
 
 def check_stores_available(log_store: LogStore, stable_store: StableStore, server_id: str) -> None:

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ..errors import ConfigError, LogNotFoundError
+from ..errors import LogNotFoundError
 from ..log import Log, LogType
-from .base import LogStore, StableStore
+from .base import LogStore, StableStore, _by_index
 
 
 class _View(NamedTuple):
@@ -120,18 +120,3 @@ class InmemStore(LogStore, StableStore):
 
     def _publish(self, entries: dict[int, Log]) -> None:
         self._view = _View(entries, min(entries, default=0), max(entries, default=0))
-
-
-def _by_index(logs: Sequence[Log]) -> dict[int, Log]:
-    """Return ``logs`` by index. Raise ConfigError if the indexes do not ascend."""
-    added: dict[int, Log] = {}
-    previous = 0
-    for log in logs:
-        if log.index <= previous:
-            raise ConfigError(
-                f"cannot store log entry {log.index}: its index must be at least {previous + 1}, because "
-                "indexes are positive and strictly increasing within a batch"
-            )
-        previous = log.index
-        added[previous] = log
-    return added
