@@ -49,6 +49,7 @@ from .sim.arguments import (
 from .sim.determinism import guarded
 from .sim.policies import Policy
 from .sim.server import SimServer as SimServer
+from .sim.stores import MinimalSimStore
 from .sim.threads import one_cpu
 from .sim_kv import KvFsm, kv_inside
 
@@ -116,6 +117,8 @@ class SimCluster(BaseCluster):
         _check_faults(faults)
         self.clients: list[KvClient] = []
         self._faults = list(faults or [])
+        if any(fault._uses_minimal_store for fault in self._faults):
+            self.store_class = MinimalSimStore
         super().__init__(servers, seed, fsm, config, policy, preempt_lines, recorder, limits)
         for number in range(len(self._faults)):
             start_fault(self, number, self._faults, lambda: not self._faults_active)
@@ -328,6 +331,7 @@ class Fault(ABC):
     name: ClassVar[str]
     goes_alone: ClassVar[bool] = False
     """Whether the fault must be the only one in a run, because its checks assume that nothing else fails."""
+    _uses_minimal_store: ClassVar[bool] = False  # The servers open their stores before ``begin`` is called.
 
     def __init__(self, every: float = 10.0, lasting: float = 3.0) -> None:
         """Configure the fault's timing.

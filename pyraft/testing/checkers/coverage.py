@@ -182,6 +182,7 @@ SITUATIONS: dict[str, str] = {
     "commit in flight landed new": "a write that was in flight survived the crash",
     "commit in flight landed old": "a write that was in flight was lost in the crash",
     "vote lost in a crash": "a vote or term that was being written was lost in the crash",
+    "crash between truncation and append": "a minimal store had deleted entries but not yet replaced them",
     "crash between append and ack": "a follower crashed after storing entries but before acknowledging them",
     "crash between a leader's snapshot and the end of the old log": (
         "a process crashed after storing a received snapshot but before deleting its old log"

@@ -72,12 +72,14 @@ class DiskChecker:
         seen.steps += 1
         if transaction.delete is not None:
             first, last = transaction.delete
-            # A conflicting suffix is deleted in the same transaction as its replacement.
+            # A conflicting suffix is usually deleted in the same transaction as its replacement.
             if transaction.logs:
                 if first < len(seen.logs):
                     self._suffix_dropped(owner, seen, first)
             else:
                 self._dropped(owner, seen, first, last)
+        if transaction.logs:
+            self._check_no_old_suffix(server, seen, transaction.logs[-1])
         for log in transaction.logs:
             self._appended(owner, seen, log)
         for key, _ in transaction.values:
@@ -137,7 +139,9 @@ class DiskChecker:
         """Check a deletion without replacement entries, which a snapshot must normally justify."""
         disk, snapshot = seen.disk, self._base_snapshot(server, seen)
         end = len(disk.logs) - 1
-        if first > disk.first and first <= end:
+        # A store that truncates in a step of its own deletes its whole log if the first entry conflicts.
+        follows_snapshot = snapshot is not None and first > snapshot.index and last == end
+        if (first > disk.first or follows_snapshot) and first <= end:
             self._suffix_dropped(server, seen, first)
         elif snapshot is None:
             self._on_violation("I9", f"{server.id} deleted entries {first}..{last} but has no snapshot")
@@ -218,6 +222,11 @@ class DiskChecker:
             )
         self._checker.membership.dropped(seen.logs[first:])
         seen.disk.truncate(first)
+
+    def _check_no_old_suffix(self, server: str, seen: ObservedServer, last: Log) -> None:
+        """Check that a write leaves no entries of the old log after its own, even until the next write."""
+        if last.index < len(seen.logs) - 1 and seen.logs[last.index].term != last.term:
+            self._on_violation("I3", f"{server} overwrote entry {last.index} but kept the entries after it")
 
     def _appended(self, server: SimServer, seen: ObservedServer, log: Log) -> None:
         index, term = log.index, log.term

@@ -161,6 +161,31 @@ class CrashAtPoint(TargetedFault):
             server.disk.at_point = None
 
 
+class MinimalStore(TargetedFault):
+    """All log stores have only the required methods, and a former leader crashes while it replaces entries.
+
+    The stores are used for the whole run, so the other faults act on them too.
+    """
+
+    name = "minimal store"
+    _uses_minimal_store = True
+
+    def act(self, script: FaultScript, rng: random.Random) -> None:
+        server = _wait_for_leader(script)
+        script.cut_off(server)
+        script.wait(lambda: script.cluster.current_leader() not in (None, server), 5.0)
+        script.reconnect()
+        disk = server.disk
+        end = disk.last_index
+        # The append is in flight once the log has shrunk. The crash keeps none of it, or its first commit.
+        if script.wait(lambda: disk.last_index < end and disk.in_flight and disk.in_flight.logs, 1.0):
+            script.cluster.checker.coverage_observer.reached("crash between truncation and append")
+            script.crash(server, power_loss=rng.random() < 0.5)
+            script.sleep(rng.choice([0.0, 0.05, 0.5]))
+            script.revive(server)
+        script.sleep(rng.choice([0.1, 0.5]))
+
+
 class LateOrders(LateEntries):
     """A TimeoutNow request is delivered again while its sender is the leader of a later term."""
 

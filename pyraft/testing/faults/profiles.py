@@ -13,7 +13,7 @@ from typing import NamedTuple
 from ...errors import ConfigError
 from . import disk, election, membership, network, process, replication, restore, snapshot, threads
 from .base import Fault
-from .corner_cases import CORNER_CASES, CrashAtPoint, CrashBetweenSteps, LateOrders
+from .corner_cases import CORNER_CASES, CrashAtPoint, CrashBetweenSteps, LateOrders, MinimalStore
 from .episodes import Episodes
 from .foreign_logs import DifferingEntry, OtherClustersDisk
 from .lease import LEASE_FAULTS, DriftingLease
@@ -74,6 +74,7 @@ STANDALONE: tuple[type[Fault], ...] = (
     membership.VerifyStates,
     Episodes,
     CrashAtPoint,
+    MinimalStore,
 )
 """Fault classes outside all profiles. The other ``draw_*`` functions add them, or they run alone."""
 
@@ -312,7 +313,7 @@ _LEASE_PROBABILITY = 0.15  # probability that leaders serve lease reads
 _DRIFTING_LEASE_PROBABILITY = 0.15  # probability that they do so under DriftingLease instead
 _CORNER_CASE_PROBABILITY = 0.3  # probability of adding one of CORNER_CASES
 _VERIFY_PROBABILITY = 0.3
-_EXTRA_DRAW_PROBABILITY = 0.2  # probability of each fault in draw_extra_faults (halved for the last one)
+_EXTRA_DRAW_PROBABILITY = 0.2  # probability of each fault in draw_extra_faults (halved for LateOrders)
 _SLOW_CALLERS_PROBABILITY = 0.25  # probability that leaders wait for slow callers
 
 _CHANGE_MEMBERS: tuple[type[Fault], ...] = (
@@ -423,6 +424,8 @@ def draw_extra_faults(rng: random.Random, chosen: list[Fault]) -> list[Fault]:
         drawn.append(LateOrders(every, lasting))
     if rng.random() < _VERIFY_PROBABILITY:
         drawn.append(membership.VerifyStates(every, lasting))
+    if rng.random() < _EXTRA_DRAW_PROBABILITY:
+        drawn.append(MinimalStore(4 * every, lasting))
     return drawn
 
 

@@ -22,7 +22,7 @@ from ..sim.network import SimTransport
 from ..sim.runtime import SimRuntime, UntracedRuntime
 from ..sim.server import SimServer
 from ..sim.state_directory import StateDirectory
-from ..sim.stores import SimSnapshotStore, SimStore, SnapshotReader, StagedSnapshotReader
+from ..sim.stores import MinimalSimStore, SimSnapshotStore, SnapshotReader, StagedSnapshotReader
 from ..sim.tasks import TaskGroup
 from ..sim_kv import CommandRefused
 from .on_disk import WatchedState
@@ -35,12 +35,13 @@ class BootContext(ClusterView, Protocol):
     limits: Limits
     make_fsm: Callable[[], FSM]
     refusal: Callable[[bytes], CommandRefused | None]
+    store_class: type[MinimalSimStore]
 
 
 def bootstrap(cluster: BootContext, server: SimServer) -> None:
     """Write the initial configuration to the server's disk."""
     runtime = SimRuntime(cluster.scheduler, TaskGroup(f"{server.id}-bootstrap"), server.clock)
-    store = SimStore(server.disk, runtime, used_by_server=True)
+    store = cluster.store_class(server.disk, runtime, used_by_server=True)
     transport = SimTransport(cluster.network, runtime, server.address)
     config = replace(cluster.config, local_id=server.id)
     bootstrap_cluster(
@@ -66,7 +67,7 @@ def boot(cluster: BootContext, server: SimServer, group: TaskGroup) -> None:
     cluster.checker.starting(server)
     config = replace(cluster.config, local_id=server.id, **server.settings)
     try:
-        store = SimStore(server.disk, runtime, used_by_server=True)
+        store = cluster.store_class(server.disk, runtime, used_by_server=True)
         transport = SimTransport(cluster.network, runtime, server.address)
         raft = Raft.__new__(Raft)
         snapshots = SimSnapshotStore(server.disk, runtime)

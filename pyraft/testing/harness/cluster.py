@@ -32,6 +32,7 @@ from ..sim.policies import Policy
 from ..sim.runtime import SimClock, SimRuntime, SimSignal
 from ..sim.scheduler import Scheduler
 from ..sim.server import SimServer
+from ..sim.stores import MinimalSimStore, SimStore
 from ..sim.tasks import SimTask, SimulationError, TaskGroup
 from ..sim.threads import one_cpu
 from ..sim.violation import Violation
@@ -56,6 +57,7 @@ class BaseCluster:
     """
 
     _has_builtin_fsm = False  # Set by subclasses whose state machine keeps nothing in a threading.local.
+    store_class: type[MinimalSimStore] = SimStore
 
     def __init__(
         self,

@@ -38,8 +38,11 @@ LARGEST_KEY_BYTES = 510
 _RETAIN = 2  # the number of snapshots to keep
 
 
-class SimStore(LogStore, StableStore):
-    """One incarnation's log and stable store on a ``SimDisk``. Every call is a switch point."""
+class MinimalSimStore(LogStore, StableStore):
+    """One incarnation's log and stable store on a ``SimDisk``, with only the required methods.
+
+    Every call is a switch point.
+    """
 
     def __init__(self, disk: SimDisk, runtime: SimRuntime, used_by_server: bool = False) -> None:
         """Open the store on ``disk``.
@@ -58,7 +61,6 @@ class SimStore(LogStore, StableStore):
         self._runtime = runtime
         self._used_by_server = used_by_server
         self._write_error: str | None = None
-        self._staged = 0
         self._closed = False
 
     def first_index(self) -> int:
@@ -72,6 +74,82 @@ class SimStore(LogStore, StableStore):
     def get_log(self, index: int) -> Log:
         self._enter()
         return self._disk.entry(index)
+
+    def store_logs(self, logs: Sequence[Log]) -> None:
+        """Store ``logs`` in two commits, so that a crash can leave a prefix of them."""
+        middle = len(logs) // 2
+        for part in filter(None, (logs[:middle], logs[middle:])):
+            self._commit(Transaction(logs=tuple(part)))
+
+    def delete_range(self, first: int, last: int) -> None:
+        first, last = max(first, self._disk.first_index), min(last, self._disk.last_index)
+        if first <= last:
+            self._commit_step("compaction", Transaction((first, last)))
+
+    def set(self, key: bytes, value: bytes) -> None:
+        _check_key(key)
+        transaction = Transaction(values=((bytes(key), bytes(value)),))
+        if key == CHECKPOINT_KEY:
+            self._commit_step("checkpoint", transaction)
+        else:
+            self._commit(transaction)
+
+    def get(self, key: bytes) -> bytes | None:
+        _check_key(key)
+        self._enter()
+        return self._disk.value(bytes(key))
+
+    def close(self) -> None:
+        self._closed = True
+
+    def _enter(self) -> None:
+        self._runtime.enter()
+        if self._closed:
+            raise StorageError(f"the store on {self._disk.server}'s disk is closed; reopen it before use")
+
+    def _commit_step(self, step: str, transaction: Transaction) -> None:
+        """Commit ``transaction`` between the two crash points of ``step``."""
+        self._pass_point(f"before {step}")
+        self._commit(transaction)
+        self._pass_point(f"after {step}")
+
+    def _pass_point(self, point: str) -> None:
+        if not self._runtime.group.dead:
+            self._disk.pass_point(point)
+
+    def _commit(self, transaction: Transaction) -> None:
+        runtime, disk = self._runtime, self._disk
+        self._enter()
+        if self._write_error is not None:
+            raise StorageError(
+                f"the store rejects writes because an earlier write failed: {self._write_error}"
+            )
+        if disk.is_full or disk.happens_with(disk.conditions.full):
+            disk.counts["full"] += 1
+            self._write_error = "the disk was full"
+            raise StoreFullError(f"no space left on {disk.server}'s disk")
+        disk.in_flight = transaction
+        runtime.scheduler.delay(disk.draw_commit_time())
+        if disk.happens_with(disk.conditions.io_error):
+            disk.counts["io_errors"] += 1
+            self._write_error = "input/output error"
+            disk.crash()  # as in a crash, the write may or may not survive
+            raise StorageError(
+                f"input/output error on {disk.server}'s disk: the commit may or may not have been written"
+            )
+        disk.in_flight = None
+        disk.commit(transaction)
+        runtime.scheduler.record("commit", describe(transaction))
+        if disk.conditions.late_return:
+            runtime.scheduler.delay(disk.draw_return_delay())
+        else:
+            runtime.scheduler.switch()
+
+
+class SimStore(MinimalSimStore):
+    """A store that behaves like ``LMDBStore``: it has the optional methods, and each write is one commit."""
+
+    _staged = 0
 
     def get_logs(self, first: int, last: int, max_bytes: int) -> list[Log]:
         self._enter()
@@ -129,72 +207,8 @@ class SimStore(LogStore, StableStore):
         self._runtime.enter()
         return int.from_bytes(self._disk.value(COMMITTED) or b"", "big")
 
-    def delete_range(self, first: int, last: int) -> None:
-        first, last = max(first, self._disk.first_index), min(last, self._disk.last_index)
-        if first <= last:
-            self._commit_step("compaction", Transaction((first, last)))
-
-    def set(self, key: bytes, value: bytes) -> None:
-        _check_key(key)
-        transaction = Transaction(values=((bytes(key), bytes(value)),))
-        if key == CHECKPOINT_KEY:
-            self._commit_step("checkpoint", transaction)
-        else:
-            self._commit(transaction)
-
-    def get(self, key: bytes) -> bytes | None:
-        _check_key(key)
-        self._enter()
-        return self._disk.value(bytes(key))
-
-    def close(self) -> None:
-        self._closed = True
-
-    def _enter(self) -> None:
-        self._runtime.enter()
-        if self._closed:
-            raise StorageError(f"the store on {self._disk.server}'s disk is closed; reopen it before use")
-
     def _staged_value(self) -> tuple[tuple[bytes, bytes], ...]:
         return ((COMMITTED, self._staged.to_bytes(8, "big")),) if self._staged else ()
-
-    def _commit_step(self, step: str, transaction: Transaction) -> None:
-        """Commit ``transaction`` between the two crash points of ``step``."""
-        self._pass_point(f"before {step}")
-        self._commit(transaction)
-        self._pass_point(f"after {step}")
-
-    def _pass_point(self, point: str) -> None:
-        if not self._runtime.group.dead:
-            self._disk.pass_point(point)
-
-    def _commit(self, transaction: Transaction) -> None:
-        runtime, disk = self._runtime, self._disk
-        self._enter()
-        if self._write_error is not None:
-            raise StorageError(
-                f"the store rejects writes because an earlier write failed: {self._write_error}"
-            )
-        if disk.is_full or disk.happens_with(disk.conditions.full):
-            disk.counts["full"] += 1
-            self._write_error = "the disk was full"
-            raise StoreFullError(f"no space left on {disk.server}'s disk")
-        disk.in_flight = transaction
-        runtime.scheduler.delay(disk.draw_commit_time())
-        if disk.happens_with(disk.conditions.io_error):
-            disk.counts["io_errors"] += 1
-            self._write_error = "input/output error"
-            disk.crash()  # as in a crash, the write may or may not survive
-            raise StorageError(
-                f"input/output error on {disk.server}'s disk: the commit may or may not have been written"
-            )
-        disk.in_flight = None
-        disk.commit(transaction)
-        runtime.scheduler.record("commit", describe(transaction))
-        if disk.conditions.late_return:
-            runtime.scheduler.delay(disk.draw_return_delay())
-        else:
-            runtime.scheduler.switch()
 
 
 def _check_ascending(logs: Sequence[Log]) -> None:
