@@ -135,8 +135,7 @@ class Forwarder(ABC, Generic[P]):
 
     def stop(self) -> None:
         """Stop the thread and fail all pending proposals."""
-        with self._lock:
-            self._is_stopping = True
+        self._is_stopping = True  # A concurrent put() wakes the thread, which then fails that proposal too.
         if self._task is not None:
             self._arrivals.insist()
             self._task.join(_JOIN_SECONDS)

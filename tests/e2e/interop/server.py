@@ -140,6 +140,10 @@ class Operations:
         """Return the index at which a read is linearizable. The Go server lacks this operation."""
         return self._raft.read_index(TIMEOUT).result()
 
+    def forward(self) -> str:
+        """Forward an empty command, and describe its error. The Go server lacks this operation."""
+        return repr(self._raft.apply(b"", TIMEOUT, forward=True).exception())
+
     def snapshot(self) -> int:
         future = self._raft.snapshot()
         future.result()

@@ -15,8 +15,8 @@ MUTANTS = [
     Mutant(
         "extensions-dropped-by-apply-log",
         "raft.py",
-        "self._propose(COMMAND, log.data, log.extensions, timeout, future)",
-        'self._propose(COMMAND, log.data, b"", timeout, future)',
+        "self._propose(COMMAND, log.data, log.extensions, timeout, future, forward)",
+        'self._propose(COMMAND, log.data, b"", timeout, future, forward)',
         "all servers agree on an entry that differs from the submitted one",
     ),
     Mutant(

@@ -142,7 +142,7 @@ MUTANTS = [
     Mutant(
         "blocked-leader-woken-only-for-full-batch",
         "core/node.py",
-        "        if len(proposals):\n            proposals.channel.poke()\n",
+        "        if len(proposals) or self.context.forwarded_requests:\n            proposals.channel.poke()\n",
         "        config = self.context.config\n"
         "        if proposals.has_at_least(config.max_append_entries, config.max_append_bytes):\n"
         "            proposals.channel.poke()\n",

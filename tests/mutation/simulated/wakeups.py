@@ -31,14 +31,14 @@ MUTANTS = [
             ),
             Edit(
                 "core/leader/append.py",
-                "        transition = self.append(logs, futures)\n        if len(node.proposals):\n",
-                "        transition = self.append(logs, futures)\n"
-                "        if len(proposals) == config.max_append_entries and len(node.proposals):\n",
+                "        if len(node.proposals) or node.forwarded_requests:\n",
+                "        if (len(logs) == config.max_append_entries and len(node.proposals)) "
+                "or node.forwarded_requests:\n",
             ),
             # While entries are applied, the FSM's own notifications would hide the lost one.
             Edit(
                 "core/node.py",
-                "        if len(proposals):\n            proposals.channel.poke()\n",
+                "        if len(proposals) or self.context.forwarded_requests:\n            proposals.channel.poke()\n",
                 "        pass\n",
             ),
         ),
@@ -69,7 +69,7 @@ MUTANTS = [
     Mutant(
         "queued-proposals-not-renotified",
         "core/leader/append.py",
-        "        if len(node.proposals):\n"
+        "        if len(node.proposals) or node.forwarded_requests:\n"
         "            node.proposals.channel.poke()  # via the inbox, so that pending RPCs are "
         "handled first\n"
         "            self.batch_delay.has_backlog = True\n",
@@ -79,7 +79,7 @@ MUTANTS = [
         also=(
             Edit(
                 "core/node.py",
-                "        if len(proposals):\n            proposals.channel.poke()\n",
+                "        if len(proposals) or self.context.forwarded_requests:\n            proposals.channel.poke()\n",
                 "        pass\n",
             ),
         ),

@@ -356,6 +356,33 @@ def test_commands_are_batched_and_share_a_busy_leader_with_its_own():
         assert len(remaining) > 120
 
 
+@pytest.mark.parametrize("event", ["nothing", "query", "step down"])
+def test_request_waits_while_the_state_machine_of_the_leader_is_behind(event):
+    with start(max_uncommitted_entries=1, election_timeout=2.0) as cluster:
+        leader, follower, _ = roles(cluster)
+        blocked = leader.raft.read(lambda: cluster.scheduler.sleep(6 if event == "query" else 1))
+        cluster.run(0.05)
+        leader.raft.apply(b"first")
+        future = forward(follower, timeout=30)
+        cluster.run(0.1)
+        assert leader.raft._node.context.forwarded_requests
+        if (
+            event == "query"
+        ):  # Whatever the follower sends after its query arrives only once there is capacity.
+            intercept(cluster, then(lambda: cluster.scheduler.sleep(3)))
+        if event == "step down":
+            cluster.partition(leader)
+            assert future.result(20) == 2
+            cluster.heal()
+            cluster.run(2)
+            cluster.leader().raft.leadership_transfer(leader.id).result(10)
+        blocked.result(10)
+        assert future.result(2) == 2
+        cluster.apply(b"last")
+        cluster.run(1)
+        assert leader.fsm.items == [b"first", b"x", b"last"]
+
+
 def test_command_over_the_limit_of_the_leader_fails_alone():
     with start(max_command_bytes=1000) as cluster:
         leader, follower, _ = roles(cluster)
