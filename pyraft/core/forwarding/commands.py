@@ -30,8 +30,11 @@ _RESPONSE = struct.Struct(">?QIQ")  # leads in that term, first index, commands 
 _SIZES_BYTES = 8  # per command
 _MAX_BATCH_DELAY = 0.01  # seconds
 _FEW_CALLERS = 10  # Normally, far more callers than this submit within that delay.
-_MIN_BYTES_PER_SECOND = 16 * 1024
-"""The lowest bandwidth that the timeout of a request allows for."""
+_MIN_BYTES_PER_SECOND, _MAX_BYTES_PER_SECOND = 16 * 1024, 1024 * 1024
+"""The range of the bandwidth that the timeout of a request assumes.
+
+A lost request holds up all later ones until its timeout, so the estimate starts high and falls with each timeout.
+"""
 
 
 class Command(Pending):
@@ -62,6 +65,7 @@ class CommandForwarder(Forwarder[Command]):
         self.channel = BytesChannel(node, "apply", self._receive)
         self.channel.rpc.is_inline = True
         self._proposals = node.proposals
+        self._bandwidth: float = _MAX_BYTES_PER_SECOND
         self._number = 0  # of the latest request
         self._unanswered: _Request | None = None
         self._must_query = False  # whether the RPC for the unanswered request has failed
@@ -111,7 +115,9 @@ class CommandForwarder(Forwarder[Command]):
         if self._unanswered is not None:
             if self._must_query:
                 self._request(leader, self._unanswered, [])
-        elif self._waiting:
+        elif (
+            self._waiting and node.state.configuration.find(node.id) is not None
+        ):  # Only members get the entries.
             batch = self._next_batch(term, node.config.max_append_entries, node.config.max_append_bytes)
             placement = Placement(
                 term,
@@ -134,9 +140,16 @@ class CommandForwarder(Forwarder[Command]):
             parts = [part for command in commands for part in (command.data, command.extensions)]
             sizes = struct.pack(f">{len(parts)}I", *map(len, parts))
             data = b"".join([_REQUEST.pack(*header, len(commands)), sizes, *parts])
-            seconds = self._node.config.election_timeout * 2 + len(data) / _MIN_BYTES_PER_SECOND
+            seconds = self._node.config.election_timeout * 2 + len(data) / self._bandwidth
             response = self.channel.call(leader, data, seconds)
+            if len(data) > _MIN_BYTES_PER_SECOND:
+                self._when_done(response, partial(self._estimate_bandwidth, len(data), request.sent_at))
         self._when_done(response, partial(self._on_response, request, not commands))
+
+    def _estimate_bandwidth(self, size: int, sent_at: float, _: object) -> None:
+        """Allow the next request of this size four times as long as this one took to succeed or fail."""
+        seconds = max(4 * (self._node.runtime.now() - sent_at), size / _MAX_BYTES_PER_SECOND)
+        self._bandwidth = max(size / seconds, _MIN_BYTES_PER_SECOND)
 
     def _on_response(self, request: _Request, is_query: bool, response: RaftFuture[bytes]) -> None:
         if request is not self._unanswered:

@@ -165,6 +165,7 @@ class Forwarder(ABC, Generic[P]):
             while not self._is_stopping:
                 self._process_events()
                 self._advance()
+            self._process_events()  # Deliver the responses that have arrived.
         finally:
             with self._lock:
                 self._is_stopping = True
@@ -176,10 +177,11 @@ class Forwarder(ABC, Generic[P]):
 
     def _process_events(self) -> None:
         """Wait for an event or the next poll, and process all queued events."""
-        is_idle = not self._waiting and all(pending.future.done() for pending in self._sent())
+        is_idle = not self._waiting and not self._in_flight
         if is_idle:
             self._leaderless_since = inf
-        event = self._inbox.take(None if is_idle else self._node.runtime.now() + _POLL_SECONDS)
+        seconds = 0.0 if self._is_stopping else None if is_idle else _POLL_SECONDS
+        event = self._inbox.take(self._node.runtime.deadline(seconds))
         now = self._node.runtime.now()
         while event is not None:
             event()
@@ -288,7 +290,7 @@ class Forwarder(ABC, Generic[P]):
         self._has_room.notify()
 
     def _sent(self) -> Iterable[P]:
-        return chain.from_iterable(batch.proposals for batch in reversed(self._in_flight))
+        return chain.from_iterable(batch.proposals for batch in self._in_flight)
 
     def _fail(self, proposals: Iterable[P], make_error: Callable[[], RaftError]) -> None:
         self._node.notifier.fail([p.future for p in proposals if not p.future.done()], make_error)

@@ -23,6 +23,7 @@ class ForwardedCommands:
     def __init__(self, node: NodeContext, term: int) -> None:
         self._node = node
         self._term = term
+        self.last_index = 0  # of the latest entry taken
         self._waiting = node.forwarded_requests
         self._latest: dict[
             int, tuple[int, range]
@@ -75,6 +76,7 @@ class ForwardedCommands:
             del self._waiting[request.sender]
             self._latest[request.sender] = request.number, range(first, index)
             request.respond(range(first, index))
+        self.last_index = index - 1
         return logs
 
     def reject_all(self) -> None:

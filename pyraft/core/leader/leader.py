@@ -247,6 +247,7 @@ class Leader:
             replication.match_index = event.index
             if event.index > self._node.state.commit_index:  # otherwise the commit index cannot advance
                 self._inflight.advance()
+                self._restore.advance()
             self._transfers.advance()
             self._changes.advance()
         if replication.awaits_commit:  # the other peers may have formed a quorum before this one asked
@@ -340,6 +341,9 @@ class Leader:
     def is_transferring(self) -> bool:
         return self._transfers.is_active
 
+    def has_forwarded_in_flight(self) -> bool:
+        return self._appender.forwarded.last_index > self._node.state.commit_index
+
     def resume(self) -> None:
         self._node.proposals.channel.poke()
         self._changes.advance()
@@ -411,6 +415,7 @@ class Leader:
         self._changes.fail_all(self._not_leader_error)
         self._reads.fail_all(self._not_leader_error)
         self._appender.forwarded.reject_all()
+        self._restore.reject_deferred(self._not_leader_error)
         futures = self._inflight.drain() + futures_of(self._appender.taken)
         failure = self._failure
 

@@ -40,6 +40,8 @@ class RestoreHost(Protocol):
 
     def is_transferring(self) -> bool: ...
 
+    def has_forwarded_in_flight(self) -> bool: ...
+
     def replace_log(self, written: RestoreWritten, lost: Callable[[], RaftError]) -> None:
         """Replace the log with the snapshot, and append the no-op whose commit completes the restore."""
 
@@ -54,12 +56,13 @@ class UserRestore:
         self._node = node
         self._leader = leader
         self._future: RaftFuture[None] | None = None
+        self._deferred: RestoreRequested | None = None
         self._deadline = inf
         self.blocks_reads = False  # true while the FSM may hold uncommitted state
 
     @property
     def is_active(self) -> bool:
-        return self._future is not None
+        return self._future is not None or self._deferred is not None
 
     @property
     def wake_at(self) -> float:
@@ -82,6 +85,9 @@ class UserRestore:
                     "retry shortly"
                 )
             )
+        elif self._leader.has_forwarded_in_flight():
+            # Their senders take any snapshot of this term as proof of the commit, so they must not be aborted.
+            self._deferred, self._deadline = event, inf if event.deadline is None else event.deadline
         else:
             leadership = self._node.leadership
             assert leadership is not None
@@ -102,6 +108,18 @@ class UserRestore:
                     state.log.last.index,
                 )
             )
+
+    def advance(self) -> None:
+        """Start a restore that was waiting for forwarded commands, once they are committed."""
+        event, self._deferred = self._deferred, None
+        if event is not None:
+            self.start(event)
+
+    def reject_deferred(self, make_error: Callable[[], RaftError]) -> None:
+        """Fail a restore that is waiting for forwarded commands."""
+        event, self._deferred = self._deferred, None
+        if event is not None:
+            event.respond(make_error())
 
     def on_read(self, event: RestoreReceived) -> None:
         """Block reads before the FSM loads the snapshot, until it is committed or the old state is restored."""
@@ -166,6 +184,9 @@ class UserRestore:
 
     def expire(self) -> None:
         """Abort the restore and resume proposals if the snapshot was not read before the deadline."""
+        if self._deferred is not None and self._node.runtime.now() >= self._deadline:
+            self.reject_deferred(_timeout_error)
+            self.finish()
         future = self._future
         if future is None or self._node.runtime.now() < self._deadline:
             return

@@ -14,6 +14,7 @@ from pyraft.errors import (
     EnqueueTimeoutError,
     NotAppliedError,
     NotDeliveredError,
+    NotLeaderError,
     OutcomeUnknownError,
     RaftShutdownError,
     ResultUnavailableError,
@@ -381,6 +382,61 @@ def test_request_waits_while_the_state_machine_of_the_leader_is_behind(event):
         cluster.apply(b"last")
         cluster.run(1)
         assert leader.fsm.items == [b"first", b"x", b"last"]
+
+
+@pytest.mark.parametrize("end", ["commit", "timeout", "step down"])
+def test_restore_waits_until_forwarded_commands_are_committed(end):
+    with start(5, heartbeat_timeout=1.0, election_timeout=1.0, leader_lease_timeout=1.0) as cluster:
+        leader, follower, *others = roles(cluster)
+        forward(follower).result(5)
+        snapshot = leader.raft.snapshot()
+        meta = snapshot.result(5)
+        for server in others:
+            cluster.network.slow(server.address, leader.address, 3.0 if end == "step down" else 0.3)
+        future = forward(follower)
+        cluster.run(0.05)
+        restore = leader.raft.restore(meta, snapshot.open(), 0.1 if end == "timeout" else None)
+        expected = {"commit": type(None), "timeout": EnqueueTimeoutError, "step down": NotLeaderError}
+        assert type(restore.exception(10)) is expected[end]
+        cluster.heal()
+        assert type(future.exception(10)) in (type(None), ResultUnavailableError)
+        assert cluster.checker.committed[future.index].data == b"x"
+        assert forward(follower).result(10) == (2 if end == "commit" else 3)
+
+
+def test_queue_is_freed_although_every_caller_has_given_up():
+    with start(max_proposals=1) as cluster:
+        _, follower, _ = roles(cluster)
+        intercept(cluster, lambda send: lose_request(cluster.scheduler.sleep(0.3)))
+        assert type(forward(follower, timeout=0.1).exception(1)) is OutcomeUnknownError
+        assert forward(follower).result(5) == 1
+
+
+def test_timeout_of_a_large_request_starts_short_and_grows_on_a_slow_link():
+    with start() as cluster:
+        _, follower, _ = roles(cluster)
+        transport, timeouts = follower.raft._transport, []
+
+        def call(peer, request, timeout, send=transport.call):
+            if len(getattr(request, "data", b"")) > 1000:
+                timeouts.append(timeout)
+                cluster.scheduler.sleep(min(timeout, 3))
+                if timeout < 3:
+                    raise TransportError("timed out")
+            return send(peer, request, timeout)
+
+        transport.call = call
+        assert [forward(follower, b"x" * 2**19).result(10) for _ in range(2)] == [1, 2]
+        assert timeouts[0] < 1 and len(timeouts) == 3
+
+
+def test_removed_server_forwards_nothing():
+    with start(shutdown_on_remove=False) as cluster:
+        leader, follower, _ = roles(cluster)
+        leader.raft.remove_server(follower.id).result(5)
+        cluster.run(0.05)
+        assert type(forward(follower, timeout=None).exception(40)) is NotAppliedError
+        assert not leader.fsm.items
 
 
 def test_command_over_the_limit_of_the_leader_fails_alone():
