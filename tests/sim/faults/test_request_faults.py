@@ -47,6 +47,7 @@ def test_lock_is_released_although_a_write_in_the_same_request_is_too_large():
         def work():
             hold = client.lock("x").acquire().result()
             actor.link.proxies["limit"] = limit_size
+            cluster.scheduler.sleep(0.01)  # Let the sending thread go idle, or it may be held with its lock.
             cluster.scheduler.hold("batch", lambda task: task.name.endswith("client-commands"))
             futures.extend([client.put("large", bytes(2000)), hold.release()])
             cluster.scheduler.unhold("batch")
