@@ -5,6 +5,7 @@
 It has no authentication or encryption, so use it only on a trusted network.
 """
 
+from collections.abc import Callable
 from contextlib import closing, suppress
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -14,7 +15,13 @@ from pyraft import NotDeliveredError, TransportError
 from pyraft.transport import BytesTransport
 
 
+class Listener(ThreadingHTTPServer):
+    request_queue_size = 128  # The default backlog of 5 drops connections under load.
+    handler: Callable[[bytes], bytes]
+
+
 class Post(BaseHTTPRequestHandler):
+    server: Listener
     timeout = 30  # Seconds after which a silent connection is dropped.
 
     def do_POST(self):
@@ -31,8 +38,7 @@ class Post(BaseHTTPRequestHandler):
 class HttpTransport(BytesTransport):
     def __init__(self, address):
         host, port = address.rsplit(":", 1)
-        self.server = ThreadingHTTPServer((host, int(port)), Post)
-        self.server.socket.listen(128)  # The default backlog of 5 drops connections under load.
+        self.server = Listener((host, int(port)), Post)
         self.thread = Thread(target=self.server.serve_forever, args=(0.05,), daemon=True)
         self.local_address = f"{host}:{self.server.server_port}"
 

@@ -67,8 +67,7 @@ def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
 
     Raises:
         AssertionError: The state machine violates contracts. The message names and explains each one. Fix
-            the first one first, because the later ones rely on determinism and on snapshots. A contract counts
-            as hung after 45 seconds plus half a second per command.
+            the first one first, because the later ones rely on determinism and on snapshots.
         ConfigError: ``factory`` or ``commands`` is invalid.
     """
     checked = _checked_commands(commands)
@@ -81,7 +80,7 @@ def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
         with _FsmFixture(factory, checked) as fixture:
             contract(fixture)
 
-    report = Report("state machine", extra_seconds=len(checked) / 2)
+    report = Report("state machine")
     for contract in (*CONTRACTS[:split], *on_disk, *CONTRACTS[split:]):
         report.check(contract, run)
     report.raise_failures()

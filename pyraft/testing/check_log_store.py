@@ -58,8 +58,7 @@ def check_log_store(
         durable: Whether the store keeps its data after it is closed. If False, it is never reopened.
 
     Raises:
-        AssertionError: The store violates contracts, or hangs in one for 45 seconds. The message names and
-            explains each contract.
+        AssertionError: The store violates contracts. The message names and explains each one.
         ConfigError: ``open_store`` or ``directory`` is invalid.
     """
     _check_arguments(open_store, directory)

@@ -48,8 +48,7 @@ def check_snapshot_store(
         durable: Whether the store keeps its data after the process exits. If False, it is never reopened.
 
     Raises:
-        AssertionError: The store violates contracts, or hangs in one for 45 seconds. The message names and
-            explains each contract.
+        AssertionError: The store violates contracts. The message names and explains each one.
     """
 
     def run(contract: Callable[[_SnapshotStoreFixture], None]) -> None:

@@ -84,7 +84,7 @@ def check_transport(make_pair: MakePair) -> None:
             contract(pair)
 
     for contract in CONTRACTS:
-        report.check(contract, run)
+        report.check_with_time_limit(contract, run)
         while opened:  # Even if the contract hangs, because the next pair may use the same addresses.
             close_timeout = opened.pop().close(close_timeout)
     report.raise_failures(*(f"violated contract: {contract.__doc__}" for contract in report.failures))

@@ -21,20 +21,27 @@ class Report:
     shortened limit may only be slow, and is reported as undecided.
     """
 
-    def __init__(self, subject: str, extra_seconds: float = 0.0) -> None:
+    def __init__(self, subject: str) -> None:
         self._subject = subject
-        self._limit = self._full_limit = _TIME_LIMIT + extra_seconds
+        self._limit = _TIME_LIMIT
         self._undecided: list[str] = []
         self.failures: dict[Callable[..., None], Exception] = {}
 
     def check(self, contract: Callable[..., None], run: Callable[[Any], None]) -> None:
+        """Call ``run(contract)`` on this thread, to which the subject may be bound, and record any failure."""
+        try:
+            run(contract)
+        except Exception as error:
+            self.failures[contract] = error
+
+    def check_with_time_limit(self, contract: Callable[..., None], run: Callable[[Any], None]) -> None:
         """Call ``run(contract)`` on another thread, which is abandoned if it hangs, and record any failure."""
         started = time.monotonic()
         call = _BackgroundCall(lambda: run(contract))
         try:
             call.result(self._limit)
         except Exception as error:
-            if call.timed_out and self._limit < self._full_limit:
+            if call.timed_out and self._limit < _TIME_LIMIT:
                 self._undecided.append(contract.__name__)
             else:
                 self.failures[contract] = error

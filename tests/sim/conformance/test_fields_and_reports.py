@@ -203,17 +203,20 @@ def hang():
     released.set()
 
 
-def test_hang_does_not_hide_later_failures(hang, monkeypatch, tmp_path):
-    class Hangs(CommitsEverything):
-        is_monotonic = configuration_indexes = hang
+def test_hang_does_not_hide_later_failures(hang, monkeypatch):
+    class Hangs(InmemTransport):
+        pipeline = hang
+
+        def call(self, peer, request, timeout):
+            raise OSError("broken")
 
     monkeypatch.setattr(report, "_TIME_LIMIT", 0.6)
     monkeypatch.setattr(report, "_SHORTEST_LIMIT", 0.5)
-    broken = ["gaps_are_rejected_or_preserved", "commit_index_is_stored_with_entries"]
-    only(monkeypatch, check_log_store, *broken, "configuration_indexes_match_log", "values_round_trip")
-    text = failure(check_log_store, lambda path: Hangs(), tmp_path, False)
+    broken = ["pipeline_preserves_order", "closed_transport_rejects_calls"]
+    only(monkeypatch, check_transport, *broken, "pipeline_preserves_all_fields")
+    text = failure(check_transport, lambda: pair_of(Hangs))
     assert violated(text) == broken
-    assert text.endswith("too little time: configuration_indexes_match_log")
+    assert text.endswith("too little time: pipeline_preserves_all_fields")
 
 
 def test_hanging_close_is_reported_only_by_its_contract(hang, monkeypatch):
