@@ -182,7 +182,7 @@ def _import_name(argument: str, factory: object) -> str | None:
     is_valid = all(module.split(".")) and all(part.isidentifier() for part in attribute.split("."))
     if not is_valid or module in ("__main__", "__mp_main__"):
         raise ConfigError(
-            f"{argument} must name a class that another process can import, as in 'myapp.state:Accounts', got "
+            f"{argument} must name a class that another process can import, as in 'myapp.module:Class', got "
             f"{name!r:.200}. Define the class or function at the top level of a module other than the main script"
         )
     return f"{module}:{attribute}"

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, BinaryIO, Self
 
 from ..configuration import Server
-from ..errors import RaftError
+from ..errors import RaftError, TransportError
 from ..messages import (
     AppendEntriesResponse,
     InstallSnapshotRequest,
@@ -90,7 +90,10 @@ class BytesTransport(Transport):
 
     def serve(self, handler: RpcHandler) -> None:
         self.__endpoint.check_open()
-        self.listen(Responder(self.__endpoint, handler).handle)
+        try:
+            self.listen(Responder(self.__endpoint, handler).handle)
+        except OSError as error:
+            raise TransportError(f"cannot listen on {self.local_address}: {error}") from error
 
     def call(self, peer: Server, request: Request, timeout: float) -> Response:
         try:

@@ -86,3 +86,15 @@ def test_wiped_member_receives_a_snapshot(tmp_path, fsm):
         cluster.stop(*cluster.members)  # Otherwise the compacted entries are still cached.
         cluster.wipe("n1")
         cluster.start().check_nothing_lost()
+
+
+def test_failure_to_listen_names_the_address():
+    class Deaf(BytesTransport):
+        local_address = "nowhere"
+        request = close = print
+
+        def listen(self, handler):
+            raise FileNotFoundError("no such directory")
+
+    with pytest.raises(TransportError, match="cannot listen on nowhere: no such directory"):
+        Deaf().serve(None)
