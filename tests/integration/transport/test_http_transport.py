@@ -8,6 +8,7 @@ import pytest
 from examples.http_transport import HttpTransport
 from pyraft import NotDeliveredError, TransportError
 from pyraft.testing import check_transport
+from pyraft.transport import BytesTransport
 from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, assert_no_thread_leak, config, eventually
 from tests.support.disk_recorder import DiskRecorder
 from tests.support.rpcs import VOTE, Answering, peer_of
