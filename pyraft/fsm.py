@@ -247,6 +247,7 @@ class Capabilities:
         digest_schema: Returns a label for the layout of the state, on the FSM thread.
         encode_result: Returns the form of a command's result that members compare, on the FSM thread.
         encode_batch: Does the same for a batch, given its entries, their results and a fallback for one result.
+        schema: Returns the ``Schema`` of the class version that holds the state, if it has ``@command`` methods.
     """
 
     fsm: FSM
@@ -258,6 +259,7 @@ class Capabilities:
     digest_schema: Callable[[], str] = lambda: ""
     encode_result: Callable[[Log, Any], bytes] | None = None
     encode_batch: Callable[..., Sequence[bytes]] | None = None
+    schema: Callable[[], Any] | None = None
 
     def capture_digest(self) -> Callable[[], bytes]:
         """Capture the state, and return a function that computes its digest. See the function of this name."""

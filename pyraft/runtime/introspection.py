@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dis import Instruction, get_instructions
 from itertools import pairwise
-from types import CodeType, FunctionType, ModuleType
-from typing import Any
+from types import CodeType, FunctionType, ModuleType, SimpleNamespace
+from typing import Any, get_type_hints
 
 _DYNAMIC_NAMES = frozenset({"setattr", "vars", "__dict__"})
 """Code that uses one of these names can assign attributes whose names do not appear in it."""
@@ -48,6 +48,22 @@ def annotations_of(kind: type) -> dict[str, Any]:
 def annotated_names(kind: type) -> set[str]:
     """Return the names that the body of a class annotates."""
     return set(annotations_of(kind))
+
+
+def names_nothing(function: object) -> bool:
+    """Return whether ``function`` names no attribute, outer variable or inner function, as with ``pass``."""
+    if not inspect.isfunction(function):
+        return False
+    code = function.__code__
+    return not (code.co_names or code.co_freevars or any(map(inspect.iscode, code.co_consts)))
+
+
+def return_type(function: Callable[..., Any]) -> Any:
+    """Return the evaluated return annotation of ``function``, or None if it cannot be evaluated."""
+    holder = SimpleNamespace(__annotations__={"return": signature(function).return_annotation})
+    with suppress(Exception):  # A name may exist only for type checkers.
+        return get_type_hints(holder, inspect.unwrap(function).__globals__)["return"]
+    return None
 
 
 def is_library(module: str) -> bool:

@@ -25,11 +25,11 @@ import msgpack
 
 from ..errors import CommandFailedError, ConfigError
 from ..fsm import OnDiskFSM
-from ..runtime.introspection import signature
+from ..runtime.introspection import return_type, signature
 from .codec import pack, unpack
 from .domain.exceptions import for_remote_caller
 from .domain.schema import Schema
-from .domain.values import UnknownTypeError, is_model_type
+from .domain.values import UnknownTypeError, is_model_type, with_tuples
 from .limits import check_limits
 
 P = ParamSpec("P")
@@ -91,12 +91,20 @@ class MethodSpec:
         """Whether calls use the typed encoding even if their arguments are plain values."""
         return self.schema.is_typed_method(self.method)
 
+    @cached_property
+    def _tuple_hint(self) -> Any:
+        # The result of a plain command has lists even for a local caller.
+        hint = return_type(self.method) if self.kind == "query" else None
+        return hint if "tuple" in repr(hint).lower() else None
+
     def decode_outcome(self, data: bytes, value: Any, error: BaseException | None) -> tuple[Any, Any]:
         """Return the result and the error for the remote caller that sent the call ``data``."""
         if error is not None:
             return None, for_remote_caller(error, self.schema.types)
+        if not is_typed(data):
+            return value if self._tuple_hint is None else with_tuples(value, self._tuple_hint), None
         try:
-            return self.schema.types.decode(value) if is_typed(data) else value, None
+            return self.schema.types.decode(value, is_result=True), None
         except (UnknownTypeError, ValueError) as problem:
             text = f"{self.name} has run, but this client cannot decode its result: {problem}"
             return None, CommandFailedError("ResultNotSendable", text)
@@ -240,7 +248,7 @@ def _pack_call(spec: MethodSpec, arguments: list[Any]) -> bytes:
         with suppress(ConfigError):
             return pack([VERSION, spec.name, arguments])
     try:
-        plain = spec.schema.types.encode(arguments)
+        plain = spec.schema.types.encode(arguments, "storage")
     except (UnknownTypeError, ValueError) as error:
         raise ConfigError(f"cannot encode the arguments of {spec.name}: {error}") from error
     return pack_typed(Call(spec.name, plain, spec.schema.version, spec.schema.compatible_with))

@@ -36,7 +36,6 @@ from .calls import (
     UnknownCallError,
     decode_call,
     is_query,
-    is_typed,
     pack_migration,
     pack_typed,
 )
@@ -56,7 +55,7 @@ from .domain.schema import Schema, Types
 from .domain.snapshot import add_header, split_header
 from .domain.values import TypeTable, UnknownTypeError, is_model_type
 from .formats.digests import replicated_digest
-from .formats.outcomes import comparable_value
+from .formats.outcomes import comparable_call
 from .limits import check_limits
 from .replicated_state import (
     SUPPORTED_TYPES,
@@ -294,11 +293,15 @@ class Replicated(FSM):
             return partial(replicated_digest, packed)
 
     def _pyraft_capabilities(self, declared: Capabilities) -> Capabilities:
+        def schema() -> Schema:
+            return _holder(self).__pyraft_schema__
+
         return replace(
             declared,
             find_digest=lambda: partial(Replicated.digest, self),
             digest_schema=self._digest_schema,
-            encode_result=self._comparable_result,
+            encode_result=partial(comparable_call, schema),
+            schema=schema,
         )
 
     def _digest_schema(self) -> str:
@@ -317,13 +320,6 @@ class Replicated(FSM):
     def is_fatal(self, error: Exception) -> bool:
         """Return whether ``error`` must stop this server, as an unknown command does."""
         return isinstance(error, UpdateNeededError) or super().is_fatal(error)
-
-    def _comparable_result(self, log: Log, result: Any) -> bytes:
-        """Return the form of a command's result that members compare. The FSM thread calls this."""
-        if is_typed(log.data):
-            with suppress(UnknownTypeError, ValueError):  # A subclass has replaced the result.
-                result = _holder(self).__pyraft_schema__.types.encode(result)
-        return comparable_value(result)
 
     def _attach(self) -> Attributes:
         """Mark the object as used by a server, and return the tracker of its attributes."""

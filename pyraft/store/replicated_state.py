@@ -267,7 +267,7 @@ def pack_state(values: dict[str, Any], sharing: bool = True, types: TypeTable | 
     """Serialize attributes deterministically, regardless of the order in which sets were built.
 
     Args:
-        sharing: Whether to record which lists, dicts and sets are the same object.
+        sharing: Whether to record which lists, dicts and sets are the same object. Only a digest does not.
         types: The domain types that the attributes may contain. Without it, they may contain none.
 
     Raises:
@@ -284,7 +284,9 @@ def pack_state(values: dict[str, Any], sharing: bool = True, types: TypeTable | 
     except (TypeError, ValueError, OverflowError, RecursionError):
         if types is not None:
             with suppress(UnknownTypeError, ValueError, ConfigError):
-                return pack_state({_TYPED_KEY: types.encode(values)}, sharing)
+                return pack_state(
+                    {_TYPED_KEY: types.encode(values, "storage" if sharing else "digest")}, sharing
+                )
         for name, value in values.items():
             try:
                 _pack(value if types is None else _encode_or_keep(value, types))

@@ -24,6 +24,7 @@ from ..fsm import (
     disk_state,
 )
 from ..log import Log
+from .calls import is_typed
 from .codec import command_error, is_applying, pack_answer, pack_refusal
 from .extensions import (
     _NO_SESSION,
@@ -39,7 +40,7 @@ from .extensions import (
 )
 from .formats import side_store
 from .formats.digests import capture_both, capture_sessions
-from .formats.outcomes import Fallback, comparable_answer, comparable_answers
+from .formats.outcomes import CONTAINERS, Fallback, comparable_answer, comparable_answers, comparable_typed
 from .formats.session_metadata import PREFIX, StoredSessionTable
 from .formats.session_snapshot import InnerSnapshot, has_table, read, wrap_snapshot
 from .formats.session_ttl import closed_ttl, is_closed
@@ -316,17 +317,28 @@ class Sessions(ConfigurationStore, BackupRewriter):
 
     def _pyraft_capabilities(self, declared: Capabilities) -> Capabilities:
         inner = capabilities_of(self.fsm)
-        # Here, a wrapper that forwards attributes does supply the encoding of the state machine behind it.
-        # Members of all releases compare these outcomes, so the rule cannot change.
-        amend = getattr(self.fsm, "_pyraft_capabilities", None)
+        outcomes = self._outcome_capabilities()
         return replace(
             declared,
             disk=None if inner.disk is None else _SessionsOnDisk(self, inner.disk),
             find_digest=lambda: declared.find_digest() if inner.find_digest() else None,
-            digest_schema=inner.digest_schema,
-            encode_result=partial(_comparable_result, None if amend is None else amend(inner).encode_result),
-            encode_batch=self._comparable_batch if isinstance(self, _BatchingSessions) else None,
+            digest_schema=lambda: inner.digest_schema() + (" (models)" if self._has_models() else ""),
+            encode_result=partial(_comparable_result, outcomes),
+            encode_batch=self._comparable_batch
+            if isinstance(self, _BatchingSessions) and not outcomes.schema
+            else None,
+            schema=outcomes.schema,
         )
+
+    def _outcome_capabilities(self) -> Capabilities:
+        # Here, a wrapper that forwards attributes does supply the encoding of the state machine behind it.
+        # Members of all releases compare these outcomes, so the rule cannot change.
+        inner, amend = capabilities_of(self.fsm), getattr(self.fsm, "_pyraft_capabilities", None)
+        return inner if amend is None else amend(inner)
+
+    def _has_models(self) -> bool:
+        schema = self._outcome_capabilities().schema
+        return schema is not None and bool(schema().layout())
 
     def digest(self) -> Digest:
         """Return a function that hashes the current sessions and inner state.
@@ -337,7 +349,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
         inner = capture_digest(self.fsm)
         if (side := self._enabled_side) is not None:
             inner = capture_both(inner, capture_digest(side))
-        return capture_sessions(self._table, inner)
+        return capture_sessions(self._table, inner, self._has_models())
 
     def is_fatal(self, error: Exception) -> bool:
         """Return whether ``error`` must stop the server.
@@ -638,14 +650,18 @@ _NO_SLOT = ResultSlot()
 _SUCCESS = pack_answer(None)[:2]
 
 
-def _comparable_result(inner: Callable[[Log, Any], bytes] | None, log: Log, result: Any) -> bytes:
+def _comparable_result(inner: Capabilities, log: Log, result: Any) -> bytes:
     """Return the form of a command's result that members compare. The FSM thread calls this."""
     if log.extensions.startswith(MARK):
         try:
+            if not result[1] and result[2] not in CONTAINERS:
+                return result  # type: ignore[no-any-return]
+            if inner.schema is not None and is_typed(log.data):
+                return comparable_typed(inner.schema().types, result)
             return comparable_answer(result)
         except (TypeError, LookupError):  # A subclass has replaced the encoded result.
             return b""
-    return b"" if inner is None else inner(log, result)
+    return b"" if inner.encode_result is None else inner.encode_result(log, result)
 
 
 def _is_success(result: Any) -> bool:

@@ -39,7 +39,7 @@ from .disk_fsm import DiskFsm, read_to_end, stoppable
 from .errors import UnreadErrors, fsm_failure, open_state, restore_failure
 from .events import ApplyUpTo, Capture, CapturedState, Committed, IndexWaiters, ReadAt, Restore, StopFsm, Wake
 from .forwarded import ForwardedOutcomes
-from .outcomes import EXCEPTIONS, RESULTS, OutcomeHistory, exception_outcome
+from .outcomes import EXCEPTIONS, RESULTS, TYPED_RESULTS, OutcomeHistory, exception_outcome
 from .staged_restore import RestoreDecision, StagedRestore
 
 if TYPE_CHECKING:
@@ -119,7 +119,7 @@ class FsmRunner:
         self._batching = self.capabilities.batching
         self._encode_result = self.capabilities.encode_result
         self.outcomes = OutcomeHistory(
-            RESULTS if self._encode_result else EXCEPTIONS,
+            TYPED_RESULTS if self.capabilities.schema else RESULTS if self._encode_result else EXCEPTIONS,
             self.applied_index,
             replays_up_to=0 if disk else log.last.index,
         )

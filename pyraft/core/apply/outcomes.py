@@ -23,7 +23,7 @@ At least twice as many are kept, so that they remain available until all members
 """
 MAX_BLOCKS = 1 << 16
 
-EXCEPTIONS, RESULTS = 1, 2
+EXCEPTIONS, RESULTS, TYPED_RESULTS = 1, 2, 3
 """The schemes, which say what the sums cover. Only servers with the same scheme are compared.
 
 A release that changes how any outcome is encoded must use new numbers.

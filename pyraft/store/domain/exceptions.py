@@ -13,7 +13,7 @@ from typing import Any
 
 from ...errors import CommandFailedError, ConfigError, RaftError
 from ..codec import ERROR_DETAILS, StoredError, is_library_kind, pack, pack_refusal, unpack
-from .values import TypeTable, UnknownTypeError, default_name, own_attributes
+from .values import TypeTable, UnknownTypeError, constant_defaults, default_name, own_attributes
 
 _MAX_DETAIL_BYTES = 16 << 10
 """The size limit for the arguments of an exception, and for each attribute. A larger one is left out."""
@@ -67,14 +67,15 @@ def for_remote_caller(error: BaseException, types: TypeTable) -> BaseException:
     if type(error) is not CommandFailedError or is_library_kind(error.kind):
         return error
     names, args, attributes = [error.kind], (error.text,) if error.text else (), {}
+    packed: dict[str, bytes] = {}
     match error.value:
         case [str(marker), list(names), packed_args, dict(packed)] if marker == ERROR_DETAILS:
             error.value = None
             with suppress(UnknownTypeError, ValueError, TypeError, ConfigError):
-                args = tuple(types.decode(unpack(packed_args)))
+                args = tuple(types.decode(unpack(packed_args), is_result=True))
             for name, item in packed.items():
                 with suppress(UnknownTypeError, ValueError, ConfigError):
-                    attributes[name] = types.decode(unpack(item))
+                    attributes[name] = types.decode(unpack(item), is_result=True)
     fields = {"kind": error.kind, "text": error.text, "value": None, **attributes, "_message": str(error)}
     fields["_stored"] = [error.kind, error.text, None]
     for name in names:
@@ -83,7 +84,8 @@ def for_remote_caller(error: BaseException, types: TypeTable) -> BaseException:
             kind = _DECIMAL_ERRORS.get(name)
         if kind is not None and _can_combine(kind):
             with suppress(Exception):  # The class cannot be subclassed, so try its base.
-                return _combine(kind, args, fields)
+                added = {key: item for key, item in constant_defaults(kind).items() if key not in packed}
+                return _combine(kind, args, added | fields)
     return error
 
 

@@ -24,6 +24,7 @@ from ...errors import ConfigError
 from ...runtime.introspection import (
     annotations_of,
     is_library,
+    names_nothing,
     referenced_classes,
     referenced_objects,
     signature,
@@ -32,12 +33,13 @@ from .context import command_context
 from .values import (
     TypeCodec,
     TypeTable,
+    constant_defaults,
     default_name,
-    field_names,
     is_model_type,
     is_pydantic,
     is_record_type,
     is_standard_type,
+    stored_names,
 )
 
 _log = logging.getLogger(__name__)
@@ -128,7 +130,7 @@ class Schema:
         }
         earlier = [version for version in users if 1 < version < self.version]
         # A base of the same version has already passed this check.
-        if not earlier or self.version in users or _names_nothing(migrate):
+        if not earlier or self.version in users or names_nothing(migrate):
             return
         name, base = self.cls.__name__, users[min(earlier)]
         raise ConfigError(
@@ -235,8 +237,12 @@ class Schema:
 
     def layout(self) -> list[str]:
         """Describe the fields of the types. Members can compare their states only if these are equal."""
-        names = self._layout_types.names.items() if self.is_typed else ()
-        return sorted(f"{name}({','.join(fields)})" for kind, name in names if (fields := field_names(kind)))
+        described = []
+        for kind, name in self._layout_types.names.items():
+            defaults = constant_defaults(kind)  # They affect the digest, unlike in pyraft 0.3.
+            if fields := [f"{field}=" if field in defaults else field for field in stored_names(kind)]:
+                described.append(f"{name}({','.join(fields)})")
+        return sorted(described)
 
     def _signature_types(self, method: Callable[..., Any]) -> Iterator[type]:
         declared = signature(method)
@@ -324,11 +330,3 @@ def _is_application_type(kind: type) -> bool:
 def _is_domain_type(kind: type) -> bool:
     # A named tuple does not count, because the plain encoding accepts it as a list.
     return is_standard_type(kind) or (is_model_type(kind) and not issubclass(kind, tuple))
-
-
-def _names_nothing(function: object) -> bool:
-    """Return whether ``function`` names no attribute, outer variable or inner function, as with ``pass``."""
-    if not inspect.isfunction(function):
-        return False
-    code = function.__code__
-    return not (code.co_names or code.co_freevars or any(map(inspect.iscode, code.co_consts)))

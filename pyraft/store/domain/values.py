@@ -5,25 +5,32 @@ only ever looked up in a ``TypeTable``, never imported. No constructor or valida
 because it could change the value or read a clock.
 
 The encoded form is stored in logs and snapshots and compared between members, so it must never change.
+
+In arguments and snapshots, the list "(unset)" of a record also has the positions of the fields that are at their
+defaults, which pyraft 0.3 ignores. Code that lacks such a field may drop it. The value is stored all the same, so
+that a changed default cannot alter it.
 """
 
 from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Generator, Iterable, Mapping
+from contextlib import suppress
 from copy import deepcopy
 from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum, Flag
 from functools import cached_property
+from itertools import cycle
 from operator import itemgetter
-from types import GeneratorType, MemberDescriptorType, NoneType
-from typing import Any, Generic, TypeVar
+from types import GeneratorType, MemberDescriptorType, NoneType, UnionType
+from typing import Any, Generic, Literal, TypeVar, Union, get_args, get_origin
 from uuid import UUID
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgpack
 
+from ...runtime.introspection import names_nothing, signature
 from ..codec import pack, unpack
 from ..limits import check_limits
 
@@ -32,6 +39,9 @@ T = TypeVar("T")
 _Steps = Generator[Any, Any, Any]
 """The conversion of one container. It yields each item, receives its conversion, and returns the result."""
 
+_Purpose = Literal["result", "storage", "digest"]
+
+_CONSTANT_FACTORIES = (list, dict, set, tuple, frozenset, bool, int, float, str, bytes, Decimal, timedelta)
 _ATOMS = frozenset({NoneType, bool, float, str, bytes, msgpack.Timestamp, msgpack.ExtType})
 _COLLECTIONS: dict[str, type] = {"tuple": tuple, "set": set, "frozenset": frozenset}
 _MICROSECOND = timedelta(microseconds=1)
@@ -84,6 +94,7 @@ class TypeTable:
         self.names: dict[type, str] = {}
         self.codecs: dict[type, TypeCodec[Any]] = {}
         self._types: dict[str, list[type]] = {}
+        self._defaults: dict[tuple[type, _Purpose], dict[str, Any]] = {}
 
     def add(self, kind: type, name: str | None = None) -> None:
         """Add ``kind``, unless it is known already. Its name omits the module, which may differ by process."""
@@ -141,28 +152,65 @@ class TypeTable:
         """Return whether ``kind`` is a domain type that can be encoded."""
         return is_standard_type(kind) or kind in self.codecs or (kind in self.names and is_model_type(kind))
 
-    def encode(self, value: Any) -> Any:
+    def defaults(self, kind: type, purpose: _Purpose = "result") -> dict[str, Any]:
+        """Return those ``constant_defaults`` of ``kind`` that can be encoded, in their plain form."""
+        if (kind, purpose) not in self._defaults:
+            found = {}
+            for name, default in constant_defaults(kind).items():
+                with suppress(Exception):  # Includes whatever a TypeCodec raises.
+                    found[name] = self.encode(default, purpose)
+            self._defaults[kind, purpose] = found
+        return self._defaults[kind, purpose]
+
+    def encode(self, value: Any, purpose: _Purpose = "result") -> Any:
         """Return ``value`` in terms of plain values. An object that is referenced twice is converted once.
+
+        Args:
+            purpose: "storage" marks the fields that are at their defaults. A result has no marks, because its
+                size counts toward a session's limits. "digest" hides whether decoding has supplied a default.
 
         Raises:
             UnknownTypeError: The value contains an unsupported or unregistered type.
             ValueError: The value contains itself, or a dict key that is mutable.
         """
-        return _convert(value, _Encoder(self).visit)
+        return _convert(value, _Encoder(self, purpose).visit)
 
-    def decode(self, plain: Any) -> Any:
-        """Reverse ``encode``.
+    def decode(self, plain: Any, is_result: bool = False) -> Any:
+        """Reverse ``encode``. An unknown field is dropped if it is marked as a default, or is in a result.
 
         Raises:
             UnknownTypeError: The value was encoded by code with other types.
             ValueError: ``plain`` is malformed.
         """
         try:
-            return _convert(plain, _Decoder(self).visit)
+            return _convert(plain, _Decoder(self, is_result).visit)
         except (UnknownTypeError, MemoryError, OSError):
             raise
         except Exception as error:  # Includes whatever an application's __hash__ or TypeCodec raises.
             raise ValueError(f"malformed value: {error!r}") from error
+
+    def comparable(self, packed: bytes) -> bytes:
+        """Return a packed plain value with sorted keys, and without fields that are unknown or at their defaults."""
+        return pack(msgpack.unpackb(packed, strict_map_key=False, object_hook=self._comparable_map))
+
+    def _comparable_map(self, plain: dict[Any, Any]) -> dict[Any, Any]:
+        if (tag := _tag_of(plain)) is None:
+            return {key: plain[key] for key in sorted(plain, key=ascii)}
+        (content,) = plain.values()
+        kind = self._types.get(tag, [object])[0]
+        if tag == "dict":
+            content = sorted((self.comparable(key), pack(item)) for key, item in content.items())
+        elif tag in ("set", "frozenset"):
+            content = sorted(map(pack, content))  # An added field can change the order.
+        elif type(content) is dict and kind not in self.codecs:
+            known, defaults = (*stored_names(kind), _EXTRA), self.defaults(kind)
+            content = {
+                name: item
+                for name, item in (content | content.get(_PRIVATE, {})).items()
+                if name in known
+                and (name not in defaults or pack(item) != self.comparable(pack(defaults[name])))
+            }
+        return {f"${tag}": content}
 
 
 def default_name(kind: type) -> str:
@@ -204,6 +252,43 @@ def field_names(kind: Any) -> list[str]:
     if dataclasses.is_dataclass(kind):
         return [field.name for field in dataclasses.fields(kind)]
     return list(kind.model_fields if is_pydantic(kind) else kind._fields if _is_named(kind) else ())
+
+
+def stored_names(kind: type) -> list[str]:
+    """Return the ``field_names``, and the private attributes of a pydantic model."""
+    return [*field_names(kind), *_private_names(kind)]
+
+
+def _private_names(kind: type) -> Iterable[str]:
+    return getattr(kind, "__private_attributes__", ())
+
+
+def constant_defaults(kind: Any) -> dict[str, Any]:
+    """Return the defaults of the ``stored_names``, except from factories such as ``uuid4`` that differ by member."""
+    if dataclasses.is_dataclass(kind):
+        fields: dict[str, Any] = {field.name: field for field in dataclasses.fields(kind)}
+        fields = {name: getattr(kind, "__pydantic_fields__", {}).get(name, fields[name]) for name in fields}
+    elif is_pydantic(kind):
+        fields = kind.model_fields | kind.__private_attributes__
+    else:
+        return dict(getattr(kind, "_field_defaults", {}))
+    found = {}
+    for name, field in fields.items():
+        default, factory = field.default, field.default_factory
+        if factory in _CONSTANT_FACTORIES or (names_nothing(factory) and not signature(factory).parameters):
+            found[name] = factory()
+        elif isinstance(factory, type) and field_names(factory) and not _has_init_hook(factory):
+            with suppress(UnknownTypeError):
+                found[name] = _build_record(factory, field_names(factory), {})
+        elif default is not dataclasses.MISSING and type(default).__name__ != "PydanticUndefinedType":
+            found[name] = default
+    return found
+
+
+def _has_init_hook(kind: Any) -> bool:
+    hooks = ("__post_init__", "__pydantic_post_init__", "__pydantic_custom_init__")
+    validators = hasattr(kind, "__pydantic_decorators__") and kind.__pydantic_decorators__.model_validators
+    return bool(validators) or any(getattr(kind, name, None) for name in hooks)
 
 
 def own_attributes(value: object) -> dict[str, Any]:
@@ -261,8 +346,9 @@ def _is_atom(value: Any) -> bool:
 
 
 class _Encoder:
-    def __init__(self, table: TypeTable) -> None:
+    def __init__(self, table: TypeTable, purpose: _Purpose) -> None:
         self._table = table
+        self._purpose = purpose
         # The conversion of each mutable object by id(). Holding the object keeps its id from being reused.
         self._done: dict[int, tuple[Any, Any]] = {}
         self._active: set[int] = set()
@@ -355,7 +441,26 @@ class _Encoder:
         for key, item in others.items():
             if item:
                 plain[key] = item if key == _UNSET else (yield from self._dict(item))
-        return {tag: plain}
+        if self._purpose == "result":
+            return {tag: plain}
+        defaults = self._table.defaults(type(value), self._purpose)
+        unset = plain.pop(_UNSET, [])
+        if self._purpose == "digest":
+            plain = defaults | plain.pop(_PRIVATE, {}) | plain
+            unset = [name for name in unset if not _is_default(defaults, name, plain.get(name))]
+            plain = {
+                name: plain[name] for name in (*fields, *_private_names(type(value)), _EXTRA) if name in plain
+            }
+        elif defaults:
+            unset += [position for position, item in enumerate(plain.items()) if _is_default(defaults, *item)]
+        return {tag: plain | {_UNSET: unset} if unset else plain}
+
+
+def _is_default(defaults: dict[str, Any], name: str, plain: Any) -> bool:
+    # Equality avoids packing a large value. It is not enough, because 0 equals False, and NaN equals nothing.
+    if name not in defaults or (plain != defaults[name] and type(plain) is not float):
+        return False
+    return plain is defaults[name] or pack(plain) == pack(defaults[name])
 
 
 def _has_identity(kind: Any) -> bool:
@@ -367,8 +472,9 @@ def _has_identity(kind: Any) -> bool:
 
 
 class _Decoder:
-    def __init__(self, table: TypeTable) -> None:
+    def __init__(self, table: TypeTable, is_result: bool) -> None:
         self._table = table
+        self._is_result = is_result
         self._done: dict[int, tuple[Any, Any]] = {}
 
     def visit(self, plain: Any) -> Any:
@@ -389,14 +495,14 @@ class _Decoder:
         if tag == "int":
             return int.from_bytes(b"" + content, signed=True)
         if tag in _COLLECTIONS:
-            return _COLLECTIONS[tag]((yield from _each(content)))
+            return self._complete(_COLLECTIONS[tag]((yield from _each(content))), content)
         if tag in _STANDARD:
             return _STANDARD[tag][1](content)
         if tag == "dict":
             for key in content:
                 check_limits(key, "a dict key")
             keys = yield from _each(map(unpack, content))
-            return dict(zip(keys, (yield from _each(content.values())), strict=True))
+            return self._complete(dict(zip(keys, (yield from _each(content.values())), strict=True)), content)
         kind = self._table.find(tag)
         if kind in self._table.codecs:
             return self._table.codecs[kind].decode((yield content))
@@ -404,7 +510,23 @@ class _Decoder:
             return _enum_member(kind, content)
         if not is_model_type(kind):
             raise UnknownTypeError(f"{tag} is not a dataclass, model or enum")
-        return _build_record(kind, (yield from _each_value(content)))
+        names, marks = field_names(kind), content.get(_UNSET, ())
+        # Drop fields before decoding them, because their types may be unknown too.
+        kept = {
+            name: item
+            for position, (name, item) in enumerate(content.items())
+            if name in names
+            or name in (_EXTRA, _PRIVATE, _UNSET)
+            or not (self._is_result or position in marks)
+        }
+        return _build_record(kind, names, (yield from _each_value(kept)))
+
+    def _complete(self, collection: Any, content: Any) -> Any:
+        if self._is_result and len(collection) < len(content):
+            raise UnknownTypeError(
+                "the keys of a dict or set differ only in unknown fields. Upgrade the client"
+            )
+        return collection
 
 
 def _enum_member(kind: type[Enum], content: Any) -> Enum:
@@ -414,9 +536,8 @@ def _enum_member(kind: type[Enum], content: Any) -> Enum:
         raise UnknownTypeError(f"{kind.__name__} has no member {content!r:.200}") from None
 
 
-def _build_record(kind: Any, content: dict[str, Any]) -> Any:
+def _build_record(kind: Any, names: list[str], content: dict[str, Any]) -> Any:
     extra, private, unset = content.pop(_EXTRA, {}), content.pop(_PRIVATE, {}), content.pop(_UNSET, [])
-    names = field_names(kind)
     if unknown := [name for name in content if name not in names]:
         raise UnknownTypeError(f"{kind.__name__} has no field {unknown[0]!r:.200}")
     fields = content if list(content) == names else _with_defaults(kind, names, content)
@@ -424,6 +545,10 @@ def _build_record(kind: Any, content: dict[str, Any]) -> Any:
         return tuple.__new__(kind, fields.values())
     value = object.__new__(kind)
     if is_pydantic(kind):
+        if added := kind.__private_attributes__.keys() - private.keys():
+            private |= {
+                name: deepcopy(item) for name, item in constant_defaults(kind).items() if name in added
+            }
         state = {
             "__dict__": fields,
             "__pydantic_fields_set__": {*content, *extra} - {*unset},
@@ -440,34 +565,40 @@ def _build_record(kind: Any, content: dict[str, Any]) -> Any:
 
 
 def _with_defaults(kind: Any, names: list[str], content: dict[str, Any]) -> dict[str, Any]:
-    """Add the fields that older code did not have. A factory such as ``uuid4`` would differ by member."""
-    fields = {}
+    """Add the fields that older code did not have."""
+    fields, defaults = {}, constant_defaults(kind)
     for name in names:
         if name in content:
             fields[name] = content[name]
             continue
         if dataclasses.is_dataclass(kind):
             field: Any = kind.__dataclass_fields__[name]
-            default, factory = field.default, field.default_factory
-            if not field.init and default is factory is dataclasses.MISSING:
+            if not field.init and field.default is field.default_factory is dataclasses.MISSING:
                 continue
             if isinstance(getattr(kind, name, None), property):  # Its value is in another attribute.
                 continue
-        elif is_pydantic(kind):
-            field = kind.model_fields[name]
-            factory = field.default_factory
-            default = dataclasses.MISSING if field.is_required() or factory else field.default
-        else:
-            default, factory = kind._field_defaults.get(name, dataclasses.MISSING), None
-        if factory in (list, dict, set):
-            fields[name] = factory()
-        elif default is not dataclasses.MISSING:
-            fields[name] = deepcopy(default)
+        if name in defaults:
+            fields[name] = deepcopy(defaults[name])
         else:
             raise UnknownTypeError(
                 f"{kind.__name__}.{name} is missing from the value and has no constant default"
             )
     return fields
+
+
+def with_tuples(value: Any, hint: Any) -> Any:
+    """Turn the lists of a result in the plain encoding back into tuples wherever the annotation has a tuple."""
+    if type(value) not in (list, dict):
+        return value
+    kind, inner = get_origin(hint) or hint, get_args(hint)
+    if kind in (Union, UnionType):
+        options = [option for option in inner if option not in (int, *_ATOMS)]
+        return with_tuples(value, options[0]) if len(options) == 1 else value
+    if type(value) is dict:
+        return {key: with_tuples(item, inner[-1]) for key, item in value.items()} if inner else value
+    if hints := [item for item in inner if item is not ...]:
+        value = list(map(with_tuples, value, cycle(hints)))
+    return tuple(value) if kind is tuple else value
 
 
 def _encode_clock(value: datetime | time) -> list[Any]:

@@ -1,6 +1,7 @@
 """The form in which members compare the results of commands.
 
-It omits what may differ between correct members: the message of an error, and the order of a dict's keys.
+It omits what may differ between correct members: the message of an error, the order of a dict's keys, and the
+fields of a model that are at their defaults, which older code may lack.
 Members of different releases compare these bytes, so a change needs a new scheme in core/apply/outcomes.py.
 """
 
@@ -8,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from itertools import compress, count
 from operator import itemgetter, not_
 from struct import Struct
@@ -16,17 +18,21 @@ from typing import Any
 
 import msgpack
 
+from ...errors import ConfigError
 from ...log import Log
+from ..calls import is_typed
 from ..codec import pack_answer
+from ..domain.schema import Schema
+from ..domain.values import TypeTable, UnknownTypeError
 
 Fallback = Callable[[Log, Any], bytes]
 """Returns the outcome of a single command from its result or its exception."""
 
-_CONTAINERS = frozenset((*range(0x80, 0xA0), *range(0xDC, 0xE0)))
+CONTAINERS = frozenset((*range(0x80, 0xA0), *range(0xDC, 0xE0)))
 """The first bytes of msgpack's maps and arrays."""
 _find_map = re.compile(rb"[\x80-\x8f\xde\xdf]").search
 """Finds the first byte of any map, and sometimes a byte that only looks like one."""
-_SCALAR_PREFIXES = frozenset(pack_answer(0)[:2] + bytes([b]) for b in range(256) if b not in _CONTAINERS)
+_SCALAR_PREFIXES = frozenset(pack_answer(0)[:2] + bytes([b]) for b in range(256) if b not in CONTAINERS)
 _prefix = itemgetter(slice(3))
 _NONE = pack_answer(None)
 _pack_int = Struct(">q").pack
@@ -72,7 +78,7 @@ def comparable_answer(answer: bytes) -> bytes:
     """Return the bytes to compare for a result that ``pack_answer`` or ``pack_refusal`` has encoded."""
     if answer[1]:  # An error. Its kind is a string with a one-byte header, unless it exceeds 31 bytes.
         return answer[: 3 + (answer[2] & 31 if answer[2] < 0xC0 else 33)]
-    if answer[2] not in _CONTAINERS or not _find_map(answer):
+    if answer[2] not in CONTAINERS or not _find_map(answer):
         return answer
     try:  # The usual keys, which are all strings or all bytes, can be sorted without running Python code.
         return answer[:3] + pack_answer(msgpack.unpackb(answer[2:], object_pairs_hook=sorted))
@@ -82,6 +88,25 @@ def comparable_answer(answer: bytes) -> bytes:
         return pack_answer(msgpack.unpackb(answer[2:], strict_map_key=False, object_pairs_hook=_sorted_dict))
     except (ValueError, TypeError, RecursionError):  # No client can decode this result either.
         return b""
+
+
+def comparable_call(schema: Callable[[], Schema], log: Log, result: Any) -> bytes:
+    """Return the bytes to compare for a ``@command`` that returned ``result`` to a local caller."""
+    if is_typed(log.data):
+        types = schema().types
+        with suppress(UnknownTypeError, ValueError):  # A subclass has replaced the result.
+            if type(result := types.encode(result)) in (list, dict):
+                return comparable_typed(types, pack_answer(result))
+    return comparable_value(result)
+
+
+def comparable_typed(types: TypeTable, answer: bytes) -> bytes:
+    """Return ``comparable_answer`` for the result of a typed call."""
+    if not answer[1] and b"$" in answer:
+        # The value may be too deep, or a subclass may have replaced it with one that only looks typed.
+        with suppress(ValueError, TypeError, AttributeError, RecursionError, ConfigError):
+            return types.comparable(answer)
+    return comparable_answer(answer)
 
 
 def _sorted_dict(pairs: Any) -> dict[Any, Any]:
