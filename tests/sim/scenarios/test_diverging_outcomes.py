@@ -10,7 +10,7 @@ from pyraft import FSM, BatchingFSM, Config, Configuration
 from pyraft.core.apply import outcomes
 from pyraft.core.replication import outcomes as comparison
 from pyraft.status import Divergence
-from pyraft.store import Replicated, Sessions, command, encode_call
+from pyraft.store import Replicated, Sessions, Store, command, encode_call
 from pyraft.testing import SimCluster, Violation
 
 CONFIG = Config(heartbeat_timeout=0.5, election_timeout=0.5, leader_lease_timeout=0.25, trailing_logs=0)
@@ -239,6 +239,12 @@ def test_members_that_started_from_different_snapshots_are_compared():
         story.expect()
 
         story.expect(story.fail_on(story.followers[0]))
+
+
+@pytest.mark.parametrize(("fsm", "scheme"), [(Counter, 2), (Store, 2), (Replicated, 3)])
+def test_only_method_calls_have_another_scheme_than_in_release_0_3(fsm, scheme):
+    with SimCluster(1, 1, lambda: Sessions(fsm()), CONFIG) as cluster:
+        assert cluster.leader().raft._node.context.fsm.outcomes.scheme == scheme
 
 
 def test_member_with_another_scheme_is_not_compared():
