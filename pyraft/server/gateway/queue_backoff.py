@@ -21,7 +21,7 @@ from ...runtime import Runtime
 from ...store import Sessions, Store, commands
 from ...store.internals import DelayState, SessionsInternals, StoreCursor, StoreInternals, report_delay_time
 from ...store.semaphores import FIRST_DELAYED_ATTEMPT, DelayClock
-from .time_reports import TimeReports
+from .key_ages import TimeReports
 
 _FIRST_DELAY, _MAX_DELAY = 0.5, 30.0
 _MAX_PER_TICK = 200
