@@ -15,6 +15,8 @@ from ..runtime.durations import Duration
 from ..store import commands
 from ..store.calls import MARK, MIGRATION_PENDING, MethodSpec, encode_call, pack_migration
 from ..store.changes import Entry, with_ttl
+from ..store.domain.exceptions import for_remote_caller
+from ..store.domain.values import TypeTable
 from ..store.extensions import LONGEST_TTL
 from .context import ClientContext, ClientRuntime, checked_ttl
 from .http.endpoints import needs_tls, parse_endpoints, split_servers
@@ -492,11 +494,18 @@ class Client:
         """Apply ``command`` to the cluster's state machine, and return a future of the result.
 
         This works with any state machine. The result may be None, a bool, int, float, str, bytes, list or
-        dict; a tuple arrives as a list.
+        dict; a tuple arrives as a list. If the state machine raises a built-in exception, the future fails with a
+        ``CommandFailedError`` that is also an instance of that class.
         """
         if not isinstance(command, bytes):
             raise ConfigError(f"command must be bytes, got {type(command).__name__}")
-        return self._send("apply", command, any_state_machine=True)
+        future = self._context.new_future("apply")
+
+        def finish(value: Any, error: BaseException | None) -> None:
+            future.finish(value, None if error is None else for_remote_caller(error, TypeTable("")))
+
+        self._context.send(command, finish, deadline=self._deadline(), any_state_machine=True)
+        return future
 
     def call(
         self, method: Callable[Concatenate[Any, P], T], *args: P.args, **kwargs: P.kwargs
@@ -542,13 +551,10 @@ class Client:
         data: bytes,
         transform: Callable[[Any], Any] | None = None,
         ttl: float = 0.0,
-        any_state_machine: bool = False,
     ) -> RaftFuture[Any]:
         future = self._context.new_future(description)
         finish = future.finish if transform is None else future.map_callback(transform)
-        self._context.send(
-            data, finish, deadline=self._deadline(), ttl=ttl, any_state_machine=any_state_machine
-        )
+        self._context.send(data, finish, deadline=self._deadline(), ttl=ttl)
         return future
 
     # ── Shutdown ──

@@ -6,7 +6,7 @@ from uuid import UUID
 
 import pytest
 
-from pyraft import Client, CommandFailedError
+from pyraft import FSM, Client, CommandFailedError
 from pyraft.store import encode_call
 from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.deployments import Deployment
@@ -101,3 +101,22 @@ def test_client_calls_a_versioned_class(tmp_path):
         assert raised.value.args == (UUID(int=0),)
         with pytest.raises(CommandFailedError, match="ClassVersionTooOld"):
             client.call(Shop.place, TEA).result()
+
+
+def test_apply_keeps_the_builtin_exceptions_of_any_state_machine(tmp_path):
+    class Parser(FSM):
+        def apply(self, log):
+            return 10 // int(log.data.decode())
+
+        def snapshot(self):
+            return b""
+
+        def restore(self, source):
+            pass
+
+    with running(tmp_path, 1, fsm=Parser()) as (server,), server.client() as client:
+        assert client.apply(b"5").result() == 2
+        for data, kind in {b"0": ZeroDivisionError, b"x": ValueError, b"\xff": UnicodeDecodeError}.items():
+            error = client.apply(data).exception()
+            assert isinstance(error, kind) and isinstance(error, CommandFailedError)
+            assert str(error) == str(CommandFailedError(kind.__name__, error.text))
