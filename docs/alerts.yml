@@ -40,6 +40,11 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Members of {{ $labels.job }} have diverged and may serve wrong data. Run pyraft status, and see docs/operations/repair-a-diverged-member.md."
+      - alert: PyraftReplayHasChanged
+        expr: max by (job) (pyraft_changed_replay) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "New code in {{ $labels.job }} replayed the log with different results. Stop the rollout, and run pyraft status."
       - alert: PyraftHasAProblem
         expr: max by (job, server) (pyraft_problems) > 0
         for: 15m

@@ -349,8 +349,8 @@ def _add_serving(commands: Any) -> None:
 
 def _add_verify(commands: Any) -> None:
     help = (
-        "compare the states of the members at one log index; exit with 5 if they differ, and with 1 if fewer "
-        "than two could be compared"
+        "compare the states of the members at one log index; exit with 5 if they differ or a replay has "
+        "changed, and with 1 if fewer than two could be compared"
     )
     verify = commands.add_parser(
         "verify",
@@ -358,6 +358,11 @@ def _add_verify(commands: Any) -> None:
         description=help,
         epilog=_EXIT_CODES_HELP,
         parents=[_client_options(30.0, "30", _MAX_LONG_TIMEOUT)],
+    )
+    verify.add_argument(
+        "--accept-replay",
+        action="store_true",
+        help="instead of comparing, accept a changed replay on all members; exit with 1 if one does not confirm",
     )
     verify.set_defaults(run="members:verify")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from argparse import Namespace
+from functools import partial
 from typing import Any
 from urllib.parse import quote
 
@@ -26,7 +27,8 @@ _SET_SECONDS = 60.0
 def status(options: Namespace) -> int:
     """Print a row for each member, and any warnings on stderr.
 
-    Exit with 1 if the cluster cannot accept writes, and otherwise with 5 if members have diverged.
+    Exit with 1 if the cluster cannot accept writes, and otherwise with 5 if members have diverged or report
+    a changed replay.
     """
     try:
         cluster = ClusterClient(options).get_json("/v1/status")
@@ -45,7 +47,7 @@ def status(options: Namespace) -> int:
     for member in cluster["members"]:
         for warning in member.get("warnings", ()):
             print_safely(printable(f"pyraft: warning from {member['id']}: {warning}"), sys.stderr)
-    if cluster.get("diverged") and cluster["leader"] is not None:
+    if (cluster.get("diverged") or cluster.get("changed_replay")) and cluster["leader"] is not None:
         return CORRUPT
     return SUCCESS if cluster["healthy"] else NEGATIVE
 
@@ -67,6 +69,7 @@ def _print_status(cluster: dict[str, Any]) -> None:
             "MEMBERS",
             "TOLERANCE",
             "CLUSTER",
+            "CLASS",
             "PYTHON",
             "SQLITE",
             # These two stay last, because scripts count from the end: other cells may contain spaces.
@@ -101,7 +104,7 @@ def _row(member: dict[str, Any], last_index: int, tolerance: int | None) -> list
     # The field "answers" is True if the member responded, False if it did not, and None if that is unknown.
     if not member["answers"]:
         role = "no answer" if member["answers"] is False else "unknown"
-        return [member["id"], role, *(None,) * 7, member["address"], tolerance, *(None,) * 5]
+        return [member["id"], role, *(None,) * 7, member["address"], tolerance, *(None,) * 6]
     role = member["role"] if member["suffrage"] == "voter" else f"{member['role']}, {member['suffrage']}"
     since_contact = member.get("heard")
     return [
@@ -118,6 +121,8 @@ def _row(member: dict[str, Any], last_index: int, tolerance: int | None) -> list
         tolerance,
         # The cluster version that the member has applied, and the highest one that it supports.
         f"{member.get('cluster_version', 1)}/{member.get('max_cluster_version', 1)}",
+        # The class version of the member's state, and that of its code.
+        f"{member.get('class_version', 1)}/{member.get('max_class_version', 1)}",
         member.get("python_version"),
         member.get("sqlite_version"),
         member.get("pid"),
@@ -133,12 +138,14 @@ def _milliseconds(seconds: float | None) -> str | None:
 def verify(options: Namespace) -> int:
     """Compare the members' states, and print a row for each member.
 
-    Exit with 5 if the states differ, and with 1 if fewer than two members could be compared.
+    Exit with 5 if the states differ or a replay has changed, and with 1 if fewer than two members could be
+    compared.
     """
     client = ClusterClient(options)
+    path, field = ("/v1/accept-replay", "accepted") if options.accept_replay else ("/v1/verify", "outcome")
     try:
         result = client.post_idempotent(
-            "/v1/verify", b"", _decode_verification, is_write=False, min_timeout=options.timeout
+            path, b"", partial(_decode_object, field), is_write=False, min_timeout=options.timeout
         )
     except RejectedError as error:
         if error.code != NEGATIVE:
@@ -148,8 +155,20 @@ def verify(options: Namespace) -> int:
         ) from error
     if options.json:
         print_json(result)
+    elif options.accept_replay:
+        print_out(printable(f"accepted on {', '.join(result['accepted']) or 'no member'}"))
     else:
         _print_verification(result)
+    if options.accept_replay:
+        if failed := "; ".join(f"{id} ({reason})" for id, reason in result["failed"].items()):
+            raise ExitError(NEGATIVE, f"no confirmation from {failed}. Repeat the command once all are up")
+        return SUCCESS
+    if result["outcome"] == "changed_replay":
+        raise ExitError(
+            CORRUPT,
+            "the current code replayed the log with different results. Go back to the previous code, or keep "
+            "the new results with `pyraft verify --accept-replay`",
+        )
     if result["outcome"] == "diverged":
         raise ExitError(CORRUPT, result["problem"])
     if result["outcome"] != "equal":
@@ -157,8 +176,8 @@ def verify(options: Namespace) -> int:
     return SUCCESS
 
 
-def _decode_verification(endpoint: Endpoint, response: HttpResponse) -> dict[str, Any]:
-    if "outcome" not in response.details:
+def _decode_object(field: str, endpoint: Endpoint, response: HttpResponse) -> dict[str, Any]:
+    if field not in response.details:
         raise ExitError(USAGE, f"{endpoint} sent an unexpected response; check that it is a pyraft server")
     return response.details
 
@@ -169,6 +188,11 @@ def _print_verification(result: dict[str, Any]) -> None:
     rows = [(id, None, f"unchecked: {reason}") for id, reason in unchecked.items()]
     agreeing = "equal" if len(digests) > 1 else "unchecked: there is no other digest to compare it with"
     rows += [(id, digest[:16], "diverged" if id in differing else agreeing) for id, digest in digests.items()]
+    changed = {
+        id: f", but entries {first} to {last} replayed differently"
+        for id, (first, last) in result.get("changed_replay", {}).items()
+    }
+    rows = [(id, digest, state + changed.get(id, "")) for id, digest, state in rows]
     print_table(["ID", "DIGEST", "STATE"], sorted(rows, key=lambda row: row[0]))
     if result["outcome"] == "equal":
         total = len(digests) + len(unchecked)

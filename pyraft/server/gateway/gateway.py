@@ -542,6 +542,7 @@ class Gateway:
             **describe_features(self.fsm),
             "problems": [to_cli_advice(text) for text in (*status.problems, *about.get("problems", ()))],
             "diverged": sorted({id for report in status.divergences for id in report.members}),
+            "changed_replay": status.changed_replay and list(status.changed_replay),
             "unreachable": {id: to_cli_advice(text) for id, text in unreachable.items()},
         }
 
@@ -640,6 +641,12 @@ class Gateway:
                 return pack({**description, **for_members})
             case [1, "do", list(proposals), *_]:
                 return self._handle_proposals(proposals)
+            case [1, "try-migration", int(version), float(timeout), *_] if self.versions is not None:
+                return self.versions.migrations.try_here(version, timeout)
+            case [1, "accept-replay", *_]:
+                return chain(
+                    self.raft.accept_replay(), lambda done: pack(done.result()), RaftFuture(self._runtime)
+                )
             case [1, "trace", list(traced), *_]:
                 if self.tracing is not None:
                     self.tracing.receive(traced)

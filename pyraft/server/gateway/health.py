@@ -95,7 +95,18 @@ def assess(
             f"{display_name(health.leader)} is the leader"
         )
         health = replace(health, headline=headline)
+    elif (changed := changed_replays(members)) and health.leader is not None:
+        names = _join_ids([display_name(id) for id in changed])
+        headline = (
+            f"{names} replayed the log with different results; {display_name(health.leader)} is the leader"
+        )
+        health = replace(health, headline=headline)
     return replace(health, diverged=diverged)
+
+
+def changed_replays(members: Sequence[MemberReport]) -> dict[str, list[int]]:
+    """Return the first and last index of the changed replay of each member that reports one, by id."""
+    return {m["id"]: m["changed_replay"] for m in members if m["answers"] and m.get("changed_replay")}
 
 
 def sqlite_warnings(members: Sequence[MemberReport]) -> list[str]:

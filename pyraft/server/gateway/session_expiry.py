@@ -8,7 +8,8 @@ The state machine has no clock, so the leader measures inactivity in memory, sep
 - Nothing is reported from a restored state until a read index has confirmed it, because a backup may still be
   rolled back.
 - An expiry takes effect only if its entry has the term in which the expiry was decided.
-- Time during which this process was paused does not count against any session.
+- Time during which this process was paused, or held back requests for a migration, does not count
+  against any session.
 
 The session of a key with a TTL has no client that could have been kept from sending keepalives. It expires
 instead once ``KeyAges`` shows that it is as old as its TTL, which includes earlier terms and pauses.
@@ -113,8 +114,13 @@ class SessionExpiry:
         runtime: Runtime,
         on_tick: Callable[[bool], None],
         ages: KeyAges | None,
+        is_paused: Callable[[], bool],
     ) -> None:
-        """Start the thread, which also calls ``on_tick`` periodically with whether this server is the leader."""
+        """Start the thread, which also calls ``on_tick`` periodically with whether this server is the leader.
+
+        It skips each tick for which ``is_paused`` returns True, and then appends nothing to the log.
+        """
+        self._is_paused = is_paused
         self._on_tick = on_tick
         self._ages = ages
         self._key_lead = 0.0  # The lead of the keys' ages over the clock when the keys were last rescheduled.
@@ -182,7 +188,8 @@ class SessionExpiry:
             now = self._runtime.now()
             if now >= next_tick:
                 next_tick = now + TICK_SECONDS
-                self._tick()
+                if not self._is_paused():
+                    self._tick()
 
     def _tick(self) -> None:
         with self._lock:

@@ -20,10 +20,11 @@ from ...log import Log
 from ...raft import Raft
 from ...runtime import Runtime
 from ...store import Sessions, check_command, extensions, pack_answer, pack_refusal
+from ...store.calls import typed_version
 from ...store.codec import command_error, pack, unpack_request, was_not_admitted
 from ...store.commands import check as check_store_command
 from ...store.commands import required_version as required_store_version
-from ...store.dispatch import check_command_limits, is_store
+from ...store.dispatch import check_command_limits, class_versions, is_store
 from ...store.internals import NO_SESSION
 from .futures import when_all_done
 from .key_ages import KeyAges
@@ -148,7 +149,9 @@ class SessionHandler:
         store = sessions.store
         self._backoff = None if store is None else QueueBackoff(raft, sessions, store, runtime)
         self.ages = None if store is None else KeyAges(raft, sessions, store, runtime)
-        self._expiry = SessionExpiry(raft, sessions, runtime, self._on_tick, self.ages)
+        self._expiry = SessionExpiry(
+            raft, sessions, runtime, self._on_tick, self.ages, self.versions.migrations.poll
+        )
         self._index = index
         self._lock = runtime.lock()
         self._in_flight: dict[int, tuple[int, int]] = {}
@@ -179,12 +182,13 @@ class SessionHandler:
             case ApplyCommand():
                 # A follower that runs an older version forwards commands unchecked.
                 check_command_limits(self._sessions, proposal.command)
-                self._admit([proposal.command], (), partial(self._submit_one, proposal, done, trace), done)
+                self._in_turn(partial(self._apply_one, proposal, done, trace), done)
             case StoreCommand():
                 self._check_side_store_command(proposal.command)
-                self._admit((), [proposal.command], partial(self._submit_one, proposal, done, trace), done)
+                submit = partial(self._submit_one, proposal, done, trace)
+                self._in_turn(partial(self._admit, (), [proposal.command], submit, done), done)
             case OpenSession(ttl):
-                self._open(ttl, done)
+                self._in_turn(partial(self._open, ttl, done), done)
             case SessionBatch(session, b""):
                 self._keep_alive(session, _CommandBatch(0, 0, []), done)
             case SessionBatch(session, body):
@@ -192,13 +196,34 @@ class SessionHandler:
                 if not request.commands:
                     self._keep_alive(session, request, done)
                 elif self._belongs_to_client(session, request.session_ttl):
-                    self._apply(session, request, done, trace)
+                    self._in_turn(partial(self._apply, session, request, done, trace), done, session)
                 else:
                     self._reject(session, request.session_ttl, done)
             case EndSession(session, ttl) if not self._belongs_to_client(session, ttl):
                 self._reject(session, ttl, done)
             case EndSession(session):
-                self._close(session, done)
+                self._in_turn(partial(self._close, session, done), done)
+
+    def _in_turn(self, action: Callable[[], None], done: OutcomeCallback, session: int = 0) -> None:
+        """Call ``action``, which appends to the log, as soon as the version gate no longer holds back entries."""
+
+        def start() -> None:
+            try:
+                action()
+            except Exception as failure:  # A command that was held has no caller left to receive it.
+                done(ProposalOutcome(classify_error(failure), str(failure)))
+
+        if self.versions.is_holding():
+            self._expiry.record_activity(session)
+            self.versions.hold(start)
+        else:
+            start()
+
+    def _apply_one(self, proposal: ApplyCommand, done: OutcomeCallback, trace: TraceCallback) -> None:
+        # An older call may have been validated before the migration. If its method is gone, all members would stop.
+        if (version := class_versions(self._sessions)[0]) > 1 and typed_version(proposal.command) < version:
+            check_command(self._sessions, proposal.command)
+        self._admit([proposal.command], (), partial(self._submit_one, proposal, done, trace), done)
 
     def _admit(
         self,
@@ -214,18 +239,6 @@ class SessionHandler:
         commands have to wait, their arrival counts as activity of ``session``.
         """
 
-        def start() -> None:
-            try:
-                admission = self.versions.admit(commands, store_commands)
-            except Exception as failure:  # A command that was held has no caller left to receive it.
-                done(ProposalOutcome(classify_error(failure), str(failure)))
-                return
-            if admission is None:
-                finish(None)
-            else:
-                self._expiry.record_activity(session)
-                admission.add_done_callback(finish)
-
         def finish(admission: Any) -> None:
             error = None if admission is None else admission.exception()
             if error is not None and not isinstance(error, UnsupportedProtocolError):
@@ -236,11 +249,12 @@ class SessionHandler:
             except RaftError as failure:
                 done(ProposalOutcome(classify_error(failure), str(failure)))
 
-        if self.versions.is_holding():
-            self._expiry.record_activity(session)
-            self.versions.hold(start)
+        admission = self.versions.admit(commands, store_commands)
+        if admission is None:
+            finish(None)
         else:
-            start()
+            self._expiry.record_activity(session)
+            admission.add_done_callback(finish)
 
     def _submit_one(
         self,

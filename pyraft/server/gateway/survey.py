@@ -124,6 +124,7 @@ def summarize_versions(members: Iterable[Description]) -> dict[str, int | None]:
     return {
         "cluster_version": applied_version(members),
         "max_cluster_version": min(supported) if is_known else None,
+        "class_version": max((_version(member, "class_version") for member in members), default=1),
     }
 
 

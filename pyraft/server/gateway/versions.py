@@ -9,7 +9,7 @@ to, so it takes the highest version at once.
 Safety does not depend on this module: a member that is too old stops by itself (see ``pyraft.store.versions``).
 The checks here protect availability, by not raising the version while such a member exists.
 
-The class version of a ``Replicated`` state machine is raised in the same way, but only when a call needs it.
+The class version of a state machine is raised in the same way, but only when a call needs it; see ``migrations``.
 A ``Store`` beside the state machine is enabled as soon as every member has one.
 """
 
@@ -28,7 +28,6 @@ from ...log import Log
 from ...raft import Raft
 from ...runtime import Runtime
 from ...store import Sessions, extensions, pack_refusal
-from ...store.calls import pack_migration
 from ...store.commands import required_version as required_store_version
 from ...store.dispatch import (
     class_versions,
@@ -39,8 +38,16 @@ from ...store.dispatch import (
     required_version,
 )
 from ...store.internals import SessionsInternals, preferred_version
-from ...store.versions import INITIAL_VERSION, MAX_VERSION, SAFE_DROPS, SIDE_STORE, raise_version
-from .futures import chain, when_all_done
+from ...store.versions import (
+    INITIAL_VERSION,
+    MAX_VERSION,
+    SAFE_DROPS,
+    SIDE_STORE,
+    TRIED_MIGRATIONS,
+    raise_version,
+)
+from .futures import chain
+from .migrations import ClassVersionError, Migrations
 from .proposals import STORE_DISABLED
 from .survey import (
     PROBE_TIMEOUT,
@@ -61,16 +68,12 @@ _ROLLBACK_SECONDS = 3600.0
 _POLL_SECONDS = 60.0
 _STORE = Features(SIDE_STORE, store=True)
 
-_Step = tuple[Features, Log]
-"""A log entry, and what every member must support before it is appended."""
+_Step = tuple[Features, Log | None]
+"""A log entry, or None for a migration, and what every member must support before it is appended."""
 
 
 class StoreDisabledError(UnsupportedProtocolError):
     """Some members have no store beside their state machine."""
-
-
-class _ClassVersionError(UnsupportedProtocolError):
-    """Some members do not run the class version that a call requires."""
 
 
 class ClusterVersions:
@@ -84,10 +87,11 @@ class ClusterVersions:
         self._sessions = sessions
         self._runtime = runtime
         self._surveyor = Surveyor(raft, sessions, runtime)
+        self.migrations = Migrations(raft, sessions, runtime)
         self._lock = runtime.lock()
         self._attempts: dict[Features, RaftFuture[Any]] = {}  # The attempts in progress.
         self._first_attempts: dict[bool, RaftFuture[Any]] = {}  # By whether the state was unprotected.
-        self._held: deque[Callable[[], None]] = deque()  # The commands that wait for a first attempt.
+        self._held: deque[Callable[[], None]] = deque()  # The commands that wait for ``_obstacle``.
         self._migration_failed_at = self._retry_at = self._polled_at = -inf
         self._logged_errors: dict[str, str] = {}
         self._supported_since: dict[int, float] = {}  # Since when all members have supported each version.
@@ -134,19 +138,18 @@ class ClusterVersions:
 
     def is_holding(self) -> bool:
         """Return whether a new command must pass through ``hold`` before ``admit``."""
-        return bool(self._held) or self._first_attempt() is not None
+        return bool(self._held) or self._obstacle() is not None
 
     def hold(self, resume: Callable[[], None]) -> None:
-        """Call ``resume`` after the first attempt and the commands that were held earlier."""
+        """Call ``resume`` after the first attempt, any migration, and the commands that were held earlier."""
         with self._lock:
             self._held.append(resume)
             if len(self._held) > 1:
                 return
-        attempt = self._first_attempt()
-        when_all_done([] if attempt is None else [attempt], self._release_held)
+        self._release_held()
 
-    def _release_held(self) -> None:
-        while True:
+    def _release_held(self, _: object = None) -> None:
+        while (obstacle := self._obstacle()) is None:  # A released command may start a migration.
             try:
                 self._held[0]()  # It stays in the queue meanwhile, or a new command would overtake it.
             except Exception:  # All later commands would wait forever.
@@ -155,6 +158,10 @@ class ClusterVersions:
                 self._held.popleft()
                 if not self._held:
                     return
+        obstacle.add_done_callback(self._release_held)
+
+    def _obstacle(self) -> RaftFuture[Any] | None:
+        return self.migrations.running or self._first_attempt()
 
     def _first_attempt(self) -> RaftFuture[Any] | None:
         """Return this server's first attempt to raise the version of a new cluster or an unprotected state.
@@ -232,6 +239,9 @@ class ClusterVersions:
             survey, version = surveyed.result(), required.cluster_version
             if self.current < version and not any(find_lacking(Features(preferred), survey.descriptions)):
                 version = max(version, preferred)
+            with_trial = required._replace(cluster_version=TRIED_MIGRATIONS)
+            if required.class_version > 1 and not any(find_lacking(with_trial, survey.descriptions)):
+                version = max(version, TRIED_MIGRATIONS)
             return self._append(_steps(required._replace(cluster_version=version)), survey)
 
         return chain(self._surveyor.survey(), start, future)
@@ -244,7 +254,8 @@ class ClusterVersions:
         required, entry = steps[0]
         if self._raft.status().configuration != survey.configuration:
             raise NotAppliedError("the membership changed while the members reported their features")
-        lacking = find_lacking(required, survey.descriptions, self._may_be_silent(required, survey))
+        may_be_silent = self._may_be_silent(required, survey)
+        lacking = find_lacking(required, survey.descriptions, may_be_silent)
 
         def proceed(done: RaftFuture[Any]) -> RaftFuture[Any] | None:
             done.result()
@@ -260,7 +271,10 @@ class ClusterVersions:
             raise self._rejection(required, lacking.advice())
         if lacking.response:  # They do not matter if this server has merely not applied the entry yet.
             return self._then(self._raft.read_index(PROBE_TIMEOUT), reject_unless_enabled)
-        applied = self._raft.apply_log(entry, 0)
+        if entry is None:
+            applied = self.migrations.migrate(required.class_version, survey, may_be_silent)
+        else:
+            applied = self._raft.apply_log(entry, 0)
         applied.add_done_callback(self._log_success)
         return self._then(applied, proceed)
 
@@ -284,7 +298,7 @@ class ClusterVersions:
         if required.store:
             return StoreDisabledError(f"{STORE_DISABLED}; use call() or apply(), or enable them: {advice}")
         if required.class_version > 1:
-            return _ClassVersionError(
+            return ClassVersionError(
                 f"class version {required.class_version} is required, but the state has version "
                 f"{enabled.class_version}: {advice}"
             )
@@ -387,6 +401,11 @@ class ClusterVersions:
                 f"the cluster has its own state machine, but the server at {address!r} runs the key-value store. "
                 "Start it with the same fsm (pyraft serve --fsm)"
             )
+        if lacking.class_version:
+            return (
+                f"the state has class version {self._enabled().class_version}, but the server at {address!r} runs "
+                f"version {supported_features(about).class_version}. Upgrade the application on that server"
+            )
         if lacking.store:
             return (
                 "the cluster has keys, locks and queues beside its state machine. Start the server at "
@@ -431,14 +450,11 @@ def _steps(required: Features) -> list[_Step]:
     return [
         *((_STORE, Log(extensions=extension)) for extension in for_store),
         (Features(version), Log(extensions=raise_version(version))),
-        (
-            Features(class_version=class_version),
-            Log(data=pack_migration(class_version), extensions=extensions.do()),
-        ),
+        (Features(class_version=class_version), None),
     ]
 
 
 def version_too_low(reason: object) -> bytes:
     """Encode the result of a command that was rejected because of the cluster version."""
-    kind = "ClassVersionTooLow" if isinstance(reason, _ClassVersionError) else "ClusterVersionTooLow"
+    kind = "ClassVersionTooLow" if isinstance(reason, ClassVersionError) else "ClusterVersionTooLow"
     return pack_refusal(CommandFailedError(kind, f"the command changed nothing: {reason}"))

@@ -26,9 +26,10 @@ from ...errors import (
     UnsupportedProtocolError,
 )
 from ...store import Entry, check_command, commands, extensions
-from ...store.codec import command_error
+from ...store.codec import command_error, pack
 from ..gateway.gateway import Gateway
-from ..gateway.health import DOWN, assess, sqlite_warnings
+from ..gateway.health import DOWN, assess, changed_replays, sqlite_warnings
+from ..gateway.proposals import VERSION
 from ..gateway.sessions import MIN_TTL
 from ..gateway.survey import summarize_versions
 from .auth import ADMIN, READ, WRITE
@@ -57,6 +58,7 @@ T = TypeVar("T")
 
 _PAGE_BYTES = 1 << 20
 _READY_SECONDS = 5.0
+_ACCEPT_SECONDS = 10.0
 _MIN_VERIFY_SECONDS, _VERIFY_SECONDS = 0.1, 30.0
 _MEMBERS_SECONDS = 2.0
 """Seconds that the member list waits for a leader to confirm it."""
@@ -441,12 +443,13 @@ async def _status(gateway: Gateway, request: Request, name: str) -> Response:
         {
             "leader": health.leader,
             "term": health.term or local["term"],
-            "healthy": health.state != DOWN and not health.diverged,
+            "healthy": health.state != DOWN and not health.diverged and not changed_replays(members),
             "asked": local["id"],
             "headline": health.headline,
             "wrong": health.wrong,
             "warnings": sqlite_warnings(members),
             "diverged": health.diverged,
+            "changed_replay": changed_replays(members),
             "failure_tolerance": health.failure_tolerance,
             **summarize_versions(members),
             "members": members,
@@ -463,7 +466,31 @@ async def _verify(gateway: Gateway, request: Request, name: str) -> Response:
     seconds = max(deadline - now(), _MIN_VERIFY_SECONDS)
     result = await await_result(gateway.raft.verify_state(seconds), request, seconds)
     problem = None if result.divergence is None else str(result.divergence)
-    return json_response(200, {"outcome": result.outcome, **asdict(result), "problem": problem})
+    changed = changed_replays(await _describe_members(gateway))
+    outcome = "changed_replay" if changed and result.divergence is None else result.outcome
+    return json_response(
+        200, {"outcome": outcome, **asdict(result), "problem": problem, "changed_replay": changed}
+    )
+
+
+async def _accept_replay(gateway: Gateway, request: Request, name: str) -> Response:
+    """Accept a changed replay on every member. The status is 200 even if some do not confirm it."""
+    raft, status = gateway.raft, gateway.raft.status()
+    seconds = min(request.seconds("timeout", _ACCEPT_SECONDS, MAX_LONG_TIMEOUT), _ACCEPT_SECONDS)
+    ids = [member.id for member in status.configuration.servers]
+    if status.id not in ids:
+        raise NotAppliedError(f"{status.id} is not a member of a cluster; send the request to a member")
+    rpc = pack([VERSION, "accept-replay"])
+    futures: list[Any] = [
+        raft.accept_replay() if id == status.id else raft.ask(id, rpc, seconds) for id in ids
+    ]
+    results = await asyncio.gather(
+        *(await_result(f, request, seconds) for f in futures), return_exceptions=True
+    )
+    failed = {
+        id: str(error) for id, error in zip(ids, results, strict=True) if isinstance(error, BaseException)
+    }
+    return json_response(200, {"accepted": [id for id in ids if id not in failed], "failed": failed})
 
 
 async def _health(gateway: Gateway, request: Request, name: str) -> Response:
@@ -561,6 +588,7 @@ _ROUTES: dict[str, dict[str, Route]] = {
     "members//join": {"POST": Route(_join, ADMIN, has_body=True)},
     "snapshot": {"POST": Route(_snapshot, ADMIN)},
     "verify": {"POST": Route(_verify, ADMIN)},
+    "accept-replay": {"POST": Route(_accept_replay, ADMIN)},
     "backup": {
         "GET": Route(_backup, ADMIN, ("max_age",)),
         "PUT": Route(_restore, ADMIN, ("forward",), has_body=True),

@@ -98,6 +98,13 @@ def test_one_of_two_clusters_loses_its_leader(check_pages):
     check_pages(HEALTHY + shop, {"9m": [], "12m": [("PyraftHasNoLeader", "shop")]})
 
 
+def test_changed_replay_pages_until_it_is_accepted(check_pages):
+    shop = cluster("shop", "1x19", "0x19", up="1x19")
+    reports = [{"series": 'pyraft_changed_replay{job="shop",server="n1"}', "values": "0x4 1x4 0x9"}]
+
+    check_pages(HEALTHY + shop + reports, {"4m": [], "5m": [("PyraftReplayHasChanged", "shop")], "11m": []})
+
+
 def test_divergence_pages_once_until_the_member_is_rebuilt(check_pages):
     shop = cluster("shop", "1x19", "0x19", up="1x19")
     reports = [

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+from contextlib import ExitStack
 from hashlib import sha256
 
 import pytest
@@ -11,8 +12,9 @@ import pytest
 from pyraft import ConfigError, Replicated, command
 from pyraft.cli.main import main
 from pyraft.server import AccessList, Server
-from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import running, send_http
+from tests.support.ports import free_ports
 
 
 class Notes(Replicated):
@@ -72,12 +74,64 @@ def test_a_single_server_has_nothing_to_compare(tmp_path, capsys):
         assert send_http(server, "GET", "/v1/verify").status == 405
 
 
-def test_the_route_needs_the_admin_right(tmp_path):
+class Shouted(Notes):
+    @command
+    def add(self, note: str):
+        self.notes.append(note.upper())
+        return note.upper()
+
+
+def test_a_changed_replay_is_reported_until_it_is_accepted(tmp_path, capsys):
+    members = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
+
+    def start(stack, root, code, ids):
+        options = {"clients": "127.0.0.1:0", "bootstrap": members, "config": config(1.0)}
+        return [
+            stack.enter_context(Server(root / id, id=id, address=members[id], fsm=code(), **options))
+            for id in ids
+        ]
+
+    def run(*arguments):
+        return main([*arguments, "--servers", servers[0].clients]), "".join(capsys.readouterr())
+
+    with ExitStack() as stack:
+        servers = start(stack, tmp_path, Notes, members)
+        with servers[0].client(timeout=WAIT_TIMEOUT) as client:
+            for _ in range(5):
+                client.call(Notes.add, "tea").result()
+        for server in servers:
+            server.raft.read_index(WAIT_TIMEOUT).result()
+        for server in servers:
+            server.raft.shutdown().result()  # Without a snapshot, so that the log is replayed.
+
+    with ExitStack() as stack:
+        servers = start(stack, tmp_path, Shouted, ["n1", "n2"])
+        for server in servers:
+            server.raft.read_index(WAIT_TIMEOUT).result()
+        code, text = run("status")
+        assert code == 5 and "n1 and n2 replayed the log with different results" in text
+        status = send_http(servers[1], "GET", "/v1/status").json
+        assert (status["healthy"], list(status["changed_replay"])) == (False, ["n1", "n2"])
+        code, text = run("verify")
+        assert code == 5 and text.count("replayed differently") == 2 and "have equal states" not in text
+
+        code, text = run("verify", "--accept-replay")
+        assert code == 1 and "accepted on n1, n2\n" in text and "no confirmation from n3" in text
+        assert run("verify")[0] == run("status")[0] == 0
+
+        start(stack, tmp_path, Shouted, ["n3"])[0].raft.read_index(WAIT_TIMEOUT).result()
+        eventually(lambda: run("status")[0] == 5, "n3 reports its own replay")
+        assert run("verify", "--accept-replay") == (0, "accepted on n1, n2, n3\n")
+        assert run("status")[0] == 0
+
+
+@pytest.mark.parametrize("route", ["/v1/verify", "/v1/accept-replay"])
+def test_the_route_needs_the_admin_right(tmp_path, route):
     tokens = tmp_path / "tokens"
     tokens.write_text("".join(f"{r} {r} {sha256(r.encode()).hexdigest()}\n" for r in ("write", "admin")))
     with running(tmp_path, 1, rights=AccessList.load(tokens)) as (server,):
         for token, status in {"unknown": 401, "write": 403, "admin": 200}.items():
-            assert send_http(server, "POST", "/v1/verify", authorization=f"Bearer {token}").status == status
+            assert send_http(server, "POST", route, authorization=f"Bearer {token}").status == status
 
 
 @pytest.mark.parametrize("interval", [-1, "60", None, True, float("nan"), float("inf")])

@@ -1,0 +1,176 @@
+"""Try a migration on every member before it enters the log, where a failure would stop the member.
+
+A trial on the leader alone is not enough: while a corrected ``migrate`` is rolled out, the other members still
+have the faulty one under the same class version. The leader holds back new entries, appends a barrier, and has
+all members try the migration at once. The migration's entry takes effect only directly after that barrier, so
+it finds the state that was tried even if other entries bypass the gateway.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Container
+from functools import partial
+from math import inf
+from typing import Any
+
+from ...errors import NotAppliedError, UnsupportedProtocolError
+from ...futures import RaftFuture
+from ...log import Log
+from ...raft import Raft, RaftInternals
+from ...runtime import Runtime
+from ...store import Sessions, extensions
+from ...store.calls import pack_migration
+from ...store.codec import pack, unpack
+from ...store.dispatch import class_versions, try_migration
+from ...store.versions import TRIED_MIGRATIONS
+from .futures import chain, when_all_done
+from .proposals import VERSION
+from .survey import PROBE_TIMEOUT, Survey, supported_features
+
+_log = logging.getLogger(__name__)
+
+_MAX_TRIAL_SECONDS = 3600.0
+_MAX_INTERRUPTIONS = 3
+"""The number of inconclusive attempts in a row that counts as a failure."""
+_PAUSE_FACTOR = 20
+"""The pause after a failure, as a multiple of the time for which the attempt held back commands."""
+_MIN_SECONDS = 2.0
+"""The shortest pause after a failure, and the shortest wait for the trials of the other members."""
+
+
+class ClassVersionError(UnsupportedProtocolError):
+    """The state cannot reach the class version that a call requires."""
+
+
+class Migrations:
+    """The migrations of one member. Its methods are thread-safe and never block.
+
+    Attributes:
+        running: The attempt in progress, or None. The gateway appends nothing else until it is done.
+    """
+
+    def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime) -> None:
+        self._raft = raft
+        self._sessions = sessions
+        self._runtime = runtime
+        self._id = raft.status().id
+        self._lock = runtime.lock()
+        self._report = partial(RaftInternals(raft).services.problems.set_problem, "migration")
+        self.running: RaftFuture[None] | None = None
+        self._waiting: tuple[RaftFuture[None], float] | None = None  # For the trials, and until when.
+        self._interruptions = 0
+        self._failure: tuple[object, float, str] = None, -inf, ""  # For which code, until when, and why.
+
+    def _then(self, first: RaftFuture[Any], step: Callable[[RaftFuture[Any]], Any]) -> RaftFuture[Any]:
+        return chain(first, step, RaftFuture(self._runtime))
+
+    def try_here(self, version: int, timeout: float) -> RaftFuture[bytes]:
+        """Try a migration of the latest state, and return a future for the encoded cause of its failure or None."""
+
+        def run() -> bytes:
+            try:
+                try_migration(self._sessions, version)
+            except BaseException as error:  # Even sys.exit() in ``migrate`` is only a failed trial.
+                _log.exception("the trial of a migration failed class_version=%d", version)
+                return pack(f"{error.__cause__ or error!r:.1000}")
+            return pack(None)
+
+        return self._raft.read(run, timeout)
+
+    def _try_on(self, id: str, version: int, timeout: float) -> RaftFuture[bytes]:
+        if id == self._id:
+            return self.try_here(version, timeout)
+        return self._raft.ask(id, pack([VERSION, "try-migration", version, timeout]), timeout)
+
+    def migrate(self, version: int, survey: Survey, may_be_silent: Container[str]) -> RaftFuture[None]:
+        """Migrate the state from the leader, unless a trial fails. All members must have the class version.
+
+        Raises:
+            ClassVersionError: Directly or through the future, if the migration fails or has failed recently.
+            RaftError: Through the future, if the attempt was inconclusive and can be repeated.
+        """
+        members = {id: about for id, about in survey.descriptions.items() if about is not None}
+        code = version, [about.get("run") for about in members.values()]  # A restart may bring a correction.
+        failed_code, retry_at, text = self._failure
+        if code == failed_code and self._runtime.now() < retry_at:
+            raise ClassVersionError(text)
+        # A trial of version 1 only waits for the latest state. Commands must not be held while a member catches up.
+        probes = {
+            id: self._try_on(id, 1, PROBE_TIMEOUT)
+            for id, about in members.items()
+            if id != self._id and supported_features(about).cluster_version >= TRIED_MIGRATIONS
+        }
+
+        def start(_: object) -> RaftFuture[None]:
+            ready = [id for id, probe in probes.items() if probe.exception() is None]
+            if behind := [id for id in probes if id not in ready and id not in may_be_silent]:
+                raise NotAppliedError(f"the migration is waiting for {', '.join(behind)} to catch up")
+            with self._lock:
+                if self.running is not None:
+                    raise NotAppliedError("another migration is in progress")
+                running = self.running = RaftFuture(self._runtime)
+            barrier = self._then(probed, lambda _: self._raft.barrier(0))
+            attempt = self._then(barrier, partial(self._try_and_append, version, [self._id, *ready]))
+            return chain(attempt, partial(self._finish, version, code, self._runtime.now()), running)
+
+        probed: RaftFuture[None] = RaftFuture(self._runtime)
+        when_all_done([*probes.values()], lambda: probed.try_set_result(None))
+        return self._then(probed, start)
+
+    def _try_and_append(self, version: int, ids: list[str], barrier: RaftFuture[int]) -> RaftFuture[Any]:
+        index, started = barrier.result() + 1, self._runtime.now()
+        trials = {id: self._try_on(id, version, _MAX_TRIAL_SECONDS) for id in ids}
+        tried: RaftFuture[None] = RaftFuture(self._runtime)
+        self._waiting = tried, inf
+
+        def limit_wait(_: object) -> None:
+            # A member may go down during its trial. One that is only slow gets more time in the next attempt.
+            now = self._runtime.now()
+            if not tried.done():
+                self._waiting = tried, now + max(now - started, _MIN_SECONDS) * 3**self._interruptions
+
+        def append(_: object) -> RaftFuture[Any]:
+            causes = {id: unpack(t.result()) for id, t in trials.items() if t.done() and not t.exception()}
+            if failed := sorted(id for id, cause in causes.items() if cause is not None):
+                raise ClassVersionError(
+                    f"migrate raised {causes[failed[0]]} on {', '.join(failed)}. Correct the code or the data"
+                )
+            if silent := [id for id in ids if id not in causes]:
+                raise NotAppliedError(f"{', '.join(silent)} did not finish the trial in time")
+            data = pack_migration(version, index if self._sessions.cluster_version >= TRIED_MIGRATIONS else 0)
+            return self._raft.apply_log(Log(data=data, extensions=extensions.do()), 0)
+
+        trials[self._id].add_done_callback(limit_wait)
+        when_all_done([*trials.values()], lambda: tried.try_set_result(None))
+        return self._then(tried, append)
+
+    def _finish(self, version: int, code: object, started: float, attempt: RaftFuture[Any]) -> None:
+        self.running = self._waiting = None
+        error, now, current = attempt.exception(), self._runtime.now(), class_versions(self._sessions)[0]
+        if current >= version:
+            self._interruptions = 0
+            self._report(None)
+            return
+        cause = error or "other entries followed the trial. Pause the direct calls of Raft.apply"
+        self._interruptions += 1
+        if not isinstance(error, ClassVersionError) and self._interruptions < _MAX_INTERRUPTIONS:
+            raise NotAppliedError(f"the migration was interrupted: {cause}")
+        text = (
+            f"cannot migrate the state to class version {version}: {cause}. The state keeps version {current}, "
+            f"and a later call of version {version} tries again"
+        )
+        self._interruptions = 0
+        self._failure = code, now + max(_PAUSE_FACTOR * (now - started), _MIN_SECONDS), text
+        self._report(text)
+        raise ClassVersionError(text)
+
+    def poll(self) -> bool:
+        """Stop waiting for overdue trials, and return whether an attempt is in progress. Call this periodically."""
+        waiting, is_leader = self._waiting, self._raft.leader_id == self._id
+        if waiting is not None and (not is_leader or self._runtime.now() >= waiting[1]):
+            waiting[0].try_set_result(None)
+        if not is_leader:  # The next leader makes its own attempt.
+            self._interruptions, self._failure = 0, (None, -inf, "")
+            self._report(None)
+        return self.running is not None

@@ -1,0 +1,276 @@
+"""The trial of a migration on every member, before the migration enters the log."""
+
+from __future__ import annotations
+
+import pytest
+
+from pyraft import CommandFailedError, ConfigError, Replicated, command, query
+from pyraft.cli.main import main
+from pyraft.server.gateway import migrations
+from pyraft.store import SqliteFSM, commands, encode_call
+from pyraft.store.dispatch import class_versions
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.deployments import Deployment
+from tests.support.gateways import followers
+from tests.support.http_clusters import running, send_http
+
+
+class Texts(Replicated):
+    def __init__(self):
+        self.items = []
+
+    @command
+    def add(self, item):
+        self.items.append(item)
+        return len(self.items)
+
+    @command
+    def clear(self):
+        self.items = []
+
+
+class Numbers(Replicated, version=2, previous=Texts, compatible_with=1):
+    def __init__(self):
+        self.items = []
+
+    def migrate(self, old):
+        self.items = [int(item) for item in old.items]
+
+    @command
+    def add(self, item):
+        self.items.append(int(item))
+        return len(self.items)
+
+    @command
+    def total(self):
+        return sum(self.items)
+
+
+class Corrected(Numbers, version=2, previous=Texts, compatible_with=1):
+    def migrate(self, old):
+        self.items = [int(item) for item in old.items if item.isdigit()]
+
+
+class Rollout(Deployment):
+    """A cluster that records its trials. A member's trial takes the simulated time given in ``seconds``."""
+
+    def __init__(self):
+        super().__init__(store=True, code=Texts)
+        self.trials, self.seconds = [], {}
+
+    def gateway(self, server=None):
+        server = server or self.cluster.leader()
+        gateway = super().gateway(server)
+        gateway._about = lambda: {"run": server.incarnation}
+        return gateway
+
+    def send(self, method, *args, server=None):
+        return self.gateway(server).apply(encode_call(method, *args), timeout=30)
+
+    def start_trial(self, seconds):
+        self.seconds = dict.fromkeys(self.cluster.servers, seconds) | self.seconds
+        future = self.send(Numbers.total)
+        self.cluster.run_until(lambda: len(self.trials) == 3)
+        return future
+
+    def versions(self):
+        self.cluster.run(0.5)
+        return [
+            class_versions(server.fsm)[0] for server in self.cluster.servers.values() if server.is_serving
+        ]
+
+    def problems(self):
+        return "".join(
+            text for server in self.cluster.servers.values() for text in server.raft.status().problems
+        )
+
+
+@pytest.fixture
+def sim(monkeypatch):
+    """A cluster whose members run ``Numbers``, and whose state is still that of ``Texts``."""
+    sim, try_migration = Rollout(), migrations.try_migration
+
+    def observed(fsm, version, *args):
+        if version > 1:
+            server = next(server for server in sim.cluster.servers.values() if server.fsm is fsm)
+            sim.trials.append(server.id)
+            server.raft._runtime.signal().wait(sim.seconds.get(server.id, 0))
+        try_migration(fsm, version, *args)
+
+    monkeypatch.setattr(migrations, "try_migration", observed)
+    with sim.cluster as cluster:
+        cluster.leader()
+        cluster.run(1)
+        sim.open_all()
+        sim.session = sim.open_session(600)
+        for server in cluster.servers.values():
+            sim.call(Numbers.add, "1")
+            sim.upgrade(server, Numbers)
+        yield sim
+
+
+def test_the_old_state_serves_until_the_data_is_corrected(sim, caplog):
+    sim.call(Texts.add, "x")
+    for attempt in (lambda: sim.call(Numbers.total), lambda: sim.wait(sim.send(Numbers.total))):
+        with pytest.raises(CommandFailedError, match=r"ValueError.*'x'.* on \w+, \w+, \w+\.") as failure:
+            attempt()
+        assert failure.value.kind == "ClassVersionTooLow"
+    assert (sim.call(Texts.add, "2"), sim.call(Numbers.add, "2")) == (5, 6)
+    assert sim.versions() == [1, 1, 1] and len(sim.trials) == 3
+    assert "ValueError" in sim.problems() and "ValueError" in caplog.text
+
+    sim.call(Texts.clear)
+    sim.cluster.run(3)
+    assert (sim.call(Numbers.total), sim.call(Texts.add, "2")) == (0, 1)
+    assert (sim.versions(), sim.problems()) == ([2, 2, 2], "")
+    sim.assert_members_agree()
+
+
+def test_a_correction_takes_effect_once_every_member_has_it(sim):
+    sim.call(Texts.add, "x")
+    first, second, third = sim.cluster.servers.values()
+    sim.upgrade(first, Corrected)
+    if sim.cluster.leader() is not first:
+        sim.wait(sim.gateway().change("lead", first.id))
+    sim.seconds = {first.id: 2}  # The pause after the failure outlasts the rollout.
+    for faulty in ([second, third], [third]):
+        with pytest.raises(CommandFailedError, match=f"on {', '.join(server.id for server in faulty)}. "):
+            sim.call(Numbers.total)
+        assert sim.versions() == [1, 1, 1]
+        sim.upgrade(faulty[0], Corrected)
+
+    assert sim.call(Numbers.total) == 3
+    assert (sim.versions(), sim.problems()) == ([2, 2, 2], "")
+
+
+def test_a_costly_failure_is_repeated_rarely_and_reported_only_by_the_leader(sim):
+    sim.call(Texts.add, "x")
+    sim.cluster.run_until(sim.start_trial(1).done)
+    for _ in range(8):
+        sim.cluster.run(2)
+        sim.call(Numbers.add, "1")
+    assert len(sim.trials) == 3
+
+    sim.wait(sim.gateway().change("lead", followers(sim)[0].id))
+    sim.cluster.run_until(lambda: not sim.problems())
+
+
+def test_a_slow_trial_holds_every_entry_in_order_and_expires_no_session(sim):
+    gateway, idle, closing = sim.gateway(), sim.open_session(2), sim.open_session(60)
+    sim.wait(gateway.apply_to_store(commands.add("expiring", 1), ttl=1))
+    total = sim.start_trial(6)
+    adds = [sim.send(kind.add, "1") for kind in (Texts, Numbers) * 5]
+    others = [
+        gateway.open_session(5),
+        gateway.end_session(closing),
+        gateway.apply_to_store(commands.add("n", 1)),
+    ]
+    removed = [sim.send(Texts.clear), gateway.do(sim.session, sim.number + 1, 1, [encode_call(Texts.clear)])]
+
+    assert [sim.wait(future) for future in (total, *adds)] == list(range(3, 14))
+    for future in others:
+        sim.wait(future)
+    for future in removed:
+        with pytest.raises(ConfigError, match="has no command 'clear'"):
+            sim.wait(future)
+    assert sim.versions() == [2, 2, 2] and len(sim.trials) == 3 and sim.is_alive(idle)
+
+
+def test_an_entry_that_bypasses_the_gateway_causes_another_trial(sim):
+    total = sim.start_trial(1)
+    sim.cluster.leader().raft.apply(encode_call(Texts.add, "x"))
+
+    with pytest.raises(CommandFailedError, match="ValueError"):
+        sim.wait(total)
+    assert sim.versions() == [1, 1, 1] and len(sim.trials) == 6
+
+
+def test_constant_direct_entries_are_reported(sim):
+    total = sim.start_trial(0.5)
+    while not total.done():
+        sim.cluster.leader().raft.apply(encode_call(Texts.add, "1"))
+        sim.cluster.run(0.2)
+
+    assert "Raft.apply" in str(total.exception()) and "Raft.apply" in sim.problems()
+    assert len(sim.trials) == 9
+
+
+def test_a_slower_member_gets_more_time(sim):
+    sim.seconds = {followers(sim)[0].id: 4}
+
+    assert sim.wait(sim.start_trial(0)) == 3
+    assert len(sim.trials) == 6
+
+
+@pytest.mark.parametrize("role", ["follower", "leader"])
+def test_compatible_calls_continue_if_a_member_is_cut_off_during_the_trial(sim, role):
+    lost = followers(sim)[0] if role == "follower" else sim.cluster.leader()
+    sim.start_trial(1)
+    held = sim.send(Numbers.add, "1")
+    sim.cluster.partition([lost], [server for server in sim.cluster.servers.values() if server is not lost])
+    sim.cluster.run(6)
+    assert sim.versions() == [1, 1, 1] and held.done() == (role == "follower")
+    sim.cluster.heal()
+
+    assert sim.wait(held) == 4
+
+
+def test_no_trial_starts_while_a_member_is_behind(sim):
+    raft = followers(sim)[0].raft
+    raft.read(lambda: raft._runtime.signal().wait(5))
+    sim.cluster.run(0.5)
+
+    assert (sim.call(Texts.add, "1"), sim.call(Numbers.add, "1"), sim.trials) == (4, 5, [])
+    assert sim.call(Numbers.total) == 5
+
+
+def test_a_server_with_an_older_class_is_not_added(sim):
+    sim.call(Numbers.total)
+    sim.code = Texts
+    server = sim.cluster.add_server()
+    sim.cluster.run(1)
+    sim.open_all()
+
+    with pytest.raises(ConfigError, match=r"has class version 2, but .* runs version 1"):
+        sim.wait(sim.gateway().change("add", server.id, server.address))
+
+
+class Rows(SqliteFSM):
+    schema = "CREATE TABLE items (item TEXT)"
+
+    @command
+    def add(self, item):
+        self.db.execute("INSERT INTO items VALUES (?)", (item,))
+
+    @command
+    def clear(self):
+        self.db.execute("DELETE FROM items")
+
+
+class UniqueRows(Rows, version=2, previous=Rows, compatible_with=1):
+    def migrate(self, old):
+        self.db.execute("CREATE UNIQUE INDEX once ON items (item)")
+
+    @query
+    def is_ready(self):
+        return True
+
+
+def test_a_failed_migration_of_a_database_shows_in_the_status(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(migrations, "_PAUSE_FACTOR", 0)
+    with (
+        running(tmp_path, each=lambda id: {"fsm": UniqueRows()}) as servers,
+        servers[1].client(timeout=WAIT_TIMEOUT) as client,
+    ):
+        for _ in range(2):
+            client.call(Rows.add, "tea").result()
+        with pytest.raises(CommandFailedError, match="UNIQUE constraint failed"):
+            client.call(UniqueRows.is_ready).result()
+        assert main(["status", "--servers", servers[2].clients]) == 0
+        table = capsys.readouterr().out
+        assert [row.split()[-5] for row in table.splitlines()[:4]] == ["CLASS", "1/2", "1/2", "1/2"]
+        assert "UNIQUE constraint failed" in table
+
+        client.call(UniqueRows.clear).result()
+        eventually(lambda: client.call(UniqueRows.is_ready).exception() is None, "the state is migrated")
+        assert send_http(servers[2], "GET", "/v1/status").json["class_version"] == 2
