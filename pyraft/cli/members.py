@@ -65,11 +65,11 @@ def _print_status(cluster: dict[str, Any]) -> None:
             "HEARD",
             "WRITE",
             "LATE",
+            "CLASS",
             "CLIENTS",
             "MEMBERS",
             "TOLERANCE",
             "CLUSTER",
-            "CLASS",
             "PYTHON",
             "SQLITE",
             # These two stay last, because scripts count from the end: other cells may contain spaces.
@@ -104,7 +104,7 @@ def _row(member: dict[str, Any], last_index: int, tolerance: int | None) -> list
     # The field "answers" is True if the member responded, False if it did not, and None if that is unknown.
     if not member["answers"]:
         role = "no answer" if member["answers"] is False else "unknown"
-        return [member["id"], role, *(None,) * 7, member["address"], tolerance, *(None,) * 6]
+        return [member["id"], role, *(None,) * 8, member["address"], tolerance, *(None,) * 5]
     role = member["role"] if member["suffrage"] == "voter" else f"{member['role']}, {member['suffrage']}"
     since_contact = member.get("heard")
     return [
@@ -116,13 +116,13 @@ def _row(member: dict[str, Any], last_index: int, tolerance: int | None) -> list
         None if since_contact is None else f"{since_contact:.1f} s",
         _milliseconds(member.get("write")),
         _milliseconds(member.get("late")),
+        # The class version of the member's state, and that of its code.
+        f"{member.get('class_version', 1)}/{member.get('max_class_version', 1)}",
         member.get("clients"),
         member["address"],
         tolerance,
         # The cluster version that the member has applied, and the highest one that it supports.
         f"{member.get('cluster_version', 1)}/{member.get('max_cluster_version', 1)}",
-        # The class version of the member's state, and that of its code.
-        f"{member.get('class_version', 1)}/{member.get('max_class_version', 1)}",
         member.get("python_version"),
         member.get("sqlite_version"),
         member.get("pid"),

@@ -72,7 +72,7 @@ class Migrations:
             try:
                 try_migration(self._sessions, version)
             except BaseException as error:  # Even sys.exit() in ``migrate`` is only a failed trial.
-                _log.exception("the trial of a migration failed class_version=%d", version)
+                _log.warning("the trial of a migration failed class_version=%d", version, exc_info=True)
                 return pack(f"{error.__cause__ or error!r:.1000}")
             return pack(None)
 

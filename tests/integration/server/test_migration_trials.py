@@ -268,7 +268,7 @@ def test_a_failed_migration_of_a_database_shows_in_the_status(tmp_path, capsys, 
             client.call(UniqueRows.is_ready).result()
         assert main(["status", "--servers", servers[2].clients]) == 0
         table = capsys.readouterr().out
-        assert [row.split()[-5] for row in table.splitlines()[:4]] == ["CLASS", "1/2", "1/2", "1/2"]
+        assert [row.split()[-9] for row in table.splitlines()[:4]] == ["CLASS", "1/2", "1/2", "1/2"]
         assert "UNIQUE constraint failed" in table
 
         client.call(UniqueRows.clear).result()
