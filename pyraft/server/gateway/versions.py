@@ -161,7 +161,8 @@ class ClusterVersions:
         obstacle.add_done_callback(self._release_held)
 
     def _obstacle(self) -> RaftFuture[Any] | None:
-        return self.migrations.running or self._first_attempt()
+        migration = self.migrations.running
+        return self._first_attempt() if migration is None else migration
 
     def _first_attempt(self) -> RaftFuture[Any] | None:
         """Return this server's first attempt to raise the version of a new cluster or an unprotected state.
