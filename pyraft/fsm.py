@@ -248,6 +248,7 @@ class Capabilities:
         encode_result: Returns the form of a command's result that members compare, on the FSM thread.
         encode_batch: Does the same for a batch, given its entries, their results and a fallback for one result.
         schema: Returns the ``Schema`` of the class version that holds the state, if it has ``@command`` methods.
+        needs_commit_before: Returns whether an on-disk state must commit the earlier entries before this one.
     """
 
     fsm: FSM
@@ -260,6 +261,7 @@ class Capabilities:
     encode_result: Callable[[Log, Any], bytes] | None = None
     encode_batch: Callable[..., Sequence[bytes]] | None = None
     schema: Callable[[], Any] | None = None
+    needs_commit_before: Callable[[Log], bool] | None = None
 
     def capture_digest(self) -> Callable[[], bytes]:
         """Capture the state, and return a function that computes its digest. See the function of this name."""
@@ -361,11 +363,24 @@ def _is_deferred(method: object) -> bool:
     return any(is_kind(method) for is_kind in kinds)
 
 
+def command_names(cls: type) -> list[str]:
+    """Return the names of the ``@command`` methods of a class. This function is internal."""
+    members = {name: member for base in reversed(cls.__mro__) for name, member in vars(base).items()}
+    specs = {name: getattr(member, "__pyraft_call__", None) for name, member in members.items()}
+    return [name for name, spec in specs.items() if getattr(spec, "kind", None) == "command"]
+
+
 def check_plain_methods(fsm: FSM) -> None:
     """Raise ConfigError if a method of ``fsm`` is a coroutine function or a generator function.
 
-    Calling such a method does not run its body, so commands would be acknowledged without any effect.
+    Calling such a method does not run its body, so commands would be acknowledged without any effect. The same
+    holds for a ``@command`` of a class that does not dispatch calls.
     """
+    if not hasattr(fsm, "_replicated") and (commands := command_names(type(fsm))):
+        raise ConfigError(
+            f"{type(fsm).__name__}.{commands[0]} would never run, because @command requires a subclass of Replicated "
+            "or SqliteFSM. Change the base class, or handle the command in apply()"
+        )
     names = ["apply", "snapshot", "restore", "is_fatal"]
     if isinstance(fsm, BatchingFSM):
         names.append("apply_batch")

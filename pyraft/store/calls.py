@@ -14,7 +14,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from contextvars import ContextVar
 from copy import deepcopy
 from functools import cached_property, wraps
@@ -175,7 +175,7 @@ def _copy_default(default: Any) -> Any:
 
 
 def command(method: F) -> F:
-    """Mark a method of a ``Replicated`` subclass as a command, which may change the state.
+    """Mark a method of a ``Replicated`` or ``SqliteFSM`` subclass as a command, which may change the state.
 
     Every server runs the same commands in the same order, so the method must be deterministic: it may depend
     only on the state and its arguments. If it raises an exception, the caller can catch it by
@@ -185,7 +185,7 @@ def command(method: F) -> F:
 
     @wraps(method)
     def run(self: Any, *args: Any, **kwargs: Any) -> Any:
-        return self._replicated.run_command(spec.name, lambda: method(self, *args, **kwargs))
+        return self._replicated.run_command(self, spec.name, lambda: method(self, *args, **kwargs))
 
     setattr(run, MARK, spec)
     return cast(F, run)
@@ -202,17 +202,23 @@ def query(method: F) -> F:
 
     @wraps(method)
     def run(self: Any, *args: Any, **kwargs: Any) -> Any:
-        if isinstance(self, OnDiskFSM):
-            token = IN_DISK_QUERY.set(True)
-            try:
-                with getattr(self, "_pyraft_query", nullcontext)():
-                    return method(self, *args, **kwargs)
-            finally:
-                IN_DISK_QUERY.reset(token)
-        with self._replicated.lock:
-            if self._replicated.older is not None:
-                return self._replicated.older_query(spec.name)(*args, **kwargs)
-            return method(self, *args, **kwargs)
+        def run_on(holder: Any) -> Any:
+            if holder is self:
+                return method(self, *args, **kwargs)
+            older = getattr(getattr(type(holder), spec.name, None), MARK, None)
+            if older is None or older.kind != "query":
+                raise CommandFailedError(
+                    MIGRATION_PENDING, f"{spec.name} needs a state that is not migrated yet"
+                )
+            return getattr(holder, spec.name)(*args, **kwargs)
+
+        if not isinstance(self, OnDiskFSM):
+            return self._replicated.read(self, run_on)
+        token = IN_DISK_QUERY.set(True)
+        try:
+            return self._replicated.read(self, run_on) if hasattr(self, "_replicated") else run_on(self)
+        finally:
+            IN_DISK_QUERY.reset(token)
 
     setattr(run, MARK, spec)
     return cast(F, run)
@@ -259,9 +265,12 @@ def pack_typed(call: Call) -> bytes:
     return pack([VERSION, call.name + TYPED, [call.version, call.compatible_with, call.arguments]])
 
 
-def pack_migration(version: int) -> bytes:
-    """Encode a command that only migrates the state to the class version ``version``."""
-    return pack_typed(Call(MIGRATE, [], version, version))
+def pack_migration(version: int, index: int = 0) -> bytes:
+    """Encode a command that only migrates the state to the class version ``version``.
+
+    With ``index``, which requires ``TRIED_MIGRATIONS``, it has no effect at any other log index.
+    """
+    return pack_typed(Call(MIGRATE, [index] if index else [], version, version))
 
 
 def is_typed(data: bytes) -> bool:

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from ..fsm import FSM, OnDiskFSM
+from ..log import Log
 from . import commands
-from .calls import is_typed, typed_version
+from .calls import Call, is_typed, pack_typed, typed_version
 from .codec import as_query_answer, command_error, pack_refusal
+from .domain import machine
+from .domain.machine import check_call, class_version, is_machine, run_query, without_migration
 from .limits import check_limits
-from .replicated import Replicated, check_call, class_version, run_query, without_migration
+from .replicated import Replicated
 from .sessions import Sessions
 from .store import Store
-from .versions import INITIAL_VERSION, TYPED_CALLS
+from .versions import INITIAL_VERSION, SQLITE_CALLS, TYPED_CALLS
 
 
 def check_command(fsm: FSM, data: bytes) -> None:
@@ -23,7 +28,7 @@ def check_command(fsm: FSM, data: bytes) -> None:
     inner = _unwrap(fsm)
     if isinstance(inner, Store):
         commands.check(data)
-    elif isinstance(inner, Replicated):
+    elif _is_call(inner, data):
         check_call(inner, data)
 
 
@@ -36,7 +41,7 @@ def check_command_limits(fsm: FSM, data: bytes) -> None:
     inner = _unwrap(fsm)
     if isinstance(inner, Store):
         commands.check_cost(data)
-    elif isinstance(inner, Replicated):
+    elif _is_call(inner, data):
         check_limits(data)
 
 
@@ -45,7 +50,9 @@ def required_version(fsm: FSM, data: bytes) -> int:
     inner = _unwrap(fsm)
     if isinstance(inner, Store):
         return commands.required_version(data)
-    return TYPED_CALLS if isinstance(inner, Replicated) and is_typed(data) else INITIAL_VERSION
+    if not is_machine(inner) or not is_typed(data):
+        return INITIAL_VERSION
+    return TYPED_CALLS if isinstance(inner, Replicated) else SQLITE_CALLS
 
 
 def expected_version(fsm: FSM) -> int:
@@ -59,17 +66,15 @@ def expected_version(fsm: FSM) -> int:
 
 
 def class_versions(fsm: FSM) -> tuple[int, int]:
-    """Return the class version of the state and that of this server's code. Both are 1 without ``Replicated``."""
+    """Return the class version of the state and that of this server's code. Both are 1 by default."""
     inner = _unwrap(fsm)
-    return (
-        (class_version(inner), inner.__pyraft_schema__.version) if isinstance(inner, Replicated) else (1, 1)
-    )
+    return (class_version(inner), inner.__pyraft_schema__.version) if is_machine(inner) else (1, 1)
 
 
 def required_class_version(fsm: FSM, data: bytes) -> int:
     """Return the class version to which a command migrates the state, or 0 if it causes no migration."""
     inner = _unwrap(fsm)
-    if not isinstance(inner, Replicated):
+    if not is_machine(inner):
         return 0
     version = typed_version(data)
     return version if version > class_version(inner) else 0
@@ -78,15 +83,40 @@ def required_class_version(fsm: FSM, data: bytes) -> int:
 def harmless_form(fsm: FSM, data: bytes, cluster_version: int) -> bytes:
     """Return a form of a command that no member stops at, for when a version could not be raised.
 
-    This is the command itself, the same call for the current class version, or no bytes, which members of every
-    release reject with ``BadCommand``.
+    This is the command itself, the same call for the current class version, or no bytes if it must be
+    rejected; see ``rejected_form``.
     """
     inner = _unwrap(fsm)
-    if not isinstance(inner, Replicated):
+    if not is_machine(inner):
         return data
     if required_version(fsm, data) > cluster_version:
         return b""
     return (without_migration(inner, data) or b"") if required_class_version(fsm, data) else data
+
+
+def rejected_form(fsm: FSM, cluster_version: int) -> bytes | None:
+    """Return a command that every member rejects with ``BadCommand``, or None if ``execute`` would receive any."""
+    if isinstance(_unwrap(fsm), Replicated):
+        return b""
+    return pack_typed(Call("", [], 1, 0)) if cluster_version >= SQLITE_CALLS else None
+
+
+def try_migration(fsm: FSM, version: int, log: Log | None = None) -> None:
+    """Run the migrations up to ``version`` without changing the state, on the FSM thread or offline.
+
+    Args:
+        log: The source of ``command_context``. By default, that uses the local clock.
+
+    Raises:
+        UpdateNeededError: A migration failed. Its exception is the cause.
+    """
+    if version > class_versions(fsm)[0]:
+        machine.try_migration(_unwrap(fsm), version, log or machine.local_entry())
+
+
+def _is_call(inner: FSM, data: bytes) -> bool:
+    """Return whether ``data`` is meant for a ``@command``. A ``SqliteFSM`` passes untyped data to ``execute``."""
+    return isinstance(inner, Replicated) or (is_machine(inner) and is_typed(data))
 
 
 def answer_query(fsm: FSM, question: bytes) -> bytes:
@@ -115,5 +145,5 @@ def is_store(fsm: FSM) -> bool:
     return isinstance(_unwrap(fsm), Store)
 
 
-def _unwrap(fsm: FSM) -> FSM:
+def _unwrap(fsm: FSM) -> Any:
     return fsm.fsm if isinstance(fsm, Sessions) else fsm

@@ -105,6 +105,14 @@ class Attributes:
         deleted = [name for name in self._names if name not in current]
         return pack_state({**state, _DELETED_KEY: deleted} if deleted else state, types=self._types)
 
+    def copy(self, owner: object | None) -> dict[str, Any]:
+        """Return a copy of the state of ``owner``, if any, and of the class's mutable attributes, for ``replace``."""
+        state: dict[str, Any] = {}
+        for name, packed in self._class_defaults.items():
+            if name not in self._names:
+                state |= unpack_state(packed, self._types)
+        return state if owner is None else state | unpack_state(self.pack(owner), self._types)
+
     def current(self, owner: object) -> dict[str, Any]:
         """Return the attributes that make up the state of ``owner``."""
         return {**self._modified_class_attributes(), **dict(_instance_attributes(owner))}

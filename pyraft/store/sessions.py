@@ -26,6 +26,7 @@ from ..fsm import (
 from ..log import Log
 from .calls import is_typed
 from .codec import command_error, is_applying, pack_answer, pack_refusal
+from .domain.machine import find_hook
 from .extensions import (
     _NO_SESSION,
     MARK,
@@ -44,7 +45,6 @@ from .formats.outcomes import CONTAINERS, Fallback, comparable_answer, comparabl
 from .formats.session_metadata import PREFIX, StoredSessionTable
 from .formats.session_snapshot import InnerSnapshot, has_table, read, wrap_snapshot
 from .formats.session_ttl import closed_ttl, is_closed
-from .replicated import find_hook
 from .semaphores import delay_grants
 from .session_table import CLIENT, MAX_RESULT_BYTES, SILENCE, ResultSlot, SessionState, SessionTable
 from .store import Store
@@ -328,6 +328,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
             if isinstance(self, _BatchingSessions) and not outcomes.schema
             else None,
             schema=outcomes.schema,
+            needs_commit_before=outcomes.needs_commit_before,
         )
 
     def _outcome_capabilities(self) -> Capabilities:

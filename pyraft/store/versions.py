@@ -37,6 +37,12 @@ SAFE_DROPS = 4
 QUEUE_RETRIES = 4
 """The version that adds a consumer's own backoff or delay for a failed item, and receipts for items."""
 
+SQLITE_CALLS = 4
+"""The version from which ``SqliteFSM`` runs a typed call as a ``@command`` instead of passing it to ``execute``."""
+
+TRIED_MIGRATIONS = 4
+"""The version from which members try a migration first, and its entry names the index at which it is valid."""
+
 MAX_VERSION = 4
 """The highest cluster version that this code supports."""
 

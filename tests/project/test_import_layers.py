@@ -100,6 +100,7 @@ NOT_SIMULATED = [
     "store.store",
     "store.replicated",
     "store.domain.context",
+    "store.domain.machine",
     "store.domain.values",
     "store.sqlite.*",
     "cli.*",

@@ -542,12 +542,14 @@ class FsmRunner:
             results: Receives one item for each entry.
             errors: Receives the exceptions of the commands, by offset.
         """
-        offset = start
+        offset, needs_commit_before = start, self.capabilities.needs_commit_before
         while offset < len(logs) and not self.stopping:
             if offset > start and self.disk is None:
                 break  # without a commit to share, no result waits for a later call, which may block or fail
             log = logs[offset]
             if log.type is COMMAND:
+                if offset > start and needs_commit_before is not None and needs_commit_before(log):
+                    break
                 offset = self._apply_commands(logs, futures, offset, results, errors)
                 continue
             if log.type is LogType.CONFIGURATION:

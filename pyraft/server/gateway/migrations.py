@@ -70,7 +70,10 @@ class Migrations:
 
         def run() -> bytes:
             try:
-                try_migration(self._sessions, version)
+                entry = Log(
+                    self._raft.applied_index + 1, self._raft.term, appended_at=self._runtime.wall_time_ns()
+                )
+                try_migration(self._sessions, version, entry)
             except BaseException as error:  # Even sys.exit() in ``migrate`` is only a failed trial.
                 _log.warning("the trial of a migration failed class_version=%d", version, exc_info=True)
                 return pack(f"{error.__cause__ or error!r:.1000}")

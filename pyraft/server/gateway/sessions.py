@@ -24,7 +24,7 @@ from ...store.calls import typed_version
 from ...store.codec import command_error, pack, unpack_request, was_not_admitted
 from ...store.commands import check as check_store_command
 from ...store.commands import required_version as required_store_version
-from ...store.dispatch import check_command_limits, class_versions, is_store
+from ...store.dispatch import check_command_limits, class_versions, is_store, rejected_form
 from ...store.internals import NO_SESSION
 from .futures import when_all_done
 from .key_ages import KeyAges
@@ -419,10 +419,18 @@ class SessionHandler:
             self._reject_invalid(session, request, outcome, done)
             return
         if admission is not None:
-            commands = [
-                (command if number in request.for_store else self.versions.harmless(command), ttl)
-                for number, (command, ttl) in enumerate(request.commands, request.number)
-            ]
+            commands = []
+            for number, (command, ttl) in enumerate(request.commands, request.number):
+                form: bytes | None = command
+                if command and number not in request.for_store:
+                    form = self.versions.harmless(command) or rejected_form(
+                        self._sessions, self.versions.current
+                    )
+                if form is None:
+                    outcome = ProposalOutcome(INVALID_COMMAND, [number, False, str(error)])
+                    self._reject_invalid(session, request, outcome, done)
+                    return
+                commands.append((form, ttl))
             request = request._replace(commands=commands)
         request = self._with_preferred_forms(request)
         # Record the activity first: an expiry that was decided earlier then precedes these commands in the

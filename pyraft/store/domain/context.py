@@ -70,7 +70,7 @@ current_context: ContextVar[CommandContext | None] = ContextVar("command_context
 
 
 def command_context() -> CommandContext:
-    """Return the time and the random values for the ``Replicated`` command or migration that is running.
+    """Return the time and the random values for the ``@command`` or migration that is running.
 
     If the object belongs to no server, as in a unit test, they come from the local clock.
 

@@ -10,26 +10,38 @@ import re
 import sqlite3
 import threading
 import weakref
-from abc import abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO
+from types import EllipsisType
+from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar
 
 from ...errors import ConfigError, CorruptStoreError
-from ...fsm import Capabilities, Digest, FSMSnapshot, OnDiskFSM, SnapshotStream, StreamableSnapshot
+from ...fsm import (
+    Capabilities,
+    Digest,
+    FSMSnapshot,
+    OnDiskFSM,
+    SnapshotStream,
+    StreamableSnapshot,
+    command_names,
+)
 from ...log import Log
 from ...runtime.fs import make_directory, sync_directory, write_durably
-from ..calls import QUERY_ABANDONED
-from ..versions import INITIAL_VERSION, MAX_VERSION, SAFE_DROPS
+from ..calls import QUERY_ABANDONED, is_typed
+from ..codec import command_error
+from ..domain.machine import UpdateNeededError, declare, holder_of
+from ..domain.schema import Schema, Types
+from ..versions import INITIAL_VERSION, MAX_VERSION, SAFE_DROPS, SQLITE_CALLS
+from .bookkeeping import SqliteBookkeeping, all_versions, with_calls
 from .database import CHUNK_BYTES, Database, View, find_corruption
 from .digest import FORMAT, hash_contents
 from .files import ensure_temporary_directory
 from .reader import Reader, configure_reader
 from .statements import has_deferred_key
-from .writer import METADATA, is_machine_error
+from .writer import METADATA, Writer, is_machine_error
 
 if TYPE_CHECKING:
     from ...snapshots.base import SnapshotSink
@@ -50,13 +62,19 @@ _MAGIC = b"SQLite format 3\0"
 class SqliteFSM(OnDiskFSM):
     """A state machine that keeps its state in an SQLite database, which may be larger than memory.
 
-    Set ``schema``, implement ``execute`` with ``self.db``, and read from other threads through ``reader()``.
+    Set ``schema``, write ``@command`` methods that use ``self.db``, and ``@query`` methods that use ``reader()``.
+    To handle commands as bytes instead, or as well, implement ``execute``.
+
     Keep all state in the database: other attributes are lost at a restart and are not sent to other members.
+
+    Commands, domain types and the arguments of the class statement are those of ``Replicated``, but a command that
+    raises is undone. ``migrate(self, old)`` changes the tables through ``self.db``, in a transaction of its own
+    in which foreign keys are off. They are checked at its end.
 
     Attributes:
         schema: The SQL script that creates the tables. It runs once, when a member creates its database, so
-            it must stay the same for the life of the cluster. Change the tables with commands instead.
-        db: The connection for ``execute``. Use it only on the FSM thread. Foreign keys are enforced. SQL that
+            it must stay the same for the life of the cluster. Change the tables in a migration instead.
+        db: The connection for commands. Use it only on the FSM thread. Foreign keys are enforced. SQL that
             would have different effects on different members raises ``sqlite3.NotSupportedError``:
             transaction control, ``ATTACH``, most pragmas, temporary tables, deferred foreign keys, random
             numbers and the clock. So does a ``DROP TABLE`` that would delete or change rows of another table.
@@ -69,14 +87,38 @@ class SqliteFSM(OnDiskFSM):
     __files: _Files | None = None
     _pyraft_cluster_version = MAX_VERSION  # ``Sessions`` sets it. Without that, there is no cluster version.
 
-    @abstractmethod
+    __pyraft_schema__: ClassVar[Schema]
+
+    def __init_subclass__(
+        cls,
+        *,
+        types: Types | None = None,
+        version: int | None = None,
+        previous: Callable[[], SqliteFSM] | EllipsisType | None = ...,
+        compatible_with: int | None = None,
+        **kwargs: Any,
+    ) -> None:
+        """Record the class arguments, and reject commands and queries that are declared incorrectly."""
+        super().__init_subclass__(**kwargs)
+        has_arguments = (types, version, previous, compatible_with) != (None, None, ..., None)
+        if has_arguments or cls.__pyraft_schema__.is_declared or command_names(cls):
+            # Declared types make every call a typed one, which tells it from the data for execute().
+            declare(cls, SqliteFSM, () if types is None else types, version, previous, compatible_with)
+        else:
+            cls.__pyraft_schema__ = Schema(cls)
+
+    @cached_property
+    def _replicated(self) -> SqliteBookkeeping:
+        return SqliteBookkeeping(SqliteFSM, lambda: self.__opened().latest.writer)
+
     def execute(self, log: Log) -> Any:
-        """Apply a committed command to ``self.db``, and return the result for the caller.
+        """Apply a committed command that is not the call of a ``@command``, and return the result for the caller.
 
         This method runs on the FSM thread and must be deterministic. If it raises, its changes are undone,
         and the caller receives the exception. An error that depends on the machine (a full disk, an I/O
         error, a locked or corrupt database) stops the server instead, even if this method catches it.
         """
+        raise command_error("BadCommand")
 
     def configure(self, connection: sqlite3.Connection) -> None:
         """Prepare a new connection, which is ``db`` or a reader. By default, this method does nothing.
@@ -113,21 +155,30 @@ class SqliteFSM(OnDiskFSM):
             raise ConfigError(
                 f"this {type(self).__name__} is already open. Give each server its own instance"
             )
-        files = self.__files = _Files(Path(directory).absolute(), self)
+        if not self.__pyraft_schema__.is_declared and type(self).execute is SqliteFSM.execute:
+            raise ConfigError(
+                f"{type(self).__name__} has no commands. Add a @command method, or implement execute()"
+            )
+        self._replicated.attach(self)
+        files = _Files(Path(directory).absolute(), self)
         try:
-            self.db = writer = files.current.writer
+            self.__use(files)
+            writer = files.current.writer
             with writer.trusted() as cursor:
                 rows = cursor.execute(f"SELECT typeof(key) = 'blob', key, value FROM {METADATA}").fetchall()
-            self.__check_schema([value for is_blob, _, value in rows if not is_blob])
+            self.__check_schema([value for _, key, value in rows if key == _SCHEMA_KEY])
+            self._replicated.load(self, writer)
         except BaseException:
             SqliteFSM.close(self)
             raise
         return {key: value for is_blob, key, value in rows if is_blob}
 
     def apply(self, log: Log) -> Any:
-        """Call ``execute`` in a savepoint."""
-        writer = self.__opened().latest.writer
-        return writer.run_command(partial(self.execute, log), self._pyraft_cluster_version)
+        """Run the ``@command`` that ``log`` calls, or else ``execute``, in a savepoint."""
+        version = self._pyraft_cluster_version
+        if version >= SQLITE_CALLS and is_typed(log.data):
+            return self._replicated.apply(self, log, version)
+        return self.__opened().latest.writer.run_command(partial(holder_of(self).execute, log), version)
 
     def commit(self, metadata: Mapping[bytes, bytes | None]) -> None:
         """Commit the applied commands, or a restored database, together with ``metadata``."""
@@ -142,7 +193,8 @@ class SqliteFSM(OnDiskFSM):
 
     def close(self) -> None:
         """Close the database, and discard whatever is not committed."""
-        files, self.__files = self.__files, None
+        files = self.__files
+        self.__use(None)
         if files is not None:
             files.close()
 
@@ -160,7 +212,9 @@ class SqliteFSM(OnDiskFSM):
         Raises:
             ValueError: ``source`` is not an intact SQLite database. The state is unchanged.
         """
-        self.db = self.__opened().stage(source, self.schema).writer
+        files = self.__opened()
+        files.stage(source, self.__first_schema(), partial(self._replicated.load, self))
+        self.__use(files)
 
     def digest(self) -> Digest:
         """Return a function that hashes the schema and the rows as they are now, while commands continue."""
@@ -181,10 +235,16 @@ class SqliteFSM(OnDiskFSM):
 
     def is_fatal(self, error: Exception) -> bool:
         """Return whether ``error`` depends on the machine, as a full disk or a corrupt database does."""
-        return is_machine_error(error) or isinstance(error, _NotOpenError) or super().is_fatal(error)
+        return (
+            is_machine_error(error)
+            or isinstance(error, _NotOpenError | UpdateNeededError)
+            or super().is_fatal(error)
+        )
 
     def _pyraft_capabilities(self, declared: Capabilities) -> Capabilities:
-        return replace(declared, digest_schema=lambda: FORMAT)
+        self._replicated.is_served = True
+        declared = replace(declared, digest_schema=lambda: FORMAT)
+        return with_calls(self, declared) if self.__pyraft_schema__.is_declared else declared
 
     def _pyraft_query(self) -> AbstractContextManager[None]:
         """Return the context in which a ``@query`` method runs."""
@@ -192,9 +252,20 @@ class SqliteFSM(OnDiskFSM):
         return nullcontext() if files is None else files.query()
 
     def _pyraft_expected_version(self) -> int:
-        """Return the cluster version that protects the current tables. Thread-safe."""
+        """Return the cluster version that the commands need, or that protects the current tables. Thread-safe."""
+        if self.__pyraft_schema__.is_declared:
+            return SQLITE_CALLS
         files = self.__files
         return SAFE_DROPS if files and files.current.writer.has_delete_actions else INITIAL_VERSION
+
+    def __use(self, files: _Files | None) -> None:
+        for each in all_versions(self):
+            each.__files = files
+            if files is not None:
+                each.db = files.latest.writer
+
+    def __first_schema(self) -> str:
+        return str(all_versions(self)[-1].schema)
 
     def __opened(self) -> _Files:
         files = self.__files
@@ -204,7 +275,7 @@ class SqliteFSM(OnDiskFSM):
 
     def __check_schema(self, stored: list[bytes]) -> None:
         """Create the tables of a new database, or warn if it was created from another schema."""
-        writer = self.__opened().current.writer
+        writer, schema = self.__opened().current.writer, self.__first_schema()
         if not stored:
             if writer.run("SELECT 1 FROM sqlite_master WHERE name != ?", (METADATA,)):
                 raise CorruptStoreError(
@@ -213,18 +284,25 @@ class SqliteFSM(OnDiskFSM):
                     "the cluster without it and pass the file to pyraft restore or Raft.restore"
                 )
             try:
-                writer.executescript(self.schema)
+                writer.executescript(schema)
             except sqlite3.Error as error:
                 if is_machine_error(error):
                     raise
                 raise ConfigError(f"{type(self).__name__}.schema is invalid: {error}") from error
-            writer.finish({_SCHEMA_KEY: self.schema.encode()})
-        elif stored[0].split() != self.schema.encode().split():
+            self._replicated.create(self)
+            writer.finish({_SCHEMA_KEY: schema.encode()})
+        elif (
+            stored[0].split() != schema.encode().split()
+            and all_versions(self)[-1].__pyraft_schema__.version == 1
+        ):
             _log.warning(
                 "%s.schema has changed since the database was created, and is not run again. A member that "
                 "starts from an empty directory may diverge. Revert it, and change the tables with a command",
                 type(self).__name__,
             )
+
+
+SqliteFSM.__pyraft_schema__ = Schema(SqliteFSM)
 
 
 class _NotOpenError(ConfigError):
@@ -311,8 +389,8 @@ class _Files:
         finally:
             database.release()
 
-    def stage(self, source: BinaryIO, schema: str) -> Database:
-        """Copy ``source`` into a new database and verify it."""
+    def stage(self, source: BinaryIO, schema: str, load: Callable[[Writer], None]) -> None:
+        """Copy ``source`` into a new database, verify it, and pass it to ``load``, which may reject it."""
         path = self._next_path()
         with ExitStack() as undo:
             undo.callback(self._remove_unused)
@@ -330,13 +408,13 @@ class _Files:
             staged.writer.run(
                 f"INSERT OR IGNORE INTO {METADATA} VALUES (?, ?)", (_SCHEMA_KEY, schema.encode())
             )
+            load(staged.writer)
             self.current.writer.abandon()
             undo.pop_all()
         replaced, self._staged = self._staged, staged
         if replaced is not None:
             replaced.close()
             self._remove_unused()
-        return staged
 
     def install_staged(self) -> None:
         """Make the staged database, or else a substitute, the one that ``CURRENT`` names."""

@@ -119,6 +119,7 @@ class Writer(sqlite3.Connection):
         """The cluster version of the current command."""
         self._is_trusted = False
         self._in_command = False
+        self._in_migration = False
         self._opening_thread = threading.get_ident()
         self._fsm_thread: int | None = None
         """None until a command, or a commit on another thread than the opening one, identifies the thread."""
@@ -188,6 +189,41 @@ class Writer(sqlite3.Connection):
             self._undo_command()
             raise
         return result
+
+    def run_migration(self, migration: Callable[[], None], cluster_version: int, is_trial: bool) -> None:
+        """Call ``migration`` in a transaction of its own, with foreign keys checked only at the end.
+
+        The transaction is committed, except in a trial. See https://www.sqlite.org/lang_altertable.html#otheralter.
+        """
+        self._check_usable()
+        if self.in_transaction:  # SQLite would ignore the pragma.
+            raise sqlite3.ProgrammingError("commit the earlier commands before a migration")
+
+        def migrate_and_check() -> None:
+            migration()
+            if self._enforces_keys and (
+                row := sqlite3.Cursor(self).execute("PRAGMA foreign_key_check").fetchone()
+            ):
+                raise sqlite3.IntegrityError(f"row {row[1]} of {row[0]} references a missing row of {row[2]}")
+
+        self.run("PRAGMA foreign_keys = OFF")
+        self._in_migration = True
+        try:
+            self.run_command(migrate_and_check, cluster_version)
+            if not is_trial:
+                self.finish({})
+        finally:
+            self._in_migration = False
+            self._failure = (
+                None if is_trial else self._failure
+            )  # A trial that fills the disk has changed nothing.
+            self.abandon()
+            self.run(f"PRAGMA foreign_keys = {int(self._enforces_keys)}")
+
+    def set_metadata(self, key: str, value: bytes) -> None:
+        """Write a row of metadata in the current transaction, or in a new one."""
+        self._begin()
+        self._run_journaled(f"REPLACE INTO {METADATA} VALUES (?, ?)", (key, value))
 
     def is_called_by_command(self) -> bool:
         """Return whether the calling thread is running a command. Thread-safe."""
@@ -281,9 +317,9 @@ class Writer(sqlite3.Connection):
 
     # Transactions
 
-    def _run_journaled(self, sql: str) -> None:
-        self.run(sql)
-        self._journal.append((sql + _OWN, (), False))
+    def _run_journaled(self, sql: str, parameters: Any = ()) -> None:
+        self.run(sql, parameters)
+        self._journal.append((sql + _OWN, parameters, False))
 
     def _begin(self) -> None:
         self._check_usable()
@@ -350,7 +386,7 @@ class Writer(sqlite3.Connection):
         self._sql, self._rejection = sql, ""
         if self._in_command:
             self._check_usable()
-            if self._enforces_keys and (table := dropped_table(sql)) is not None:
+            if self._enforces_keys and not self._in_migration and (table := dropped_table(sql)) is not None:
                 self._check_drop(table)
         elif not _READS_ONLY.match(sql):  # As in a session_ended() hook, which joins the batch.
             if self._fsm_thread not in (None, threading.get_ident()):
@@ -369,7 +405,7 @@ class Writer(sqlite3.Connection):
             self.execute("RELEASE new_virtual_table")
 
     def _record(self, sql: str, parameters: Any) -> None:
-        if self.in_transaction:
+        if self.in_transaction and not self._in_migration:  # A migration is never repeated, and may be large.
             self._journal.append((sql, _frozen(parameters), False))
 
     def _translate(self, error: Exception, start: int) -> Exception:
@@ -504,6 +540,10 @@ class Writer(sqlite3.Connection):
     def _allows_pragma(self, name: str, value: str) -> bool:
         if name in _MODULE_PRAGMAS:
             return name != pragma_name(self._sql)
+        if name == "foreign_keys" and self._in_migration:
+            return (
+                True  # The standard procedure for a rebuild has these statements. They have no effect here.
+            )
         if name == "foreign_keys":  # Many schemas start by turning them on.
             return not self._in_command and self._enforces_keys and value in ("on", "1", "true", "yes")
         return name in _SCHEMA_PRAGMAS or (name in _TUNING_PRAGMAS and not self._in_command)
@@ -565,7 +605,7 @@ class _Cursor(sqlite3.Cursor):
             raise writer._translate(error, start) from None
 
     def executescript(self, script: str, /) -> Self:
-        if self.connection._in_command:
+        if self.connection._in_command and not self.connection._in_migration:
             self.connection._reject("executescript() in a command", "call execute() for each statement")
         statement = ""
         for part in script.split(";"):

@@ -16,7 +16,9 @@ import pytest
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.embedded import ROOT, Site, pid_of
 
-RELEASE1, RELEASE2, WEB = (ROOT / "examples" / "shop" / f"{name}.py" for name in ("release1", "release2", "shop"))
+RELEASE1, RELEASE2, WEB = (
+    ROOT / "examples" / "shop" / f"{name}.py" for name in ("release1", "release2", "shop")
+)
 
 
 def test_page_shows_the_code_of_the_example():
@@ -60,7 +62,9 @@ def test_rollout_fails_no_request_and_alters_no_order(tmp_path):
     def wait_for_orders(total):
         def have_arrived():
             assert not any(buyer.done() and buyer.result() for buyer in buyers)
-            return all(len(placed[site]) > count and placed[site][-1]["total"] == total for site, count in goals)
+            return all(
+                len(placed[site]) > count and placed[site][-1]["total"] == total for site, count in goals
+            )
 
         goals = [(site, len(orders) + 5) for site, orders in placed.items()]
         eventually(have_arrived, f"every machine sells for {total}")
@@ -70,7 +74,15 @@ def test_rollout_fails_no_request_and_alters_no_order(tmp_path):
         for id, site in sites.items():
             site.home.mkdir()
             shutil.copy(RELEASE1, site.home)
-            command = ["gunicorn", "-k", "uvicorn.workers.UvicornWorker", "--timeout", "100", "--bind", site.address]
+            command = [
+                "gunicorn",
+                "-k",
+                "uvicorn.workers.UvicornWorker",
+                "--timeout",
+                "100",
+                "--bind",
+                site.address,
+            ]
             started = site.running(WEB.read_text(), *command, wait=False, MEMBER_ID=id, MEMBERS=members)
             masters[site] = stack.enter_context(started)
         stack.callback(stop.set)
@@ -90,7 +102,9 @@ def test_rollout_fails_no_request_and_alters_no_order(tmp_path):
         for buyer in buyers:
             buyer.result()
 
-        acknowledged = sorted((each for orders in placed.values() for each in orders), key=lambda each: each["id"])
+        acknowledged = sorted(
+            (each for orders in placed.values() for each in orders), key=lambda each: each["id"]
+        )
         totals = [each["total"] for each in acknowledged]
         assert totals == sorted(totals), "the price changed at one point of the log"
         assert all(site.get("orders") == acknowledged for site in placed)

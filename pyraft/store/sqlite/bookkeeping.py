@@ -1,0 +1,173 @@
+"""Commands and class versions for a state in SQLite.
+
+A row of the metadata table has the class version and the clock, so snapshots and backups carry them. SQLite can
+turn foreign keys off only between transactions. A migration therefore commits by itself, together with that row,
+just before its entry counts as applied. If the member crashes in between, it applies the entry again and finds
+nothing left to migrate.
+"""
+
+# ruff: noqa: S608  (the interpolated table name is a constant)
+
+from __future__ import annotations
+
+import sqlite3
+import struct
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from ...errors import ConfigError, ReadTimeoutError
+from ...fsm import Capabilities
+from ...log import Log
+from ..calls import is_typed, typed_version
+from ..codec import DIRECT_CALL
+from ..domain.context import command_context
+from ..domain.machine import (
+    Bookkeeping,
+    apply_call,
+    class_version,
+    create_previous,
+    holder_of,
+    local_entry,
+    migration_failure,
+    object_for,
+    set_holder,
+)
+from ..formats.outcomes import comparable_call
+from ..versions import MAX_VERSION
+from .writer import METADATA, Writer
+
+_KEY = "version"
+_ROW = struct.Struct(">Iq?")  # The class version, the clock, and whether a call has been applied.
+_NO_ROW = _ROW.pack(1, 0, False)
+_SELECT = f"SELECT coalesce((SELECT value FROM {METADATA} WHERE key = '{_KEY}'), x'{_NO_ROW.hex()}')"
+
+
+class SqliteBookkeeping(Bookkeeping):
+    """The bookkeeping of a ``SqliteFSM``.
+
+    Attributes:
+        is_served: Whether a server uses the object, which then rejects direct calls of commands.
+    """
+
+    def __init__(self, root: type, writer: Callable[[], Writer]) -> None:
+        super().__init__()
+        self.is_served = False
+        self._root = root
+        self._writer = writer
+        self._cluster_version = MAX_VERSION
+        self._stored = _NO_ROW
+
+    def attach(self, owner: Any) -> None:
+        schema = owner.__pyraft_schema__
+        if schema.previous is not None and self.previous is None:
+            previous = create_previous(schema, self._root)
+            if owner.schema.split() not in ([], all_versions(previous)[-1].schema.split()):
+                raise ConfigError(
+                    f"{type(owner).__name__}.schema would never run, because the oldest class version creates the "
+                    "database. Remove it, and change the tables in migrate()"
+                )
+            self.previous, self.older = previous, holder_of(previous)
+
+    def create(self, owner: Any) -> None:
+        """Record the class version of a new database."""
+        self.clock, self.has_history, self._stored = 0, False, _NO_ROW
+        self._store(all_versions(owner)[-1])
+
+    def load(self, owner: Any, writer: Writer) -> None:
+        """Adopt the class version of a database, or raise UpdateNeededError if ``owner`` lacks it."""
+        [(row,)] = writer.run(_SELECT)
+        version, clock, has_history = _ROW.unpack_from(row)
+        set_holder(owner, object_for(owner, version, "the database"))
+        self._stored, self.clock, self.has_history = row, clock, has_history
+        if owner.__pyraft_schema__.is_declared:
+            owner.__pyraft_schema__.warn_of_undeclared_types()
+
+    def _store(self, holder: Any) -> None:
+        row = _ROW.pack(holder.__pyraft_schema__.version, self.clock, self.has_history)
+        if row != self._stored:
+            self._writer().set_metadata(_KEY, row)
+            self._stored = row
+
+    def apply(self, owner: Any, log: Log, cluster_version: int) -> Any:
+        """Apply the call in ``log``."""
+        self._cluster_version = cluster_version
+        try:
+            return apply_call(owner, log)
+        finally:
+            self._store(holder_of(owner))
+
+    def atomically(self, command: Callable[[], Any]) -> Any:
+        return self._writer().run_command(command, self._cluster_version)
+
+    def run_command(self, owner: Any, name: str, call: Callable[[], Any]) -> Any:
+        if self._writer().is_called_by_command():
+            return call()
+        if self.is_served:
+            raise ConfigError(DIRECT_CALL.format(name, name))
+        steps = [
+            each for each in all_versions(owner) if each.__pyraft_schema__.version > class_version(owner)
+        ]
+        if steps:
+            self.in_context(local_entry(), partial(self.migrate, owner, steps[::-1], False))
+        try:
+            return self.in_context(local_entry(), partial(self.atomically, call))
+        finally:
+            owner.commit({})  # Queries see only what is committed.
+
+    def read(self, owner: Any, function: Callable[[Any], Any]) -> Any:
+        with owner._pyraft_query():
+            if self.previous is None:
+                return function(owner)
+            # Ask the reader, because a migration or a restore may commit at any moment.
+            try:
+                [(row,)] = sqlite3.Cursor(owner.reader()).execute(_SELECT).fetchall()
+            except sqlite3.NotSupportedError:  # The caller is a command, so this object holds the state.
+                return function(owner)
+            except (sqlite3.Error, ConfigError) as error:
+                raise ReadTimeoutError(f"this member failed to read its state: {error!r}") from error
+            return function(object_for(owner, _ROW.unpack_from(row)[0], "the database"))
+
+    def migrate(self, owner: Any, steps: list[Any], is_trial: bool) -> None:
+        context, writer, new = command_context(), self._writer(), steps[0]
+
+        def run_steps() -> None:
+            nonlocal new
+            for new in steps:
+                new.migrate(new._replicated.previous)
+            writer.set_metadata(
+                _KEY, _ROW.pack(new.__pyraft_schema__.version, command_context()._clock, True)
+            )
+
+        # The entry's command must get the same random values whether or not a crash separates it from this.
+        entry = Log(context.index, context._log.term, appended_at=context._log.appended_at)
+        try:
+            self.in_context(entry, partial(writer.run_migration, run_steps, self._cluster_version, is_trial))
+        except Exception as error:
+            raise migration_failure(new, error) from error
+        if not is_trial:
+            self.load(owner, writer)
+            context._clock = self.clock
+
+
+def all_versions(owner: Any) -> list[Any]:
+    """Return ``owner`` and the objects of its earlier class versions, newest first."""
+    return [] if owner is None else [owner, *all_versions(owner._replicated.previous)]
+
+
+def with_calls(owner: Any, declared: Capabilities) -> Capabilities:
+    """Return the capabilities of a class that has commands. The results of ``execute`` may be of any type."""
+
+    def schema() -> Any:
+        return holder_of(owner).__pyraft_schema__
+
+    def migrates(log: Log) -> bool:
+        return owner._replicated.older is not None and typed_version(log.data) > schema().version
+
+    return replace(
+        declared,
+        schema=schema,
+        encode_result=lambda log, result: comparable_call(schema, log, result) if is_typed(log.data) else b"",
+        needs_commit_before=migrates,
+    )
