@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, cast
 from ._addresses import check_dialable, check_new_id, split_address
 from .config import Config
 from .configuration import Configuration, Server, check_configuration
+from .core.apply.replay import RecordFile
 from .core.state.node_state import is_empty, load_hard_state
 from .errors import ConfigError
 from .fsm import FSM
@@ -49,6 +50,7 @@ class ServerComponents:
     abort: Callable[[], None]
     """Closes everything that was opened, if no server can be created. The caller keeps what it passed in."""
     state_directory: str | None = None
+    record: RecordFile | None = None
 
 
 def open_components(
@@ -113,6 +115,8 @@ def open_components(
             check_newcomers(check_address, newcomers, Configuration((Server(id, ""),)))
         if is_custom:
             log_store = _adopt_stores(id, directory, log_store, stable_store, snapshot_store)
+        record = RecordFile(os.fsdecode(path))
+        storage.callback(record.close)
         abort = opened.pop_all().close
     discovery_members = initial_members if is_new else None
     return ServerComponents(
@@ -126,6 +130,7 @@ def open_components(
         storage.close,
         abort,
         os.path.join(os.fsdecode(path), STATE_FOLDER),
+        record,
     )
 
 

@@ -166,7 +166,8 @@ class Config:
     """Whether a server stops with ``ReplicaDivergedError`` if its state machine differs from the majority's.
 
     The server keeps running if no majority agrees, and for as long as the cluster needs it for a quorum. Once
-    stopped, it refuses to start until it has been rebuilt or this setting is disabled.
+    stopped, it refuses to start until it has been rebuilt or this setting is disabled. It also refuses to
+    start if the replay of its log differs from the original run.
     """
 
     leader_priority: int = 0

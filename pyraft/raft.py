@@ -72,6 +72,7 @@ from .runtime.fs import check_directory_path
 from .runtime.process import ForkGuard, check_gil_enabled, check_threads_not_patched
 from .runtime.threads import Runtime, ThreadRuntime, checked_timeout
 from .snapshots.base import SnapshotMeta, SnapshotStore
+from .snapshots.inmem import InmemSnapshotStore
 from .status import PeerState, PeerStatus, PendingLeader, RaftState, ServerInfo, Status, Verification
 from .transport.base import Transport, check_newcomers
 
@@ -79,6 +80,7 @@ if TYPE_CHECKING:
     import typing_extensions  # Type checkers bundle it. The standard TypeVar has no default before Python 3.13.
 
     from ._open import ServerComponents
+    from .core.apply.replay import RecordFile
     from .transport.tls import Tls
 
     _FSM_co = typing_extensions.TypeVar("_FSM_co", bound=FSM, covariant=True, default=Any)
@@ -169,6 +171,7 @@ class Raft(Generic[_FSM_co]):
         discovery_configuration: Configuration | None = None,
         on_stopped: Callable[[], None] = lambda: None,
         state_directory: str | os.PathLike[str] | None = None,
+        record: RecordFile | None = None,
     ) -> None:
         _check_components(config, fsm, log_store, stable_store, snapshot_store, transport)
         if runtime is None:
@@ -194,7 +197,9 @@ class Raft(Generic[_FSM_co]):
                 runtime=self._runtime,
                 discovery=discovery_configuration,
                 on_stopped=on_stopped,
+                scratch_store=InmemSnapshotStore,
                 disk=disk,
+                record=record,
             )
         self._state = self._node.context.state
         self._proposals = self._node.context.proposals
@@ -296,6 +301,7 @@ class Raft(Generic[_FSM_co]):
                 components.discovery_configuration,
                 components.close,
                 components.state_directory,
+                components.record,
             )
         except BaseException:
             components.abort()
@@ -314,6 +320,8 @@ class Raft(Generic[_FSM_co]):
 
         Raises:
             RaftShutdownError: If the server has already been shut down.
+            ReplicaDivergedError: If ``Config.stop_on_divergence`` is set and the replay of the log, which this
+                method then waits for, differs from the original run.
         """
         self._fork_guard.check(f"server {self._config.local_id}")
         with self._lock:
@@ -942,6 +950,20 @@ class Raft(Generic[_FSM_co]):
         self._check_usable()
         return self._node.verifier.verify(seconds)
 
+    def accept_replay(self) -> RaftFuture[None]:
+        """Keep the state that a changed replay has produced on this server, and end its report.
+
+        The future resolves once that is durable. Snapshots resume, so the previous code can no longer repair
+        the state. If ``status().changed_replay`` is None, this method does nothing.
+
+        Raises:
+            StorageError: Through the future, if the acceptance could not be stored.
+        """
+        self._check_usable()
+        future: RaftFuture[None] = RaftFuture(self._runtime)
+        self._node.context.fsm.accept_replay(future)
+        return future
+
     # Snapshots and backups
 
     def snapshot(self) -> SnapshotFuture:
@@ -954,6 +976,9 @@ class Raft(Generic[_FSM_co]):
         With an ``OnDiskFSM``, this copies the entire state, which compacting the log does not require. The
         copy is kept for at least a minute, and then until a later one replaces it or the log no longer
         continues from it. A restart removes it.
+
+        During the replay after a restart, and while the previous code can repair a changed replay, the snapshot
+        of any other state machine is not stored. It is kept in memory, and only the future can open it.
 
         Raises:
             NothingNewToSnapshotError: Through the future, if no entry has ever been applied.
@@ -1201,7 +1226,8 @@ class Raft(Generic[_FSM_co]):
             unapplied_entries=max(state.commit_index - context.fsm.applied_index, 0),
             peers=self._peers(),
             failure=self._node.failure,
-            problems=(*map(str, divergences), *context.problems.describe()),
+            problems=(*context.fsm.replay.problems(), *map(str, divergences), *context.problems.describe()),
+            changed_replay=context.fsm.replay.changed,
             divergences=divergences,
             failure_tolerance=failure_tolerance(context, configurations.latest),
             core="compiled" if is_compiled() else "source",

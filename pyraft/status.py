@@ -246,3 +246,8 @@ class Status:
 
     The leader counts itself and the voters that currently accept its entries.
     """
+    changed_replay: tuple[int, int] | None = None
+    """The first and the last log index whose outcome in a replay differed from the original run, or None.
+
+    It is also described in ``problems``, until the previous code repairs it or ``Raft.accept_replay`` is called.
+    """

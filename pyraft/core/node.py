@@ -43,6 +43,7 @@ from ..transport.base import IncomingRpc, SnapshotSource, Transport
 from .app_rpc import AppRpc
 from .apply.disk_fsm import DiskFsm
 from .apply.fsm_runner import FsmRunner
+from .apply.replay import RecordFile
 from .context import NodeContext
 from .coordination.coordinator import Coordinator
 from .disk_monitor import DirectoryMonitor, SnapshotMonitor, file_checks
@@ -99,7 +100,9 @@ class Node:
         runtime: Runtime,
         discovery: Configuration | None,
         on_stopped: Callable[[], None],
+        scratch_store: Callable[[], SnapshotStore],
         disk: DiskFsm | None = None,
+        record: RecordFile | None = None,
     ) -> None:
         """Load the state from the stores without starting any threads.
 
@@ -107,7 +110,9 @@ class Node:
             discovery: The servers to query before an empty disk may be used (see roles/discovery.py), or None
                 to skip discovery.
             on_stopped: Called on the main thread as the last step of shutdown, to close the stores.
+            scratch_store: Creates a store for a snapshot that must not replace the stored ones.
             disk: The unopened state of an on-disk state machine. If this method raises, the caller closes it.
+            record: The file that keeps the outcomes of commands between runs. ``on_stopped`` closes it.
 
         Raises:
             ConfigError: If another server is using the transport or one of the stores.
@@ -158,6 +163,7 @@ class Node:
                 fail=notifier.fail,
                 restored=restored,
                 disk=disk,
+                record=record,
             ),
             notifier=notifier,
             spawn=lambda name, run: self._threads.spawn(name, run),
@@ -179,7 +185,7 @@ class Node:
                 self.context, snapshot_store, log_store.directory, disk, lambda: self.context.leadership
             )
         self.snapshotter = self.context.snapshots = self.context.checkpoints or Snapshotter(
-            self.context, snapshot_store, log_store.directory
+            self.context, snapshot_store, log_store.directory, scratch_store
         )
         self.backups = Backups(self.context, self.snapshotter)
         self._parts = (log_store, stable_store, transport)
@@ -220,6 +226,22 @@ class Node:
             context.state.advance_commit(committed)
             context.fsm.committed_up_to(committed)
 
+    def _check_replay(self) -> None:
+        """Wait for the replay before the server takes part, and raise ``ReplicaDivergedError`` if it has changed."""
+        context, fsm = self.context, self.context.fsm
+        if committed := fsm.replay.committed_index():
+            context.state.advance_commit(max(committed, context.state.commit_index))
+            fsm.committed_up_to(context.state.commit_index)
+        if fsm.replay.end:
+            done = self._runtime.signal()
+            fsm.capture(-1, lambda _: done.set(), with_state=False)
+            done.wait()
+        for problem in fsm.replay.problems():
+            context.failure = ReplicaDivergedError(
+                f"stop_on_divergence is set, and {problem}. To accept the replay, start without that setting"
+            )
+            raise context.failure
+
     # -- Any thread --
 
     def start(self, raft: Any) -> None:
@@ -234,11 +256,15 @@ class Node:
         fsm_warning = problems.register_fsm(
             self._fsm, self, is_restored=context.fsm.has_changed or context.fsm.disk is not None
         )
+        for text in context.fsm.replay.problems():
+            context.log.warning("before this start, %s", text)
         if fsm_warning:
             context.log.warning("%s", fsm_warning)
         try:
             context.transport.attach(raft)
             self._threads.start()
+            if context.config.stop_on_divergence:
+                self._check_replay()
             self._main = self._runtime.spawn(f"pyraft-{context.id}-main", self._run)
         except BaseException:
             self._shut_down()

@@ -389,6 +389,7 @@ class Verifier:
             self._verdict_index = result.index
             if node.id in agreeing:
                 self._agreed_index = result.index
+        node.outcome_check.settle(result.index, agreeing)
         for id in agreeing:
             node.divergences.clear("state", id)
         if divergence is not None:

@@ -40,6 +40,7 @@ from .errors import UnreadErrors, fsm_failure, open_state, restore_failure
 from .events import ApplyUpTo, Capture, CapturedState, Committed, IndexWaiters, ReadAt, Restore, StopFsm, Wake
 from .forwarded import ForwardedOutcomes
 from .outcomes import EXCEPTIONS, RESULTS, OutcomeHistory, exception_outcome
+from .replay import RecordFile, ReplayCheck
 from .staged_restore import RestoreDecision, StagedRestore
 
 if TYPE_CHECKING:
@@ -59,6 +60,7 @@ class FsmRunner:
         unread_errors: The record of exceptions that commands raised.
         forwarded: The commands that this server has forwarded and whose outcomes are still open.
         outcomes: The outcomes of the applied commands, which members compare. A restore replaces it.
+        replay: The comparison of those outcomes with the ones of earlier runs.
         calling: The name of the user code that is running, for error messages, or None.
         retry_reads: Called with the futures of reads whose index a restore has overtaken. Must not block.
         on_marker: Called with each barrier entry that has data, before the entry counts as applied. Must not
@@ -75,6 +77,7 @@ class FsmRunner:
         fail: Callable[[list[RaftFuture[Any]], Callable[[], BaseException]], None],
         restored: SnapshotMeta | None = None,
         disk: DiskFsm | None = None,
+        record: RecordFile | None = None,
     ) -> None:
         """Initialize the runner.
 
@@ -85,6 +88,7 @@ class FsmRunner:
             restored: The snapshot that the FSM was restored from, or None if the FSM is new. For an
                 on-disk FSM, the position of its last commit.
             disk: The open state of an on-disk FSM.
+            record: The file that keeps the outcomes between runs.
         """
         self.applied_index = 0
         self._applied_term = 0
@@ -123,6 +127,8 @@ class FsmRunner:
             self.applied_index,
             replays_up_to=0 if disk else log.last.index,
         )
+        self.replay = ReplayCheck(server_id, log, self.outcomes, record, is_on_disk=disk is not None)
+        self._applying: Sequence[Log] = ()
         self._fsm_log = log
         self._on_progress = on_progress
         self._awaited: dict[int, IndexWaiters] = {}  # waiting caller threads, by index
@@ -214,6 +220,20 @@ class FsmRunner:
         block.
         """
         self._inbox.put(Capture(newer_than, callback, with_state))
+
+    def accept_replay(self, future: RaftFuture[None]) -> None:
+        """Queue the acceptance of a changed replay."""
+
+        def accept(position: CapturedState | RaftError) -> None:
+            try:
+                if isinstance(position, RaftError):
+                    raise position
+                self.replay.accept(self.outcomes)
+                future.try_set_result(None)
+            except RaftError as error:
+                future.try_set_exception(error)
+
+        self.capture(-1, accept, with_state=False)
 
     def restore(self, meta: SnapshotMeta, open: Callable[[], BinaryIO]) -> None:
         """Queue a restore from the snapshot that ``open()`` reads, if it is ahead of the FSM."""
@@ -428,6 +448,7 @@ class FsmRunner:
         if self.forwarded.placements and logs:
             futures = self.forwarded.add_futures(logs, futures)
         before = self.applied_index
+        self._applying = logs
         if not self.has_changed:
             self.has_changed = any(log.type is COMMAND for log in logs)
         started_at = self._runtime.measured()
@@ -436,11 +457,20 @@ class FsmRunner:
         else:
             self._apply_and_commit(logs, futures)
         del logs, futures  # see _apply_one_by_one
+        if 0 < self.applied_index - before < len(self._applying):  # a shutdown has interrupted the batch
+            self._record_outcomes(self._applying[self.applied_index - before - 1])
+        self._applying = ()
         self.outcomes.advance(self.applied_index)
         self.metrics.applied(self._runtime.measured() - started_at, before + 1, self.applied_index)
 
+    def _record_outcomes(self, last: Log) -> None:
+        """Pass the current batch up to ``last`` to the replay check, before the caller of ``last`` is told."""
+        if not self._is_abandoned:  # another server may be using the directory by now
+            self.replay.applied(self.outcomes, self._applying, last)
+
     def _apply_one_by_one(self, fsm: FSM, logs: Sequence[Log], futures: Futures) -> None:
         apply, encode = fsm.apply, self._encode_result
+        last = logs[-1] if logs else None
         pairs = zip(logs, futures, strict=True)
         # An exception's traceback references this frame and its callers' frames, and would keep the entire
         # batch alive through their locals.
@@ -470,6 +500,8 @@ class FsmRunner:
                 self.calling = "digest"
                 self.on_marker(log)
                 self.calling = None
+            if log is last:
+                self._record_outcomes(log)
             self._applied_term = log.term
             self.applied_index = log.index
             if not log.index & 63:  # report progress every 64 entries, so that a long batch frees capacity
@@ -518,6 +550,7 @@ class FsmRunner:
         errors: dict[int, Exception],
     ) -> None:
         """Count the entries at the offsets from ``start`` to before ``end`` as applied, and resolve their futures."""
+        self._record_outcomes(logs[end - 1])
         self._applied_term = logs[end - 1].term
         self.applied_index = logs[end - 1].index
         for offset in range(start, end):
@@ -799,6 +832,8 @@ class FsmRunner:
         self._restored_at = meta.index
         self._restored_term = meta.term
         self.outcomes = OutcomeHistory(self.outcomes.scheme, meta.index, is_installed=True)
+        if not self._is_abandoned:
+            self.replay.skip_to(meta.index)
         self._set_position(meta)
         if disk is not None:
             disk.on_installed(meta)

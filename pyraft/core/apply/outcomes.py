@@ -55,6 +55,7 @@ class OutcomeHistory:
         start: The index of the state that the FSM started from.
         end: The last index whose outcome is included.
         is_installed: Whether that state came from the leader or a user restore, rather than the local disk.
+        settled: The index up to which members no longer compare outcomes, because their states were equal there.
     """
 
     def __init__(self, scheme: int, start: int, is_installed: bool = False, replays_up_to: int = 0) -> None:
@@ -62,6 +63,7 @@ class OutcomeHistory:
         self.scheme = scheme
         self._replays_up_to = replays_up_to
         self.start = self.end = start
+        self.settled = 0
         self.is_installed = is_installed
         self._total = 0
         # The arrays only grow. Thinning replaces the whole tuple, so readers need no lock.
@@ -95,7 +97,7 @@ class OutcomeHistory:
     def extent(self) -> Extent:
         sums = self._sums
         recent = max(len(sums.indexes) - EXACT_OUTCOMES, 0)
-        start = sums.indexes[0]
+        start = max(sums.indexes[0], self.settled)
         if self.scheme == EXCEPTIONS:
             # A state machine in a database skips the replayed entries that it already contains, so it does
             # not raise their exceptions again. Its first exception shows that it has stopped skipping.
@@ -111,6 +113,26 @@ class OutcomeHistory:
         if after < indexes[0] or any(index < exact_from and index % BLOCK for index in (after, last)):
             return None
         return (totals[bisect_right(indexes, last) - 1] - totals[bisect_right(indexes, after) - 1]) & _MASK
+
+    def encode_sums(self, after: int) -> bytes:
+        """Return the sums from ``after`` on, including unpublished ones. FSM thread only."""
+        indexes, totals, _, _ = self._sums
+        position = bisect_right(indexes, after) - 1
+        return (indexes[position:] + totals[position:]).tobytes()
+
+    def differences(self, after: int, last: int, encoded: bytes) -> list[int]:
+        """Return the indexes in ``(after, last]`` whose outcomes differ from another run's ``encode_sums``."""
+        indexes, totals, _, exact_from = self._sums
+        after, other = max(after, exact_from, self.extent().start), array("Q", encoded)
+        half = len(other) // 2
+        original = _checksums(other[:half], other[half:], after, last)
+        return sorted({index for index, _ in original ^ _checksums(indexes, totals, after, last)})
+
+
+def _checksums(indexes: array[int], totals: array[int], after: int, last: int) -> set[tuple[int, int]]:
+    """Return the index and the checksum of each outcome in ``(after, last]``."""
+    positions = range(bisect_right(indexes, after), bisect_right(indexes, last))
+    return {(indexes[i], (totals[i] - totals[i - 1]) & _MASK) for i in positions}
 
 
 def _thin(sums: _Sums) -> _Sums:

@@ -5,14 +5,14 @@ the leader narrows the range down over the next heartbeats and opens a ``Dispute
 disputes to every member, and each member responds with its digest of the disputed ranges.
 
 Each member reports its own digests and stores the disputes, so a report survives restarts and leader
-changes, and ends when the member has been rebuilt. See docs/design/state-machines.md.
+changes, and ends when the member has been rebuilt or its state is verified. See docs/design/state-machines.md.
 """
 
 from __future__ import annotations
 
 import json
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from itertools import pairwise
 from math import inf
@@ -94,6 +94,22 @@ class OutcomeCheck:
             self.disputes = tuple(assign_majorities(disputes, self._node.state.configuration))
             return self.disputes
 
+    def settle(self, index: int, equal: Collection[str]) -> None:
+        """Withdraw from the disputes up to ``index``, if this server's state there equaled that of the other side.
+
+        Args:
+            equal: The members that had the same state at ``index``.
+        """
+        id, disputes = self._node.id, self.disputes
+        has_witness = any(not involves(disputes, [member]) for member in equal)
+        own = [d for d in disputes if id in d.members and d.last <= index]
+        if (
+            own
+            and id in equal
+            and all(set(d.members) <= set(equal) if d.agreed is None else has_witness for d in own)
+        ):
+            self._node.fsm.outcomes.settled = index
+
     def _with_own_digests(self, disputes: Iterable[Dispute], is_comparable: bool = True) -> Disputes:
         id = self._node.id
         return tuple(d.with_digest(id, self._own_digest(d) if is_comparable else None) for d in disputes)
@@ -102,6 +118,8 @@ class OutcomeCheck:
         history = self._node.fsm.outcomes
         if history.is_installed and history.start >= dispute.first:
             return None  # The snapshot has replaced whatever these entries did here.
+        if history.settled >= dispute.last:
+            return None
         digest = history.digest(dispute.first - 1, dispute.last)
         if digest is not None:
             return digest

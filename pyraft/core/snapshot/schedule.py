@@ -11,6 +11,7 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from ...errors import RaftError
+from ..apply.replay import KEPT_LOG_BYTES
 from ..disk_monitor import DiskSpaceMonitor
 from ..rules.timing import randomized
 from ..services import NodeServices
@@ -35,6 +36,8 @@ class SnapshotSchedule:
         """Start the schedule from the newest snapshot's index, and return the time of the first check."""
         node, log = self._node, self._node.state.log
         wanted = max(node.config.snapshot_bytes, node.config.trailing_bytes)
+        if node.fsm.replay.changed:
+            wanted = max(wanted, KEPT_LOG_BYTES)
         try:
             log.sizes.scan_existing(wanted, log.first_index, log.read)
         except RaftError as error:  # the code that needs these entries will report the error

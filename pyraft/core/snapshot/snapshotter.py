@@ -72,7 +72,14 @@ class Snapshotter:
     ``request_for_peer`` and ``stop`` never block.
     """
 
-    def __init__(self, node: NodeServices, store: SnapshotStore, log_directory: object) -> None:
+    def __init__(
+        self,
+        node: NodeServices,
+        store: SnapshotStore,
+        log_directory: object,
+        scratch_store: Callable[[], SnapshotStore] | None = None,
+    ) -> None:
+        self._scratch_store = scratch_store
         self._node = node
         self._store = store
         self._schedule = SnapshotSchedule(node, store, log_directory)
@@ -93,6 +100,7 @@ class Snapshotter:
         )
         self._restoring: RaftFuture[None] | None = None  # the active restore; its reader may never return
         self._aborted: RaftFuture[None] | None = None  # a restore that the leader has aborted
+        self._is_needed = False  # whether the snapshot in progress must be stored even after a changed replay
         self._store_retains = True  # False if the store turns out to discard snapshots
 
     # -- called from other threads --
@@ -226,7 +234,9 @@ class Snapshotter:
                 if isinstance(event, _Stop):
                     return
                 if isinstance(event, _NeededByPeer):
+                    self._is_needed = True
                     self._take_for_all(newer_than=0)  # the existing snapshot is unusable
+                    self._is_needed = False
                 elif event is None or isinstance(event, _Grown):
                     self._check_schedule()
                 self._serve_requests()
@@ -317,11 +327,21 @@ class Snapshotter:
         # not contain.
         self._served += self._drain_requests()
         captured = self._capture(newer_than)
+        store = self._store
+        if (
+            self._scratch_store
+            and not self._is_needed
+            and self._node.fsm.replay.forbids_snapshot(captured.index)
+        ):
+            if not self._served:
+                release(captured)
+                return
+            store = self._scratch_store()
         started_at = self._node.runtime.now()
         self._is_persisting = True
         try:
             meta = write_snapshot(
-                self._store,
+                store,
                 captured,
                 self._node.transport,
                 self._node.state.log.checksum.encode_prefix(LogPosition(captured.term, captured.index)),
@@ -329,6 +349,9 @@ class Snapshotter:
         finally:
             self._is_persisting = False
         self._node.problems.set_problem("snapshot", None)
+        if store is not self._store:
+            self._finisher(meta, lambda: store.open(meta.id)[1])()
+            return
         elapsed = self._node.runtime.now() - started_at
         self._node.metrics.snapshot_seconds.add(elapsed)
         self._node.log.info(
@@ -343,13 +366,15 @@ class Snapshotter:
         else:
             finish()
 
-    def _finisher(self, meta: SnapshotMeta) -> Callable[[], None]:
+    def _finisher(
+        self, meta: SnapshotMeta, opener: Callable[[], BinaryIO] | None = None
+    ) -> Callable[[], None]:
         """Take over the waiting futures, and return a function that resolves them with ``meta``."""
         futures, self._served = self._served, []
 
         def finish() -> None:
             for future in futures:
-                future.opener = self.opener(meta)
+                future.opener = opener or self.opener(meta)
                 self._node.notifier.resolve(future, meta)
 
         return finish

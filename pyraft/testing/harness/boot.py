@@ -22,7 +22,13 @@ from ..sim.network import SimTransport
 from ..sim.runtime import SimRuntime, UntracedRuntime
 from ..sim.server import SimServer
 from ..sim.state_directory import StateDirectory
-from ..sim.stores import MinimalSimStore, SimSnapshotStore, SnapshotReader, StagedSnapshotReader
+from ..sim.stores import (
+    MinimalSimStore,
+    SimRecordFile,
+    SimSnapshotStore,
+    SnapshotReader,
+    StagedSnapshotReader,
+)
 from ..sim.tasks import TaskGroup
 from ..sim_kv import CommandRefused
 from .on_disk import WatchedState
@@ -83,6 +89,7 @@ def boot(cluster: BootContext, server: SimServer, group: TaskGroup) -> None:
             runtime,
             discovery_peers,
             state_directory=None if state is None else str(state.path),
+            record=SimRecordFile(server.disk),
         )
         raft._node.context.is_joining = server.is_joining
     except RaftError as error:

@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import BinaryIO
 
 from ...configuration import Configuration
+from ...core.apply.replay import RecordFile
 from ...core.state.checkpoint import CHECKPOINT_KEY
 from ...errors import (
     ConfigError,
@@ -225,6 +226,22 @@ def _check_ascending(logs: Sequence[Log]) -> None:
 def _check_key(key: bytes) -> None:
     if len(key) > LARGEST_KEY_BYTES:
         raise ConfigError(f"key must be at most {LARGEST_KEY_BYTES} bytes long, got {len(key)} bytes")
+
+
+class SimRecordFile(RecordFile):
+    """The record of outcomes on a ``SimDisk``. No call is a switch point, because only one thread uses it."""
+
+    def __init__(self, disk: SimDisk) -> None:
+        self._data = disk.outcomes
+
+    def read(self) -> bytes:
+        return bytes(self._data)
+
+    def append(self, data: bytes) -> None:
+        self._data += data
+
+    def replace(self, data: bytes) -> None:
+        self._data[:] = data
 
 
 class SnapshotReader(io.BytesIO):

@@ -1,0 +1,275 @@
+"""The comparison of a replay with the run that first applied the same entries.
+
+The FSM thread appends the sums of outcomes.py to a file, one frame for each batch. The file is not synced: it
+survives the death of the process, and what a power loss takes is merely not compared. A frame is never
+replaced by that of a later run, unless an operator accepts it. See docs/design/state-machines.md.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from struct import Struct
+from typing import BinaryIO, NamedTuple
+from zlib import crc32
+
+from ...errors import StorageError
+from ...log import Log
+from ...runtime.fs import disk_errors, write_durably
+from ..state.node_log import NodeLog
+from .outcomes import OutcomeHistory
+
+_log = logging.getLogger(__name__)
+
+KEPT_LOG_BYTES = 1024**3
+"""The size up to which the log may grow without a snapshot, so that the previous code can repair the state."""
+_SEGMENT_BYTES = 1024**2
+"""The unit in which frames are dropped once a snapshot covers them."""
+_HEADER = Struct(">BQQII")
+"""The first four fields of a ``_Frame`` and the size of its sums. The sums and a CRC of both follow."""
+_REPORT = 0
+"""In place of a scheme, this marks the frame that holds the range of a changed replay."""
+
+
+class _Frame(NamedTuple):
+    scheme: int
+    first: int
+    last: int
+    entry_id: int  # of the entry at ``last``
+    sums: bytes
+    end: int  # the offset of the next frame
+
+
+class RecordFile:
+    """The file of frames in a data directory. Its methods raise OSError or StorageError."""
+
+    def __init__(self, directory: str | Path) -> None:
+        self._path = Path(directory, "outcomes").absolute()
+        self._file: BinaryIO | None = None
+
+    def read(self) -> bytes:
+        return self._path.read_bytes() if self._path.exists() else b""
+
+    def append(self, data: bytes) -> None:
+        if self._file is None:
+            self._file = self._path.open("ab", buffering=0)
+        while data:
+            data = data[self._file.write(data) :]
+
+    def replace(self, data: bytes) -> None:
+        """Replace the contents atomically and durably."""
+        self.close()
+        write_durably(self._path, data)
+
+    def close(self) -> None:
+        file, self._file = self._file, None
+        if file is not None:
+            file.close()
+
+
+class ReplayCheck:
+    """The record of one server's outcomes. The FSM thread writes, and any thread may read.
+
+    Attributes:
+        changed: The first and the last entry that a replay has applied with another outcome, or None.
+        end: The index up to which the replay is compared.
+    """
+
+    def __init__(
+        self,
+        server_id: str,
+        log: NodeLog,
+        history: OutcomeHistory,
+        file: RecordFile | None = None,
+        *,
+        is_on_disk: bool = False,
+        is_read_only: bool = False,
+    ) -> None:
+        """Load the record for a replay that starts with the empty ``history``. Without a file, do nothing."""
+        self.changed: tuple[int, int] | None = None
+        self.end = self._end_id = 0
+        self._server_id = server_id
+        self._log = log
+        self._file = file
+        self._is_on_disk = is_on_disk
+        self._is_writing = file is not None and not is_read_only
+        self._recorded = history.start
+        self._latest: Log | None = None
+        self._found: tuple[int, int] | None = None  # the differences of this replay so far
+        self._is_rechecked = False  # whether this replay has compared the first entry of ``changed``
+        self._segments: deque[tuple[int, int]] = deque()  # the last index and the size of each full segment
+        self._size = 0  # of the frames after those
+        self._data = b""  # the frames of earlier runs, until they have been compared
+        try:
+            self._load(b"" if file is None else file.read(), history)
+        except (OSError, StorageError) as error:
+            self._stop_writing(error)
+        self._frames = (f for f in _decode(self._data) if f.last > history.start)
+        self._next = next(self._frames, None)
+
+    def _load(self, data: bytes, history: OutcomeHistory) -> None:
+        start = 0
+        for frame in _decode(data):
+            if frame.scheme == _REPORT:
+                self.changed, start = (frame.first, frame.last), frame.end
+            elif frame.scheme == history.scheme and frame.last <= self._log.last.index:
+                self.end, self._end_id, self._size = frame.last, frame.entry_id, frame.end - start
+            else:
+                break
+        self._data = data[start : start + self._size]
+        if self.changed is None and self._size < len(data):
+            _log.info("the outcomes after entry %d cannot be compared [id=%s]", self.end, self._server_id)
+            self._save(self._data)
+
+    def committed_index(self) -> int:
+        """Return the index up to which the record proves that the log is committed, or 0."""
+        is_proven = self._next is not None and _entry_id(self._log.stored(self.end)) == self._end_id
+        return self.end if is_proven else 0
+
+    def forbids_snapshot(self, index: int) -> bool:
+        """Return whether a snapshot at ``index`` might keep the previous code from repairing the state."""
+        return index < self.end or (
+            self._is_repairable() and self._log.sizes.bytes_after(self._log.snapshot.index) < KEPT_LOG_BYTES
+        )
+
+    def _is_repairable(self) -> bool:
+        changed = self.changed
+        return changed is not None and not self._is_on_disk and self._log.snapshot.index < changed[0]
+
+    def problems(self) -> tuple[str, ...]:
+        """Return the report of a changed replay, if there is one."""
+        if (changed := self.changed) is None:
+            return ()
+        first, last = changed
+        where = f"entry {first}" if first == last else f"entries from {first} to {last}"
+        repair = (
+            f"Restart with the previous code before the log reaches {KEPT_LOG_BYTES >> 20} MiB to repair it"
+            if self._is_repairable()
+            else "The previous code can no longer repair it, because a later state was saved. Restore a backup"
+        )
+        return (
+            f"the replay of log {where} had other results or exceptions than the original run, so the state "
+            f"may contradict what clients were told. {repair}, or keep it with `pyraft verify --accept-replay` "
+            "or Raft.accept_replay(); see docs/operations/repair-a-diverged-member.md",
+        )
+
+    def applied(self, history: OutcomeHistory, logs: Sequence[Log], last: Log) -> None:
+        """Compare or record the outcomes of the batch ``logs`` up to its entry ``last``."""
+        self._latest = last
+        while (frame := self._next) is not None and frame.last <= last.index:
+            if frame.entry_id != _entry_id(logs[frame.last - logs[0].index]):
+                self.skip_to(logs[0].index - 1)  # The record belongs to another log.
+                continue
+            if self.changed and max(frame.first, history.start + 1) <= self.changed[0] <= frame.last:
+                self._is_rechecked = True
+            if differing := history.differences(frame.first - 1, frame.last, frame.sums):
+                self._found = (self._found or differing)[0], differing[-1]
+            self._recorded, self._next = frame.last, next(self._frames, None)
+            if self._next is None:
+                self._conclude(is_repaired=self._is_rechecked)
+        # What changed code applies is not recorded, or the return to the previous code would be reported too.
+        if self._is_writing and frame is None and self.changed is None and last.index > self._recorded:
+            try:
+                self._append(_encode_outcomes(history, self._recorded, last), last.index)
+            except (OSError, StorageError) as error:
+                self._stop_writing(error)
+
+    def skip_to(self, index: int) -> None:
+        """End the comparison, and continue the record after ``index``, such as that of an installed snapshot."""
+        self._recorded, self._latest = index, None
+        if self._next is not None:
+            self._next, self._data = None, b""
+            self._save(b"")
+            self._conclude(is_repaired=False)
+        self.end = 0
+
+    def accept(self, history: OutcomeHistory) -> None:
+        """End the report, and make this run the one that later replays are compared with.
+
+        Raises:
+            StorageError: If the record cannot be written. The report remains.
+        """
+        if self.changed is None or self._file is None:
+            return
+        last = self._latest
+        data = b"" if last is None else _encode_outcomes(history, history.extent().exact_from, last)
+        with disk_errors("failed to record that the replay is accepted"):
+            self._file.replace(data)
+        self.changed = self._next = None
+        self.end, self._recorded, self._size = 0, history.end, len(data)
+        _log.warning("the changed replay was accepted [id=%s]", self._server_id)
+
+    def _conclude(self, is_repaired: bool) -> None:
+        if self._found is not None:
+            self.changed = self._found
+            self._save(self._data)
+            _log.error("%s [id=%s]", *self.problems(), self._server_id)
+        elif is_repaired:
+            self.changed = None
+            self._save(self._data)
+            _log.warning(
+                "the replay matches the original run again. Commands after entry %d that the changed code "
+                "applied may now have other outcomes than their clients received [id=%s]",
+                self.end,
+                self._server_id,
+            )
+        self._data = b""
+
+    def _append(self, frame: bytes, last: int) -> None:
+        assert self._file is not None
+        self._file.append(frame)
+        self._recorded = last
+        self._size += len(frame)
+        if self._size >= _SEGMENT_BYTES:
+            self._segments.append((last, self._size))
+            self._size = covered = 0
+            while self._segments and self._segments[0][0] <= self._log.snapshot.index:
+                covered += self._segments.popleft()[1]
+            if covered:
+                self._file.replace(self._file.read()[covered:])
+
+    def _save(self, frames: bytes) -> None:
+        self._size = len(frames)
+        try:
+            if self._file is not None and self._is_writing:
+                self._file.replace(
+                    (_encode(_REPORT, *self.changed, 0, b"") if self.changed else b"") + frames
+                )
+        except (OSError, StorageError) as error:
+            self._stop_writing(error)
+
+    def _stop_writing(self, error: Exception) -> None:
+        self._is_writing = False
+        _log.warning(
+            "failed to access the record of outcomes, so the next replay is not fully checked: %s [id=%s]",
+            error,
+            self._server_id,
+        )
+
+
+def _entry_id(log: Log) -> int:
+    """Return a number that tells ``log`` from the entry at the same index in another term or cluster."""
+    return (log.term + log.appended_at) & 0xFFFF_FFFF
+
+
+def _encode_outcomes(history: OutcomeHistory, after: int, last: Log) -> bytes:
+    return _encode(history.scheme, after + 1, last.index, _entry_id(last), history.encode_sums(after))
+
+
+def _encode(scheme: int, first: int, last: int, entry_id: int, sums: bytes) -> bytes:
+    body = _HEADER.pack(scheme, first, last, entry_id, len(sums)) + sums
+    return body + crc32(body).to_bytes(4)
+
+
+def _decode(data: bytes) -> Iterator[_Frame]:
+    """Yield the frames before the first one that is incomplete or damaged. Their ranges ascend."""
+    start = previous = 0
+    while start + _HEADER.size < len(data):
+        scheme, first, last, entry_id, size = _HEADER.unpack_from(data, start)
+        end = start + _HEADER.size + size
+        if crc32(data[start:end]).to_bytes(4) != data[end : end + 4] or first <= previous:
+            return
+        start, previous = end + 4, 0 if scheme == _REPORT else last
+        yield _Frame(scheme, first, last, entry_id, data[end - size : end], start)
