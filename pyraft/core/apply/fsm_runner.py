@@ -39,7 +39,7 @@ from .disk_fsm import DiskFsm, read_to_end, stoppable
 from .errors import UnreadErrors, fsm_failure, open_state, restore_failure
 from .events import ApplyUpTo, Capture, CapturedState, Committed, IndexWaiters, ReadAt, Restore, StopFsm, Wake
 from .forwarded import ForwardedOutcomes
-from .outcomes import EXCEPTIONS, RESULTS, OutcomeHistory, exception_outcome
+from .outcomes import EXCEPTIONS, RESULTS, TYPED_RESULTS, OutcomeHistory, exception_outcome
 from .replay import RecordFile, ReplayCheck
 from .staged_restore import RestoreDecision, StagedRestore
 
@@ -62,6 +62,8 @@ class FsmRunner:
         outcomes: The outcomes of the applied commands, which members compare. A restore replaces it.
         replay: The comparison of those outcomes with the ones of earlier runs.
         calling: The name of the user code that is running, for error messages, or None.
+        stops_at_capture: Whether the thread exits after the next capture of the state, so that a final snapshot
+            covers every applied entry.
         retry_reads: Called with the futures of reads whose index a restore has overtaken. Must not block.
         on_marker: Called with each barrier entry that has data, before the entry counts as applied. Must not
             raise.
@@ -106,6 +108,7 @@ class FsmRunner:
         self._runtime = runtime
         self.calling: str | None = None
         self.stopping = False
+        self.stops_at_capture = False
         # Two counters with one writer each instead of a flag: the snapshot thread may stage a restore before
         # the FSM thread has finished the previous one.
         self._stages_started = 0
@@ -123,7 +126,7 @@ class FsmRunner:
         self._batching = self.capabilities.batching
         self._encode_result = self.capabilities.encode_result
         self.outcomes = OutcomeHistory(
-            RESULTS if self._encode_result else EXCEPTIONS,
+            TYPED_RESULTS if self.capabilities.schema else RESULTS if self._encode_result else EXCEPTIONS,
             self.applied_index,
             replays_up_to=0 if disk else log.last.index,
         )
@@ -284,6 +287,8 @@ class FsmRunner:
                     self._reads.append(event)
                 elif isinstance(event, Capture):
                     self._capture(event)
+                    if self.stops_at_capture and event.with_state:
+                        return
                 elif isinstance(event, Restore):
                     self._restore(event)
                 elif isinstance(event, StagedRestore):
