@@ -95,11 +95,11 @@ class _Bookkeeping(Bookkeeping):
         if is_trial:
             old = _copy(holder_of(owner))
             for new in map(_copy, steps):
-                _migrate(old, new)
+                _migrate(old, new, new._attach().copy(None))
                 old = new
             return
         for new in steps:
-            _migrate(holder_of(owner), new)
+            _migrate(holder_of(owner), new, {})
             set_holder(owner, new)
 
 
@@ -229,7 +229,7 @@ class Replicated(FSM):
             return partial(replicated_digest, packed)
 
     def _pyraft_capabilities(self, declared: Capabilities) -> Capabilities:
-        def schema() -> Schema:
+        def schema() -> Any:
             return holder_of(self).__pyraft_schema__
 
         return replace(
@@ -327,12 +327,12 @@ def _check_assignment(owner: Replicated, name: str, kind: type) -> None:
 # Migrations
 
 
-def _migrate(old: Replicated, new: Replicated) -> None:
-    """Move the state from ``old`` to ``new``."""
+def _migrate(old: Replicated, new: Replicated, defaults: dict[str, Any]) -> None:
+    """Move the state from ``old`` to ``new``. ``defaults`` hide the class attributes that must not be modified."""
     attributes = new._attach()
     new._replicated.older, new._replicated.is_applying = None, True
     try:
-        attributes.replace(new, old._attach().shared_with(old, attributes))
+        attributes.replace(new, defaults | old._attach().shared_with(old, attributes))
         getattr(new, "migrate")(old)  # noqa: B009  (only a subclass defines it)
         attributes.pack(new)  # Fail now if no snapshot could be taken.
     except Exception as error:

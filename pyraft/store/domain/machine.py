@@ -19,7 +19,7 @@ from types import FrameType
 from typing import Any, ClassVar, Protocol
 
 from ...errors import CommandFailedError, CommandTooLargeError, ConfigError, ReadTimeoutError
-from ...fsm import FSM, OnDiskFSM
+from ...fsm import OnDiskFSM
 from ...log import Log
 from .. import extensions
 from ..calls import (
@@ -208,12 +208,12 @@ def class_version(owner: Machine) -> int:
     return int(holder_of(owner).__pyraft_schema__.version)
 
 
-def encode_migration(cls: type[FSM]) -> bytes:
+def encode_migration(cls: type[Machine]) -> bytes:
     """Encode a command that only migrates the state to the version of ``cls``, and returns the state's version.
 
     Any other command of that version also migrates the state before it runs.
     """
-    if not isinstance(cls, type) or not hasattr(cls, "__pyraft_schema__"):
+    if not any("__pyraft_schema__" in vars(base) for base in getattr(cls, "__mro__", ())):
         raise ConfigError(f"expected a subclass of Replicated or SqliteFSM, got {cls!r:.200}")
     return pack_migration(cls.__pyraft_schema__.version)
 
