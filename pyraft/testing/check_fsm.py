@@ -41,7 +41,7 @@ from .conformance.fsm import (
     replay_in_subprocess,
     shifted_clock_and_random,
 )
-from .conformance.on_disk import ON_DISK_CONTRACTS
+from .conformance.on_disk import BATCH_CONTRACTS, ON_DISK_CONTRACTS
 from .conformance.report import Report
 
 
@@ -72,7 +72,10 @@ def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
     """
     checked = _checked_commands(commands)
     _check_factory(factory)
-    on_disk = () if disk_state(factory()) is None else ON_DISK_CONTRACTS
+    capabilities = capabilities_of(factory())
+    on_disk = [] if capabilities.disk is None else list(ON_DISK_CONTRACTS)
+    if capabilities.needs_commit_before is not None:  # The migration of a SqliteFSM commits by itself.
+        on_disk = [contract for contract in on_disk if contract not in BATCH_CONTRACTS]
     # The on-disk contracts compare instances, so they follow those that establish determinism.
     split = CONTRACTS.index(results_do_not_change)
 

@@ -169,5 +169,5 @@ def with_calls(owner: Any, declared: Capabilities) -> Capabilities:
         declared,
         schema=schema,
         encode_result=lambda log, result: comparable_call(schema, log, result) if is_typed(log.data) else b"",
-        needs_commit_before=migrates,
+        needs_commit_before=None if owner.__pyraft_schema__.previous is None else migrates,
     )
