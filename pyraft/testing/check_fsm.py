@@ -41,7 +41,7 @@ from .conformance.fsm import (
     replay_in_subprocess,
     shifted_clock_and_random,
 )
-from .conformance.on_disk import BATCH_CONTRACTS, ON_DISK_CONTRACTS
+from .conformance.on_disk import ON_DISK_CONTRACTS, apply_does_not_commit, metadata_is_atomic_with_state
 from .conformance.report import Report
 
 
@@ -73,9 +73,9 @@ def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
     checked = _checked_commands(commands)
     _check_factory(factory)
     capabilities = capabilities_of(factory())
-    on_disk = [] if capabilities.disk is None else list(ON_DISK_CONTRACTS)
-    if capabilities.needs_commit_before is not None:  # The migration of a SqliteFSM commits by itself.
-        on_disk = [contract for contract in on_disk if contract not in BATCH_CONTRACTS]
+    on_disk = () if capabilities.disk is None else ON_DISK_CONTRACTS
+    # These apply several commands without a commit, but the migration of a SqliteFSM commits by itself.
+    uncommitted = apply_does_not_commit, metadata_is_atomic_with_state, batching_is_equivalent
     # The on-disk contracts compare instances, so they follow those that establish determinism.
     split = CONTRACTS.index(results_do_not_change)
 
@@ -85,7 +85,8 @@ def check_fsm(factory: FsmFactory, commands: Iterable[bytes | Log]) -> None:
 
     report = Report("state machine")
     for contract in (*CONTRACTS[:split], *on_disk, *CONTRACTS[split:]):
-        report.check(contract, run)
+        if capabilities.needs_commit_before is None or contract not in uncommitted:
+            report.check(contract, run)
     report.raise_failures()
 
 

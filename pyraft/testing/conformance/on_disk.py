@@ -224,7 +224,3 @@ def _expect_either(
 def _expect_metadata(actual: Mapping[bytes, bytes], expected: Mapping[bytes, bytes], where: str) -> None:
     if actual != expected:
         raise _ContractViolation(f"{where}, open() returned {short(repr(actual))} instead of {expected!r}")
-
-
-BATCH_CONTRACTS = (apply_does_not_commit, metadata_is_atomic_with_state, batching_is_equivalent)
-"""The contracts that apply several commands without a commit."""
