@@ -218,4 +218,25 @@ OUTCOMES = Suite(
     ),
 )
 
-SUITES = (FSM_REUSE, KEY_VALUE_STORE, OUTCOMES)
+REPLAY = Suite(
+    "a changed replay is reported, and the previous code can repair it",
+    ("tests/integration/lifecycle/test_changed_replay.py",),
+    (
+        (
+            "changed-code-is-recorded",
+            "core/apply/replay.py",
+            "frame is None and self.changed is None",
+            "frame is None",
+        ),
+        (
+            "changed-replay-is-snapshotted",
+            "core/snapshot/snapshotter.py",
+            "store = self._scratch_store()",
+            "pass",
+        ),
+        ("unverified-replay-is-snapshotted", "core/apply/replay.py", "index < self.end or", "False or"),
+        ("other-scheme-is-compared", "core/apply/replay.py", "frame.scheme == history.scheme and ", ""),
+    ),
+)
+
+SUITES = (FSM_REUSE, KEY_VALUE_STORE, OUTCOMES, REPLAY)

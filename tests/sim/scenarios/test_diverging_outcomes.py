@@ -319,3 +319,40 @@ def test_report_is_kept_while_a_server_does_not_know_the_member_yet():
         assert raft.status().divergences == ()
         raft._state.configurations = known
         story.expect(report)
+
+
+@pytest.mark.parametrize("role", ["follower", "leader"])
+def test_verification_ends_a_dispute_only_if_the_states_are_equal(role):
+    with Story(fsm=HashedCounter) as story:
+        odd, leader = story.leader if role == "leader" else story.followers[0], story.leader
+        story.expect(report := story.fail_on(odd))
+        story.cluster.scheduler.spawn("verify", leader.raft.verify_state, leader.group)
+        story.cluster.run(2)
+        assert report in leader.raft.status().divergences
+
+        odd.fsm.value += 1
+        story.cluster.scheduler.spawn("verify", leader.raft.verify_state, leader.group)
+        story.expect()
+        story.expect(story.fail_on(odd))
+
+
+def test_cluster_serves_and_reports_a_replay_that_changed_on_all_members():
+    errors = {}
+
+    def release():
+        fsm = HashedCounter()
+        fsm.errors = dict(errors)
+        return fsm
+
+    with Story(fsm=release) as story:
+        cluster, index = story.cluster, story.write(word=b"odd")
+        cluster.run(1)
+        errors[b"odd"] = ValueError()
+        for step in (cluster.crash, cluster.restart):
+            for server in cluster.servers.values():
+                step(server.id)
+        story.write()
+        cluster.scheduler.spawn("verify", cluster.leader().raft.verify_state, cluster.leader().group)
+        story.expect()
+
+        assert {s.raft.status().changed_replay for s in cluster.servers.values()} == {(index, index)}
