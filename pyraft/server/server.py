@@ -25,8 +25,8 @@ from ..client.http.endpoints import needs_tls, strip_url
 from ..config import Config
 from ..configuration import Configuration, Suffrage
 from ..core.rules.election import majority
-from ..errors import ConfigError, NotStartedError, TransportError, WouldDeadlockError
-from ..fsm import FSM
+from ..errors import ConfigError, NotStartedError, RaftError, TransportError, WouldDeadlockError
+from ..fsm import FSM, disk_state
 from ..raft import RaftInternals
 from ..runtime import ForkGuard, Signal, Task, ThreadRuntime
 from ..runtime.durations import Duration
@@ -74,6 +74,8 @@ _CANCEL_SECONDS = 2
 """Seconds that in-flight requests get to finish at shutdown."""
 _TRANSFER_SECONDS = 1.0
 """Seconds that a stopping leader waits for its successor to be elected."""
+_CATCH_UP_SECONDS = 0.5
+"""Seconds that a stopping server waits for the committed entries that its last snapshot should include."""
 
 
 class Server:
@@ -172,6 +174,9 @@ class Server:
             raise ConfigError("fsm is already wrapped in Sessions, so pass store=True to Sessions instead")
         sessions = inner if isinstance(inner, Sessions) else Sessions(inner, store=store)
         self.fsm: FSM = sessions
+        # Only the application's code can change how the log replays, and a state on disk is not replayed.
+        self._snapshots_at_stop = type(sessions.fsm) is not Store and disk_state(sessions) is None
+        self._has_abandoned_snapshot = False
         self._join = join
         self._has_default_transport = transport is None
         self._bootstrap = bootstrap
@@ -262,7 +267,9 @@ class Server:
         """Let in-flight requests finish, and shut down. Calling this method again has no effect.
 
         A leader first spends up to a second on transferring leadership, so that the other members do not
-        have to wait for an election timeout.
+        have to wait for an election timeout. A custom state machine in memory is then saved in a snapshot, so
+        that the next release has nothing to replay. If the snapshot fails or takes longer than
+        ``Config.shutdown_grace``, the server logs a warning and stops without it.
 
         Raises:
             ForkedProcessError: If called in a forked child. The server keeps running in the parent.
@@ -290,16 +297,38 @@ class Server:
         if self._task is not None:
             self._task.join(_STOP_SECONDS)
         self._socket.close()
-        stopped = self.raft.shutdown()
         reason = self._runtime.must_not_wait()
+        if self._snapshots_at_stop and self._app is not None and reason is None:
+            self._take_last_snapshot()
+        stopped = self.raft.shutdown()
         if reason is not None and not stopped.done():
             raise WouldDeadlockError(
                 f"the server is shutting down, but waiting for it here could deadlock because {reason}. In "
                 "a coroutine, use `async with` instead of `with`, or `await asyncio.to_thread(server.stop)`"
             )
-        stopped.result()
+        if stopped.exception() is not None and not self._has_abandoned_snapshot:
+            stopped.result()
         if self._joining is not None:
             self._joining.join(_STOP_SECONDS)
+
+    def _take_last_snapshot(self) -> None:
+        """Snapshot the committed state, and apply nothing afterward, although the cluster may keep committing."""
+        node = RaftInternals(self.raft).services
+        if self.raft.leader_id is not None:
+            with suppress(RaftError, TimeoutError):
+                self.raft.read_index(_CATCH_UP_SECONDS).result(2 * _CATCH_UP_SECONDS)
+        if self.raft.state is RaftState.SHUTDOWN or not node.fsm.has_changed:
+            return
+        node.fsm.stops_at_capture = True
+        try:
+            problem: object = self.raft.snapshot().exception(node.config.shutdown_grace)
+        except TimeoutError:
+            problem = f"it took longer than shutdown_grace={node.config.shutdown_grace:g}s"
+            # A command that hangs is still an error of the shutdown.
+            self._has_abandoned_snapshot = node.fsm.calling in (None, "snapshot")
+            self.raft.shutdown(0)  # The application's code has had its grace period.
+        if problem is not None and self.raft.status().last_snapshot_index < node.fsm.applied_index:
+            node.log.warning("stopping without a snapshot, so the next start replays the log: %s", problem)
 
     def _transfer_leadership(self) -> None:
         """Try to transfer leadership if this server leads and the other voters can form a quorum without it."""
