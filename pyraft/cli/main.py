@@ -620,6 +620,11 @@ def _add_offline(commands: Any) -> None:
         "check a stopped server's data or a backup for corruption",
         ", or a backup file",
     )
+    check.add_argument(
+        "--fsm",
+        metavar="MODULE:CLASS",
+        help="also test that this state machine restores the snapshot, replays the log as before, and migrates",
+    )
     for command in (log, check):
         command.add_argument("--json", action="store_true", help="print JSON")
     recover = add(

@@ -221,7 +221,7 @@ def _open(options: Namespace) -> Server:
         bootstrap=None if options.join or options.standby else members or {options.id: advertised},
         join=options.join,
         standby=options.standby,
-        fsm=None if options.fsm is None else _create_fsm(options.fsm),
+        fsm=None if options.fsm is None else create_fsm(options.fsm, ". --log-level debug shows the traceback"),
         store=options.store,
         tls=_tls(options),
         rights=Rights.load(options.tokens) if options.tokens else None,
@@ -238,8 +238,8 @@ def _open(options: Namespace) -> Server:
     )
 
 
-def _create_fsm(name: str) -> FSM:
-    """Import and instantiate the state machine that ``--fsm`` names.
+def create_fsm(name: str, hint: str = "") -> FSM:
+    """Import and instantiate the state machine that ``--fsm`` names. ``hint`` follows an error of its code.
 
     Raises:
         ExitError: The name is malformed, the application's code fails, or the result is not a state machine.
@@ -251,12 +251,12 @@ def _create_fsm(name: str) -> FSM:
     sys.path.append(os.getcwd())
     try:
         fsm = getattr(import_module(module), attribute)()
-    except Exception as error:
+    except (Exception, SystemExit) as error:
         _log.debug("failed to create the state machine", exc_info=True)
         raise ExitError(
             USAGE,
             printable(f"--fsm {name}: failed to create the state machine: {error!r}")
-            + ". --log-level debug shows the traceback",
+            + hint,
         ) from error
     if not isinstance(fsm, FSM):
         raise ExitError(USAGE, f"--fsm {printable(name)} must create an FSM, got {type(fsm).__name__}")

@@ -22,7 +22,7 @@ from ..runtime.durations import Duration, to_seconds
 from ..runtime.fs import check_directory_path
 from ..runtime.process import is_before_uwsgi_fork
 from .attachment import MemberAttachment
-from .protocol import MEMBER_SOCKET, PARTS, Message, Request
+from .protocol import MEMBER_SOCKET, PARTS, Message, Request, real_paths
 
 if TYPE_CHECKING:
     from ..client.context import ClientRuntime
@@ -69,7 +69,9 @@ def embed(
     restarted if it dies, and serves this user through the Unix socket ``member.sock`` in ``directory``.
     Its log is ``member.log`` in ``directory``. The call waits for the member to start, but not for a quorum.
 
-    If the settings or the source files of the state machine have changed, the call restarts the member. A
+    If the settings or the source files of the state machine have changed, the call restarts the member. If the
+    new code cannot start, the call fails and the previous code keeps serving. Code in a directory to which the
+    import path of the member's current users does not lead takes effect only after they have exited. A
     setting that cannot take effect raises an exception or logs a warning. Requires the ``[server]`` extra.
 
     Args:
@@ -98,7 +100,7 @@ def embed(
             it may create a file or directory: the argument's name in ``directory``.
 
     Raises:
-        ConfigError: An argument is invalid, or the state machine or a factory cannot be loaded.
+        ConfigError: An argument is invalid, or the code cannot be loaded or does not fit the data.
         StorageError: The directory cannot be opened or is corrupt.
         TransportError: The member cannot listen on its address.
         NodeFailedError: The member died while starting, or did not start in time.
@@ -253,13 +255,9 @@ def _request(settings: Message, linger: float) -> Request:
 def _location(name: str) -> Any:
     """Return where the top-level package of "module:Class" is, without importing it."""
     try:
-        spec = find_spec(name.partition(":")[0].partition(".")[0])
+        return real_paths(find_spec(name.partition(":")[0].partition(".")[0]))
     except (ImportError, ValueError):
-        spec = None
-    if spec is None:
         return None  # The member reports the import error.
-    paths = [spec.origin] if spec.origin else spec.submodule_search_locations or []
-    return sorted({os.path.realpath(path) for path in paths})
 
 
 def _interpreter() -> str:

@@ -9,20 +9,25 @@ import socket
 import sys
 import sysconfig
 import threading
+import time
 import traceback
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from importlib import import_module, machinery
 from operator import attrgetter
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Any
 
 from .. import errors
 from .._advice import SECOND_WORKER_HINT
+from ..cli.offline import check_code, read_state
 from ..cli.serve import configure_process, exit_code, stored_server_id
 from ..config import Config
 from ..errors import ConfigError, RaftError, StorageError, TransportError
-from ..fsm import FSM
+from ..fsm import FSM, disk_state
+from ..logstore.offline import StoppedStore
+from ..raft import RaftInternals
 from ..runtime import ThreadRuntime
 from ..runtime.fs import write_durably
 from ..server import AccessList, Server
@@ -58,28 +63,26 @@ def main(directory: str, channel: Channel, lock: int) -> int:
     settings = channel.receive()
     if settings is None:
         return 0
-    may_open, stopping = threading.Event(), threading.Event()
-    threading.Thread(target=_follow_supervisor, args=(channel, may_open, stopping), daemon=True).start()
+    orders: SimpleQueue[Message | None] = SimpleQueue()
+    threading.Thread(target=_follow_supervisor, args=(channel, orders), daemon=True).start()
     configure_process(directory, "info")
     api.own_directory = directory
     try:
         arguments = _load(directory, settings)
         factories = {name: _import(name, settings[name]) for name in PARTS if name in settings}
-        channel.send({"sources": _sources()})
-        may_open.wait()
-        if not stopping.is_set():
-            with ExitStack() as opened:  # Only now has the previous member closed its stores and its port.
-                for name, factory in factories.items():
-                    location = (
-                        arguments.pop("address") if name == "transport" else os.path.join(directory, name)
-                    )
-                    with _loading(name, settings[name], StorageError, TransportError):
-                        part = arguments[name] = factory(location)
-                    if part is None:  # The server would silently use its default.
-                        raise ConfigError(f"{name}={settings[name]!r} returned None: return what it creates")
-                    if hasattr(part, "close"):
-                        opened.callback(part.close)
-                _serve(directory, arguments, settings["fsm"], channel, stopping)
+        channel.send({"sources": _sources(), "can_pause": True})
+        while (order := orders.get()) is not None:
+            if order.get("pause"):
+                channel.send({})
+                arguments["fsm"] = _renew_fsm(settings["fsm"], arguments["fsm"])
+                continue
+            if order.get("check") and factories.keys() <= {"transport"}:
+                _check_code(directory, settings["fsm"], arguments)
+            # Only now has the previous member closed its stores and its port.
+            with _with_parts(directory, settings, factories, dict(arguments)) as complete:
+                _serve(directory, complete, settings["fsm"], channel, orders)
+            if orders.empty():  # It was not the supervisor that stopped the server.
+                break
     except Exception as error:
         _log.error("the member failed: %s", _describe(error)["text"], exc_info=error)
         with suppress(OSError):
@@ -88,11 +91,47 @@ def main(directory: str, channel: Channel, lock: int) -> int:
     return 0
 
 
-def _follow_supervisor(channel: Channel, may_open: threading.Event, stopping: threading.Event) -> None:
-    while channel.receive() is not None:
-        may_open.set()
-    stopping.set()
-    may_open.set()
+@contextmanager
+def _with_parts(
+    directory: str, settings: Message, factories: dict[str, Any], arguments: dict[str, Any]
+) -> Iterator[dict[str, Any]]:
+    """Add the custom stores and transport to ``arguments``, and close them afterward."""
+    with ExitStack() as opened:
+        for name, factory in factories.items():
+            location = arguments.pop("address") if name == "transport" else os.path.join(directory, name)
+            with _loading(name, settings[name], StorageError, TransportError):
+                part = arguments[name] = factory(location)
+            if part is None:  # The server would silently use its default.
+                raise ConfigError(f"{name}={settings[name]!r} returned None: return what it creates")
+            if hasattr(part, "close"):
+                opened.callback(part.close)
+        yield arguments
+
+
+def _check_code(directory: str, name: str | None, arguments: dict[str, Any]) -> None:
+    """Raise ConfigError if a state machine in memory cannot rebuild the state, before it can serve or write."""
+    if name is None or disk_state(arguments["fsm"]) is not None:
+        return
+    trial = _create_fsm(name)
+    if trial is not arguments["fsm"]:  # A factory may always return the same object.
+        with closing(StoppedStore(directory)) as store:
+            difference = check_code(read_state(store), trial, migrate=False).difference
+        if difference is not None:
+            raise ConfigError(f"fsm={name!r} does not fit the member's data: {difference}")
+
+
+def _renew_fsm(name: str | None, used: FSM | None) -> FSM | None:
+    """Return an empty state machine from the code that is already imported, whatever its files hold by now."""
+    fsm = None if name is None else _create_fsm(name)
+    if fsm is not None and fsm is used:  # It would apply the log a second time.
+        raise ConfigError(f"fsm={name!r} returned the same object twice, so this process cannot serve again")
+    return fsm
+
+
+def _follow_supervisor(channel: Channel, orders: SimpleQueue[Message | None]) -> None:
+    while (order := channel.receive()) is not None:
+        orders.put(order)
+    orders.put(None)
     # The supervisor may be dead, so the kernel has to end this process if it hangs.
     signal.alarm(STOP_SECONDS)
 
@@ -210,14 +249,17 @@ def _serve(
     arguments: dict[str, Any],
     fsm_name: str | None,
     channel: Channel,
-    stopping: threading.Event,
+    orders: SimpleQueue[Message | None],
 ) -> None:
     signals: list[int] = []
-    # Do not set the event in the handler: the interrupted thread may be holding its lock.
     signal.signal(signal.SIGTERM, lambda number, frame: signals.append(number))
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     path = os.path.join(directory, MEMBER_SOCKET)
     with Server(directory, **{"clients": f"unix:{path}", **arguments}) as server:
+        with suppress(errors.RaftShutdownError):
+            server.raft.wait_applied(server.raft.status().commit_index)
+        if (failed := RaftInternals(server.raft).services.fsm.failure) is not None:
+            raise failed
         if "clients" in arguments:
             server._serve_owner(path)
         _record_fsm(directory, fsm_name)
@@ -225,10 +267,8 @@ def _serve(
         warnings = [*_ignored_settings(server, arguments["bootstrap"]), *filter(None, [server._exposure])]
         with suppress(OSError):
             channel.send({"warnings": warnings})
-        while (
-            not signals and not stopping.wait(_POLL_INTERVAL) and server.raft.state is not RaftState.SHUTDOWN
-        ):
-            pass
+        while not signals and orders.empty() and server.raft.state is not RaftState.SHUTDOWN:
+            time.sleep(_POLL_INTERVAL)
         if server.raft.failure is not None:
             raise server.raft.failure
 

@@ -16,6 +16,7 @@ class MemberProcess:
     Attributes:
         request: The request that the process was started for.
         warnings: The settings that had no effect.
+        can_pause: Whether the member understands ``pause``. One of release 0.3 does not.
     """
 
     def __init__(self, directory: str, request: Request, lock: int) -> None:
@@ -26,6 +27,7 @@ class MemberProcess:
         """
         self.request = request
         self.warnings: list[str] = []
+        self.can_pause = False
         self._sources: dict[str, str] = {}
         ours, theirs = socket.socketpair()
         self.channel = Channel(ours)
@@ -39,9 +41,13 @@ class MemberProcess:
         self.pid = self._process.pid
         self._send(request["settings"])
 
-    def proceed(self) -> None:
-        """Let the member open the directory."""
-        self._send({})
+    def proceed(self, check: bool = False) -> None:
+        """Let the member open the directory. With ``check``, it first tests its code against the data."""
+        self._send({"check": check})
+
+    def pause(self) -> None:
+        """Have the member close the directory and report that. It keeps its code for another ``proceed``."""
+        self._send({"pause": True})
 
     def poll(self) -> Message | None:
         """Return the member's next report without blocking, or None if there is none. An exit is an error."""
@@ -58,6 +64,7 @@ class MemberProcess:
             return failure("NodeFailedError", f"its process {cause}")
         self._sources = report.get("sources", self._sources)
         self.warnings = report.get("warnings", self.warnings)
+        self.can_pause = report.get("can_pause", self.can_pause)
         return report
 
     def changed_source(self) -> str | None:

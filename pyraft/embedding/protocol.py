@@ -10,6 +10,7 @@ import hashlib
 import json
 import os
 import socket
+from importlib.machinery import ModuleSpec
 from typing import Any, NotRequired, TypedDict
 
 PARTS = ("log_store", "stable_store", "snapshot_store", "transport")
@@ -95,6 +96,14 @@ def file_hash(path: str) -> str:
             return hashlib.file_digest(file, "sha256").hexdigest()
     except OSError:
         return ""
+
+
+def real_paths(spec: ModuleSpec | None) -> list[str] | None:
+    """Return the file of a module or the directories of a namespace package, with symlinks resolved."""
+    if spec is None:
+        return None
+    paths = [spec.origin] if spec.origin else spec.submodule_search_locations or []
+    return sorted({os.path.realpath(path) for path in paths})
 
 
 def module_command(python: str, module: str, directory: str) -> list[str]:

@@ -17,6 +17,7 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from importlib.machinery import PathFinder
 from math import inf
 from typing import cast
 
@@ -25,6 +26,7 @@ from .member_process import MemberProcess
 from .protocol import (
     DO_NOT_RESTART,
     MEMBER_SOCKET,
+    STOP_SECONDS,
     SUPERVISOR_LOCK,
     SUPERVISOR_SOCKET,
     Channel,
@@ -32,6 +34,7 @@ from .protocol import (
     Request,
     failure,
     log_path,
+    real_paths,
 )
 
 _log = logging.getLogger(__name__)
@@ -47,7 +50,7 @@ _RETRY_SETTINGS_SECONDS = 60.0
 _MAX_LOG_BYTES = 5 << 20
 _SUPERSEDED = (
     "the settings or the code location passed to embed() have not taken effect: the member in {} runs with "
-    "newer ones, which other processes use. It returns to this call's settings after those processes have exited"
+    "newer settings or another release, which other processes use. It switches after those processes have exited"
 )
 _NOT_RELOADED = (
     "{} has changed, but the member in {} still runs the old code, because no process has called embed() since. "
@@ -80,6 +83,7 @@ class Supervisor:
         self._selector = selectors.DefaultSelector()
         self._users: dict[Channel, _User] = {}
         self._member: MemberProcess | None = None
+        self._live_key: str | None = None  # That of the last member that started, even if it has died since.
         self._linger = _FIRST_USER_SECONDS
         self._used_at = self._wanted_at = self._started_at = time.monotonic()
         self._restart_at = -inf
@@ -191,7 +195,7 @@ class Supervisor:
             return
         callers = [user for user in users if user.is_waiting]
         # Of the users with the same key, prefer the latest: its environment and paths are the most recent.
-        newest = max(reversed(users), key=lambda user: (user.failed_until <= now, user.since))
+        newest = max(reversed(self._deployed(users)), key=lambda user: (user.failed_until <= now, user.since))
         is_wanted = member is not None and any(user.key == member.request["key"] for user in users)
         if is_wanted:
             self._wanted_at = now
@@ -213,6 +217,22 @@ class Supervisor:
         for user in callers:
             self._respond(user)
 
+    def _deployed(self, users: list[_User]) -> list[_User]:
+        """Return the users whose code is where the import path of the member's own users leads now.
+
+        A deployment overwrites those files or switches a symlink on that path. A process that runs in another
+        release does neither, so it has no say until the member's own users have gone.
+        """
+        live = [user for user in users if user.key == self._live_key]
+        if len(live) in (0, len(users)):
+            return users
+        PathFinder.invalidate_caches()
+        return [
+            user
+            for user in users
+            if user in live or any(_finds_same_code(user.request, other.request) for other in live)
+        ]
+
     def _respond(self, user: _User) -> None:
         member = self._member
         assert member is not None
@@ -228,16 +248,37 @@ class Supervisor:
         except OSError as error:
             return failure("NodeFailedError", f"cannot run {request['python']}: {error}")
         report = self._wait_for_report(member, time.monotonic() + _LOAD_SECONDS)
-        if "error" not in report:
-            if self._member is not None:
-                self._member.stop()
-                self._member = None
-            member.proceed()
-            report = self._wait_for_report(member, inf)
         if "error" in report:
             member.kill()
             return report
-        self._member, self._started_at = member, time.monotonic()
+        is_replacement = self._member is not None
+        previous = self._pause_member()
+        error = self._open_directory(member, check=is_replacement)
+        if previous is not None and error is None:
+            previous.kill()
+        elif previous is not None and error is not None and self._open_directory(previous) is None:
+            error["text"] += ". The member keeps running with its previous code and settings"
+        return error
+
+    def _pause_member(self) -> MemberProcess | None:
+        """Free the directory, and return the member if it can serve again. Its files may no longer exist."""
+        member, self._member = self._member, None
+        if member is not None and member.can_pause:
+            member.pause()
+            if "error" not in self._wait_for_report(member, time.monotonic() + STOP_SECONDS):
+                return member
+            member.kill()
+        elif member is not None:
+            member.stop()
+        return None
+
+    def _open_directory(self, member: MemberProcess, check: bool = False) -> Message | None:
+        """Make a process that has loaded its code the member, or end it and return its error."""
+        member.proceed(check)
+        if "error" in (report := self._wait_for_report(member, inf)):
+            member.kill()
+            return report
+        self._member, self._started_at, self._live_key = member, time.monotonic(), member.request["key"]
         return None
 
     def _wait_for_report(self, member: MemberProcess, deadline: float) -> Message:
@@ -261,6 +302,8 @@ class Supervisor:
                 self._send([user], error)
                 self._drop(user.channel)
             elif not is_running:
+                if self._member is not None:
+                    self._send([user], {"warnings": [f"failed to replace the member: {error['text']}"]})
                 user.failed_until, others_asked = time.monotonic() + _RETRY_SETTINGS_SECONDS, True
         if self._member is None and not self._users:
             self._linger = 0.0
@@ -284,6 +327,16 @@ class Supervisor:
         text = f"the member in {self._directory} {problem}. {plan}; its log is {log_path(self._directory)}"
         _log.warning("%s", text)
         self._send([user for user in self._users.values() if not user.is_waiting], {"warnings": [text]})
+
+
+def _finds_same_code(request: Request, other: Request) -> bool:
+    """Return whether both import paths now lead to the same package for the state machine of ``request``."""
+    package = (request["settings"]["fsm"] or "pyraft").partition(":")[0].partition(".")[0]
+    ours, theirs = (
+        real_paths(PathFinder.find_spec(package, each["environment"]["PYTHONPATH"].split(os.pathsep)))
+        for each in (request, other)
+    )
+    return ours is None or ours == theirs  # If there is no such package, the caller gets the import error.
 
 
 def _rotate_log(path: str) -> None:

@@ -327,7 +327,7 @@ class Server:
             # A command that hangs is still an error of the shutdown.
             self._has_abandoned_snapshot = node.fsm.calling in (None, "snapshot")
             self.raft.shutdown(0)  # The application's code has had its grace period.
-        if problem is not None and self.raft.status().last_snapshot_index < node.fsm.applied_index:
+        if problem is not None and self.raft.status().snapshot_index < node.fsm.applied_index:
             node.log.warning("stopping without a snapshot, so the next start replays the log: %s", problem)
 
     def _transfer_leadership(self) -> None:

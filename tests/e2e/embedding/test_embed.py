@@ -348,3 +348,54 @@ def test_member_opens_and_closes_custom_parts(machine, tmp_path, monkeypatch):
     assert machine.embed(**options, config=CONFIG).get("a").result().value == b"1"
     assert {path.parent.name for path in machine.directory.glob("*/closed")} == {"log_store", "stable_store"}
     assert (machine.directory / "snapshot_store").is_dir()
+
+
+NO_SNAPSHOT = "\n    def snapshot(self):\n        raise OSError('no room')\n"
+NO_RESTORE = "\n    def restore(self, source):\n        raise KeyError('total')\n"
+
+
+def test_member_resumes_with_its_overwritten_code_if_the_new_code_does_not_fit(machine, tmp_path, monkeypatch):
+    source, working = tmp_path / "unfit_state.py", STATE.format(version="1")
+    source.write_text(working + NO_SNAPSHOT)
+    monkeypatch.syspath_prepend(tmp_path)
+    counter = importlib.import_module("unfit_state").Counter
+    client = machine.embed(fsm=counter)
+    client.call(counter.add, 5).result()
+
+    def check_rejected(code, reason):
+        member = pid_of(machine.directory, "member")
+        source.write_text(code)
+        with pytest.raises(ConfigError, match=f"{reason}.*keeps running with its previous code"):
+            machine.embed(fsm=counter)
+        assert re.search(reason, (machine.directory / "member.log").read_text())
+        assert (client.call(counter.add, 0).result(), pid_of(machine.directory, "member")) == (5, member)
+
+    check_rejected(working.replace("def add", "def plus"), r"stops at entry.*add\(5\)")
+    check_rejected(working.replace("+=", "-="), r"replays differently.*add\(5\)")
+    source.write_text(working)
+    machine.embed(fsm=counter)
+    check_rejected(working + NO_RESTORE, "cannot restore the snapshot: KeyError")
+
+    source.write_text(working.replace("+=", "-="))  # After a snapshot, the change affects only new commands.
+    machine.embed(fsm=counter)
+    assert client.call(counter.add, 1).result() == 4
+
+
+def test_another_release_has_no_effect_until_the_live_one_has_gone(machine, tmp_path, monkeypatch, caplog):
+    def embed_in(version):
+        (tmp_path / version).mkdir()
+        (tmp_path / version / "other_state.py").write_text(STATE.format(version=version))
+        monkeypatch.syspath_prepend(tmp_path / version)
+        return machine.embed(fsm="other_state:Counter")
+
+    live, other = embed_in("1"), embed_in("2")
+    counter = importlib.import_module("other_state").Counter
+    assert (other.call(counter.version).result(), starts(machine.directory)) == ("1", 1)
+    assert "another release" in caplog.text
+
+    os.kill(pid_of(machine.directory, "member"), signal.SIGKILL)
+    eventually(lambda: starts(machine.directory) == 2, "the member restarts")
+    assert live.call(counter.version).result() == "1"
+
+    live.close()
+    eventually(lambda: other.call(counter.version).result() == "2", "the remaining release takes over")

@@ -1,0 +1,108 @@
+"""The snapshot that ``Server.stop`` takes, so that the next release has nothing to replay."""
+
+import threading
+from contextlib import ExitStack
+from dataclasses import make_dataclass
+
+import pytest
+
+from pyraft import FSM, Config, FSMSnapshot, Replicated, command
+from pyraft.server import Server
+from pyraft.snapshots import FileSnapshotStore
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.ports import free_addresses
+
+
+class Count(FSM):
+    last = 0
+
+    def apply(self, log):
+        self.last = log.index
+
+    def snapshot(self):
+        return b"%d" % self.last
+
+    def restore(self, source):
+        self.last = int(source.read())
+
+
+class Written(FSMSnapshot):
+    def __init__(self, action):
+        self.action = action
+
+    def persist(self, sink):
+        self.action()
+
+
+def serve(home, fsm, id="n1", members=None, **settings):
+    members = members or {id: free_addresses(1)[0]}
+    options = {"address": members[id], "bootstrap": members, "config": Config(**settings)}
+    return Server(home / id, id=id, clients="127.0.0.1:0", fsm=fsm, **options)
+
+
+def leader_of(*servers):
+    return eventually(lambda: next((s for s in servers if s.raft.state.name == "LEADER"), None), "a leader")
+
+
+def snapshots(directory):
+    return [meta.index for meta in FileSnapshotStore(directory, read_only=True).list()]
+
+
+def test_follower_includes_what_is_committed_and_applies_nothing_after_its_snapshot(tmp_path):
+    members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+    with ExitStack() as stack:
+        servers = [stack.enter_context(serve(tmp_path, Count(), id, members)) for id in members]
+        leader = leader_of(*servers)
+        follower = next(server for server in servers if server is not leader)
+
+        def write():
+            for _ in range(10):
+                leader.raft.apply(b"x").result(WAIT_TIMEOUT)
+
+        follower.fsm.fsm.snapshot = lambda: Written(write)
+        write()
+        committed = leader.fsm.fsm.last
+        follower.stop()
+
+        (index,) = snapshots(tmp_path / follower.raft.status().id)
+        assert committed == follower.fsm.fsm.last <= index < leader.fsm.fsm.last
+
+
+@pytest.mark.parametrize("fault", ["fails", "capture hangs", "persist hangs"])
+def test_server_stops_without_a_snapshot_that_does_not_succeed(tmp_path, caplog, fault):
+    fsm, released = Count(), threading.Event()
+    faults = {"fails": lambda: 1 / 0, "capture hangs": released.wait}
+    fsm.snapshot = faults.get(fault, lambda: Written(released.wait))
+    try:
+        with serve(tmp_path, fsm, shutdown_grace=0.5) as server:
+            leader_of(server).raft.apply(b"x").result(WAIT_TIMEOUT)
+            server.stop()
+        assert caplog.text.count("stopping without a snapshot") == 1
+        assert not snapshots(tmp_path / "n1")
+    finally:
+        released.set()
+
+
+def test_store_is_not_snapshotted(tmp_path):
+    with serve(tmp_path, None) as server:
+        server.client().put("a", b"1").result()
+    assert not snapshots(tmp_path / "n1")
+
+
+def test_release_that_only_added_a_field_can_be_rolled_back(tmp_path):
+    members = {"n1": free_addresses(1)[0]}
+    for count, added in enumerate([[], [("note", str, "")], []], 1):
+        order = make_dataclass("Order", [("units", int), *added], frozen=True)
+
+        class Shop(Replicated):
+            def __init__(self):
+                self.orders = []
+
+            @command
+            def place(self, item: order) -> int:
+                self.orders.append(item)
+                return len(self.orders)
+
+        with serve(tmp_path, Shop(), members=members) as server:
+            assert server.client().call(Shop.place, order(5)).result() == count
+            assert not server.raft.status().problems
