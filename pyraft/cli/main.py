@@ -616,7 +616,7 @@ def _add_offline(commands: Any) -> None:
     log.add_argument("--last", type=_revision, metavar="ENTRY", help="index of the last entry to print")
     check = add(
         "check",
-        "offline:check",
+        "data.check:check",
         "check a stopped server's data or a backup for corruption",
         ", or a backup file",
     )

@@ -221,7 +221,9 @@ def _open(options: Namespace) -> Server:
         bootstrap=None if options.join or options.standby else members or {options.id: advertised},
         join=options.join,
         standby=options.standby,
-        fsm=None if options.fsm is None else create_fsm(options.fsm, ". --log-level debug shows the traceback"),
+        fsm=None
+        if options.fsm is None
+        else create_fsm(options.fsm, ". --log-level debug shows the traceback"),
         store=options.store,
         tls=_tls(options),
         rights=Rights.load(options.tokens) if options.tokens else None,
@@ -255,8 +257,7 @@ def create_fsm(name: str, hint: str = "") -> FSM:
         _log.debug("failed to create the state machine", exc_info=True)
         raise ExitError(
             USAGE,
-            printable(f"--fsm {name}: failed to create the state machine: {error!r}")
-            + hint,
+            printable(f"--fsm {name}: failed to create the state machine: {error!r}") + hint,
         ) from error
     if not isinstance(fsm, FSM):
         raise ExitError(USAGE, f"--fsm {printable(name)} must create an FSM, got {type(fsm).__name__}")

@@ -21,7 +21,8 @@ from typing import Any
 
 from .. import errors
 from .._advice import SECOND_WORKER_HINT
-from ..cli.offline import check_code, read_state
+from ..cli.data.code_check import check_code
+from ..cli.offline import read_state
 from ..cli.serve import configure_process, exit_code, stored_server_id
 from ..config import Config
 from ..errors import ConfigError, RaftError, StorageError, TransportError

@@ -161,6 +161,10 @@ class Supervisor:
         request = cast("Request", message)
         # A key keeps its age while it has users, so a recycled worker does not make old settings the newest.
         ages = [user.since for user in self._users.values() if user.key == request["key"]]
+        member = self._member
+        is_other = member is not None and member.request["key"] != request["key"] and "since" not in request
+        if member is not None and is_other and member.changed_source():
+            ages = []  # A rollback must not wait for the release that it replaces.
         since = min([request.get("since", time.monotonic()), *ages])
         self._users[channel] = _User(channel, request, since, is_waiting="since" not in request)
         self._linger = request["linger"]

@@ -354,7 +354,9 @@ NO_SNAPSHOT = "\n    def snapshot(self):\n        raise OSError('no room')\n"
 NO_RESTORE = "\n    def restore(self, source):\n        raise KeyError('total')\n"
 
 
-def test_member_resumes_with_its_overwritten_code_if_the_new_code_does_not_fit(machine, tmp_path, monkeypatch):
+def test_member_resumes_with_its_overwritten_code_if_the_new_code_does_not_fit(
+    machine, tmp_path, monkeypatch
+):
     source, working = tmp_path / "unfit_state.py", STATE.format(version="1")
     source.write_text(working + NO_SNAPSHOT)
     monkeypatch.syspath_prepend(tmp_path)

@@ -148,3 +148,20 @@ def test_uvicorn_workers_share_a_member_whose_state_machine_is_in_the_applicatio
         master.terminate()
         master.wait(WAIT_TIMEOUT)
         wait_until_gone(site.directory)
+
+
+def test_gunicorn_deploys_and_rolls_back_through_a_symlink(site):
+    current, source = site.home / "current", EMBED.replace('"data"', 'os.environ["DATA"]') + COUNTER_APP
+    for version in "12":
+        (site.home / version).mkdir()
+        (site.home / version / "state.py").write_text(STATE.format(version=version))
+        (site.home / version / "run.py").symlink_to(site.home / "run.py")
+    current.symlink_to("1")
+    command = ["gunicorn", "--chdir", str(current), "--timeout", "100", "--bind", site.address]
+    with site.running(source, *command, linger=600) as master:
+        for total, (version, reload) in enumerate([("2", signal.SIGUSR2), ("1", signal.SIGHUP)], 1):
+            assert site.get(1)["total"] == total
+            current.unlink()
+            current.symlink_to(version)
+            master.send_signal(reload)
+            site.wait_for(lambda page: page["version"] == version, f"release {version} serves")  # noqa: B023

@@ -1,6 +1,7 @@
 """The snapshot that ``Server.stop`` takes, so that the next release has nothing to replay."""
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import make_dataclass
 
@@ -50,7 +51,7 @@ def snapshots(directory):
 
 def test_follower_includes_what_is_committed_and_applies_nothing_after_its_snapshot(tmp_path):
     members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
-    with ExitStack() as stack:
+    with ThreadPoolExecutor(1) as pool, ExitStack() as stack:
         servers = [stack.enter_context(serve(tmp_path, Count(), id, members)) for id in members]
         leader = leader_of(*servers)
         follower = next(server for server in servers if server is not leader)
@@ -59,7 +60,7 @@ def test_follower_includes_what_is_committed_and_applies_nothing_after_its_snaps
             for _ in range(10):
                 leader.raft.apply(b"x").result(WAIT_TIMEOUT)
 
-        follower.fsm.fsm.snapshot = lambda: Written(write)
+        follower.fsm.fsm.snapshot = lambda: Written(lambda: pool.submit(write).result())
         write()
         committed = leader.fsm.fsm.last
         follower.stop()

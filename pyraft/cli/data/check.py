@@ -1,0 +1,152 @@
+"""The ``check`` command, which verifies a stopped server's directory without modifying it."""
+
+from __future__ import annotations
+
+import os
+import sys
+from argparse import Namespace
+from collections.abc import Callable, Iterator
+from contextlib import closing, redirect_stdout
+from dataclasses import asdict
+
+from ...errors import REJOIN, RaftError, StorageError
+from ...logstore.offline import StoppedStore
+from ...recovery import open_log
+from ...snapshots import FileSnapshotStore
+from ...snapshots.base import SnapshotMeta
+from ...snapshots.file_store import FOLDER
+from ..backup import check_file
+from ..entries import format_members
+from ..exit_codes import CORRUPT, SUCCESS, USAGE, ExitError
+from ..offline import (
+    RETAIN_ALL,
+    StoppedServer,
+    check_disk_state,
+    open_stopped,
+    read_state,
+    without_logging,
+)
+from ..output import print_json, print_out, printable
+from ..serve import create_fsm
+from .code_check import CodeReport, check_code
+
+
+def check(options: Namespace) -> int:
+    """Verify a data directory or a backup file. Exit with 5 if it is corrupt or does not fit ``--fsm``."""
+    if os.path.isfile(options.directory):
+        if options.fsm is not None:
+            raise ExitError(USAGE, "--fsm needs the data directory of a stopped server, not a backup file")
+        return check_file(options)
+    with redirect_stdout(sys.stderr):  # Whatever the application prints must not mix with the report.
+        fsm = None if options.fsm is None else create_fsm(options.fsm)
+    try:
+        opened = open_stopped(options.directory)
+    except ExitError as exit_error:
+        if exit_error.code != CORRUPT:
+            raise
+        return _report_corruption(options, [str(exit_error)])
+    with closing(opened) as store:
+        findings = [*_caught(store.findings), *_snapshot_findings(store)]
+        try:
+            state = read_state(store)
+            findings += [
+                finding
+                for finding in _startup_errors(state)
+                if not any(known in finding for known in findings)
+            ]
+            state_index = None if findings else check_disk_state(state, verify=True)
+        except StorageError as error:
+            findings.append(str(error))
+        if findings:
+            return _report_corruption(options, findings)
+        with redirect_stdout(sys.stderr):
+            code = CodeReport() if fsm is None else check_code(state, fsm, migrate=True)
+        if options.json:
+            print_json(_as_json(state, state_index) | ({} if fsm is None else asdict(code)))
+        else:
+            _report_intact(state, state_index)
+            for text in [*code.checked, *([f"FAILED: {code.difference}"] if code.difference else [])]:
+                print_out(printable(f"{options.fsm}: {text}"))
+    return SUCCESS if code.difference is None else CORRUPT
+
+
+def _snapshot_findings(store: StoppedStore) -> Iterator[str]:
+    if os.path.isdir(os.path.join(str(store.directory), FOLDER)):
+        snapshots = FileSnapshotStore(str(store.directory), RETAIN_ALL, read_only=True)
+        yield from _caught(lambda: map(str, snapshots.findings()))
+
+
+def _caught(findings: Callable[[], Iterator[str]]) -> Iterator[str]:
+    """Yield the findings, followed by the storage error that aborts the scan, if there is one."""
+    try:
+        yield from findings()
+    except StorageError as error:
+        yield str(error)
+
+
+def _startup_errors(state: StoppedServer) -> Iterator[str]:
+    """Yield the error that the files would cause at startup, if there is one."""
+    try:
+        with without_logging():
+            open_log(state.store.server_id or "", state.store, state.store, state.snapshots)
+    except RaftError as error:
+        yield str(error)
+
+
+def _report_corruption(options: Namespace, findings: list[str]) -> int:
+    texts = [printable(finding.replace(REJOIN, "").rstrip(". ")) for finding in findings]
+    if options.json:
+        print_json({"damage": texts, "advice": REJOIN})
+    else:
+        for text in texts:
+            print_out(f"corrupt: {text}")
+        print_out(f"To fix this: {REJOIN}.")
+    return CORRUPT
+
+
+def _report_intact(state: StoppedServer, state_index: int | None) -> None:
+    store, hard_state = state.store, state.hard_state
+    vote = "" if hard_state.voted_for is None else f", voted for {printable(hard_state.voted_for)}"
+    print_out(
+        f"{printable(store.server_id or 'a server without an id')} is intact. It is in term "
+        f"{hard_state.term}{vote}."
+    )
+    if store.last_index():
+        print_out(f"log: entries {store.first_index()} to {store.last_index()}")
+    for meta in state.snapshots.list():
+        print_out(f"snapshot: the state after entry {meta.index} of term {meta.term}, {meta.size} bytes")
+    if state.checkpoint is not None:
+        print_out(f"checkpoint: entry {state.checkpoint.index} of term {state.checkpoint.term}")
+    if hard_state.is_on_disk:
+        print_out(f"state on disk: {_describe_state(state_index, state.checkpoint)}")
+    print_out(f"members: {printable(format_members(state.configuration))}")
+    print_out(
+        f"Its last entry is {state.end.index} of term {state.end.term}, and its stored commit index is "
+        f"{store.get_commit_index()}."
+    )
+
+
+def _describe_state(index: int | None, checkpoint: SnapshotMeta | None) -> str:
+    if index is None:
+        return "not checked, because only the application can read it"
+    position = f"the state after entry {index}" if index else "missing or empty"
+    is_behind = checkpoint is not None and index < checkpoint.index
+    return position + ("; it is behind the checkpoint, and will be rebuilt at startup" if is_behind else "")
+
+
+def _as_json(state: StoppedServer, state_index: int | None) -> dict[str, object]:
+    checkpoint = None if state.checkpoint is None else state.checkpoint.index
+    on_disk = {"checkpoint": checkpoint, "state_index": state_index} if state.hard_state.is_on_disk else {}
+    return {
+        "id": state.store.server_id,
+        "term": state.hard_state.term,
+        "voted_for": state.hard_state.voted_for,
+        "first_index": state.store.first_index(),
+        "last_index": state.end.index,
+        "last_term": state.end.term,
+        "committed": state.store.get_commit_index(),
+        "snapshots": [meta.index for meta in state.snapshots.list()],
+        "members": {server.id: server.address for server in state.configuration.servers},
+        **on_disk,
+        "damage": [],
+    }

@@ -1,0 +1,137 @@
+"""Tests of ``pyraft check --fsm``, which loads a stopped server's directory with new code."""
+
+import json
+import sys
+
+import pytest
+
+from pyraft import Raft, Replicated, command
+from pyraft.server import Server
+from pyraft.store.calls import encode_call
+from tests.support.clusters import WAIT_TIMEOUT, config
+from tests.support.offline_commands import directory_state, pyraft
+from tests.support.orders import Orders
+from tests.support.ports import free_addresses
+
+
+class Shop(Replicated):
+    def __init__(self):
+        self.total = 0
+
+    @command
+    def place(self, units):
+        print("this is not part of the report")
+        self.total += units
+        return self.total
+
+
+class Limited(Shop):
+    @command
+    def place(self, units):
+        self.total += min(units, 50)
+        return self.total
+
+
+class Removed(Replicated):
+    pass
+
+
+class Unreadable(Shop):
+    def restore(self, source):
+        raise KeyError("total")
+
+
+class ReadsOnlyOld(Shop):
+    def restore(self, source):
+        super().restore(source)
+        assert self.total == 1
+
+
+class Migrates(Shop, version=2, previous=Shop):
+    def migrate(self, old):
+        self.total = old.total
+
+
+class FailsToMigrate(Shop, version=2, previous=Shop):
+    def migrate(self, old):
+        raise ValueError(f"total is {old.total}")
+
+
+def options():
+    (address,) = free_addresses(1)
+    return {"id": "n1", "address": address, "bootstrap": {"n1": address}, "config": config()}
+
+
+@pytest.fixture(scope="module", params=["Raft.open", "Server"])
+def folder(request, tmp_path_factory):
+    path = tmp_path_factory.mktemp("data")
+
+    def fill(raft, place):
+        raft.wait_for_leader(timeout=WAIT_TIMEOUT)
+        for units in (1, 2, 5, 80, 7):
+            place(units).result(WAIT_TIMEOUT)
+            if units < 5:
+                raft.snapshot().result(WAIT_TIMEOUT)
+
+    if request.param == "Raft.open":
+        with Raft.open(path, fsm=Shop(), **options()) as raft:
+            fill(raft, lambda units: raft.apply(encode_call(Shop.place, units)))
+        return path
+    with Server(path, fsm=Shop(), store=True, clients="127.0.0.1:0", **options()) as server:
+        with server.client() as client:
+            client.put("key", b"value").result()
+            fill(server.raft, lambda units: client.call(Shop.place, units))
+        server.raft.shutdown().result()  # This leaves the commands in the log.
+    return path
+
+
+@pytest.fixture
+def check(capsys, monkeypatch):
+    monkeypatch.setattr(sys, "path", [*sys.path])
+
+    def run(path, name, *flags, code=0):
+        before = directory_state(path)
+        capsys.readouterr()
+        result = pyraft(capsys, "check", path, "--fsm", f"{__name__}:{name}", *flags, code=code)
+        assert directory_state(path) == before
+        return result
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("name", "code", "texts"),
+    [
+        ("Shop", 0, ["restored the snapshot", "same outcomes"]),
+        ("Migrates", 0, ["from class version 1 to 2"]),
+        ("Limited", 5, ["replays differently", "place(80)"]),
+        ("Removed", 5, ["stops at entry", "place(5)"]),
+        ("Unreadable", 5, ["cannot restore the snapshot: KeyError"]),
+        ("ReadsOnlyOld", 5, ["rejects the newest snapshot"]),
+        ("FailsToMigrate", 5, ["cannot migrate", "total is 95"]),
+    ],
+)
+def test_report_has_the_steps_and_the_first_difference(folder, check, name, code, texts):
+    result, report = check(folder, name, code=code), json.loads(check(folder, name, "--json", code=code).out)
+
+    for text in texts:
+        assert text in result.out
+        assert text in str(report["difference" if code else "checked"])
+
+
+def test_bad_class_or_a_file_is_a_usage_error(folder, check, capsys):
+    for name in ("", "Missing", "options"):
+        assert "--fsm" in check(folder, name, code=2).err
+    assert "not a backup" in pyraft(capsys, "check", __file__, "--fsm", f"{__name__}:Shop", code=2).err
+
+
+def test_state_on_disk_is_opened_in_a_copy(tmp_path, check):
+    with Server(tmp_path, fsm=Orders(), clients="127.0.0.1:0", **options()) as server:
+        server.raft.wait_for_leader(timeout=WAIT_TIMEOUT)
+        server.raft.apply(b"item").result(WAIT_TIMEOUT)
+    (tmp_path / "state").chmod(0o500)
+
+    result = check(tmp_path, "Orders")
+
+    assert ("opened a copy" in result.out, "snapshot:" in result.out) == (True, False)
+    assert "keeps its state on disk" in check(tmp_path, "Shop", code=5).out
