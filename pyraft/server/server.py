@@ -317,7 +317,8 @@ class Server:
         if self.raft.leader_id is not None:
             with suppress(RaftError, TimeoutError):
                 self.raft.read_index(_CATCH_UP_SECONDS).result(2 * _CATCH_UP_SECONDS)
-        if self.raft.state is RaftState.SHUTDOWN or not node.fsm.has_changed:
+        is_useful = node.fsm.has_changed and not node.fsm.replay.forbids_snapshot(node.fsm.applied_index)
+        if self.raft.state is RaftState.SHUTDOWN or not is_useful:
             return
         node.fsm.stops_at_capture = True
         try:

@@ -11,6 +11,7 @@ from tempfile import TemporaryDirectory
 
 from ...core.apply.disk_fsm import DiskFsm
 from ...core.apply.fsm_runner import FsmRunner
+from ...core.apply.replay import RecordFile, ReplayCheck
 from ...core.snapshot.disk_startup import check_not_on_disk, open_disk_state
 from ...core.snapshot.startup import restore_newest
 from ...errors import ConfigError, FSMFailedError, RaftError
@@ -98,7 +99,12 @@ def _load_state(state: StoppedServer, fsm: FSM, opened: ExitStack) -> FsmRunner:
         start = restore_newest(state.snapshots, fsm, id, store)
         if start is not None and start.index < entries.snapshot.index:  # The cause has been logged.
             raise ConfigError(f"FSM.restore rejects the newest snapshot, at entry {entries.snapshot.index}")
-    return FsmRunner(runtime, id, fsm, entries, lambda: None, lambda *_: None, start, disk)
+    runner = FsmRunner(runtime, id, fsm, entries, lambda: None, lambda *_: None, start, disk)
+    record = RecordFile(str(store.directory))
+    runner.replay = ReplayCheck(
+        id, entries, runner.outcomes, record, is_on_disk=disk is not None, is_read_only=True
+    )
+    return runner
 
 
 def _copy_state(source: Path, opened: ExitStack) -> str:
@@ -118,14 +124,32 @@ def _copy_state(source: Path, opened: ExitStack) -> str:
 
 def _replay(state: StoppedServer, runner: FsmRunner, report: CodeReport) -> None:
     """Apply the rest of the log, including the entries that the server did not know to be committed."""
-    first, last = runner.applied_index + 1, state.end.index
+    first, last, reported = runner.applied_index + 1, state.end.index, runner.replay.changed
     for entry in read_entries(state.store, first, last):
         try:
             runner.apply_up_to(entry.index)  # A batch would hide the entry at which a state on disk fails.
         except RaftError as error:
             report.difference = f"stops at entry {entry.index} ({describe_entry(entry)}): {_cause(error)}"
             break
-    # COMPARE
+    compared = min(runner.replay.end, runner.applied_index)
+    # An earlier run's report remains until a replay is complete, so it says nothing about one that stopped.
+    if (changed := runner.replay.changed) is not None and (report.difference is None or changed != reported):
+        names = [f" ({describe_entry(entry)})" for entry in read_entries(state.store, changed[0], changed[0])]
+        report.difference = (
+            f"replays differently: entry {changed[0]}{''.join(names)} had another outcome in the original run"
+        )
+    if report.difference is not None:
+        return
+    if first > last:
+        report.checked.append("no entries remain to replay, so no command was run")
+    if first <= compared:
+        report.checked.append(
+            f"replayed entries {first} to {compared} with the same outcomes as the original run"
+        )
+    if (rest := max(first, compared + 1)) <= last:
+        report.checked.append(
+            f"replayed entries {rest} to {last}, which could not be compared: there is no record of their outcomes"
+        )
 
 
 def _cause(error: Exception) -> str:

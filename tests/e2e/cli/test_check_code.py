@@ -1,6 +1,7 @@
 """Tests of ``pyraft check --fsm``, which loads a stopped server's directory with new code."""
 
 import json
+import shutil
 import sys
 
 import pytest
@@ -117,6 +118,15 @@ def test_report_has_the_steps_and_the_first_difference(folder, check, name, code
     for text in texts:
         assert text in result.out
         assert text in str(report["difference" if code else "checked"])
+
+
+def test_replay_without_a_record_is_not_called_equal(folder, check, tmp_path):
+    copy = shutil.copytree(folder, tmp_path / "copy", ignore=shutil.ignore_patterns("outcomes", "fsm.kind"))
+
+    report = check(copy, "Limited").out
+
+    assert "could not be compared" in report
+    assert "same outcomes" not in report
 
 
 def test_bad_class_or_a_file_is_a_usage_error(folder, check, capsys):
