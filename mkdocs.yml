@@ -29,6 +29,7 @@ nav:
       - how-to/write-a-state-machine.md
       - how-to/replicate-a-domain-model.md
       - how-to/keep-state-in-sqlite.md
+      - how-to/deploy-a-new-release.md
       - how-to/read-consistently.md
       - how-to/handle-leadership.md
       - how-to/use-the-client.md

@@ -20,11 +20,11 @@ EXAMPLE = PROJECT / "examples/orders.py"
 NAMES = ("n1", "n2", "n3")
 
 
-def test_the_example_is_short_and_the_guide_shows_its_state_machine():
+def test_the_example_is_short_and_the_guide_shows_its_schema():
     source = EXAMPLE.read_text(encoding="utf-8")
     assert len(source.splitlines()) < 60
     guide = (PROJECT / "docs/how-to/keep-state-in-sqlite.md").read_text(encoding="utf-8")
-    assert source[source.index("class Orders") : source.index("\n\ndef main")] in guide
+    assert source[source.index("class Orders") : source.index("    def execute")] in guide
 
 
 def stored_orders(directory):
