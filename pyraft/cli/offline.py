@@ -1,11 +1,11 @@
-"""The ``log`` and ``check`` commands, which read a stopped server's directory without modifying it."""
+"""Read-only access to a stopped server's directory, and the ``log`` command."""
 
 from __future__ import annotations
 
 import logging
 import os
 from argparse import Namespace
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,23 +17,22 @@ from ..core.snapshot.disk_startup import open_disk_state
 from ..core.snapshot.startup import snapshot_position
 from ..core.state.checkpoint import load_checkpoint
 from ..core.state.node_state import load_hard_state
-from ..errors import REJOIN, ConfigError, CorruptStoreError, RaftError, StorageError
+from ..errors import ConfigError, CorruptStoreError, StorageError
 from ..log import Log
 from ..logstore.base import StableStore
 from ..logstore.offline import StoppedStore
-from ..recovery import STATE_FOLDER, DiscardingFSM, open_log
+from ..recovery import STATE_FOLDER, DiscardingFSM
 from ..runtime import ThreadRuntime
 from ..runtime.fs import disk_errors
 from ..snapshots import FileSnapshotStore, InmemSnapshotStore
 from ..snapshots.base import SnapshotMeta, SnapshotStore
 from ..snapshots.file_store import FOLDER
-from .backup import check_file
-from .entries import appended_time, as_json, describe_entry, format_members
+from .entries import appended_time, as_json, describe_entry
 from .exit_codes import CORRUPT, NEGATIVE, SUCCESS, USAGE, ExitError
-from .output import print_json, print_out, print_streaming, printable
+from .output import print_out, print_streaming, printable
 
 _READ_BYTES = 1 << 20
-_RETAIN_ALL = 1 << 30
+RETAIN_ALL = 1 << 30
 
 
 @dataclass
@@ -81,7 +80,7 @@ def read_state(store: StoppedStore) -> StoppedServer:
     assert store.directory is not None
     has_snapshots = os.path.isdir(os.path.join(store.directory, FOLDER))
     snapshots = (
-        FileSnapshotStore(store.directory, _RETAIN_ALL, read_only=True)
+        FileSnapshotStore(store.directory, RETAIN_ALL, read_only=True)
         if has_snapshots
         else InmemSnapshotStore()
     )
@@ -125,14 +124,14 @@ def check_disk_state(state: StoppedServer, *, verify: bool) -> int | None:
         return None
     runtime, store = ThreadRuntime(), state.store
     disk = _ReadOnlyDisk(runtime, _KnownMetadata(metadata), str(directory))
-    with _without_logging():
+    with without_logging():
         open_disk_state(
             runtime,
             store.server_id or "",
             DiscardingFSM(),
             disk,
             store,
-            _DiscardedWrites(store),
+            DiscardedWrites(store),
             state.snapshots,
         )
     return disk.open().last_index
@@ -167,7 +166,7 @@ class _ReadOnlyDisk(DiskFsm):
         pass
 
 
-class _DiscardedWrites(StableStore):
+class DiscardedWrites(StableStore):
     """A view of a stable store that accepts writes and discards them."""
 
     def __init__(self, store: StableStore) -> None:
@@ -181,7 +180,7 @@ class _DiscardedWrites(StableStore):
 
 
 @contextmanager
-def _without_logging() -> Iterator[None]:
+def without_logging() -> Iterator[None]:
     """Silence the startup code, which would log what the command reports itself."""
     logging.disable()
     try:
@@ -196,7 +195,7 @@ def log(options: Namespace) -> int:
         if not options.json:
             print_out(f"{'ENTRY':>10}  {'TERM':>6}  {'APPENDED':20}  WHAT")
         try:
-            for entry in _entries(store, options.first, options.last):
+            for entry in read_entries(store, options.first, options.last):
                 if options.json:
                     print_streaming(as_json(entry))
                 else:
@@ -208,123 +207,11 @@ def log(options: Namespace) -> int:
     return SUCCESS
 
 
-def _entries(store: StoppedStore, first: int, last: int | None) -> Iterator[Log]:
+def read_entries(store: StoppedStore, first: int, last: int | None) -> Iterator[Log]:
+    """Yield the stored entries from ``first`` to ``last``, or to the end of the log."""
     end = store.last_index() if last is None else min(last, store.last_index())
     index = max(first, store.first_index())
     while index and index <= end:
         logs = store.get_logs(index, end, _READ_BYTES)
         yield from logs
         index += len(logs)
-
-
-def check(options: Namespace) -> int:
-    """Verify a data directory or a backup file. Exit with 5 if it is corrupt."""
-    if os.path.isfile(options.directory):
-        return check_file(options)
-    try:
-        opened = open_stopped(options.directory)
-    except ExitError as exit_error:
-        if exit_error.code != CORRUPT:
-            raise
-        return _report_corruption(options, [str(exit_error)])
-    with closing(opened) as store:
-        findings = [*_caught(store.findings), *_snapshot_findings(store)]
-        try:
-            state = read_state(store)
-            findings += [
-                finding
-                for finding in _startup_errors(state)
-                if not any(known in finding for known in findings)
-            ]
-            state_index = None if findings else check_disk_state(state, verify=True)
-        except StorageError as error:
-            findings.append(str(error))
-        if findings:
-            return _report_corruption(options, findings)
-        if options.json:
-            print_json(_as_json(state, state_index))
-        else:
-            _report_intact(state, state_index)
-    return SUCCESS
-
-
-def _snapshot_findings(store: StoppedStore) -> Iterator[str]:
-    if os.path.isdir(os.path.join(str(store.directory), FOLDER)):
-        snapshots = FileSnapshotStore(str(store.directory), _RETAIN_ALL, read_only=True)
-        yield from _caught(lambda: map(str, snapshots.findings()))
-
-
-def _caught(findings: Callable[[], Iterator[str]]) -> Iterator[str]:
-    """Yield the findings, followed by the storage error that aborts the scan, if there is one."""
-    try:
-        yield from findings()
-    except StorageError as error:
-        yield str(error)
-
-
-def _startup_errors(state: StoppedServer) -> Iterator[str]:
-    """Yield the error that the files would cause at startup, if there is one."""
-    try:
-        with _without_logging():
-            open_log(state.store.server_id or "", state.store, state.store, state.snapshots)
-    except RaftError as error:
-        yield str(error)
-
-
-def _report_corruption(options: Namespace, findings: list[str]) -> int:
-    texts = [printable(finding.replace(REJOIN, "").rstrip(". ")) for finding in findings]
-    if options.json:
-        print_json({"damage": texts, "advice": REJOIN})
-    else:
-        for text in texts:
-            print_out(f"corrupt: {text}")
-        print_out(f"To fix this: {REJOIN}.")
-    return CORRUPT
-
-
-def _report_intact(state: StoppedServer, state_index: int | None) -> None:
-    store, hard_state = state.store, state.hard_state
-    vote = "" if hard_state.voted_for is None else f", voted for {printable(hard_state.voted_for)}"
-    print_out(
-        f"{printable(store.server_id or 'a server without an id')} is intact. It is in term "
-        f"{hard_state.term}{vote}."
-    )
-    if store.last_index():
-        print_out(f"log: entries {store.first_index()} to {store.last_index()}")
-    for meta in state.snapshots.list():
-        print_out(f"snapshot: the state after entry {meta.index} of term {meta.term}, {meta.size} bytes")
-    if state.checkpoint is not None:
-        print_out(f"checkpoint: entry {state.checkpoint.index} of term {state.checkpoint.term}")
-    if hard_state.is_on_disk:
-        print_out(f"state on disk: {_describe_state(state_index, state.checkpoint)}")
-    print_out(f"members: {printable(format_members(state.configuration))}")
-    print_out(
-        f"Its last entry is {state.end.index} of term {state.end.term}, and its stored commit index is "
-        f"{store.get_commit_index()}."
-    )
-
-
-def _describe_state(index: int | None, checkpoint: SnapshotMeta | None) -> str:
-    if index is None:
-        return "not checked, because only the application can read it"
-    position = f"the state after entry {index}" if index else "missing or empty"
-    is_behind = checkpoint is not None and index < checkpoint.index
-    return position + ("; it is behind the checkpoint, and will be rebuilt at startup" if is_behind else "")
-
-
-def _as_json(state: StoppedServer, state_index: int | None) -> dict[str, object]:
-    checkpoint = None if state.checkpoint is None else state.checkpoint.index
-    on_disk = {"checkpoint": checkpoint, "state_index": state_index} if state.hard_state.is_on_disk else {}
-    return {
-        "id": state.store.server_id,
-        "term": state.hard_state.term,
-        "voted_for": state.hard_state.voted_for,
-        "first_index": state.store.first_index(),
-        "last_index": state.end.index,
-        "last_term": state.end.term,
-        "committed": state.store.get_commit_index(),
-        "snapshots": [meta.index for meta in state.snapshots.list()],
-        "members": {server.id: server.address for server in state.configuration.servers},
-        **on_disk,
-        "damage": [],
-    }
