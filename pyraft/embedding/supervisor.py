@@ -257,12 +257,12 @@ class Supervisor:
             return report
         is_replacement = self._member is not None
         previous = self._pause_member()
-        error = self._open_directory(member, check=is_replacement)
-        if previous is not None and error is None:
+        problem = self._open_directory(member, check=is_replacement)
+        if previous is not None and problem is None:
             previous.kill()
-        elif previous is not None and error is not None and self._open_directory(previous) is None:
-            error["text"] += ". The member keeps running with its previous code and settings"
-        return error
+        elif previous is not None and problem is not None and self._open_directory(previous) is None:
+            problem["text"] += ". The member keeps running with its previous code and settings"
+        return problem
 
     def _pause_member(self) -> MemberProcess | None:
         """Free the directory, and return the member if it can serve again. Its files may no longer exist."""

@@ -146,6 +146,8 @@ CONFINED = {
         "cli.main",
         "embedding.api",
         "embedding.member",
+        "embedding.protocol",
+        "embedding.supervisor",  # Locates the application without importing it.
         "cli.serve",  # Imports the state machine that --fsm names.
         "client",
         "runtime.compiled",

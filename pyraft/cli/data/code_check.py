@@ -132,11 +132,17 @@ def _replay(state: StoppedServer, runner: FsmRunner, report: CodeReport) -> None
             report.difference = f"stops at entry {entry.index} ({describe_entry(entry)}): {_cause(error)}"
             break
     compared = min(runner.replay.end, runner.applied_index)
+    runner.replay.skip_to(
+        last
+    )  # If the replay has stopped, this publishes the differences before that entry.
+    changed = runner.replay.changed
+    if changed is not None and changed[0] < first:
+        report.checked.append(f"an earlier replay changed entry {changed[0]}, which is no longer replayed")
     # An earlier run's report remains until a replay is complete, so it says nothing about one that stopped.
-    if (changed := runner.replay.changed) is not None and (report.difference is None or changed != reported):
-        names = [f" ({describe_entry(entry)})" for entry in read_entries(state.store, changed[0], changed[0])]
+    elif changed is not None and (report.difference is None or changed != reported):
+        name = describe_entry(state.store.get_log(changed[0]))
         report.difference = (
-            f"replays differently: entry {changed[0]}{''.join(names)} had another outcome in the original run"
+            f"replays differently: entry {changed[0]} ({name}) had another outcome in the original run"
         )
     if report.difference is not None:
         return

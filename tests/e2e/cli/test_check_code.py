@@ -8,10 +8,10 @@ import pytest
 
 from pyraft import Raft, Replicated, command
 from pyraft.server import Server
+from pyraft.store import SqliteFSM
 from pyraft.store.calls import encode_call
 from tests.support.clusters import WAIT_TIMEOUT, config
 from tests.support.offline_commands import directory_state, pyraft
-from tests.support.orders import Orders
 from tests.support.ports import free_addresses
 
 
@@ -31,6 +31,13 @@ class Limited(Shop):
     def place(self, units):
         self.total += min(units, 50)
         return self.total
+
+
+class StopsLater(Shop):
+    @command
+    def place(self, units):
+        if units == 7:
+            raise MemoryError
 
 
 class Removed(Replicated):
@@ -56,6 +63,24 @@ class Migrates(Shop, version=2, previous=Shop):
 class FailsToMigrate(Shop, version=2, previous=Shop):
     def migrate(self, old):
         raise ValueError(f"total is {old.total}")
+
+
+class Table(SqliteFSM):
+    schema = "CREATE TABLE orders (units INTEGER)"
+
+    @command
+    def place(self, units: int) -> None:
+        self.db.execute("INSERT INTO orders VALUES (?)", (units,))
+
+
+class WiderTable(Table, version=2, previous=Table):
+    def migrate(self, old):
+        self.db.execute("ALTER TABLE orders ADD COLUMN note TEXT")
+
+
+class UniqueTable(Table, version=2, previous=Table):
+    def migrate(self, old):
+        self.db.execute("CREATE UNIQUE INDEX once ON orders (units)")
 
 
 def options():
@@ -106,6 +131,7 @@ def check(capsys, monkeypatch):
         ("Shop", 0, ["restored the snapshot", "same outcomes"]),
         ("Migrates", 0, ["from class version 1 to 2"]),
         ("Limited", 5, ["replays differently", "place(80)"]),
+        ("StopsLater", 5, ["replays differently", "place(5)"]),
         ("Removed", 5, ["stops at entry", "place(5)"]),
         ("Unreadable", 5, ["cannot restore the snapshot: KeyError"]),
         ("ReadsOnlyOld", 5, ["rejects the newest snapshot"]),
@@ -136,12 +162,13 @@ def test_bad_class_or_a_file_is_a_usage_error(folder, check, capsys):
 
 
 def test_state_on_disk_is_opened_in_a_copy(tmp_path, check):
-    with Server(tmp_path, fsm=Orders(), clients="127.0.0.1:0", **options()) as server:
-        server.raft.wait_for_leader(timeout=WAIT_TIMEOUT)
-        server.raft.apply(b"item").result(WAIT_TIMEOUT)
+    with Server(tmp_path, fsm=Table(), clients="127.0.0.1:0", **options()) as server:
+        for _ in range(2):
+            server.client().call(Table.place, 5).result()
     (tmp_path / "state").chmod(0o500)
 
-    result = check(tmp_path, "Orders")
+    result = check(tmp_path, "WiderTable")
 
-    assert ("opened a copy" in result.out, "snapshot:" in result.out) == (True, False)
+    assert ("migrated a copy" in result.out, "snapshot:" in result.out) == (True, False)
+    assert "UNIQUE constraint" in check(tmp_path, "UniqueTable", code=5).out
     assert "keeps its state on disk" in check(tmp_path, "Shop", code=5).out

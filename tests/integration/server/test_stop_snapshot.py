@@ -33,6 +33,7 @@ class Written(FSMSnapshot):
 
     def persist(self, sink):
         self.action()
+        sink.write(b"0")
 
 
 def serve(home, fsm, id="n1", members=None, **settings):
