@@ -116,7 +116,7 @@ def _check_code(directory: str, name: str | None, arguments: dict[str, Any]) -> 
     trial = _create_fsm(name)
     if trial is not arguments["fsm"]:  # A factory may always return the same object.
         with closing(StoppedStore(directory)) as store:
-            difference = check_code(read_state(store), trial, migrate=False).difference
+            difference = check_code(read_state(store), trial, strict=False).difference
         if difference is not None:
             raise ConfigError(f"fsm={name!r} does not fit the member's data: {difference}")
 

@@ -60,7 +60,7 @@ def check(options: Namespace) -> int:
         if findings:
             return _report_corruption(options, findings)
         with redirect_stdout(sys.stderr):
-            code = CodeReport() if fsm is None else check_code(state, fsm, migrate=True)
+            code = CodeReport() if fsm is None else check_code(state, fsm, strict=True)
         if options.json:
             print_json(_as_json(state, state_index) | ({} if fsm is None else asdict(code)))
         else:

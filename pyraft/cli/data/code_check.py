@@ -13,7 +13,8 @@ from ...core.apply.disk_fsm import DiskFsm
 from ...core.apply.fsm_runner import FsmRunner
 from ...core.apply.replay import RecordFile, ReplayCheck
 from ...core.snapshot.disk_startup import check_not_on_disk, open_disk_state
-from ...core.snapshot.startup import restore_newest
+from ...core.snapshot.startup import restore_newest, snapshot_position
+from ...core.state.node_log import NodeLog
 from ...errors import ConfigError, FSMFailedError, RaftError
 from ...fsm import FSM, disk_state
 from ...recovery import STATE_FOLDER, open_log
@@ -39,11 +40,12 @@ class CodeReport:
     difference: str | None = None
 
 
-def check_code(state: StoppedServer, fsm: FSM, *, migrate: bool) -> CodeReport:
+def check_code(state: StoppedServer, fsm: FSM, *, strict: bool) -> CodeReport:
     """Load a stopped server's data into a new ``fsm`` as a start would, without changing the directory.
 
     Args:
-        migrate: Whether to also try the pending migrations.
+        strict: Whether to also fail for what a server survives: a pending migration that raises, and a rejected
+            snapshot that an older one and the log can replace, as in a rollback.
 
     Raises:
         ExitError: A state on disk cannot be copied.
@@ -53,7 +55,7 @@ def check_code(state: StoppedServer, fsm: FSM, *, migrate: bool) -> CodeReport:
         fsm = Sessions(fsm, store=True)  # The store has no effect unless the data enables it.
     with ExitStack() as opened:
         try:
-            runner = _load_state(state, fsm, opened)
+            runner = _load_state(state, fsm, opened, strict)
         except RaftError as error:
             action = "restore the snapshot" if disk_state(fsm) is None else "open the state on disk"
             return CodeReport(difference=f"cannot {action}: {_cause(error)}")
@@ -62,7 +64,7 @@ def check_code(state: StoppedServer, fsm: FSM, *, migrate: bool) -> CodeReport:
             report.checked.append(f"{action} at entry {runner.applied_index}")
         _replay(state, runner, report)
         current, latest = dispatch.class_versions(fsm)
-        if migrate and report.difference is None and current < latest:
+        if strict and report.difference is None and current < latest:
             try:
                 dispatch.try_migration(fsm, latest)
                 report.checked.append(f"migrated a copy from class version {current} to {latest}")
@@ -84,7 +86,7 @@ def _has_sessions(state: StoppedServer) -> bool:
     return any(entry.extensions.startswith(MARK) for entry in read_entries(state.store, 1, None))
 
 
-def _load_state(state: StoppedServer, fsm: FSM, opened: ExitStack) -> FsmRunner:
+def _load_state(state: StoppedServer, fsm: FSM, opened: ExitStack, strict: bool) -> FsmRunner:
     """Restore the snapshot, or open a copy of the state on disk, and return a runner at that position."""
     runtime, store, id, disk = ThreadRuntime(), state.store, state.store.server_id or "", None
     entries = open_log(id, store, store, state.snapshots)
@@ -98,7 +100,11 @@ def _load_state(state: StoppedServer, fsm: FSM, opened: ExitStack) -> FsmRunner:
         check_not_on_disk(state.hard_state, fsm)
         start = restore_newest(state.snapshots, fsm, id, store)
         if start is not None and start.index < entries.snapshot.index:  # The cause has been logged.
-            raise ConfigError(f"FSM.restore rejects the newest snapshot, at entry {entries.snapshot.index}")
+            if strict:
+                raise ConfigError(
+                    f"FSM.restore rejects the newest snapshot, at entry {entries.snapshot.index}"
+                )
+            entries = NodeLog(store, snapshot_position(start), start.lineage)
     runner = FsmRunner(runtime, id, fsm, entries, lambda: None, lambda *_: None, start, disk)
     record = RecordFile(str(store.directory))
     runner.replay = ReplayCheck(

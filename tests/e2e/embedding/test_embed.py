@@ -401,3 +401,33 @@ def test_another_release_has_no_effect_until_the_live_one_has_gone(machine, tmp_
 
     live.close()
     eventually(lambda: other.call(counter.version).result() == "2", "the remaining release takes over")
+
+
+ORDERS = """
+from dataclasses import dataclass
+from pyraft import Replicated, command
+
+@dataclass(frozen=True)
+class Order:
+    units: int
+    {field}
+
+class Shop(Replicated):
+    orders: list[Order]
+
+    def __init__(self):
+        self.orders = []
+
+    @command
+    def place(self, units: int) -> int:
+        self.orders.append(Order(units, {value}))
+        return len(self.orders)
+"""
+
+
+def test_rollback_starts_from_the_snapshot_before_a_field_was_added(machine, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    for count, (field, value) in enumerate([("", ""), ("note: str = ''", "'set'"), ("", "")], 1):
+        (tmp_path / "wider_state.py").write_text(ORDERS.format(field=field, value=value))
+        shop = importlib.import_module("wider_state").Shop
+        assert machine.embed(fsm=shop).call(shop.place, 5).result() == count
