@@ -70,6 +70,7 @@ def run(server, data=None, snapshot=False):
         server.raft.read_index(WAIT_TIMEOUT).result(WAIT_TIMEOUT)
         if snapshot:
             server.raft.snapshot().result(WAIT_TIMEOUT)
+        server.raft.shutdown().result(WAIT_TIMEOUT)  # Otherwise, the stop would take a snapshot too.
     return server.fsm.fsm
 
 
