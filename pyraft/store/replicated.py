@@ -23,6 +23,7 @@ from ..runtime.introspection import annotated_names, assigned_attributes
 from .calls import (
     MARK,
     MIGRATION_PENDING,
+    typed_version,
 )
 from .codec import (
     DIRECT_CALL,
@@ -69,10 +70,12 @@ class _Bookkeeping(Bookkeeping):
     Attributes:
         state: The tracker of the object's attributes, or None until a server uses the object.
         has_domain_attribute: Whether ``__init__`` has assigned a domain value.
+        owner: The object of a newer class version for which this one's ``apply`` runs, or None.
     """
 
     state: Attributes | None = None
     has_domain_attribute = False
+    owner: Replicated | None = None
 
     def attach(self, owner: Replicated) -> None:
         if self.state is None:
@@ -172,7 +175,8 @@ class Replicated(FSM):
 
         An exception that the command raises is reported to the client that sent it.
         """
-        return apply_call(self, log)
+        owner = self._replicated.owner
+        return apply_call(self if owner is None else owner, log)
 
     def snapshot(self) -> bytes:
         """Return all attributes, serialized."""
@@ -354,7 +358,7 @@ def _copy(original: Replicated) -> Replicated:
 # Reads and hooks before the migration
 
 _OWN_NAMES = frozenset(dir(Replicated)) - {"digest", "__dict__"}
-_OVERRIDABLE = frozenset({"apply", "snapshot", "restore", "is_fatal"})
+_OVERRIDABLE = frozenset({"snapshot", "restore", "is_fatal"})
 _OPTIONAL_HOOKS = frozenset({"session_ended", "set_limit"})
 
 
@@ -378,6 +382,10 @@ def _forward_reads(cls: type[Replicated]) -> None:
                     return lookup(self, name)
         elif name == "store_configuration":
             return partial(_store_configuration, self, lookup(self, name))
+        elif name == "apply" and name not in lookup(
+            self, "__dict__"
+        ):  # The simulator stores a wrapper there.
+            return partial(_apply, self, lookup(self, name))
         elif name in _OVERRIDABLE and getattr(type(self), name) is not getattr(Replicated, name):
             return partial(_run_override, lookup(self, name))
         return lookup(self, name)
@@ -392,6 +400,21 @@ def _run_override(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         return method(*args, **kwargs)
     finally:
         _in_override.reset(token)
+
+
+def _apply(owner: Replicated, own: Callable[[Log], Any], log: Log) -> Any:
+    """Run the ``apply`` that the members with the older class run, unless ``log`` migrates the state."""
+    bookkeeping = owner._replicated
+    if bookkeeping.state is None:
+        with suppress(ConfigError):  # apply() reports it, in the wording that sessions store.
+            bookkeeping.attach(owner)
+    older = bookkeeping.older
+    if older is None:
+        return own(log)
+    if type(older).apply is Replicated.apply or typed_version(log.data) > older.__pyraft_schema__.version:
+        return _run_override(own, log)
+    older._replicated.owner = owner
+    return older.apply(log)
 
 
 def _store_configuration(

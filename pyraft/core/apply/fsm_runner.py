@@ -624,7 +624,10 @@ class FsmRunner:
             if self._encode_result is not None and not failed:
                 self.outcomes.add(logs[start].index, self._encode_result(logs[start], returned[0]))
         else:
+            needs_commit_before = self.capabilities.needs_commit_before
             while end < len(logs) and logs[end].type is COMMAND:
+                if needs_commit_before is not None and needs_commit_before(logs[end]):
+                    break
                 end += 1
             returned = self._call_apply_batch(self._batching, logs[start:end], futures[start:end])
             is_recorded = self._record_batch(logs[start:end], returned)

@@ -1,13 +1,14 @@
 """Make the exception of a command an instance of both its own class and ``CommandFailedError``.
 
 The caller receives an instance of a generated subclass of the two. The class is never imported: it is an
-exception of ``builtins`` or ``decimal``, or one that the ``Replicated`` class knows. Its constructor does not run.
+exception of ``builtins``, ``decimal`` or ``sqlite3``, or one that the class knows. Its constructor does not run.
 """
 
 from __future__ import annotations
 
 import builtins
 import decimal
+import sys
 from contextlib import suppress
 from typing import Any
 
@@ -82,6 +83,8 @@ def for_remote_caller(error: BaseException, types: TypeTable) -> BaseException:
         kind = _find(name, types)
         if kind is None and "DecimalException" in names:
             kind = _DECIMAL_ERRORS.get(name)
+        if kind is None and "sqlite_errorcode" in attributes and name.endswith("Error"):
+            kind = getattr(sys.modules.get("sqlite3"), name, None)  # Python may be built without it.
         if kind is not None and _can_combine(kind):
             with suppress(Exception):  # The class cannot be subclassed, so try its base.
                 added = {key: item for key, item in constant_defaults(kind).items() if key not in packed}

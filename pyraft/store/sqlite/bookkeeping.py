@@ -51,7 +51,7 @@ class SqliteBookkeeping(Bookkeeping):
         is_served: Whether a server uses the object, which then rejects direct calls of commands.
     """
 
-    def __init__(self, root: type, writer: Callable[[], Writer]) -> None:
+    def __init__(self, root: type[Any], writer: Callable[[], Writer]) -> None:
         super().__init__()
         self.is_served = False
         self._root = root
@@ -61,13 +61,21 @@ class SqliteBookkeeping(Bookkeeping):
 
     def attach(self, owner: Any) -> None:
         schema = owner.__pyraft_schema__
-        if schema.previous is not None and self.previous is None:
+        if schema.previous is None:
+            _check_first_schema(type(owner))
+        elif self.previous is None:
             previous = create_previous(schema, self._root)
             if owner.schema.split() not in ([], all_versions(previous)[-1].schema.split()):
                 raise ConfigError(
                     f"{type(owner).__name__}.schema would never run, because the oldest class version creates the "
                     "database. Remove it, and change the tables in migrate()"
                 )
+            if type(owner).configure is self._root.configure is not type(previous).configure:
+                raise ConfigError(
+                    f"{type(owner).__name__} must define configure(), because its previous version uses the same "
+                    f"connections. Add 'configure = {type(previous).__name__}.configure'"
+                )
+            previous._replicated.is_served = True  # Only the log may run its commands.
             self.previous, self.older = previous, holder_of(previous)
 
     def create(self, owner: Any) -> None:
@@ -97,6 +105,14 @@ class SqliteBookkeeping(Bookkeeping):
             return apply_call(owner, log)
         finally:
             self._store(holder_of(owner))
+
+    def execute(self, holder: Any, log: Log, cluster_version: int) -> Any:
+        """Pass ``log`` to ``execute``, with a context for the commands that it may call."""
+        self._cluster_version = cluster_version
+        try:
+            return self.in_context(log, partial(self.atomically, partial(holder.execute, log)))
+        finally:
+            self._store(holder)
 
     def atomically(self, command: Callable[[], Any]) -> Any:
         return self._writer().run_command(command, self._cluster_version)
@@ -149,6 +165,18 @@ class SqliteBookkeeping(Bookkeeping):
         if not is_trial:
             self.load(owner, writer)
             context._clock = self.clock
+
+
+def _check_first_schema(cls: Any) -> None:
+    """Reject an oldest class that would create an earlier version's tables and record them as migrated."""
+    source = next(base for base in cls.__mro__ if "schema" in vars(base))
+    own = cls.__pyraft_schema__
+    inherited = getattr(source, "__pyraft_schema__", own).version
+    if cls.schema and inherited < own.version:
+        raise ConfigError(
+            f"{cls.__name__} has previous=None but inherits the schema of version {inherited}, so a new database "
+            f"would lack the migrations. Set its schema to the tables of version {own.version}"
+        )
 
 
 def all_versions(owner: Any) -> list[Any]:

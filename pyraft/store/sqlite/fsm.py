@@ -178,7 +178,10 @@ class SqliteFSM(OnDiskFSM):
         version = self._pyraft_cluster_version
         if version >= SQLITE_CALLS and is_typed(log.data):
             return self._replicated.apply(self, log, version)
-        return self.__opened().latest.writer.run_command(partial(holder_of(self).execute, log), version)
+        holder = holder_of(self)
+        if holder.__pyraft_schema__.is_declared:
+            return self._replicated.execute(holder, log, version)
+        return self.__opened().latest.writer.run_command(partial(holder.execute, log), version)
 
     def commit(self, metadata: Mapping[bytes, bytes | None]) -> None:
         """Commit the applied commands, or a restored database, together with ``metadata``."""

@@ -4,6 +4,7 @@ import decimal
 import io
 import sqlite3
 import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 from datetime import datetime
@@ -13,6 +14,7 @@ import pytest
 
 from pyraft import (
     FSM,
+    BatchingFSM,
     CommandFailedError,
     ConfigError,
     FSMFailedError,
@@ -283,3 +285,105 @@ def test_each_command_starts_with_the_default_decimal_context():
     served, entry = Ledger(), Log(data=encode_call(Ledger.lower))
     with decimal.localcontext(prec=5):
         assert [served.apply(entry), served.apply(entry), Ledger().lower()] == [27] * 3
+
+
+def test_hook_of_an_older_version_cannot_call_a_command_either(tmp_path):
+    class Old(Shop):
+        def session_ended(self, session, log):
+            self.place(1)
+
+    class New(Old, version=2, previous=Old):
+        def migrate(self, old):
+            pass
+
+    for kind in Old, New:
+        sessions = Sessions(fsm := kind())
+        fsm.open(str(tmp_path / kind.__name__))
+        with closing(fsm):
+            sessions.apply(Log(1, extensions=extensions.open_session(10)))
+            assert b"ConfigError" in sessions.apply(Log(2, extensions=extensions.end_session(1)))
+            assert fsm.units() == []
+
+
+def test_execute_can_pass_the_data_of_an_old_client_to_a_command(tmp_path):
+    class Delegating(Shop):
+        def execute(self, log):
+            return self.place(len(log.data))
+
+    for seconds in 2, 1:
+        with opened(Delegating, tmp_path) as fsm:
+            assert fsm.apply(Log(3, 1, data=b"x", appended_at=seconds * 10**9)).at.timestamp() == 2
+            fsm.commit({})
+
+
+def test_oldest_class_cannot_inherit_the_schema_of_an_earlier_version(tmp_path):
+    class Inheriting(Shop, version=2, previous=None):
+        pass
+
+    class Stating(Inheriting):
+        schema = Shop.schema
+
+    with pytest.raises(ConfigError, match="inherits the schema of version 1"):
+        Inheriting().open(str(tmp_path))
+    with opened(type("Derived", (Stating,), {}), tmp_path) as fsm:
+        assert class_versions(fsm) == (2, 2)
+
+
+def test_new_version_cannot_omit_the_configure_that_old_commands_need(tmp_path):
+    class Old(Shop):
+        def configure(self, connection):
+            connection.row_factory = sqlite3.Row
+
+    class New(SqliteFSM, version=2, previous=Old):
+        def migrate(self, old):
+            pass
+
+    with pytest.raises(ConfigError, match="must define configure"):
+        New().open(str(tmp_path))
+    New.configure = Old.configure
+    with opened(New, tmp_path) as fsm:
+        assert fsm.apply(Log(3, 1, data=encode_migration(New))) == 2
+
+
+def test_migration_in_the_middle_of_a_batch_of_a_batching_class():
+    class Batching(Cents, BatchingFSM):
+        def apply_batch(self, logs):
+            return [self.apply(log) for log in logs]
+
+    calls = [encode_call(kind.place, 1) for kind in (Shop, Cents) for _ in range(20)]
+    with local_cluster(Batching) as servers:
+        for future in [servers[1].apply(call, forward=True) for call in calls]:
+            future.result(WAIT_TIMEOUT)
+        assert servers[1].read(lambda fsm: (fsm.price(), len(fsm.units()))).result() == (500, 40)
+
+
+def test_client_catches_a_violated_constraint_by_its_class(serve, caplog):
+    with serve(Shop) as server, pytest.raises(sqlite3.IntegrityError):
+        server.client().call(Shop.place, 1, "coffee").result()
+    assert "does not declare" not in caplog.text
+
+
+def test_query_keeps_its_version_and_tables_while_a_migration_commits(tmp_path):
+    class Old(Shop):
+        @query
+        def price_after(self, action) -> int:
+            action()
+            return self.price()
+
+    class New(Old, version=2, previous=Old):
+        migrate = Cents.migrate
+
+    with opened(New, tmp_path) as fsm, ThreadPoolExecutor(1) as pool:
+        entry = Log(3, 1, data=encode_migration(New))
+        assert fsm.price_after(lambda: pool.submit(fsm.apply, entry).result()) == 5
+        assert class_versions(fsm) == (2, 2)
+
+
+def test_imported_database_has_the_first_version(tmp_path):
+    with closing(sqlite3.connect(":memory:")) as plain, opened(Raised, tmp_path) as fsm:
+        plain.executescript(Raw.schema)
+        fsm.place(1)
+        fsm.restore(io.BytesIO(plain.serialize()))
+        fsm.commit({})
+        assert (class_versions(fsm), fsm.price()) == ((1, 3), 5)
+        assert (fsm.apply(Log(3, 1, data=encode_migration(Raised))), fsm.price()) == (3, 501)

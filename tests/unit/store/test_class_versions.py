@@ -7,7 +7,7 @@ from typing import ClassVar
 
 import pytest
 
-from pyraft import CommandFailedError, ConfigError, Configuration, Log, Replicated, command
+from pyraft import CommandFailedError, ConfigError, Configuration, Log, Replicated, command, command_context
 from pyraft.fsm import capture_digest
 from pyraft.store import Sessions, check_command, encode_call, encode_migration, extensions
 from pyraft.testing import check_fsm
@@ -365,3 +365,30 @@ def test_layout_leaves_out_a_type_that_only_a_class_variable_names():
         items: list[Item]
 
     assert Catalog.__pyraft_schema__.layout() == ["Item(name)"]
+
+
+@pytest.mark.parametrize("inherits", [True, False])
+def test_apply_override_of_the_older_version_runs_until_the_migration(inherits):
+    class First(Replicated):
+        def __init__(self):
+            self.applied = 0
+
+        def apply(self, log):
+            result = super().apply(log)
+            self.applied += 1
+            return result
+
+        @command
+        def stamp(self) -> int:
+            return command_context().now.year
+
+    class Second(First if inherits else Replicated, version=2, previous=First):
+        def migrate(self, old):
+            self.applied = old.applied
+
+    old, new = First(), Second()
+    for fsm in old, new:
+        fsm.apply(Log(1, data=encode_call(First.stamp), appended_at=10**9))
+    assert new.snapshot() == old.snapshot()
+    new.apply(Log(2, data=encode_migration(Second)))
+    assert new.applied == 1 + inherits
