@@ -48,6 +48,8 @@ from .faults.profiles import (
     draw_standalone_faults,
 )
 from .harness.trace import Recorder
+from .releases.cluster import ReleaseCluster
+from .releases.faults import RELEASE_FAULTS, OlderBackups, draw_release_faults
 from .service.actors import ROLES, JobUser
 from .service.beside import BESIDE
 from .service.cluster import ServiceCluster
@@ -70,14 +72,16 @@ _BESIDE_PROBABILITY = 0.2  # of the seeds of the service workload
 _TIGHT_LIMITS_PROBABILITY = 0.25  # of the seeds of the service workload
 _MAX_COMMAND_BYTES = 1000  # bytes; longer than any KvFsm command
 
-WORKLOADS = ("core", "service", "on-disk")
-"""The workloads: commands submitted directly to ``Raft``, real clients that use the key-value service, and
-direct commands to a state machine on disk."""
+WORKLOADS = ("core", "service", "on-disk", "releases")
+"""The workloads: commands submitted directly to ``Raft``, real clients that use the key-value service, direct
+commands to a state machine on disk, and real clients of an application whose releases are being deployed."""
+
+_OWN_FSM = {"service": "Sessions(Store())", "releases": "its own application"}
 
 OF_SHORT_COMMANDS = ("max_command_bytes", "max_proposal_bytes", "max_uncommitted_bytes")
 """The size limits whose drawn values assume the short commands of a ``KvFsm``."""
 
-KIND_OF = {kind.name: kind for kind in (*KINDS, *EXPERIMENTS, *STANDALONE, *SERVICE_FAULTS)}
+KIND_OF = {kind.name: kind for kind in (*KINDS, *EXPERIMENTS, *STANDALONE, *SERVICE_FAULTS, OlderBackups)}
 """The fault classes, keyed by the names used in scenarios."""
 
 
@@ -155,7 +159,8 @@ class Scenario:
         note: A free-form description.
         workload: "core" submits commands directly to ``Raft``. "service" runs real clients against the
             gateway and ``Sessions(Store())``; a client's position then determines what it does. "on-disk"
-            is like "core", with ``Sessions(OnDiskKvFsm())`` as the default state machine.
+            is like "core", with ``Sessions(OnDiskKvFsm())`` as the default state machine. "releases"
+            deploys three releases of a ``Replicated`` class or, for an odd seed, of a ``SqliteFSM``.
         beside: For the service workload, "memory" or "disk" runs the store beside a ``KvFsm`` that is kept there.
 
     Raises:
@@ -200,16 +205,18 @@ class Scenario:
         if self.workload not in WORKLOADS:
             raise ConfigError(f"unknown workload {self.workload!r}; the workloads are {', '.join(WORKLOADS)}")
         is_service = self.workload == "service"
-        if is_service and self.fsm:
+        if self.fsm:
+            _check_accepts_fsm(self.workload)
+        if self.workload == "releases" and self.preempt_lines:
             raise ConfigError(
-                "the service workload runs Sessions(Store()), so it cannot be combined with fsm"
+                "the state machines of the releases workload hold real locks; omit preempt_lines"
             )
         if self.beside != "" and not (is_service and self.beside in tuple(BESIDE)):
             raise ConfigError(
                 f"beside must be {' or '.join(BESIDE)} and requires the service workload, got {self.beside!r}"
             )
         for spec in self.faults:
-            if KIND_OF[spec.kind] in (CORE_FAULTS if is_service else SERVICE_FAULTS):
+            if not supports_fault(self.workload, spec.kind):
                 raise ConfigError(f"the {self.workload} workload does not support the fault {spec.kind!r}")
 
     def make_config(self) -> Config:
@@ -282,6 +289,20 @@ class Scenario:
     def save(self, path: str | Path) -> None:
         """Write the scenario to a file that ``load_scenario`` can read."""
         Path(path).write_text(self.to_json() + "\n", encoding="utf-8")
+
+
+def supports_fault(workload: str, name: str) -> bool:
+    """Return whether a workload can run with the named fault. This function is internal."""
+    if workload == "releases":
+        return KIND_OF[name] in RELEASE_FAULTS
+    return KIND_OF[name] not in (OlderBackups, *(CORE_FAULTS if workload == "service" else SERVICE_FAULTS))
+
+
+def _check_accepts_fsm(workload: str) -> None:
+    if workload in _OWN_FSM:
+        raise ConfigError(
+            f"the {workload} workload runs {_OWN_FSM[workload]}, so it cannot be combined with fsm"
+        )
 
 
 def load_scenario(path: str | Path) -> Scenario:
@@ -367,8 +388,8 @@ def draw_scenario(
         servers: The number of servers. By default, the seed chooses 3 or 5.
         seconds: The virtual seconds to run with faults.
         episodes: The probability that the scenario runs episodes (short, scripted failure sequences) instead
-            of other faults. The service workload has no episodes.
-        workload: "core", "service" or "on-disk", as in ``Scenario``.
+            of other faults. The service and releases workloads have no episodes.
+        workload: "core", "service", "on-disk" or "releases", as in ``Scenario``.
 
     Raises:
         ConfigError: If an argument is invalid.
@@ -376,7 +397,7 @@ def draw_scenario(
     if not _is_integer(seed):
         raise ConfigError(f"seed must be an integer, got {seed!r}")
     rng = Random(f"scenario/{seed}")
-    drawn_servers = rng.choice([3, 5])
+    drawn_servers = rng.choice([3, 3, 3, 5] if workload == "releases" else [3, 5])
     timeout = rng.choice([0.1, 0.3, 1.0])
     config = {
         "heartbeat_timeout": timeout,
@@ -426,6 +447,8 @@ def draw_scenario(
     )
     if workload == "service":
         return _with_service(scenario, faults)
+    if workload == "releases":
+        return _with_releases(scenario)
     scenario = _with_forwarding(_with_episodes(replace(scenario, workload=workload), episodes))
     return _with_checkpoints(scenario) if workload == "on-disk" else scenario
 
@@ -477,6 +500,21 @@ def _with_service(scenario: Scenario, faults: list[Fault]) -> Scenario:
         faults=tuple(FaultSpec(fault.name, fault.every, fault.lasting) for fault in faults),
     )
     return _with_state_machine(_with_tight_limits(scenario))
+
+
+def _with_releases(scenario: Scenario) -> Scenario:
+    """Return ``scenario`` with the clients and the faults of the releases workload."""
+    rng = Random(f"scenario/{scenario.seed}/releases")
+    # Elections must be short compared with the time between two restarts, and frequent heartbeats are costly.
+    timeouts = dict.fromkeys(["heartbeat_timeout", "election_timeout", "leader_lease_timeout"], 0.5)
+    return replace(
+        scenario,
+        workload="releases",
+        clients=(ClientSpec(rate=2.0, haste=0.2),) * 3,
+        config={**scenario.config, **timeouts},
+        faults=tuple(FaultSpec(fault.name, fault.every, fault.lasting) for fault in draw_release_faults(rng)),
+        preempt_lines=0.0,
+    )
 
 
 def _with_state_machine(scenario: Scenario) -> Scenario:
@@ -540,7 +578,7 @@ class RunResult:
         events: The most recent events, as (virtual time, thread, event, ...) tuples.
         strikes: A (fault number, injection number) pair for every fault injection.
         begun: For each client, the number of the last operation that it started.
-        history: The clients' operations and their results. Empty for the service workload.
+        history: The clients' operations and their results. Empty for the service and releases workloads.
     """
 
     scenario: Scenario
@@ -607,10 +645,10 @@ def run_scenario(
         recorder: A recorder that traces the run.
 
     Raises:
-        ConfigError: If the state machine cannot be created, or is given for the service workload.
+        ConfigError: If the state machine cannot be created, or the workload has its own.
     """
-    if fsm is not None and scenario.workload == "service":
-        raise ConfigError("the service workload runs Sessions(Store()), so it cannot be combined with fsm")
+    if fsm is not None:
+        _check_accepts_fsm(scenario.workload)
     if fsm is None and not scenario.fsm and scenario.workload == "on-disk":
         fsm = on_disk_with_sessions
     result = _run(scenario, load_fsm(scenario.fsm) if fsm is None else fsm, recorder)
@@ -622,6 +660,8 @@ def _run(scenario: Scenario, fsm: Callable[[], FSM], recorder: Recorder | None) 
     new_cluster: Callable[..., SimCluster] = partial(SimCluster, fsm=fsm)
     if scenario.workload == "service":
         new_cluster = partial(ServiceCluster, beside=scenario.beside)
+    elif scenario.workload == "releases":
+        new_cluster = partial(ReleaseCluster, seconds=scenario.seconds)
     cluster: SimCluster = new_cluster(
         scenario.servers,
         scenario.seed,

@@ -68,6 +68,7 @@ ORDERS = {
         "cluster",
         "faults",
         "service",
+        "releases",
         "scenario",
         "runner judges __main__",
     ],

@@ -109,7 +109,8 @@ class FsmChecker:
                 f"{server.id} applied entry {index} with an appended_at that differs from the replicated "
                 "value",
             )
-        self._compare_result(server.id, log, describe(result))
+        if not self._cluster._has_mixed_code:
+            self._compare_result(server.id, log, describe(result))
         self._checker.coverage_observer.applying(seen.commit, index)
 
     def _compare_result(self, server: str, log: Log, result: str) -> None:

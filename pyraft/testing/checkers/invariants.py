@@ -176,7 +176,8 @@ class InvariantChecker:
 
     def _normalize(self, snapshot: bytes) -> bytes:
         """Return bytes that are equal for equal states. The snapshots of equal on-disk states may differ."""
-        return self._cluster.written_anew(snapshot) if self._cluster.is_on_disk else snapshot
+        cluster = self._cluster
+        return cluster.written_anew(snapshot) if cluster.is_on_disk or cluster._has_mixed_code else snapshot
 
     # -- membership --------------------------------------------------------------------------------
 

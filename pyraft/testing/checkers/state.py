@@ -53,6 +53,9 @@ class ClusterView(Protocol):
     @property
     def is_on_disk(self) -> bool: ...
 
+    @property
+    def _has_mixed_code(self) -> bool: ...
+
     def describe(self) -> str: ...
 
     def written_anew(self, state: bytes) -> bytes:

@@ -33,9 +33,10 @@ class BootContext(ClusterView, Protocol):
 
     checker: InvariantChecker
     limits: Limits
-    make_fsm: Callable[[], FSM]
     refusal: Callable[[bytes], CommandRefused | None]
     store_class: type[MinimalSimStore]
+
+    def _new_fsm(self, server: SimServer) -> FSM: ...
 
 
 def bootstrap(cluster: BootContext, server: SimServer) -> None:
@@ -55,7 +56,7 @@ def boot(cluster: BootContext, server: SimServer, group: TaskGroup) -> None:
     runtime = runtime_class(cluster.scheduler, group, server.clock)
     runtime.disk_space = server.disk.disk_space
     runtime.limits = cluster.limits
-    fsm = cluster.make_fsm()
+    fsm = cluster._new_fsm(server)
     check_plain_methods(fsm)
     cluster.scheduler.guard_modules(base.__module__ for base in type(fsm).__mro__)
     watch_fsm(cluster, server, fsm, runtime)

@@ -57,6 +57,7 @@ class BaseCluster:
     """
 
     _has_builtin_fsm = False  # Set by subclasses whose state machine keeps nothing in a threading.local.
+    _has_mixed_code = False  # Set if the servers run releases that may encode equal results differently.
     store_class: type[MinimalSimStore] = SimStore
 
     def __init__(
@@ -107,6 +108,9 @@ class BaseCluster:
 
     def _bootstrap(self, server: SimServer) -> None:
         bootstrap(self, server)
+
+    def _new_fsm(self, server: SimServer) -> FSM:
+        return self.make_fsm()
 
     # -- time ------------------------------------------------------------------------------------
 

@@ -12,8 +12,17 @@ from ...errors import ConfigError
 from ..cluster import check_compatible
 from ..faults.episodes import Episodes
 from ..faults.profiles import KINDS
-from ..scenario import KIND_OF, OF_SHORT_COMMANDS, WORKLOADS, ClientSpec, FaultSpec, Scenario, draw_scenario
-from ..service.faults import CLIENT_FAULTS, CORE_FAULTS
+from ..scenario import (
+    KIND_OF,
+    OF_SHORT_COMMANDS,
+    WORKLOADS,
+    ClientSpec,
+    FaultSpec,
+    Scenario,
+    draw_scenario,
+    supports_fault,
+)
+from ..service.faults import CLIENT_FAULTS
 
 _FAULT_DURATIONS = [0.1, 0.5, 2.0, 5.0]
 
@@ -45,7 +54,7 @@ class ScenarioOptions:
             ConfigError: If an option is invalid.
         """
         workload = self.workload or "core"
-        has_episodes = self.faults == (Episodes.name,) and workload != "service"
+        has_episodes = self.faults == (Episodes.name,) and workload in ("core", "on-disk")
         if self.faults is None:
             drawn = draw_scenario(seed, self.servers, self.seconds, workload=workload)
         else:
@@ -71,14 +80,16 @@ class ScenarioOptions:
     def scenarios(self, seed: int) -> list[Scenario]:
         """Return the scenarios that ``run`` executes for ``seed``.
 
-        By default these are the core and the service workload, and every fourth seed also runs the on-disk
-        workload. Options whose meaning depends on the workload select the core workload, unless ``workload``
-        is given.
+        By default these are the core and the service workload. Every fourth seed also runs the on-disk
+        workload, and every fifth the releases workload. Options whose meaning depends on the workload select
+        the core workload, unless ``workload`` is given.
         """
         is_specific = self.fsm or any(value is not None for value in (self.faults, self.clients, self.rate))
         if self.workload or is_specific:
             return [self.scenario(seed)]
-        workloads = WORKLOADS if seed % 4 == 3 else ("core", "service")
+        workloads = ["core", "service", "on-disk"] if seed % 4 == 3 else ["core", "service"]
+        if seed % 5 == 4 and not self.preempt_lines:
+            workloads.append("releases")
         return [replace(self, workload=workload).scenario(seed) for workload in workloads]
 
     def _clients(self, drawn: Scenario) -> tuple[ClientSpec, ...]:
@@ -109,8 +120,8 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--workload",
         choices=WORKLOADS,
         help="core: commands go directly to Raft; service: real clients use keys, locks, queues and watches; "
-        "on-disk: like core, with the state on disk (default: core, and for run without --faults, --clients, "
-        "--rate and --fsm, a mix of all three)",
+        "on-disk: like core, with the state on disk; releases: an application is upgraded while clients use it "
+        "(default: core, and for run without --faults, --clients, --rate and --fsm, a mix of all four)",
     )
     group.add_argument("--servers", type=int, help="number of servers, all of them voters")
     group.add_argument(
@@ -167,10 +178,8 @@ def _faults(names: tuple[str, ...], seed: int, workload: str) -> tuple[FaultSpec
     # Draw a timing for every kind, so that a fault's timing does not depend on which others are selected.
     rates = {kind.name: (rng.choice(intervals), rng.choice(_FAULT_DURATIONS)) for kind in KINDS}
     if names == ("all",):
-        if workload == "service":
-            rates = {name: rate for name, rate in rates.items() if KIND_OF[name] not in CORE_FAULTS}
-            rates |= {kind.name: (3.0, 1.0) for kind in CLIENT_FAULTS}
-        return tuple(FaultSpec(name, *rates[name]) for name in rates)
+        rates |= {kind.name: (3.0, 1.0) for kind in CLIENT_FAULTS}
+        return tuple(FaultSpec(name, *rates[name]) for name in rates if supports_fault(workload, name))
     name_by_option = {name.replace(" ", "-"): name for name in KIND_OF}
     kinds = [name_by_option.get(name.replace(" ", "-"), name) for name in names]
     return tuple(FaultSpec(kind, *rates.get(kind, (1.0, 1.0))) for kind in kinds)

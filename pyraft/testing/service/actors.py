@@ -154,7 +154,8 @@ class Actor(ABC):
         rng.shuffle(servers)
         self.timeout = rng.choice([0.1, 0.4, 1.0]) if rng.random() < haste else 5.0
         self._resolve = resolve
-        self.client = Client.over(
+        self._new_client = partial(
+            Client.over,
             partial(SimHttpTransport, self.runtime, self.link, resolve),
             self.runtime,
             servers=servers,
@@ -162,9 +163,13 @@ class Actor(ABC):
             timeout=self.timeout,
             follow=rng.random() < 0.5,
         )
+        self._connect()
+        self.task = scheduler.spawn(self.name, self._run, self.runtime.group)
+
+    def _connect(self) -> None:
+        self.client: Client = self._new_client()
         self.session = self.client._context.session
         self.client._context.on_alive.append(self._record_promise)
-        self.task = scheduler.spawn(self.name, self._run, self.runtime.group)
 
     def _record_promise(self) -> None:
         session, clock = self.session, self.runtime.clock

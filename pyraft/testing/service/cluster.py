@@ -40,6 +40,7 @@ class ServiceCluster(SimCluster):
     """
 
     _has_builtin_fsm = True
+    _roles: Sequence[type[Actor]] = ROLES
 
     def __init__(
         self,
@@ -74,7 +75,7 @@ class ServiceCluster(SimCluster):
         """Start the next application in ``ROLES``. See ``Actor`` for the arguments."""
         if draw_command is not None:
             raise ConfigError("the service workload draws its own commands; omit draw_command")
-        role, number = ROLES[len(self.actors) % len(ROLES)], len(self.actors) + 1
+        role, number = self._roles[len(self.actors) % len(self._roles)], len(self.actors) + 1
         if self.beside:
             left_out = _UntilEnabled(self, left_out)
         actor = role(self, self.records, self.resolve, number, rate, keys, burst, left_out, haste)
@@ -114,19 +115,26 @@ class ServiceCluster(SimCluster):
         try:
             self.stop_faults()
             checks.check_liveness(liveness)
-            self._expect("the store was not enabled", liveness, self.is_store_enabled)
-            for actor in self.actors:
-                actor.stop()
-            self._expect("a client's call did not return", liveness, self._are_actors_done)
-            self.check_history()
-            self._check_recovery(liveness)
-            self.check_history()
-            checks.check_equal_states(liveness)
-            check_restored_states(self, bool(self.beside))
-            self._check_expiry_under_load(liveness)
+            self._check_service(checks, liveness)
         finally:
             if gc_was_enabled:
                 gc.enable()
+
+    def _check_service(self, checks: FinalChecks, liveness: float) -> None:
+        self._expect("the store was not enabled", liveness, self.is_store_enabled)
+        self._stop_actors(liveness)
+        self._check_recovery(liveness)
+        self.check_history()
+        checks.check_equal_states(liveness)
+        check_restored_states(self, bool(self.beside))
+        self._check_expiry_under_load(liveness)
+
+    def _stop_actors(self, timeout: float) -> None:
+        """Stop the applications, and check their results so far."""
+        for actor in self.actors:
+            actor.stop()
+        self._expect("a client's call did not return", timeout, self._are_actors_done)
+        self.check_history()
 
     def is_store_enabled(self) -> bool:
         """Return whether the store accepts commands, which it does from the start unless it runs beside a state."""

@@ -85,6 +85,23 @@ class SimLoop(asyncio.BaseEventLoop):
         task.add_done_callback(self._unfinished.pop)
         return task
 
+    def run_in_executor(self, executor: Any, func: Callable[[*Ts], Any], *args: *Ts) -> asyncio.Future[Any]:
+        """Run ``func`` on a new simulated thread."""
+        future = self.create_future()
+
+        def finish(setter: Callable[[Any], None], value: Any) -> None:
+            if not future.cancelled():
+                setter(value)
+
+        def work() -> None:
+            try:
+                self.call_soon_threadsafe(finish, future.set_result, func(*args))
+            except Exception as error:
+                self.call_soon_threadsafe(finish, future.set_exception, error)
+
+        self._runtime.spawn("executor", work)
+        return future
+
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if not self._runtime.group.dead:
             cause = context.get("exception")

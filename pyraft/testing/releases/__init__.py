@@ -1,0 +1,1 @@
+"""The releases workload, which deploys new code of an application while clients use it."""
