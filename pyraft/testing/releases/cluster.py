@@ -122,6 +122,7 @@ class ReleaseCluster(ServiceCluster):
         self._expect("not every server passed a verification", liveness, self._is_verified)
         for server in self.servers.values():
             self._expect(f"{server.id} served no read", liveness, partial(self._read, server))
+        self._on_clients("a client did not close", liveness, lambda actor: actor.close())
         self.check_history()
 
     def _finish_rollout(self, actor: Actor) -> None:
@@ -136,7 +137,7 @@ class ReleaseCluster(ServiceCluster):
     def _is_verified(self) -> bool:
         try:  # The checker fails the run if the verification reports a divergence.
             return len(self.servers) == 1 or not self.leader().raft.verify_state(_TIMEOUT).result().unchecked
-        except NotAppliedError:
+        except (NotAppliedError, RaftShutdownError):
             return False
 
     def check_history(self) -> None:

@@ -40,7 +40,7 @@ def lift_limits(cluster: SimCluster) -> None:
     if leader is None or leader.fsm is None:
         return
     fsm = leader.fsm
-    if fsm.store._max_bytes != DEFAULT_MAX_BYTES:
+    if fsm.store is not None and fsm.store._max_bytes != DEFAULT_MAX_BYTES:
         _set_limit(cluster, "store_bytes", DEFAULT_MAX_BYTES)
     if fsm._table.max_sessions != DEFAULT_MAX_SESSIONS:
         _set_limit(cluster, "sessions", DEFAULT_MAX_SESSIONS)

@@ -151,6 +151,8 @@ def _check_call(name: str, advice: str, task: GuardedTask, caller: FrameType | N
         return
     if name in ("threading.Lock", "threading.RLock") and _is_in_on_disk_fsm(caller):
         return
+    if name == "threading.RLock" and _module_name(caller) == "pyraft.server.http.reads":
+        return  # The lock belongs to the future in ``QUERY_ABANDONED``, for which no thread waits.
     code = caller.f_code
     location = f"{code.co_filename}:{caller.f_lineno} in {code.co_name}"
     label = f"{name}() was called inside a simulation, at {code.co_filename}"
