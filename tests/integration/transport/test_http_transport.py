@@ -8,6 +8,7 @@ import pytest
 from examples.http_transport import HttpTransport
 from pyraft import NotDeliveredError, TransportError
 from pyraft.testing import check_transport
+from pyraft.transport import BytesTransport
 from tests.support.clusters import WAIT_TIMEOUT, Cluster, Recorder, assert_no_thread_leak, config, eventually
 from tests.support.disk_recorder import DiskRecorder
 from tests.support.rpcs import VOTE, Answering, peer_of
@@ -86,3 +87,15 @@ def test_wiped_member_receives_a_snapshot(tmp_path, fsm):
         cluster.stop(*cluster.members)  # Otherwise the compacted entries are still cached.
         cluster.wipe("n1")
         cluster.start().check_nothing_lost()
+
+
+def test_failure_to_listen_names_the_address():
+    class Deaf(BytesTransport):
+        local_address = "nowhere"
+        request = close = print
+
+        def listen(self, handler):
+            raise FileNotFoundError("no such directory")
+
+    with pytest.raises(TransportError, match="cannot listen on nowhere: no such directory"):
+        Deaf().serve(None)
