@@ -22,6 +22,7 @@ from .state import ClusterView, Observations, ObservedCluster
 
 _EXIT_TIMEOUT = 0.05  # Virtual seconds.
 _MAX_EXIT_DELAY = 60.0  # Virtual seconds by which repeatedly delayed threads may outlive their server.
+_GATEWAY_THREADS = ("-forward", "-forward-change")  # They use the node's runtime, but end with the gateway.
 
 
 class _Checkers(Observations, Protocol):
@@ -126,7 +127,8 @@ class ShutdownChecker:
     def _threads_left(self, group: TaskGroup) -> list[SimTask]:
         # An application thread may call the server at any time, so only the futures that it holds are
         # checked.
-        return [task for task in self._cluster.scheduler.tasks(group) if task.is_internal]
+        tasks = self._cluster.scheduler.tasks(group)
+        return [task for task in tasks if task.is_internal and not task.name.endswith(_GATEWAY_THREADS)]
 
     def _futures_left(self, group: TaskGroup) -> int:
         return self._checker.futures.pending(group) + self._checker.api_calls.pending(group)
