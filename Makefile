@@ -36,7 +36,7 @@ help:
 	@echo '  make proto-check  check that the generated code matches protos/'
 	@echo '  make wheel-check  check that the wheel works outside the source tree'
 	@echo '  make simulate-some   run a few simulator seeds (30 seconds)'
-	@echo 'make simulate     run 300 seeds of both workloads, or as many as fit in 8 minutes'
+	@echo 'make simulate     run 300 seeds of a mix of workloads, or as many as fit in 8 minutes'
 	@echo 'make night        run seeds until interrupted; resumes from simulation-results/'
 	@echo 'make mutants      check that the simulator detects injected bugs (two hours)'
 	@echo 'make planted      check that the tests detect bugs injected in the store, recovery, wakeups and rules (30 minutes)'

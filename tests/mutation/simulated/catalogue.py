@@ -25,6 +25,7 @@ from . import (
     overtaken_snapshots,
     proposals,
     reads,
+    releases,
     replication,
     service_restores,
     snapshots,
@@ -59,4 +60,5 @@ MUTANTS: tuple[Mutant, ...] = (
     *overtaken_snapshots.MUTANTS,
     *extensions.MUTANTS,
     *on_disk.MUTANTS,
+    *releases.MUTANTS,
 )

@@ -26,7 +26,7 @@ class Mutant:
         source: The rule, defect or risk that the mutant is based on.
         also: Further edits, for a bug that needs changes in several places.
         threads: Whether the bug appears only under certain thread interleavings.
-        workload: The workload whose seeds must catch the bug: "core", "service" or "on-disk".
+        workload: The workload whose seeds must catch the bug: "core", "service", "on-disk" or "releases".
     """
 
     name: str

@@ -1,0 +1,81 @@
+"""The workload that deploys the releases of an application."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from pyraft import ConfigError
+from pyraft.core.snapshot.peer_streams import PeerStreams
+from pyraft.testing.releases import application
+from pyraft.testing.runner.options import ScenarioOptions
+from pyraft.testing.scenario import FaultSpec, Scenario, draw_scenario, run_scenario
+from pyraft.testing.sim_kv import KvFsm
+
+
+def short(seed, **changes):
+    return replace(draw_scenario(seed, servers=3, seconds=8, workload="releases"), **changes)
+
+
+@pytest.mark.parametrize("seed", [0, 1], ids=["memory", "sqlite"])
+def test_rollout_passes_and_is_reproducible(seed):
+    first, second = run_scenario(short(seed)), run_scenario(Scenario.from_json(short(seed).to_json()))
+
+    assert first.failure is None
+    assert first.operations > 10
+    assert first.digest == second.digest
+
+
+def test_sqlite_state_is_streamed_to_a_server_that_lost_its_disk(monkeypatch):
+    add, streams = PeerStreams.add, []
+    monkeypatch.setattr(PeerStreams, "add", lambda *args: streams.append(add(*args)) or streams[-1])
+    config = {**short(1).config, "snapshot_interval": 0.1, "snapshot_threshold": 1, "trailing_logs": 0}
+
+    assert run_scenario(short(1, config=config, faults=(FaultSpec("lost disk", 1, 0.1),))).failure is None
+    assert any(streams)
+
+
+@pytest.mark.parametrize(("seed", "storage"), [(0, application._InMemory), (1, application._InSqlite)])
+@pytest.mark.parametrize("times", [0, 2])
+def test_migration_that_does_not_run_exactly_once_is_detected(monkeypatch, seed, storage, times):
+    convert = storage.convert
+    monkeypatch.setattr(storage, "convert", lambda self, factor: convert(self, factor**times))
+
+    assert run_scenario(short(seed, faults=())).invariant in ("outcome", "linearizability")
+
+
+def test_graceful_stop_leaves_the_gateway_to_its_owner():
+    assert run_scenario(short(2, faults=(FaultSpec("stop", 0.5, 0.1),))).failure is None
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"fsm": "app:Shop"}, "cannot be combined with fsm"),
+        ({"preempt_lines": 0.1}, "omit preempt_lines"),
+        ({"faults": (FaultSpec("failing FSM"),)}, "does not support the fault"),
+        ({"workload": "core", "faults": (FaultSpec("older backups"),)}, "does not support the fault"),
+    ],
+)
+def test_unsupported_option_is_rejected(changes, message):
+    with pytest.raises(ConfigError, match=message):
+        short(0, **changes)
+
+
+def test_state_machine_factory_is_rejected():
+    with pytest.raises(ConfigError, match="runs its own application"):
+        run_scenario(short(0), KvFsm)
+
+
+def test_all_faults_are_the_supported_ones():
+    faults = ScenarioOptions(workload="releases", faults=("all",)).scenario(0).faults
+
+    assert {"crash", "lost disk", "cut clients"} <= {fault.kind for fault in faults}
+
+
+@pytest.mark.parametrize(("preempt_lines", "seeds"), [(None, [4, 9]), (0.1, [])])
+def test_default_run_adds_the_workload_to_every_fifth_seed(preempt_lines, seeds):
+    options = ScenarioOptions(preempt_lines=preempt_lines)
+
+    assert [seed for seed in range(10) if options.scenarios(seed)[-1].workload == "releases"] == seeds
