@@ -621,9 +621,14 @@ def _add_offline(commands: Any) -> None:
     log.add_argument("--last", type=_revision, metavar="ENTRY", help="index of the last entry to print")
     check = add(
         "check",
-        "offline:check",
+        "data.check:check",
         "check a stopped server's data or a backup for corruption",
         ", or a backup file",
+    )
+    check.add_argument(
+        "--fsm",
+        metavar="MODULE:CLASS",
+        help="also test that this state machine restores the snapshot, replays the log as before, and migrates",
     )
     for command in (log, check):
         command.add_argument("--json", action="store_true", help="print JSON")
