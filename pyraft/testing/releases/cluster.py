@@ -108,7 +108,7 @@ class ReleaseCluster(ServiceCluster):
             record.error = error
         record.returned = self.now
         self.records.writes.append(record)
-        if changed := getattr(raft.status(), "changed_replay", None):
+        if changed := raft.status().changed_replay:
             self.checker.violate(
                 "diverged", f"{server.id} reported a changed replay of the entries {changed}"
             )

@@ -10,7 +10,7 @@ from ...errors import CommandFailedError, ConfigError, NotAppliedError
 from ...fsm import FSM
 from ...log import Log, LogType
 from ...store import Sessions
-from ...store.calls import MIGRATION_PENDING, Call, decode_call
+from ...store.calls import MIGRATE, MIGRATION_PENDING, Call, decode_call
 from ...store.dispatch import class_versions
 from ..harness.cluster import BaseCluster
 from ..harness.on_disk import restored_copy
@@ -60,6 +60,8 @@ class Model(FSM):
         if not log.data:  # The leader has replaced a call that it could not admit.
             return
         call = decode_call(log.data)
+        if call.name == MIGRATE and call.arguments not in ([], [log.index]):
+            return  # Another entry has followed the trial of this migration.
         for version in range(self._state.version + 1, call.version + 1):
             factor = 100 if version == 2 else 1000 if self._variant.converts_twice else 1
             self._state = State(version, [amount * factor for amount in self._state.amounts])
