@@ -498,6 +498,7 @@ class InvariantChecker:
         if not (
             self.foreign_logs.expects(text)
             or any(report in text for report in self._divergences)
+            or (self.expects_divergence and "than the original run" in text)  # a changed replay
             or (unknown_leader is not None and self._is_about_unknown_leader(*unknown_leader))
             or (stuck_thread is not None and self._is_about_held_thread(stuck_thread))
         ):

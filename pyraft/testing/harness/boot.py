@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any, BinaryIO, Protocol
 
 from ...core.state.node_state import is_empty
-from ...errors import RaftError
+from ...errors import RaftError, ReplicaDivergedError
 from ...fsm import FSM, BatchingFSM, check_plain_methods, disk_state
 from ...log import Log
 from ...raft import Raft, bootstrap_cluster
@@ -102,7 +102,10 @@ def boot(cluster: BootContext, server: SimServer, group: TaskGroup) -> None:
     server.fsm, server.raft = fsm, raft
     cluster.checker.started(server, raft)
     cluster.checker.watch(server, group, raft)
-    raft.start()
+    try:
+        raft.start()
+    except ReplicaDivergedError as error:
+        server.boot_error = error
 
 
 def watch_fsm(cluster: BootContext, server: SimServer, fsm: FSM, runtime: SimRuntime) -> None:

@@ -57,9 +57,10 @@ class Model(FSM):
             self._states.append(self._state)
 
     def apply(self, log: Log) -> None:
-        if not log.data:  # The leader has replaced a call that it could not admit.
+        try:
+            call = decode_call(log.data)
+        except ConfigError:  # The leader has replaced a call that it could not admit.
             return
-        call = decode_call(log.data)
         if call.name == MIGRATE and call.arguments not in ([], [log.index]):
             return  # Another entry has followed the trial of this migration.
         for version in range(self._state.version + 1, call.version + 1):

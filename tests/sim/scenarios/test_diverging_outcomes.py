@@ -50,7 +50,6 @@ class Story:
     def __init__(self, servers=3, fsm=Counter, config=CONFIG):
         self.cluster = SimCluster(servers, 1, fsm, config)
         self.cluster.checker.expects_divergence = True
-        self.cluster.checker._divergences.append("than the original run")  # the error of a changed replay
         self._numbers = itertools.count()
         self.leader = self.cluster.leader()
         self.followers = [server for server in self.cluster.servers.values() if server is not self.leader]

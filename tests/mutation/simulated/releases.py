@@ -1,0 +1,60 @@
+"""Mutants in how a new release of an application takes over the state."""
+
+from __future__ import annotations
+
+from .mutant import Edit, Mutant
+
+MUTANTS = (
+    Mutant(
+        name="release-read-sees-unmigrated-object",
+        file="store/replicated.py",
+        before="            _forward_reads(cls)\n",
+        after="            pass\n",
+        source="until the migration, the object of the new class has only the values from __init__",
+        workload="releases",
+    ),
+    Mutant(
+        name="release-hook-runs-on-unmigrated-object",
+        file="store/sessions.py",
+        before='find_hook(self.fsm, "session_ended")',
+        after='getattr(self.fsm, "session_ended", None)',
+        source="until the migration, a hook must change the object that holds the state",
+        also=(
+            Edit(
+                "store/replicated.py",
+                "        elif name in _OVERRIDABLE and getattr(type(self), name) is not getattr(Replicated, name):\n",
+                '        elif name == "session_ended":\n',
+            ),
+            Edit(
+                "store/replicated.py",
+                "if name not in _OWN_NAMES:",
+                'if name not in {*_OWN_NAMES, "session_ended"}:',
+            ),
+        ),
+        workload="releases",
+    ),
+    Mutant(
+        name="release-inherits-migration",
+        file="store/domain/schema.py",
+        before="            self._check_inherited_migration()\n",
+        after="            pass\n",
+        source="an inherited migrate converts the state a second time",
+        workload="releases",
+    ),
+    Mutant(
+        name="release-added-field-is-compared",
+        file="store/formats/outcomes.py",
+        before="return types.comparable(answer)",
+        after="return comparable_answer(answer)",
+        source="a field at its default is no divergence from a member whose code lacks the field",
+        workload="releases",
+    ),
+    Mutant(
+        name="release-migration-is-not-tried",
+        file="store/domain/machine.py",
+        before="bookkeeping.in_context(log, partial(_migrate, owner, version, True))",
+        after="pass",
+        source="a migrate that raises stops every member once it is in the log",
+        workload="releases",
+    ),
+)
