@@ -103,7 +103,9 @@ class Model(FSM):
         states = self._states[max(first - 1, 0) : end]
         report = f"{call} of {record.client} at {record.called:.3f} s ended with {error or record.result!r}"
         is_rejected = isinstance(error, NotAppliedError) or is_version_too_low(error)
-        if isinstance(error, ConfigError) or (
+        if self._variant.is_sqlite and isinstance(error, ConfigError) and "cluster version" in str(error):
+            is_rejected = True  # Before that version, no entry can carry the result ClusterVersionTooLow.
+        elif isinstance(error, ConfigError) or (
             isinstance(error, CommandFailedError) and error.kind in _VERSION_ERRORS
         ):
             is_rejected = True
