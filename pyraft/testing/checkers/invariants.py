@@ -176,7 +176,8 @@ class InvariantChecker:
 
     def _normalize(self, snapshot: bytes) -> bytes:
         """Return bytes that are equal for equal states. The snapshots of equal on-disk states may differ."""
-        return self._cluster.written_anew(snapshot) if self._cluster.is_on_disk else snapshot
+        cluster = self._cluster
+        return cluster.written_anew(snapshot) if cluster.is_on_disk or cluster._has_mixed_code else snapshot
 
     # -- membership --------------------------------------------------------------------------------
 
@@ -497,6 +498,7 @@ class InvariantChecker:
         if not (
             self.foreign_logs.expects(text)
             or any(report in text for report in self._divergences)
+            or (self.expects_divergence and "than the original run" in text)  # a changed replay
             or (unknown_leader is not None and self._is_about_unknown_leader(*unknown_leader))
             or (stuck_thread is not None and self._is_about_held_thread(stuck_thread))
         ):

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any, BinaryIO, Protocol
 
 from ...core.state.node_state import is_empty
-from ...errors import RaftError
+from ...errors import RaftError, ReplicaDivergedError
 from ...fsm import FSM, BatchingFSM, check_plain_methods, disk_state
 from ...log import Log
 from ...raft import Raft, bootstrap_cluster
@@ -39,9 +39,10 @@ class BootContext(ClusterView, Protocol):
 
     checker: InvariantChecker
     limits: Limits
-    make_fsm: Callable[[], FSM]
     refusal: Callable[[bytes], CommandRefused | None]
     store_class: type[MinimalSimStore]
+
+    def _new_fsm(self, server: SimServer) -> FSM: ...
 
 
 def bootstrap(cluster: BootContext, server: SimServer) -> None:
@@ -61,7 +62,7 @@ def boot(cluster: BootContext, server: SimServer, group: TaskGroup) -> None:
     runtime = runtime_class(cluster.scheduler, group, server.clock)
     runtime.disk_space = server.disk.disk_space
     runtime.limits = cluster.limits
-    fsm = cluster.make_fsm()
+    fsm = cluster._new_fsm(server)
     check_plain_methods(fsm)
     cluster.scheduler.guard_modules(base.__module__ for base in type(fsm).__mro__)
     watch_fsm(cluster, server, fsm, runtime)
@@ -101,7 +102,10 @@ def boot(cluster: BootContext, server: SimServer, group: TaskGroup) -> None:
     server.fsm, server.raft = fsm, raft
     cluster.checker.started(server, raft)
     cluster.checker.watch(server, group, raft)
-    raft.start()
+    try:
+        raft.start()
+    except ReplicaDivergedError as error:
+        server.boot_error = error
 
 
 def watch_fsm(cluster: BootContext, server: SimServer, fsm: FSM, runtime: SimRuntime) -> None:
