@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from ..errors import ConfigError
 from ..fsm import FSM, OnDiskFSM
 from ..log import Log
 from . import commands
@@ -91,7 +92,14 @@ def harmless_form(fsm: FSM, data: bytes, cluster_version: int) -> bytes:
         return data
     if required_version(fsm, data) > cluster_version:
         return b""
-    return (without_migration(inner, data) or b"") if required_class_version(fsm, data) else data
+    if required_class_version(fsm, data):
+        return without_migration(inner, data) or b""
+    if (typed_version(data) or 1) < class_version(inner):
+        try:
+            check_command(fsm, data)  # It may have been validated before a migration that removed its method.
+        except ConfigError:
+            return b""
+    return data
 
 
 def rejected_form(fsm: FSM, cluster_version: int) -> bytes | None:

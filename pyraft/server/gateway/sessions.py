@@ -276,7 +276,10 @@ class SessionHandler:
         if type(proposal) is StoreCommand:
             extension = extensions.do_in_store(ttl=proposal.ttl)
         else:
-            command = command if admission is None else self.versions.harmless(command)
+            if admission is not None and not (command := self.versions.harmless(command)):
+                raise NotAppliedError(
+                    "the class version changed while the command was waiting; send it again"
+                )
             # Even without a TTL, the extension makes the state machine return an encoded result.
             extension = extensions.do(ttl=ttl) if ttl else NO_SESSION
         future = self._propose(extension, done, command)

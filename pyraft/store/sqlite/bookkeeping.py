@@ -70,6 +70,11 @@ class SqliteBookkeeping(Bookkeeping):
                     f"{type(owner).__name__}.schema would never run, because the oldest class version creates the "
                     "database. Remove it, and change the tables in migrate()"
                 )
+            if {type(owner).apply, type(previous).apply} != {self._root.apply}:
+                raise ConfigError(
+                    f"the versions of {type(owner).__name__} cannot override apply(), because a migration must start "
+                    "its transaction. Move that code into the commands or execute()"
+                )
             if type(owner).configure is self._root.configure is not type(previous).configure:
                 raise ConfigError(
                     f"{type(owner).__name__} must define configure(), because its previous version uses the same "

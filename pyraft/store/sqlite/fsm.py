@@ -100,6 +100,8 @@ class SqliteFSM(OnDiskFSM):
     ) -> None:
         """Record the class arguments, and reject commands and queries that are declared incorrectly."""
         super().__init_subclass__(**kwargs)
+        if "__pyraft_schema__" in vars(cls):  # @dataclass(slots=True) has created the class again.
+            return
         has_arguments = (types, version, previous, compatible_with) != (None, None, ..., None)
         if has_arguments or cls.__pyraft_schema__.is_declared or command_names(cls):
             # Declared types make every call a typed one, which tells it from the data for execute().
@@ -176,7 +178,9 @@ class SqliteFSM(OnDiskFSM):
     def apply(self, log: Log) -> Any:
         """Run the ``@command`` that ``log`` calls, or else ``execute``, in a savepoint."""
         version = self._pyraft_cluster_version
-        if version >= SQLITE_CALLS and is_typed(log.data):
+        # A class without commands must stop at a call, unless a wrapper keeps the leader from rejecting one.
+        has_calls = self._replicated.is_served or self.__pyraft_schema__.is_declared
+        if has_calls and version >= SQLITE_CALLS and is_typed(log.data):
             return self._replicated.apply(self, log, version)
         holder = holder_of(self)
         if holder.__pyraft_schema__.is_declared:
@@ -245,7 +249,13 @@ class SqliteFSM(OnDiskFSM):
         )
 
     def _pyraft_capabilities(self, declared: Capabilities) -> Capabilities:
-        self._replicated.is_served = True
+        if declared.fsm is self:
+            self._replicated.is_served = True
+        elif self.__pyraft_schema__.is_declared:
+            raise ConfigError(
+                f"{type(declared.fsm).__name__} wraps {type(self).__name__}, so the server could not check its calls "
+                "or migrations. Use a subclass instead of the wrapper"
+            )
         declared = replace(declared, digest_schema=lambda: FORMAT)
         return with_calls(self, declared) if self.__pyraft_schema__.is_declared else declared
 

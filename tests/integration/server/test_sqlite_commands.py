@@ -24,6 +24,7 @@ from pyraft import (
     command_context,
     query,
 )
+from pyraft.fsm import capabilities_of
 from pyraft.server import Server
 from pyraft.store import Sessions, SqliteFSM, encode_call, encode_migration, extensions, read_answer
 from pyraft.store.calls import pack_migration
@@ -163,6 +164,43 @@ def test_migration_that_breaks_a_foreign_key_leaves_the_old_state_serving(serve)
         client.call(Orphans.place, 2).result()
         assert client.call(Shop.place, 1, "coffee").exception().kind == "IntegrityError"
         assert client.call(Orphans.units).result() == [1, 2]
+
+
+def test_removed_command_in_the_batch_that_migrates_is_rejected(serve):
+    @dataclass(slots=True)
+    class Closed(Raw, version=2, previous=Shop, compatible_with=1):
+        def migrate(self, old):
+            pass
+
+    with serve(Closed) as server:
+        gateway = server.app.gateway
+        session = gateway.open_session(60).result()[0]
+        calls = [encode_call(Shop.place, 1), encode_migration(Closed)]
+        removed, migrated = gateway.do(session, 1, 1, calls).result()[1]
+        with pytest.raises(CommandFailedError):
+            read_answer(removed)
+        assert read_answer(migrated) == 2
+        assert server.client().call(Closed.units).result() == []
+
+
+def test_wrappers_and_overrides_cannot_bypass_the_checks(tmp_path):
+    class Wrapper(FSM):
+        apply = snapshot = restore = print
+
+        def __init__(self, inner):
+            self._pyraft_capabilities = inner._pyraft_capabilities
+
+    class Audited(Cents):
+        def apply(self, log):
+            return super().apply(log)
+
+    with pytest.raises(ConfigError, match="Wrapper wraps Shop"):
+        capabilities_of(Sessions(Wrapper(Shop())))
+    with pytest.raises(ConfigError, match="cannot override apply"):
+        Audited().open(str(tmp_path))
+    with opened(Raw, tmp_path) as fsm:
+        capabilities_of(Sessions(Wrapper(fsm)))
+        assert fsm.apply(Log(data=encode_call(Shop.place, 1))) == 1
 
 
 def test_migration_in_the_middle_of_a_batch():
