@@ -81,7 +81,7 @@ _OWN_FSM = {"service": "Sessions(Store())", "releases": "its own application"}
 OF_SHORT_COMMANDS = ("max_command_bytes", "max_proposal_bytes", "max_uncommitted_bytes")
 """The size limits whose drawn values assume the short commands of a ``KvFsm``."""
 
-KIND_OF = {kind.name: kind for kind in (*KINDS, *EXPERIMENTS, *STANDALONE, *SERVICE_FAULTS, OlderBackups)}
+KIND_OF = {kind.name: kind for kind in (*KINDS, *EXPERIMENTS, *STANDALONE, *SERVICE_FAULTS, *RELEASE_FAULTS)}
 """The fault classes, keyed by the names used in scenarios."""
 
 
@@ -507,11 +507,12 @@ def _with_releases(scenario: Scenario) -> Scenario:
     rng = Random(f"scenario/{scenario.seed}/releases")
     # Elections must be short compared with the time between two restarts, and frequent heartbeats are costly.
     timeouts = dict.fromkeys(["heartbeat_timeout", "election_timeout", "leader_lease_timeout"], 0.5)
+    short_log = {"snapshot_interval": 1.0, "snapshot_threshold": 10, "trailing_logs": 3}
     return replace(
         scenario,
         workload="releases",
         clients=(ClientSpec(rate=2.0, haste=0.2),) * 3,
-        config={**scenario.config, **timeouts},
+        config={**scenario.config, **timeouts, **rng.choice([{}, short_log])},
         faults=tuple(FaultSpec(fault.name, fault.every, fault.lasting) for fault in draw_release_faults(rng)),
         preempt_lines=0.0,
     )

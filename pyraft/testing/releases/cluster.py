@@ -95,7 +95,8 @@ class ReleaseCluster(ServiceCluster):
     def read_locally(self, server: SimServer) -> None:
         """Start a thread on ``server`` that reads an attribute of the ledger and records the outcome."""
         if server.is_serving:
-            self.scheduler.spawn(f"user-{server.id}-read", partial(self._read, server), server.group)
+            read: Callable[[], Any] = partial(self._read, server)
+            self.scheduler.spawn(f"user-{server.id}-read", read, server.group)
 
     def _read(self, server: SimServer) -> bool:
         raft, ledger = server.raft, server.fsm.fsm

@@ -7,7 +7,7 @@ from random import Random
 from ..checkers.futures import ApiCallKind
 from ..cluster import Fault, SimCluster
 from ..faults.corner_cases import CrashAtPoint, MinimalStore
-from ..faults.disk import LostDisk, SlowDisk
+from ..faults.disk import LostDisk, SlowDisk, _can_lose_disk
 from ..faults.membership import RequestFault, Transfers, VerifyStates
 from ..faults.network import BadNetwork, Partition
 from ..faults.process import Crash, CrashAll, Freeze, SlowFsm, Stop
@@ -40,10 +40,20 @@ class OlderBackups(RequestFault):
             self._backups += [stored.data for stored in leader.disk.snapshots[-1:]]
 
 
+class WipedDisk(LostDisk):
+    """A server's disk is replaced with an empty one. Unlike a corruption, this never goes unnoticed."""
+
+    name = "wiped disk"
+
+    def strike(self, cluster: SimCluster, rng: Random) -> None:
+        if _can_lose_disk(cluster):
+            cluster.wipe(rng.choice(list(cluster.servers.values())))
+
+
 _OF_SERVERS = (Crash, CrashAll, CrashAtPoint, Stop, Freeze, SlowFsm, SlowDisk, MinimalStore, Transfers)
 _OPTIONAL: tuple[type[Fault], ...] = (*_OF_SERVERS, Partition, BadNetwork, *CLIENT_FAULTS)
 
-RELEASE_FAULTS = (*_OPTIONAL, VerifyStates, LostDisk, OlderBackups)
+RELEASE_FAULTS: tuple[type[Fault], ...] = (*_OPTIONAL, VerifyStates, LostDisk, WipedDisk, OlderBackups)
 """The fault classes that the workload supports. None changes the members or makes a state machine fail."""
 
 
@@ -51,4 +61,4 @@ def draw_release_faults(rng: Random) -> list[Fault]:
     """Draw few enough faults that all servers are often up, which a migration requires."""
     faults = [kind(rng.choice([3.0, 8.0]), rng.choice([0.3, 1.0])) for kind in rng.sample(_OPTIONAL, 3)]
     # See draw_standalone_faults for why a run does not have both.
-    return [*faults, VerifyStates(3.0, 0.5), rng.choice([LostDisk(5.0, 0.3), OlderBackups(2.0, 2.0)])]
+    return [*faults, VerifyStates(3.0, 0.5), rng.choice([WipedDisk(5.0, 0.3), OlderBackups(2.0, 2.0)])]

@@ -32,7 +32,7 @@ def test_sqlite_state_is_streamed_to_a_server_that_lost_its_disk(monkeypatch):
     monkeypatch.setattr(PeerStreams, "add", lambda *args: streams.append(add(*args)) or streams[-1])
     config = {**short(1).config, "snapshot_interval": 0.1, "snapshot_threshold": 1, "trailing_logs": 0}
 
-    assert run_scenario(short(1, config=config, faults=(FaultSpec("lost disk", 1, 0.1),))).failure is None
+    assert run_scenario(short(1, config=config, faults=(FaultSpec("wiped disk", 1, 0.1),))).failure is None
     assert any(streams)
 
 
