@@ -442,7 +442,9 @@ def _is_forwarded(owner: Replicated, holder: Replicated, name: str) -> bool:
     is_old_state = holder._attach().is_state(holder, name)
     if is_old_state and is_compatible:
         return True
-    if owner._replicated.has_history and (is_old_state or name in owner._attach().initial_types):
+    is_state = is_old_state or name in owner._attach().initial_types
+    # A hook can change the state before the first command.
+    if is_state and (owner._replicated.has_history or not holder._attach().is_initial(holder)):
         raise CommandFailedError(
             MIGRATION_PENDING,
             f"cannot read {kind.__name__}.{name}: the state still has class version {version}. Upgrade all "

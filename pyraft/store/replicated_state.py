@@ -117,6 +117,10 @@ class Attributes:
         """Return the attributes that make up the state of ``owner``."""
         return {**self._modified_class_attributes(), **dict(_instance_attributes(owner))}
 
+    def is_initial(self, owner: object) -> bool:
+        """Return whether ``owner`` has the state that its ``__init__`` left."""
+        return self.pack(owner) == self._initial
+
     def is_state(self, owner: object, name: str) -> bool:
         """Return whether ``name`` is in ``current(owner)``, without serializing anything if possible."""
         if name in dict(_instance_attributes(owner)):

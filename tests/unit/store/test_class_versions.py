@@ -286,6 +286,9 @@ def test_hooks_run_on_the_version_that_holds_the_state(hook):
         sessions.apply(Log(index + 1, extensions=extensions.end_session(index)))
         sessions.apply(Log(index + 2, extensions=extensions.set_limit("calls", 1)))
         sessions.store_configuration(index + 3, Configuration())
+        if index == 10:  # Only the hook has changed the state, which a read must not miss.
+            with pytest.raises(CommandFailedError, match="still has class version 1"):
+                _ = sessions.fsm.calls
         sessions.apply(Log(index + 4, data=encode_migration(Second)))
 
     assert sessions.fsm.calls == [1, 2]
