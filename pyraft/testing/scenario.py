@@ -216,7 +216,7 @@ class Scenario:
                 f"beside must be {' or '.join(BESIDE)} and requires the service workload, got {self.beside!r}"
             )
         for spec in self.faults:
-            if not supports_fault(self.workload, spec.kind):
+            if not _supports_fault(self.workload, spec.kind):
                 raise ConfigError(f"the {self.workload} workload does not support the fault {spec.kind!r}")
 
     def make_config(self) -> Config:
@@ -291,8 +291,8 @@ class Scenario:
         Path(path).write_text(self.to_json() + "\n", encoding="utf-8")
 
 
-def supports_fault(workload: str, name: str) -> bool:
-    """Return whether a workload can run with the named fault. This function is internal."""
+def _supports_fault(workload: str, name: str) -> bool:
+    """Return whether a workload can run with the named fault."""
     if workload == "releases":
         return KIND_OF[name] in RELEASE_FAULTS
     return KIND_OF[name] not in (OlderBackups, *(CORE_FAULTS if workload == "service" else SERVICE_FAULTS))

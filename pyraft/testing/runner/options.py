@@ -19,8 +19,8 @@ from ..scenario import (
     ClientSpec,
     FaultSpec,
     Scenario,
+    _supports_fault,
     draw_scenario,
-    supports_fault,
 )
 from ..service.faults import CLIENT_FAULTS
 
@@ -179,7 +179,7 @@ def _faults(names: tuple[str, ...], seed: int, workload: str) -> tuple[FaultSpec
     rates = {kind.name: (rng.choice(intervals), rng.choice(_FAULT_DURATIONS)) for kind in KINDS}
     if names == ("all",):
         rates |= {kind.name: (3.0, 1.0) for kind in CLIENT_FAULTS}
-        return tuple(FaultSpec(name, *rates[name]) for name in rates if supports_fault(workload, name))
+        return tuple(FaultSpec(name, *rates[name]) for name in rates if _supports_fault(workload, name))
     name_by_option = {name.replace(" ", "-"): name for name in KIND_OF}
     kinds = [name_by_option.get(name.replace(" ", "-"), name) for name in names]
     return tuple(FaultSpec(kind, *rates.get(kind, (1.0, 1.0))) for kind in kinds)
