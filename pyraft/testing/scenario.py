@@ -81,7 +81,7 @@ _OWN_FSM = {"service": "Sessions(Store())", "releases": "its own application"}
 OF_SHORT_COMMANDS = ("max_command_bytes", "max_proposal_bytes", "max_uncommitted_bytes")
 """The size limits whose drawn values assume the short commands of a ``KvFsm``."""
 
-KIND_OF = {kind.name: kind for kind in (*KINDS, *EXPERIMENTS, *STANDALONE, *SERVICE_FAULTS, OlderBackups)}
+KIND_OF = {kind.name: kind for kind in (*KINDS, *EXPERIMENTS, *STANDALONE, *SERVICE_FAULTS, *RELEASE_FAULTS)}
 """The fault classes, keyed by the names used in scenarios."""
 
 
@@ -216,7 +216,7 @@ class Scenario:
                 f"beside must be {' or '.join(BESIDE)} and requires the service workload, got {self.beside!r}"
             )
         for spec in self.faults:
-            if not supports_fault(self.workload, spec.kind):
+            if not _supports_fault(self.workload, spec.kind):
                 raise ConfigError(f"the {self.workload} workload does not support the fault {spec.kind!r}")
 
     def make_config(self) -> Config:
@@ -291,8 +291,8 @@ class Scenario:
         Path(path).write_text(self.to_json() + "\n", encoding="utf-8")
 
 
-def supports_fault(workload: str, name: str) -> bool:
-    """Return whether a workload can run with the named fault. This function is internal."""
+def _supports_fault(workload: str, name: str) -> bool:
+    """Return whether a workload can run with the named fault."""
     if workload == "releases":
         return KIND_OF[name] in RELEASE_FAULTS
     return KIND_OF[name] not in (OlderBackups, *(CORE_FAULTS if workload == "service" else SERVICE_FAULTS))
@@ -507,11 +507,12 @@ def _with_releases(scenario: Scenario) -> Scenario:
     rng = Random(f"scenario/{scenario.seed}/releases")
     # Elections must be short compared with the time between two restarts, and frequent heartbeats are costly.
     timeouts = dict.fromkeys(["heartbeat_timeout", "election_timeout", "leader_lease_timeout"], 0.5)
+    short_log = {"snapshot_interval": 1.0, "snapshot_threshold": 10, "trailing_logs": 3}
     return replace(
         scenario,
         workload="releases",
         clients=(ClientSpec(rate=2.0, haste=0.2),) * 3,
-        config={**scenario.config, **timeouts},
+        config={**scenario.config, **timeouts, **rng.choice([{}, short_log])},
         faults=tuple(FaultSpec(fault.name, fault.every, fault.lasting) for fault in draw_release_faults(rng)),
         preempt_lines=0.0,
     )
