@@ -241,6 +241,9 @@ class SessionHandler:
 
         def finish(admission: Any) -> None:
             error = None if admission is None else admission.exception()
+            if admission is not None and self.versions.migrations.running is not None:
+                # A call that is converted for the current class version could follow the migration in the log.
+                error = NotAppliedError("a migration started while the command was waiting; send it again")
             if error is not None and not isinstance(error, UnsupportedProtocolError):
                 done(ProposalOutcome(NOT_LEADER, str(error)))  # Nothing was submitted, so a retry is safe.
                 return

@@ -79,3 +79,7 @@ def test_default_run_adds_the_workload_to_every_fifth_seed(preempt_lines, seeds)
     options = ScenarioOptions(preempt_lines=preempt_lines)
 
     assert [seed for seed in range(10) if options.scenarios(seed)[-1].workload == "releases"] == seeds
+
+
+def test_compatible_call_is_not_converted_while_another_call_migrates():
+    assert run_scenario(draw_scenario(390, seconds=8, workload="releases")).failure is None
