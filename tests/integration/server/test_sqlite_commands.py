@@ -173,10 +173,10 @@ def test_removed_command_in_the_batch_that_migrates_is_rejected(serve):
             pass
 
     with serve(Closed) as server:
-        gateway = server.app.gateway
+        gateway = server._app.gateway
         session = gateway.open_session(60).result()[0]
         calls = [encode_call(Shop.place, 1), encode_migration(Closed)]
-        removed, migrated = gateway.do(session, 1, 1, calls).result()[1]
+        removed, migrated = gateway.do(session, 1, 1, calls).result().answers
         with pytest.raises(CommandFailedError):
             read_answer(removed)
         assert read_answer(migrated) == 2
