@@ -36,6 +36,7 @@ def follower_of_an_older_version(cluster):
     cluster.crash(server)
     snapshots = server.disk.snapshots
     snapshots[:] = [replace(one, meta=replace(one.meta, lineage=b"")) for one in snapshots]
+    server.disk.outcomes.clear()  # An older version has no such record either.
     cluster.partition([server])
     cluster.revive(server)
     cluster.run(0.1)
