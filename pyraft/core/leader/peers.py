@@ -218,6 +218,7 @@ class Peers:
             snapshots=node.snapshots.for_peer(replication),
             on_result=partial(self._record_result, server, "entries"),
             on_lost_entries=partial(self._warn_lost_entries, server),
+            restored_index=node.fsm.outcomes.start,
         )
         heartbeat = Heartbeat(
             runtime=node.runtime,

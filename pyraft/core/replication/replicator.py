@@ -80,6 +80,7 @@ class Replicator:
         snapshots: SnapshotProvider,
         on_result: Callable[[RaftError | None], None] = lambda error: None,
         on_lost_entries: Callable[[int, int], None] = lambda acknowledged, last_index: None,
+        restored_index: int = 0,
     ) -> None:
         """Initialize the replicator.
 
@@ -88,7 +89,9 @@ class Replicator:
                 again.
             on_lost_entries: Called if the peer has lost entries that it acknowledged, with the last
                 acknowledged index and the peer's current last index.
+            restored_index: The index up to which the leader loaded its state instead of applying the log.
         """
+        self._restored_index = restored_index
         self._runtime = runtime
         self._header = header
         self._entries = log
@@ -190,7 +193,10 @@ class Replicator:
         config = self._replication.leadership.config
         self._wakeup.clear()
         request = self._requests.build(self._progress.next, probe=True)
-        if self._requests.needs_snapshot:
+        # An empty peer gets the state rather than entries that an earlier release of the application may have
+        # applied. Its code may apply them differently, and this leader has no outcomes to compare them with.
+        is_rebuild = request is not None and request.prev_log_entry <= _BOOTSTRAP_INDEX < self._restored_index
+        if self._requests.needs_snapshot or is_rebuild:
             self._send_snapshot()
             return False
         if request is None:

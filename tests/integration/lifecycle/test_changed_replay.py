@@ -108,6 +108,31 @@ def test_no_snapshot_is_stored_before_the_replay_is_complete(home):
         assert raft.status().snapshot_index == 0
 
 
+@pytest.mark.parametrize("is_new", [False, True])
+def test_empty_member_does_not_replay_the_entries_of_an_earlier_release(tmp_path, is_new):
+    limit = OLD
+    with Cluster(root=tmp_path, fsm=lambda: Shop(limit)) as cluster:
+        first = cluster.start().leader().raft
+        for units in 5, 80, 7:
+            first.apply(bytes([units])).result(10)
+        for member in cluster.members.values():
+            member.raft.read_index().result(10)
+            member.raft.snapshot().result(10)
+        cluster.stop("n1", "n2", "n3")
+        limit = NEW
+        leader = cluster.start("n1", "n2").leader().raft
+
+        if is_new:
+            empty = cluster.join("n4")
+            leader.add_nonvoter(empty.id, empty.address).result(10)
+        else:
+            cluster.wipe("n3")
+            empty = cluster.start("n3").members["n3"]
+
+        eventually(lambda: 7 in empty.fsm.orders)
+        assert empty.fsm.orders == [5, 80, 7]
+
+
 def test_report_outlasts_the_kept_log_until_it_is_accepted(home, monkeypatch):
     monkeypatch.setattr(replay, "KEPT_LOG_BYTES", 0)
     with serve(home, Shop(NEW)) as raft:
