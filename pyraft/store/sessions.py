@@ -45,6 +45,7 @@ from .formats.outcomes import CONTAINERS, Fallback, comparable_answer, comparabl
 from .formats.session_metadata import PREFIX, StoredSessionTable
 from .formats.session_snapshot import InnerSnapshot, has_table, read, wrap_snapshot
 from .formats.session_ttl import closed_ttl, is_closed
+from .replicated import Replicated
 from .semaphores import delay_grants
 from .session_table import CLIENT, MAX_RESULT_BYTES, SILENCE, ResultSlot, SessionState, SessionTable
 from .store import Store
@@ -119,6 +120,7 @@ class Sessions(ConfigurationStore, BackupRewriter):
         self._side = Store() if store and self._store is None else None
         self.store: Store | None = self._store if self._side is None else self._side
         self._journal = self._new_journal()
+        self._announce_version()
 
     def _new_journal(self) -> side_store.StoreJournal | None:
         is_on_disk = isinstance(self._table, StoredSessionTable)
@@ -239,7 +241,9 @@ class Sessions(ConfigurationStore, BackupRewriter):
     def _announce_version(self) -> None:
         if self.store is not None:
             self.store._cluster_version = self._table.version
-        if hasattr(self.fsm, "_pyraft_cluster_version"):
+        if isinstance(self.fsm, Replicated):
+            self.fsm._replicated.cluster_version = self._table.version
+        elif hasattr(self.fsm, "_pyraft_cluster_version"):
             self.fsm._pyraft_cluster_version = self._table.version
 
     def restore_backup(self, source: BinaryIO, index: int) -> bool:

@@ -43,6 +43,9 @@ SQLITE_CALLS = 4
 TRIED_MIGRATIONS = 4
 """The version from which members try a migration first, and its entry names the index at which it is valid."""
 
+DECIMAL_CONTEXTS = 4
+"""The version from which each command starts with the default decimal context."""
+
 MAX_VERSION = 4
 """The highest cluster version that this code supports."""
 

@@ -36,6 +36,7 @@ from ..calls import (
 )
 from ..codec import command_error, is_applying, pack, pack_answer, pack_refusal, unpack
 from ..limits import check_limits
+from ..versions import DECIMAL_CONTEXTS, MAX_VERSION
 from .context import CommandContext, current_context
 from .exceptions import for_local_caller
 from .schema import Schema, Types
@@ -70,6 +71,7 @@ class Bookkeeping(ABC):
         clock: The latest time that a command has seen, in nanoseconds, or 0.
         is_plain_call: Whether the running command has the plain encoding.
         has_history: Whether the state results from a command or a snapshot.
+        cluster_version: The version that ``Sessions`` has applied. Without that, there is no cluster version.
     """
 
     def __init__(self) -> None:
@@ -80,6 +82,7 @@ class Bookkeeping(ABC):
         self.clock = 0
         self.is_plain_call = False
         self.has_history = False
+        self.cluster_version = MAX_VERSION
 
     @abstractmethod
     def attach(self, owner: Any) -> None:
@@ -113,6 +116,8 @@ class Bookkeeping(ABC):
         context = CommandContext(log, self.clock)
         token = current_context.set(context)
         try:
+            if self.cluster_version < DECIMAL_CONTEXTS:
+                return call()
             # The thread's own decimal context would carry changes from command to command until a restart.
             with decimal.localcontext(decimal.DefaultContext):
                 return call()

@@ -35,7 +35,6 @@ from ..domain.machine import (
     set_holder,
 )
 from ..formats.outcomes import comparable_call
-from ..versions import MAX_VERSION
 from .writer import METADATA, Writer
 
 _KEY = "version"
@@ -56,7 +55,6 @@ class SqliteBookkeeping(Bookkeeping):
         self.is_served = False
         self._root = root
         self._writer = writer
-        self._cluster_version = MAX_VERSION
         self._stored = _NO_ROW
 
     def attach(self, owner: Any) -> None:
@@ -105,7 +103,7 @@ class SqliteBookkeeping(Bookkeeping):
 
     def apply(self, owner: Any, log: Log, cluster_version: int) -> Any:
         """Apply the call in ``log``."""
-        self._cluster_version = cluster_version
+        self.cluster_version = cluster_version
         try:
             return apply_call(owner, log)
         finally:
@@ -113,14 +111,14 @@ class SqliteBookkeeping(Bookkeeping):
 
     def execute(self, holder: Any, log: Log, cluster_version: int) -> Any:
         """Pass ``log`` to ``execute``, with a context for the commands that it may call."""
-        self._cluster_version = cluster_version
+        self.cluster_version = cluster_version
         try:
             return self.in_context(log, partial(self.atomically, partial(holder.execute, log)))
         finally:
             self._store(holder)
 
     def atomically(self, command: Callable[[], Any]) -> Any:
-        return self._writer().run_command(command, self._cluster_version)
+        return self._writer().run_command(command, self.cluster_version)
 
     def run_command(self, owner: Any, name: str, call: Callable[[], Any]) -> Any:
         if self._writer().is_called_by_command():
@@ -164,7 +162,7 @@ class SqliteBookkeeping(Bookkeeping):
         # The entry's command must get the same random values whether or not a crash separates it from this.
         entry = Log(context.index, context._log.term, appended_at=context._log.appended_at)
         try:
-            self.in_context(entry, partial(writer.run_migration, run_steps, self._cluster_version, is_trial))
+            self.in_context(entry, partial(writer.run_migration, run_steps, self.cluster_version, is_trial))
         except Exception as error:
             raise migration_failure(new, error) from error
         if not is_trial:

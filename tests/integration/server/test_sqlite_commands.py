@@ -324,6 +324,11 @@ def test_each_command_starts_with_the_default_decimal_context():
     with decimal.localcontext(prec=5):
         assert [served.apply(entry), served.apply(entry), Ledger().lower()] == [27] * 3
 
+        sessions = Sessions(Ledger())  # Older members share one context, until the cluster version rises.
+        assert [sessions.apply(entry), sessions.apply(entry)] == [4, 3]
+        sessions.apply(Log(extensions=raise_version(4)))
+        assert [sessions.apply(entry), sessions.apply(entry)] == [27, 27]
+
 
 def test_hook_of_an_older_version_cannot_call_a_command_either(tmp_path):
     class Old(Shop):
