@@ -72,6 +72,12 @@ def class_versions(fsm: FSM) -> tuple[int, int]:
     return (class_version(inner), inner.__pyraft_schema__.version) if is_machine(inner) else (1, 1)
 
 
+def renamed_attributes(fsm: FSM) -> tuple[list[str], list[str]] | None:
+    """Return the attributes that only the restored snapshot has and those that only the class has, if both exist."""
+    inner = _unwrap(fsm)
+    return inner._replicated.renamed if isinstance(inner, Replicated) else None
+
+
 def required_class_version(fsm: FSM, data: bytes) -> int:
     """Return the class version to which a command migrates the state, or 0 if it causes no migration."""
     inner = _unwrap(fsm)

@@ -70,11 +70,13 @@ class _Bookkeeping(Bookkeeping):
     Attributes:
         state: The tracker of the object's attributes, or None until a server uses the object.
         has_domain_attribute: Whether ``__init__`` has assigned a domain value.
+        renamed: The result of ``dispatch.renamed_attributes``.
         owner: The object of a newer class version for which this one's ``apply`` runs, or None.
     """
 
     state: Attributes | None = None
     has_domain_attribute = False
+    renamed: tuple[list[str], list[str]] | None = None
     owner: Replicated | None = None
 
     def attach(self, owner: Replicated) -> None:
@@ -203,16 +205,20 @@ class Replicated(FSM):
             if holder is not self and bookkeeping.older is None:
                 self._attach().replace(self, {})  # Reads must not find the state that this one replaces.
             set_holder(self, holder)
+            added = attributes.added_since(state)
             attributes.replace(holder, state)
             bookkeeping.clock, bookkeeping.has_history = clock, True
             drift = describe_drift(type(holder), attributes.initial_types, state)
+            dropped = [name for name in drift if name not in attributes.initial_types]
+            bookkeeping.renamed = (dropped, added) if dropped and added else None
         if drift:
             _log.warning(
                 "the snapshot does not match this version of %s: %s. The stored values were restored unchanged. "
                 "If this server runs an older version, upgrade it. Otherwise keep the old attributes, or add a "
-                "@command that converts or deletes them and call it once all servers are upgraded",
+                "class version whose migrate() converts them. If all servers already run this code, a @command can "
+                "convert or delete them",
                 type(holder).__name__,
-                "; ".join(drift),
+                "; ".join(drift.values()),
             )
 
     def digest(self) -> Digest:

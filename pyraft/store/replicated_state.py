@@ -162,6 +162,10 @@ class Attributes:
             if name in current and pack_state({name: current[name]}, types=self._types) == packed
         }
 
+    def added_since(self, state: dict[str, Any]) -> list[str]:
+        """Return the attributes that ``__init__`` has gained since ``state`` was stored."""
+        return [name for name in self._names if name not in state and name not in state.get(_DELETED_KEY, ())]
+
     def replace(self, owner: object, state: dict[str, Any]) -> None:
         """Replace the attributes of ``owner`` with ``state``. Omitted attributes get their initial values."""
         for name, _ in list(_instance_attributes(owner)):
@@ -188,8 +192,8 @@ class Attributes:
         }
 
 
-def describe_drift(kind: type, initial: Mapping[str, type], state: Mapping[str, Any]) -> list[str]:
-    """Describe each attribute in ``state`` that this version of the class cannot have produced.
+def describe_drift(kind: type, initial: Mapping[str, type], state: Mapping[str, Any]) -> dict[str, str]:
+    """Describe, by name, each attribute in ``state`` that this version of the class cannot have produced.
 
     The caller only reports these. Changing the restored state would make this server diverge from those that
     apply the log or run an older version.
@@ -207,7 +211,7 @@ def describe_drift(kind: type, initial: Mapping[str, type], state: Mapping[str, 
     """
     suspects = [name for name, value in state.items() if not _is_compatible(initial.get(name), type(value))]
     if not suspects:
-        return []
+        return {}
     members = [(name, member) for base in kind.__mro__ for name, member in vars(base).items()]
     assigned, is_dynamic = assigned_attributes(member for name, member in members if name != "__init__")
     initialized, _ = assigned_attributes(member for name, member in members if name == "__init__")
@@ -215,7 +219,7 @@ def describe_drift(kind: type, initial: Mapping[str, type], state: Mapping[str, 
     # normal. The exception is a snapshot that also lacks an attribute of a new instance, which suggests that
     # the attribute was renamed.
     may_create_any = is_dynamic and initial.keys() <= state.keys()
-    found = []
+    found = {}
     for name in suspects:
         kinds = assigned.get(name, set())
         if object in kinds or any(_is_compatible(literal, type(state[name])) for literal in kinds):
@@ -223,9 +227,9 @@ def describe_drift(kind: type, initial: Mapping[str, type], state: Mapping[str, 
         if name in initial:
             if not is_dynamic:
                 stored, expected = type(state[name]).__name__, initial[name].__name__
-                found.append(f"{name!r} has type {stored} in the snapshot but {expected} in the class")
+                found[name] = f"{name!r} has type {stored} in the snapshot but {expected} in the class"
         elif not (may_create_any or kinds or name in initialized or _is_class_attribute(kind, name)):
-            found.append(f"{name!r} is in the snapshot but the class does not define it")
+            found[name] = f"{name!r} is in the snapshot but the class does not define it"
     return found
 
 

@@ -62,6 +62,12 @@ def check_code(state: StoppedServer, fsm: FSM, *, strict: bool) -> CodeReport:
         if runner.applied_index:
             action = "restored the snapshot" if runner.disk is None else "opened a copy of the state on disk"
             report.checked.append(f"{action} at entry {runner.applied_index}")
+        if renamed := dispatch.renamed_attributes(fsm):
+            report.difference = (
+                f"hides stored data: the class no longer defines the attributes {renamed[0]}, and adds {renamed[1]}. "
+                "To rename or remove an attribute, keep the old class and add a class version with migrate()"
+            )
+            return report
         _replay(state, runner, report)
         current, latest = dispatch.class_versions(fsm)
         if strict and report.difference is None and current < latest:

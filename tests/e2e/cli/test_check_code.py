@@ -44,6 +44,36 @@ class Removed(Replicated):
     pass
 
 
+class Renamed(Replicated):
+    def __init__(self):
+        self.units = 0
+
+
+class Extended(Shop):
+    def __init__(self):
+        self.total, self.notes = 0, []
+
+
+class Lazy(Replicated):
+    def __init__(self):
+        self.notes = []
+
+    @command
+    def place(self, units):
+        self.total = getattr(self, "total", 0) + units
+        return self.total
+
+
+class Retyped(Shop):
+    def __init__(self):
+        self.total, self.notes = "", []
+
+
+class RenamedByMigration(Renamed, version=2, previous=Shop):
+    def migrate(self, old):
+        self.units = old.total
+
+
 class Unreadable(Shop):
     def restore(self, source):
         raise KeyError("total")
@@ -130,6 +160,11 @@ def check(capsys, monkeypatch):
     [
         ("Shop", 0, ["restored the snapshot", "same outcomes"]),
         ("Migrates", 0, ["from class version 1 to 2"]),
+        ("Extended", 0, ["same outcomes"]),
+        ("Lazy", 0, ["same outcomes"]),
+        ("Retyped", 0, ["same outcomes"]),
+        ("RenamedByMigration", 0, ["from class version 1 to 2"]),
+        ("Renamed", 5, ["hides stored data", "['total'], and adds ['units']", "migrate()"]),
         ("Limited", 5, ["replays differently", "place(80)"]),
         ("StopsLater", 5, ["replays differently", "place(5)"]),
         ("Removed", 5, ["stops at entry", "place(5)"]),

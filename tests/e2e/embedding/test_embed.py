@@ -377,6 +377,7 @@ def test_member_resumes_with_its_overwritten_code_if_the_new_code_does_not_fit(
     source.write_text(working)
     machine.embed(fsm=counter)
     check_rejected(working + NO_RESTORE, "cannot restore the snapshot: KeyError")
+    check_rejected(working.replace("self.", "self.new_"), "hides stored data")
 
     source.write_text(working.replace("+=", "-="))  # After a snapshot, the change affects only new commands.
     machine.embed(fsm=counter)

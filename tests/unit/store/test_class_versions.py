@@ -10,6 +10,7 @@ import pytest
 from pyraft import CommandFailedError, ConfigError, Configuration, Log, Replicated, command, command_context
 from pyraft.fsm import capture_digest
 from pyraft.store import Sessions, check_command, encode_call, encode_migration, extensions
+from pyraft.store.dispatch import renamed_attributes
 from pyraft.testing import check_fsm
 from tests.support.shop import TEA, CompatibleShopV2, Shop, ShopV2
 
@@ -395,3 +396,23 @@ def test_apply_override_of_the_older_version_runs_until_the_migration(inherits):
     assert new.snapshot() == old.snapshot()
     new.apply(Log(2, data=encode_migration(Second)))
     assert new.applied == 1 + inherits
+
+
+def test_renamed_attribute_is_restored_with_a_warning_and_a_deleted_one_is_not_new(caplog):
+    class Old(Replicated):
+        def __init__(self):
+            self.items, self.draft = [1], ""
+
+        @command
+        def publish(self):
+            del self.draft
+
+    class New(Replicated):
+        def __init__(self):
+            self.rows, self.draft = [], ""
+
+    new = replay(New(), [], replay(Old(), [Log(1, data=encode_call(Old.publish))]).snapshot())
+
+    assert (new.items, renamed_attributes(new)) == ([1], (["items"], ["rows"]))
+    assert "class version whose migrate()" in caplog.text
+    assert renamed_attributes(replay(new, [], new.snapshot())) is None
