@@ -70,6 +70,7 @@ class Bookkeeping(ABC):
         clock: The latest time that a command has seen, in nanoseconds, or 0.
         is_plain_call: Whether the running command has the plain encoding.
         has_history: Whether the state results from a command or a snapshot.
+        has_executed: Whether ``execute`` has applied an entry. Such an entry has no class version.
     """
 
     def __init__(self) -> None:
@@ -80,6 +81,7 @@ class Bookkeeping(ABC):
         self.clock = 0
         self.is_plain_call = False
         self.has_history = False
+        self.has_executed = False
 
     @abstractmethod
     def attach(self, owner: Any) -> None:
@@ -286,6 +288,18 @@ def _reach_version(owner: Machine, version: int) -> None:
         _check_caller(holder_of(owner), version)
 
 
+def _check_not_skipped(owner: Machine, call: Call) -> None:
+    """Stop at a leader's migration if the entries before it were applied as if it had already run."""
+    bookkeeping = owner._replicated
+    is_skipped = call.name == MIGRATE and call.arguments and call.version == class_version(owner) > 1
+    if is_skipped and bookkeeping.has_executed and not bookkeeping.has_history:
+        raise UpdateNeededError(
+            f"the log migrates the state to class version {call.version}, but this server has applied the earlier "
+            "entries with that version, because it had previous=None. Pass the older class as previous=, empty "
+            "this server's data directory, and let it rejoin the cluster"
+        )
+
+
 def _migrate(owner: Machine, version: int, is_trial: bool = False) -> None:
     steps = [object_for(owner, step, "the log") for step in range(class_version(owner) + 1, version + 1)]
     if steps:
@@ -373,6 +387,7 @@ def _apply_call(owner: Machine, call: Call, log: Log) -> Any:
     if is_current and bookkeeping.has_history:
         holder = owner
     else:
+        _check_not_skipped(owner, call)
         _reach_version(owner, call.version)
         holder = holder_of(owner)
     if not call.is_typed:
@@ -510,8 +525,9 @@ def check_call(owner: Machine, data: bytes) -> None:
         holder = object_for(owner, max(call.version, current), "the call")
     except UpdateNeededError as error:
         raise ConfigError(str(error)) from None
+    is_migration = call.name == MIGRATE and call.is_typed and not given  # Only the leader may add an index.
     # Every member rejects an outdated call when it applies it, with an error that the caller can recognize.
-    if (call.name == MIGRATE and call.is_typed) or call.version < holder.__pyraft_schema__.compatible_with:
+    if is_migration or call.version < holder.__pyraft_schema__.compatible_with:
         return
     spec = _find_method(holder, call.name, "command")
     if spec is None or not spec.accepts(given):

@@ -39,8 +39,8 @@ from ..versions import MAX_VERSION
 from .writer import METADATA, Writer
 
 _KEY = "version"
-_ROW = struct.Struct(">Iq?")  # The class version, the clock, and whether a call has been applied.
-_NO_ROW = _ROW.pack(1, 0, False)
+_ROW = struct.Struct(">Iq??")  # The class version, the clock, ``has_history`` and ``has_executed``.
+_NO_ROW = _ROW.pack(1, 0, False, False)
 _SELECT = f"SELECT coalesce((SELECT value FROM {METADATA} WHERE key = '{_KEY}'), x'{_NO_ROW.hex()}')"
 
 
@@ -85,20 +85,20 @@ class SqliteBookkeeping(Bookkeeping):
 
     def create(self, owner: Any) -> None:
         """Record the class version of a new database."""
-        self.clock, self.has_history, self._stored = 0, False, _NO_ROW
+        self.clock, self.has_history, self.has_executed, self._stored = 0, False, False, _NO_ROW
         self._store(all_versions(owner)[-1])
 
     def load(self, owner: Any, writer: Writer) -> None:
         """Adopt the class version of a database, or raise UpdateNeededError if ``owner`` lacks it."""
         [(row,)] = writer.run(_SELECT)
-        version, clock, has_history = _ROW.unpack_from(row)
+        version, clock, has_history, has_executed = _ROW.unpack_from(row)
         set_holder(owner, object_for(owner, version, "the database"))
-        self._stored, self.clock, self.has_history = row, clock, has_history
+        self._stored, self.clock, self.has_history, self.has_executed = row, clock, has_history, has_executed
         if owner.__pyraft_schema__.is_declared:
             owner.__pyraft_schema__.warn_of_undeclared_types()
 
     def _store(self, holder: Any) -> None:
-        row = _ROW.pack(holder.__pyraft_schema__.version, self.clock, self.has_history)
+        row = _ROW.pack(holder.__pyraft_schema__.version, self.clock, self.has_history, self.has_executed)
         if row != self._stored:
             self._writer().set_metadata(_KEY, row)
             self._stored = row
@@ -113,6 +113,7 @@ class SqliteBookkeeping(Bookkeeping):
 
     def execute(self, holder: Any, log: Log, cluster_version: int) -> Any:
         """Pass ``log`` to ``execute``, with a context for the commands that it may call."""
+        self.has_executed = True
         self._cluster_version = cluster_version
         try:
             return self.in_context(log, partial(self.atomically, partial(holder.execute, log)))
@@ -158,7 +159,8 @@ class SqliteBookkeeping(Bookkeeping):
             for new in steps:
                 new.migrate(new._replicated.previous)
             writer.set_metadata(
-                _KEY, _ROW.pack(new.__pyraft_schema__.version, command_context()._clock, True)
+                _KEY,
+                _ROW.pack(new.__pyraft_schema__.version, command_context()._clock, True, self.has_executed),
             )
 
         # The entry's command must get the same random values whether or not a crash separates it from this.

@@ -28,7 +28,7 @@ from pyraft.fsm import capabilities_of
 from pyraft.server import Server
 from pyraft.store import Sessions, SqliteFSM, encode_call, encode_migration, extensions, read_answer
 from pyraft.store.calls import pack_migration
-from pyraft.store.dispatch import class_versions, rejected_form, try_migration
+from pyraft.store.dispatch import check_command, class_versions, rejected_form, try_migration
 from pyraft.store.versions import raise_version
 from pyraft.testing import check_fsm, local_cluster
 from pyraft.testing.conformance.common import captured_bytes
@@ -425,3 +425,38 @@ def test_imported_database_has_the_first_version(tmp_path):
         fsm.commit({})
         assert (class_versions(fsm), fsm.price()) == ((1, 3), 5)
         assert (fsm.apply(Log(3, 1, data=encode_migration(Raised))), fsm.price()) == (3, 501)
+
+
+class WithoutPrevious(Shop, version=2, previous=None):
+    schema = Shop.schema
+
+
+def test_member_without_the_previous_class_stops_at_a_migration_of_executed_entries(tmp_path):
+    migration = Log(4, 1, data=pack_migration(2, 4))
+    with opened(WithoutPrevious, tmp_path) as fsm:
+        fsm.apply(Log(3, 1, data=b"x"))
+        fsm.commit({})
+        with pytest.raises(ConfigError):  # A client cannot cause the stop.
+            check_command(fsm, migration.data)
+    for kind in WithoutPrevious, Cents:  # The older class alone does not repair the database.
+        with opened(kind, tmp_path) as fsm:
+            with pytest.raises(Exception, match=r"class version 2.*previous=None") as caught:
+                fsm.apply(migration)
+            assert fsm.is_fatal(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("kind", "entries"),
+    [
+        (WithoutPrevious, [pack_migration(2, 1)]),
+        (WithoutPrevious, [b"x", pack_migration(2)]),
+        (WithoutPrevious, [b"x", encode_call(WithoutPrevious.place, 1), pack_migration(2, 3)]),
+        (Cents, [b"x", pack_migration(2, 2), pack_migration(2, 3)]),
+    ],
+)
+def test_migration_that_skips_nothing_is_applied(tmp_path, kind, entries):
+    with opened(kind, tmp_path) as fsm:
+        for index, data in enumerate(entries, 1):
+            result = fsm.apply(Log(index, 1, data=data))
+            fsm.commit({})
+    assert result == 2
