@@ -184,16 +184,24 @@ class ClusterVersions:
     ) -> RaftFuture[Any] | None:
         """Reach a class version after the cluster version. Calls that can do without it try only now and then."""
         raised.result()
-        if not all(map(self.harmless, commands)):
-            return self.require(Features(class_version=version))
-        if self._runtime.now() < self._migration_failed_at + _RETRY_SECONDS:
+        is_optional = all(map(self.harmless, commands))
+        if is_optional and self._runtime.now() < self._migration_failed_at + _RETRY_SECONDS:
             return None
+        migrated = self.require(Features(class_version=version))
+        migrated.add_done_callback(partial(self._log_postponement, version))
 
         def record_failure(attempt: RaftFuture[Any]) -> None:
             if attempt.exception() is not None:
                 self._migration_failed_at = self._runtime.now()
 
-        return self._then(self.require(Features(class_version=version)), record_failure)
+        return self._then(migrated, record_failure) if is_optional else migrated
+
+    def _log_postponement(self, version: int, attempt: Any) -> None:
+        """Log each new reason, because a compatible call succeeds without reporting it."""
+        reason = str(attempt.exception() or "")
+        if reason and reason != self._logged_errors.get("migrate"):
+            _log.info("postponed the migration to class version %d until a later call: %s", version, reason)
+        self._logged_errors["migrate"] = reason
 
     def harmless(self, command: bytes) -> bytes:
         """Return a form of ``command`` that no member stops at. It is empty if the command must be rejected."""

@@ -8,6 +8,7 @@ where the state is kept.
 from __future__ import annotations
 
 import decimal
+import logging
 import sys
 import time
 from abc import ABC, abstractmethod
@@ -40,6 +41,8 @@ from .context import CommandContext, current_context
 from .exceptions import for_local_caller
 from .schema import Schema, Types
 from .values import TypeTable, UnknownTypeError
+
+_log = logging.getLogger(__name__)
 
 _ATOMS = (type(None), bool, int, float, str, bytes)
 _direct_calls = count(1)
@@ -304,6 +307,8 @@ def _migrate(owner: Machine, version: int, is_trial: bool = False) -> None:
     steps = [object_for(owner, step, "the log") for step in range(class_version(owner) + 1, version + 1)]
     if steps:
         owner._replicated.migrate(owner, steps, is_trial)
+        if not is_trial:
+            _log.info("migrated the state from class version %d to %d", version - len(steps), version)
 
 
 def try_migration(owner: Machine, version: int, log: Log) -> None:

@@ -215,13 +215,18 @@ def test_compatible_calls_continue_if_a_member_is_cut_off_during_the_trial(sim, 
     assert sim.wait(held) == 4
 
 
-def test_no_trial_starts_while_a_member_is_behind(sim):
+def test_no_trial_starts_while_a_member_is_behind(sim, caplog):
+    caplog.set_level("INFO", "pyraft")
     raft = followers(sim)[0].raft
     raft.read(lambda: raft._runtime.signal().wait(5))
     sim.cluster.run(0.5)
 
     assert (sim.call(Texts.add, "1"), sim.call(Numbers.add, "1"), sim.trials) == (4, 5, [])
-    assert sim.call(Numbers.total) == 5
+    reason = f"version 2 until a later call: the migration is waiting for {raft.status().id} to catch up"
+    assert reason in caplog.text
+    assert (sim.call(Numbers.total), sim.versions()) == (5, [2, 2, 2])
+    assert caplog.text.count("postponed") == 1
+    assert caplog.messages.count("migrated the state from class version 1 to 2") == 3
 
 
 def test_a_server_with_an_older_class_is_not_added(sim):
