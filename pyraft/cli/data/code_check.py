@@ -105,11 +105,14 @@ def _load_state(state: StoppedServer, fsm: FSM, opened: ExitStack, strict: bool)
     else:
         check_not_on_disk(state.hard_state, fsm)
         start = restore_newest(state.snapshots, fsm, id, store)
-        if start is not None and start.index < entries.snapshot.index:  # The cause has been logged.
-            if strict:
-                raise ConfigError(
-                    f"FSM.restore rejects the newest snapshot, at entry {entries.snapshot.index}"
-                )
+        if start is not None and start.index < entries.snapshot.index:
+            if strict and state.newest is not None:
+                try:  # Repeat the failure, whose cause has only been logged.
+                    with state.snapshots.open(state.newest.id)[1] as source:
+                        fsm.restore(source)
+                except Exception as error:
+                    raise ConfigError(f"FSM.restore rejects the newest snapshot: {_cause(error)}") from error
+                raise ConfigError(f"the newest snapshot, at entry {state.newest.index}, is unusable")
             entries = NodeLog(store, snapshot_position(start), start.lineage)
     runner = FsmRunner(runtime, id, fsm, entries, lambda: None, lambda *_: None, start, disk)
     record = RecordFile(str(store.directory))

@@ -169,7 +169,7 @@ def check(capsys, monkeypatch):
         ("StopsLater", 5, ["replays differently", "place(5)"]),
         ("Removed", 5, ["stops at entry", "place(5)"]),
         ("Unreadable", 5, ["cannot restore the snapshot: KeyError"]),
-        ("ReadsOnlyOld", 5, ["rejects the newest snapshot"]),
+        ("ReadsOnlyOld", 5, ["rejects the newest snapshot: AssertionError"]),
         ("FailsToMigrate", 5, ["cannot migrate", "total is 95"]),
     ],
 )

@@ -432,3 +432,23 @@ def test_rollback_starts_from_the_snapshot_before_a_field_was_added(machine, tmp
         (tmp_path / "wider_state.py").write_text(ORDERS.format(field=field, value=value))
         shop = importlib.import_module("wider_state").Shop
         assert machine.embed(fsm=shop).call(shop.place, 5).result() == count
+
+
+SECOND_VERSION = """
+class Counter(Counter, version=2, previous=Counter):
+    def migrate(self, old):
+        pass
+"""
+
+
+def test_rollback_after_a_migration_names_the_versions(machine, tmp_path, monkeypatch):
+    source, first = tmp_path / "migrated_state.py", STATE.format(version="1")
+    monkeypatch.syspath_prepend(tmp_path)
+    for code in first, first + SECOND_VERSION:
+        source.write_text(code)
+        counter = importlib.reload(importlib.import_module("migrated_state")).Counter
+        machine.embed(fsm=counter).call(counter.add, 1).result()
+
+    source.write_text(first)
+    with pytest.raises(ConfigError, match=r"class version 2, but this server runs version 1.*keeps running"):
+        machine.embed(fsm=counter)
