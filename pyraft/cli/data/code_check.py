@@ -62,6 +62,12 @@ def check_code(state: StoppedServer, fsm: FSM, *, strict: bool) -> CodeReport:
         if runner.applied_index:
             action = "restored the snapshot" if runner.disk is None else "opened a copy of the state on disk"
             report.checked.append(f"{action} at entry {runner.applied_index}")
+        if renamed := dispatch.renamed_attributes(fsm):
+            report.difference = (
+                f"hides stored data: the class no longer defines the attributes {renamed[0]}, and adds {renamed[1]}. "
+                "To rename or remove an attribute, keep the old class and add a class version with migrate()"
+            )
+            return report
         _replay(state, runner, report)
         current, latest = dispatch.class_versions(fsm)
         if strict and report.difference is None and current < latest:
@@ -99,11 +105,14 @@ def _load_state(state: StoppedServer, fsm: FSM, opened: ExitStack, strict: bool)
     else:
         check_not_on_disk(state.hard_state, fsm)
         start = restore_newest(state.snapshots, fsm, id, store)
-        if start is not None and start.index < entries.snapshot.index:  # The cause has been logged.
-            if strict:
-                raise ConfigError(
-                    f"FSM.restore rejects the newest snapshot, at entry {entries.snapshot.index}"
-                )
+        if start is not None and start.index < entries.snapshot.index:
+            if strict and state.newest is not None:
+                try:  # Repeat the failure, whose cause has only been logged.
+                    with state.snapshots.open(state.newest.id)[1] as source:
+                        fsm.restore(source)
+                except Exception as error:
+                    raise ConfigError(f"FSM.restore rejects the newest snapshot: {_cause(error)}") from error
+                raise ConfigError(f"the newest snapshot, at entry {state.newest.index}, is unusable")
             entries = NodeLog(store, snapshot_position(start), start.lineage)
     runner = FsmRunner(runtime, id, fsm, entries, lambda: None, lambda *_: None, start, disk)
     record = RecordFile(str(store.directory))
