@@ -29,6 +29,7 @@ A ``Violation`` carries one of the IDs below. docs/design/simulator.md states ea
 | latency  | Without faults, operations finish within a few round trips.     |                             |
 | rest     | An idle cluster has compacted logs and no pending work.         |                             |
 | office   | No server disrupts a healthy leader with a needless election.   | Dissertation §4.2.3, §9.6   |
+| health   | The status reports a stall, and does not take slowness for one. |                             |
 | start    | A crashed server restarts and completes interrupted work.       |                             |
 | limit    | Size limits count the data and the extensions of each command.  |                             |
 | log      | No error is logged without a cause.                             |                             |

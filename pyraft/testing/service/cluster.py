@@ -9,25 +9,29 @@ from itertools import count
 from random import Random
 from typing import Any
 
+from ...client.http.transport import Endpoint, HttpRequest, HttpResponse
 from ...config import Config
-from ...errors import ConfigError
+from ...errors import ConfigError, TransportError
 from ...log import Log
 from ...store import Store
 from ..cluster import Fault, SimCluster
 from ..liveness.final import FinalChecks
+from ..liveness.lasting import LastingFaultCheck
 from ..sim.server import SimServer
 from ..sim.violation import Violation
 from .actors import EXPECTED_ERRORS, ROLES, Actor, Registrant, Watcher, as_keys
 from .checkers import CHECKS, Evidence
-from .frontend import Frontend, new_state_machine
+from .frontend import CLIENT_PORT, Frontend, new_state_machine
 from .history import JOBS, LOCKS, PREFIX, QUEUE, History
 from .limits import lift_limits
+from .link import Link, SimHttpTransport
 from .restored_state import check_restored_states
 from .timeline import ClockLog, Timeline, queue_items
 
 # Virtual seconds. Several keys must be written within one TTL.
 _EXPIRING_TTL = 0.7
 _EXPIRING_INTERVAL = 0.15
+_REQUEST_TIMEOUT = 10.0  # Virtual seconds.
 
 
 class ServiceCluster(SimCluster):
@@ -96,6 +100,14 @@ class ServiceCluster(SimCluster):
         frontend = self._frontends.get(host)
         return None if frontend is None or frontend.group.dead or frontend.app is None else frontend
 
+    def request(self, server: SimServer, request: HttpRequest) -> HttpResponse | None:
+        """Send one request to ``server`` over a healthy link, and return the response if there is one."""
+        transport = SimHttpTransport(self.world, Link(), self.resolve)
+        try:
+            return transport.request(Endpoint(server.id, CLIENT_PORT), request, _REQUEST_TIMEOUT)
+        except TransportError:
+            return None
+
     def _start(self, server: SimServer) -> None:
         super()._start(server)
         current = self._frontends.get(server.id)
@@ -128,6 +140,7 @@ class ServiceCluster(SimCluster):
         checks.check_equal_states(liveness)
         check_restored_states(self, bool(self.beside))
         self._check_expiry_under_load(liveness)
+        LastingFaultCheck(self, self.request).check_drawn(liveness)
 
     def _stop_actors(self, timeout: float) -> None:
         """Stop the applications, and check their results so far."""

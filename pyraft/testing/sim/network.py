@@ -99,6 +99,7 @@ class SimNetwork:
         self._group_by_address: dict[str, int] = {}
         self._one_way: list[tuple[str, str]] = []
         self._slow: dict[tuple[str, str], float] = {}
+        self._max_bytes: dict[str, int] = {}
         self._cuts: dict[object, frozenset[tuple[str, str]]] = {}
         self._decoded: dict[tuple[Callable[[bytes], Any], bytes], Any] = {}
         self._epoch = 0  # Incremented by lose_all(). Messages sent in an earlier epoch are dropped.
@@ -146,11 +147,16 @@ class SimNetwork:
         """Delay messages from ``src`` to ``dst`` by an extra ``seconds``. Pass 0 to remove the delay."""
         self._slow[src, dst] = seconds
 
+    def drop_large(self, src: str, max_bytes: int) -> None:
+        """Drop the messages from ``src`` that exceed ``max_bytes``, as a link with a wrong MTU does."""
+        self._max_bytes[src] = max_bytes
+
     def heal(self) -> None:
-        """Remove all partitions, blocks, cuts and link delays. ``conditions`` is unchanged."""
+        """Remove all partitions, blocks, cuts, size limits and link delays. ``conditions`` is unchanged."""
         self._group_by_address = {}
         self._one_way = []
         self._slow = {}
+        self._max_bytes = {}
         self._cuts = {}
 
     def reachable(self, src: str, dst: str) -> bool:
@@ -164,8 +170,8 @@ class SimNetwork:
         return link not in self._one_way
 
     def is_link_healthy(self, src: str, dst: str) -> bool:
-        """Return whether the link from ``src`` to ``dst`` is open and has no extra delay."""
-        return not self._slow.get((src, dst)) and self.reachable(src, dst)
+        """Return whether the link from ``src`` to ``dst`` is open and has no extra delay or size limit."""
+        return not self._slow.get((src, dst)) and src not in self._max_bytes and self.reachable(src, dst)
 
     def reset_connections(self, address: str) -> None:
         """Reset the connections to ``address``, as the OS does when a process exits.
@@ -206,11 +212,11 @@ class SimNetwork:
         transport = self._transports.get(address)
         return transport is not None and transport.is_receiving_snapshot
 
-    def draw_delay(self, src: str, dst: str) -> float | None:
-        """Draw the delay of the next message on a link, or return None if the message is lost."""
+    def draw_delay(self, src: str, dst: str, size: int = 0) -> float | None:
+        """Draw the delay of a message of ``size`` bytes on a link, or return None if it is lost."""
         conditions, rng = self.conditions, self._random
         self.counts["sent"] += 1
-        if conditions.loss and rng.random() < conditions.loss:
+        if size > self._max_bytes.get(src, size) or (conditions.loss and rng.random() < conditions.loss):
             self.counts["lost"] += 1
             return None
         seconds = (
@@ -254,7 +260,7 @@ class SimNetwork:
             self.counts["duplicated"] += 1
             copies = 2
         for _ in range(copies):
-            seconds = self.draw_delay(src, dst)
+            seconds = self.draw_delay(src, dst, len(payload))
             if seconds is not None:
                 scheduler.call_at(
                     scheduler.time + seconds, partial(self._arrive, self._epoch, src, dst, arrive)

@@ -65,7 +65,7 @@ class NetworkView(Protocol):
 
     def reachable(self, src: str, dst: str) -> bool: ...
 
-    def draw_delay(self, src: str, dst: str) -> float | None: ...
+    def draw_delay(self, src: str, dst: str, size: int) -> float | None: ...
 
     def draw_reset_delay(self) -> float | None: ...
 
@@ -229,7 +229,7 @@ class OrderedChannel:
         scheduler.mix(zlib.crc32(payload))
         if self.is_broken:
             return
-        seconds = network.draw_delay(self._src, self._dst)
+        seconds = network.draw_delay(self._src, self._dst, len(payload))
         if seconds is None:
             self._lose()
             return

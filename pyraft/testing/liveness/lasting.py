@@ -1,0 +1,174 @@
+"""Checks progress, leadership and reported health under a fault that does not heal.
+
+Other faults end after seconds, so a cluster passes their checks even if it serves nothing while they last.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from enum import StrEnum
+from itertools import permutations
+from typing import Any
+
+from ...client.http.transport import HttpRequest, HttpResponse
+from ...config import Config
+from ...runtime.limits import Limits
+from ..harness.cluster import BaseCluster
+from ..sim.server import SimServer
+from ..sim.violation import Violation
+from .final import FinalChecks
+
+TIMEOUTS: tuple[dict[str, float], ...] = (
+    {"heartbeat_timeout": 4.0, "election_timeout": 4.0},
+    {"election_timeout": 4.0},
+    {"leader_lease_timeout": 1.0},
+    {"commit_timeout": 2.0},
+)
+"""The ways in which an operator raises the timeouts."""
+
+_REPORT_SECONDS = 15.0  # The time within which a stall must be reported, whatever the timeouts.
+_ELECTIONS = 5  # Election timeouts allowed for replacing a stalled leader after that.
+_WRITE_SECONDS = 5.0
+_LINK_DELAY = 0.2  # Heartbeat timeouts in each direction.
+_SLOW_SECONDS = 1.2  # For each disk commit or command. It exceeds the default timeouts.
+_MAX_MESSAGE_BYTES = 1400
+_POLL_INTERVAL = 0.5
+
+
+class LastingFault(StrEnum):
+    """A fault that lasts for an entire check."""
+
+    SLOW_LINKS = "slow links"
+    SLOW_DISK = "a slow disk"
+    SLOW_FSM = "a slow state machine"
+    HUNG_FSM = "a hung state machine"
+    LARGE_MESSAGES_LOST = "loss of large messages"
+
+
+class LastingFaultCheck:
+    """Writes keys and polls the status over HTTP while the leader or every member has a fault."""
+
+    def __init__(
+        self, cluster: BaseCluster, request: Callable[[SimServer, HttpRequest], HttpResponse | None]
+    ) -> None:
+        """Create the check. ``request`` returns a server's response, or None if there is none."""
+        self._cluster = cluster
+        self._request = request
+        self._rng = cluster.scheduler.random("lasting fault")
+        self._members = cluster.checker.voter_sets.member_servers
+        self._situation = ""
+        self._written_at = 0.0
+
+    def check_drawn(self, timeout: float) -> None:
+        """Check one fault and one choice of timeouts, both drawn from the seed."""
+        rng = self._rng
+        self.restart_with(rng.choice([{}, rng.choice(TIMEOUTS)]), timeout)
+        if len(self._cluster.checker.members.voters) >= 3:
+            self.check(rng.choice(list(LastingFault)), on_all=rng.random() < 0.6)
+
+    def restart_with(self, timeouts: dict[str, Any], timeout: float) -> None:
+        """Restart all servers with default limits and the given timeouts, and wait until they have caught up."""
+        cluster, checks = self._cluster, FinalChecks(self._cluster)
+        cluster.scheduler.record("timeouts", timeouts)
+        for server in cluster.servers.values():
+            cluster.crash(server)
+            server.settings = {}  # A priority would move the leadership.
+        cluster.config = Config(**timeouts, lease_reads=cluster.config.lease_reads)
+        cluster.use_limits(Limits())
+        checks.check_liveness(timeout)
+        checks.check_equal_states(timeout)
+
+    def check(self, fault: LastingFault, on_all: bool) -> None:
+        """Inject a fault on all members or only on the leader, observe the cluster, and heal the fault.
+
+        Raises:
+            Violation: If writes stop or leadership moves without need, or if the status is wrong.
+        """
+        cluster, leader = self._cluster, self._cluster.leader()
+        patience = _REPORT_SECONDS + _ELECTIONS * cluster.config.election_timeout
+        is_slow = fault not in (LastingFault.HUNG_FSM, LastingFault.LARGE_MESSAGES_LOST)
+        self._situation = f"with {fault} on {'every member' if on_all else f'the leader {leader.id}'}"
+        cluster.scheduler.record("lasting fault", self._situation)
+        for server in self._members() if on_all else [leader]:
+            self._inject(fault, server, 2 * patience)
+        elections = self._allowed_elections(fault, on_all)
+        # Slowness alone must not interrupt writes for as long as it takes to detect a stall.
+        max_gap = patience - _REPORT_SECONDS + _WRITE_SECONDS if is_slow else patience
+        self._observe(max_gap, elections, must_progress=is_slow or not on_all)
+        if is_slow and not self._is_healthy():
+            raise self._violation("health", "writes succeed, but health is not reported")
+        if is_slow and on_all:
+            cluster.crash(leader, power_loss=True)
+            self._await("I14", "no write succeeded after the leader failed", 2 * patience, self._write)
+        cluster.heal()
+        for server in self._members():
+            server.fsm_delay = server.disk.slow_by = 0.0
+        cluster.revive_all()
+        self._await("I14", "no write succeeded after the fault ended", 2 * patience, self._write)
+        self._await("health", "health was not reported after the fault ended", patience, self._is_healthy)
+
+    def _inject(self, fault: LastingFault, server: SimServer, seconds: float) -> None:
+        cluster = self._cluster
+        if fault is LastingFault.SLOW_LINKS:
+            for other in self._members():
+                for src, dst in permutations([server.address, other.address]):
+                    cluster.network.slow(src, dst, _LINK_DELAY * cluster.config.heartbeat_timeout)
+        elif fault is LastingFault.SLOW_DISK:
+            cluster.slow_disk(server, _SLOW_SECONDS)
+        elif fault is LastingFault.LARGE_MESSAGES_LOST:
+            cluster.network.drop_large(server.address, _MAX_MESSAGE_BYTES)
+        else:
+            server.fsm_delay = seconds if fault is LastingFault.HUNG_FSM else _SLOW_SECONDS
+
+    def _allowed_elections(self, fault: LastingFault, on_all: bool) -> int:
+        """Return how many new leaders the fault justifies."""
+        if fault is LastingFault.LARGE_MESSAGES_LOST and on_all:
+            return len(self._members())  # Only leading shows whether a member's large messages arrive.
+        return 0 if on_all or fault in (LastingFault.SLOW_LINKS, LastingFault.SLOW_FSM) else 1
+
+    def _observe(self, max_gap: float, elections: int, must_progress: bool) -> None:
+        """Observe the cluster for twice ``max_gap``, the seconds allowed between two successful writes."""
+        cluster, leaders = self._cluster, self._cluster.checker.observed.leaders
+        end, max_leaders = cluster.now + 2 * max_gap, len(leaders) + elections
+        self._written_at = progressed_at = cluster.now
+        writer, applied = None, 0
+        while cluster.now < end:
+            if writer is None or writer.ended:
+                writer = cluster.scheduler.spawn("lasting-writer", self._write)
+            leader = cluster.current_leader()
+            if leader is not None and leader.raft.applied_index > applied:
+                progressed_at, applied = cluster.now, leader.raft.applied_index
+            if len(leaders) > max_leaders or (leader is None and not elections):
+                raise self._violation("office", f"a leader lost its role (elections allowed: {elections})")
+            if cluster.now - progressed_at > _REPORT_SECONDS and self._is_healthy() and cluster.now < end:
+                raise self._violation("health", f"health is reported {_REPORT_SECONDS:g} s into a stall")
+            if must_progress and cluster.now - self._written_at > max_gap:
+                raise self._violation("I14", f"no write succeeded for {max_gap:g} s")
+            cluster.run(_POLL_INTERVAL)
+
+    def _write(self) -> bool:
+        """Write a value that needs a large message, and return whether the leader acknowledged it."""
+        leader = self._cluster.current_leader()
+        request = HttpRequest("PUT", f"/v1/keys/lasting?timeout={_WRITE_SECONDS}", bytes(_MAX_MESSAGE_BYTES))
+        response = None if leader is None else self._request(leader, request)
+        if response is None or response.status != 204:
+            return False
+        self._written_at = self._cluster.now
+        return True
+
+    def _is_healthy(self) -> bool:
+        """Return whether a random member reports that the cluster is healthy."""
+        server = self._rng.choice(self._members())
+        response = self._request(server, HttpRequest("GET", "/v1/status"))
+        return response is not None and json.loads(response.body)["healthy"]
+
+    def _await(self, invariant: str, failure: str, seconds: float, condition: Callable[[], bool]) -> None:
+        deadline = self._cluster.now + seconds
+        while not condition():
+            if self._cluster.now > deadline:
+                raise self._violation(invariant, f"{failure}, within {seconds:g} s")
+            self._cluster.run(_POLL_INTERVAL)
+
+    def _violation(self, invariant: str, description: str) -> Violation:
+        return Violation(invariant, f"{self._situation}, {description}")
