@@ -42,6 +42,7 @@ class LastingFault(StrEnum):
     SLOW_LINKS = "slow links"
     SLOW_DISK = "a slow disk"
     SLOW_FSM = "a slow state machine"
+    HUNG_DISK = "a hung disk"
     HUNG_FSM = "a hung state machine"
     LARGE_MESSAGES_LOST = "loss of large messages"
 
@@ -63,8 +64,8 @@ class LastingFaultCheck:
     def check_drawn(self, timeout: float) -> None:
         """Check one fault and one choice of timeouts, both drawn from the seed."""
         rng = self._rng
-        self.restart_with(rng.choice([{}, rng.choice(TIMEOUTS)]), timeout)
         if len(self._cluster.checker.members.voters) >= 3:
+            self.restart_with(rng.choice([{}, rng.choice(TIMEOUTS)]), timeout)
             self.check(rng.choice(list(LastingFault)), on_all=rng.random() < 0.6)
 
     def restart_with(self, timeouts: dict[str, Any], timeout: float) -> None:
@@ -87,11 +88,12 @@ class LastingFaultCheck:
         """
         cluster, leader = self._cluster, self._cluster.leader()
         patience = _REPORT_SECONDS + _ELECTIONS * cluster.config.election_timeout
-        is_slow = fault not in (LastingFault.HUNG_FSM, LastingFault.LARGE_MESSAGES_LOST)
+        is_slow = fault in (LastingFault.SLOW_LINKS, LastingFault.SLOW_DISK, LastingFault.SLOW_FSM)
         self._situation = f"with {fault} on {'every member' if on_all else f'the leader {leader.id}'}"
         cluster.scheduler.record("lasting fault", self._situation)
+        hang = 2 * patience + _WRITE_SECONDS  # It must outlast the observation, or a second hang would start.
         for server in self._members() if on_all else [leader]:
-            self._inject(fault, server, 2 * patience)
+            self._inject(fault, server, _SLOW_SECONDS if is_slow else hang)
         elections = self._allowed_elections(fault, on_all)
         # Slowness alone must not interrupt writes for as long as it takes to detect a stall.
         max_gap = patience - _REPORT_SECONDS + _WRITE_SECONDS if is_slow else patience
@@ -109,17 +111,18 @@ class LastingFaultCheck:
         self._await("health", "health was not reported after the fault ended", patience, self._is_healthy)
 
     def _inject(self, fault: LastingFault, server: SimServer, seconds: float) -> None:
+        """Inject the fault on one server. A disk commit or a command that it affects takes ``seconds``."""
         cluster = self._cluster
         if fault is LastingFault.SLOW_LINKS:
             for other in self._members():
                 for src, dst in permutations([server.address, other.address]):
                     cluster.network.slow(src, dst, _LINK_DELAY * cluster.config.heartbeat_timeout)
-        elif fault is LastingFault.SLOW_DISK:
-            cluster.slow_disk(server, _SLOW_SECONDS)
+        elif fault in (LastingFault.SLOW_DISK, LastingFault.HUNG_DISK):
+            cluster.slow_disk(server, seconds)
         elif fault is LastingFault.LARGE_MESSAGES_LOST:
             cluster.network.drop_large(server.address, _MAX_MESSAGE_BYTES)
         else:
-            server.fsm_delay = seconds if fault is LastingFault.HUNG_FSM else _SLOW_SECONDS
+            server.fsm_delay = seconds
 
     def _allowed_elections(self, fault: LastingFault, on_all: bool) -> int:
         """Return how many new leaders the fault justifies."""
@@ -141,7 +144,7 @@ class LastingFaultCheck:
                 progressed_at, applied = cluster.now, leader.raft.applied_index
             if len(leaders) > max_leaders or (leader is None and not elections):
                 raise self._violation("office", f"a leader lost its role (elections allowed: {elections})")
-            if cluster.now - progressed_at > _REPORT_SECONDS and self._is_healthy() and cluster.now < end:
+            if cluster.now - progressed_at > _REPORT_SECONDS and self._is_healthy():
                 raise self._violation("health", f"health is reported {_REPORT_SECONDS:g} s into a stall")
             if must_progress and cluster.now - self._written_at > max_gap:
                 raise self._violation("I14", f"no write succeeded for {max_gap:g} s")

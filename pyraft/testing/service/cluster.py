@@ -140,7 +140,9 @@ class ServiceCluster(SimCluster):
         checks.check_equal_states(liveness)
         check_restored_states(self, bool(self.beside))
         self._check_expiry_under_load(liveness)
-        LastingFaultCheck(self, self.request).check_drawn(liveness)
+        if self.scheduler.lines is None:  # Line preemption is too slow for a minute of heartbeats.
+            self._check_keys_expire(liveness)  # A burst of expiries would overload a slow state machine.
+            LastingFaultCheck(self, self.request).check_drawn(liveness)
 
     def _stop_actors(self, timeout: float) -> None:
         """Stop the applications, and check their results so far."""
@@ -200,6 +202,9 @@ class ServiceCluster(SimCluster):
         )
         self._on_clients("the queue does not deliver its items", timeout, self._drain_queue)
         self._on_clients("a client did not close", timeout, lambda actor: actor.close())
+        self._check_keys_expire(timeout)
+
+    def _check_keys_expire(self, timeout: float) -> None:
         self._expect_of_store(
             "an ephemeral key or a key with a TTL did not expire",
             timeout,
