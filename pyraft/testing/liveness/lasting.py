@@ -59,7 +59,6 @@ class LastingFaultCheck:
         self._rng = cluster.scheduler.random("lasting fault")
         self._members = cluster.checker.voter_sets.member_servers
         self._situation = ""
-        self._written_at = 0.0
 
     def check_drawn(self, timeout: float) -> None:
         """Check one fault and one choice of timeouts, both drawn from the seed."""
@@ -134,11 +133,17 @@ class LastingFaultCheck:
         """Observe the cluster for twice ``max_gap``, the seconds allowed between two successful writes."""
         cluster, leaders = self._cluster, self._cluster.checker.observed.leaders
         end, max_leaders = cluster.now + 2 * max_gap, len(leaders) + elections
-        self._written_at = progressed_at = cluster.now
+        written_at = progressed_at = cluster.now
         writer, applied = None, 0
+
+        def write() -> None:
+            nonlocal written_at
+            if self._write():
+                written_at = cluster.now
+
         while cluster.now < end:
             if writer is None or writer.ended:
-                writer = cluster.scheduler.spawn("lasting-writer", self._write)
+                writer = cluster.scheduler.spawn("lasting-writer", write)
             leader = cluster.current_leader()
             if leader is not None and leader.raft.applied_index > applied:
                 progressed_at, applied = cluster.now, leader.raft.applied_index
@@ -146,7 +151,7 @@ class LastingFaultCheck:
                 raise self._violation("office", f"a leader lost its role (elections allowed: {elections})")
             if cluster.now - progressed_at > _REPORT_SECONDS and self._is_healthy():
                 raise self._violation("health", f"health is reported {_REPORT_SECONDS:g} s into a stall")
-            if must_progress and cluster.now - self._written_at > max_gap:
+            if must_progress and cluster.now - written_at > max_gap:
                 raise self._violation("I14", f"no write succeeded for {max_gap:g} s")
             cluster.run(_POLL_INTERVAL)
 
@@ -155,10 +160,7 @@ class LastingFaultCheck:
         leader = self._cluster.current_leader()
         request = HttpRequest("PUT", f"/v1/keys/lasting?timeout={_WRITE_SECONDS}", bytes(_MAX_MESSAGE_BYTES))
         response = None if leader is None else self._request(leader, request)
-        if response is None or response.status != 204:
-            return False
-        self._written_at = self._cluster.now
-        return True
+        return response is not None and response.status == 204
 
     def _is_healthy(self) -> bool:
         """Return whether a random member reports that the cluster is healthy."""
