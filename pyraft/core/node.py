@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from .._addresses import is_ip_for_hostname
 from ..config import Config
 from ..configuration import Configuration
 from ..errors import (
@@ -69,6 +70,7 @@ from .state.events import (
     BootstrapRequested,
     CampaignRequested,
     ConfigReloaded,
+    LeaderGone,
     LeaderQuery,
     LeaderRequest,
     ProposalsWaiting,
@@ -320,6 +322,22 @@ class Node:
             if request.to.startswith(channel.prefix):
                 return channel.rpc
         return self.app_rpc
+
+    def watch_leader(self) -> tuple[str, Callable[[], None]] | None:
+        """Return the leader's address and a function that reports a refused connection to it, or None.
+
+        A refusal proves nothing, so it is acted on only if a pre-vote can correct the mistake.
+        """
+        state = self.context.state
+        term, leader = state.hard_state.term, state.leader
+        if leader is None or leader[0] == self.id or not self.context.config.pre_vote:
+            return None
+        member = state.configuration.find(leader[0])
+        if member is None or not (
+            member.address == leader[1] or is_ip_for_hostname(leader[1], member.address)
+        ):
+            return None  # The leader has moved or advertises the wrong address, so either address may refuse.
+        return member.address, partial(self._inbox.put, LeaderGone(term))
 
     def receive_snapshot(
         self, request: InstallSnapshotRequest, source: SnapshotSource

@@ -459,6 +459,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         self, requests: Iterator[PendingRequest], context: grpc.ServicerContext
     ) -> Iterator[bytes]:
         check_caller(self.caller_filter, context)
+        context.add_callback(self._check_leader)
         stream = InboundStream(self._runtime)
         if not self._streams.admit(stream):
             context.abort(
@@ -499,6 +500,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
 
     def _serve_snapshot(self, messages: Iterator[bytes], context: grpc.ServicerContext) -> bytes:
         check_caller(self.caller_filter, context)
+        context.add_callback(self._check_leader)
         stream = InboundSnapshot(self._runtime, context)
         if not self._snapshots.admit(stream):
             context.abort(

@@ -19,8 +19,9 @@ from ..configuration import Server
 from ..errors import ConfigError, RaftError, TransportError
 from ..messages import AppendEntriesRequest, InstallSnapshotRequest, InstallSnapshotResponse
 from ..runtime.executor import DaemonExecutor
-from ..runtime.process import check_threads_not_patched
+from ..runtime.process import check_sockets_not_patched, check_threads_not_patched
 from ..runtime.threads import Runtime, ThreadRuntime
+from ._tcp.exit_probe import ExitProbe
 from .base import IncomingRpc, RpcHandler, SnapshotSource, Transport
 
 _log = logging.getLogger(__name__)
@@ -71,6 +72,7 @@ class NetworkTransport(Transport, Generic[C]):
         self._closed = False
         self._handler: RpcHandler | None = None
         self._peers: dict[str, C] = {}
+        self._probes: dict[str, ExitProbe] = {}
         self._last_encoded: tuple[AppendEntriesRequest | None, bytes] = (None, b"")
 
     @abstractmethod
@@ -110,6 +112,8 @@ class NetworkTransport(Transport, Generic[C]):
                 return
             self._closed = True
             peers, self._peers = list(self._peers.values()), {}
+        for probe in list(self._probes.values()):
+            probe.close()
         for connections in peers:
             connections.close()
         self._stop(self._handler is not None)
@@ -182,6 +186,28 @@ class NetworkTransport(Transport, Generic[C]):
             return self._current_handler().receive_snapshot(request, source)
         except Exception as error:
             return to_raft_error(error, name)
+
+    def _check_leader(self) -> None:
+        """Tell the handler if its leader refuses connections. Called when a leader disconnects; never blocks."""
+        watched = getattr(self._handler, "watch_leader", lambda: None)()
+        if watched is None:
+            return
+        address, on_gone = watched
+        probe = ExitProbe(self._runtime, self._workers.submit, address)
+
+        def run() -> None:
+            with self._lock:
+                if self._closed or self._probes.setdefault(address, probe) is not probe:
+                    return
+            is_refused = probe.is_refused()
+            del self._probes[address]
+            if is_refused:
+                on_gone()
+
+        # Without blocking sockets or a thread, the election timer finds the failure.
+        with suppress(ConfigError, RuntimeError):
+            check_sockets_not_patched()
+            self._workers.run_detached(run)
 
     def _current_handler(self) -> RpcHandler:
         handler = self._handler

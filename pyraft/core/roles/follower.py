@@ -12,10 +12,10 @@ from math import inf
 from ...configuration import Configuration, Server, check_configuration, encode_configuration
 from ...errors import ConfigError, NodeFailedError, NotVoterError, RaftError
 from ...log import Log, LogType
-from ...messages import StandingResponse, TimeoutNowRequest
+from ...messages import RequestPreVoteRequest, StandingResponse, TimeoutNowRequest
 from ...transport.base import IncomingRpc, check_newcomers
 from ..context import NodeContext
-from ..rpc_handlers import committed_position, finish_catch_up
+from ..rpc_handlers import committed_position, finish_catch_up, on_request_pre_vote
 from ..rules.bootstrap import PeerInfo, bounded_by_leader, waits_for_target_index
 from ..rules.election import may_have_participated
 from ..rules.timing import randomized
@@ -27,6 +27,7 @@ from ..state.events import (
     DuplicateIdChecked,
     ForeignLogFound,
     HigherTermSeen,
+    LeaderGone,
     LeaderQuery,
     LeaderRequest,
     NodeFailed,
@@ -52,6 +53,9 @@ from .base import (
 )
 from .probes import probe_peers
 
+_FIRST_TURN, _TURN = 0.002, 0.02
+"""The delays after a leader's exit, as fractions of ``heartbeat_timeout``: for all voters to notice, and between two."""
+
 
 class Follower:
     """The role that serves the leader's requests and runs the election timer."""
@@ -62,6 +66,7 @@ class Follower:
         self._timeout = 0.0  # seconds, randomized
         self._timer_started_at = 0.0  # when the role was entered or the timer was last reset
         self._warned = False
+        self._turn: tuple[int, float] | None = None  # the term whose leader is gone, and when to campaign
         self._target_refresh = TargetRefresh(node)
 
     def run(self) -> Transition:
@@ -91,10 +96,14 @@ class Follower:
                 case IncomingRpc():
                     voted_at = node.voted_at
                     handle_rpc(node, event)
+                    if self._turn is not None and self._has_alternative(event):
+                        self._turn = None
                     if node.voted_at != voted_at:
                         # Draw a new timeout. Otherwise a candidate that cannot receive responses could time
                         # out before this server in every round, and no election would succeed.
                         self._randomize_timeout()
+                case LeaderGone():
+                    self._on_leader_gone(event.term)
                 case ProposalsWaiting():
                     reject_proposals(node)
                 case BootstrapRequested():
@@ -119,12 +128,36 @@ class Follower:
                 case VoteReceived() | AddressProbed() | DuplicateIdChecked():
                     pass  # left over from an earlier role
 
+    def _on_leader_gone(self, term: int) -> None:
+        """Forget the leader, and campaign soon. The voters take turns, which avoids a split vote."""
+        node, state = self._node, self._node.state
+        if state.leader is None or term != state.hard_state.term:
+            return
+        leader, state.leader = state.leader[0], None
+        node.log.info("leader=%s closed its connection and refuses new ones", leader)
+        ahead = sum(voter.id < node.id and voter.id != leader for voter in state.configuration.voters)
+        # A lease grant still binds, because a firewall in front of a live leader refuses connections too.
+        start = max(node.runtime.now(), -inf if node.lease_grant is None else node.lease_grant.until)
+        self._turn = term, start + node.config.heartbeat_timeout * (_FIRST_TURN + _TURN * ahead)
+
+    def _has_alternative(self, rpc: IncomingRpc) -> bool:
+        """Return whether this server has a leader again after handling ``rpc``, or supports another candidate."""
+        if isinstance(rpc.request, RequestPreVoteRequest):
+            return on_request_pre_vote(self._node, rpc.request).granted
+        return self._node.state.leader is not None
+
     def _election_at(self) -> float:
         """Return when the election timer fires. Contact from the leader or granting a vote resets it (§5.2)."""
+        if self._turn is not None and self._turn[0] == self._node.state.hard_state.term:
+            return self._turn[1]
         last_contact = self._node.state.last_contact
         if last_contact is None and self._is_sole_voter():
             return self._timer_started_at
-        return max(self._timer_started_at, last_contact or 0.0, self._node.voted_at) + self._timeout
+        timeout, config = self._timeout, self._node.config
+        if config.pre_vote and self._node.state.leader is not None:
+            # Half the spread is enough, because simultaneous candidates settle on one during the pre-vote.
+            timeout = (timeout + config.heartbeat_timeout) / 2
+        return max(self._timer_started_at, last_contact or 0.0, self._node.voted_at) + timeout
 
     def _is_sole_voter(self) -> bool:
         """Return whether this is the only voter, is caught up, and has not voted for another server."""
@@ -143,6 +176,7 @@ class Follower:
         """Forget the silent leader, and return whether this server may start an election."""
         node = self._node
         leader, node.state.leader = node.state.leader, None
+        self._turn = None
         blocker = self._campaign_blocker()
         if blocker is None:
             last_contact = node.state.last_contact

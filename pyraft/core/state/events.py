@@ -260,6 +260,13 @@ class CompactionPending:
 
 
 @dataclass(frozen=True, slots=True)
+class LeaderGone:
+    """The leader of ``term`` has closed a connection, and its address refuses new ones."""
+
+    term: int
+
+
+@dataclass(frozen=True, slots=True)
 class CampaignRequested:
     """The application called ``campaign()``."""
 

@@ -134,6 +134,22 @@ class HalfDeafLeader(Fault):
         cluster.network.remove_cut(self)
 
 
+class FalseRefusals(Fault):
+    """A firewall resets and refuses connections to the leader, so that some servers take its process for gone."""
+
+    name = "false refusals"
+
+    def strike(self, cluster: SimCluster, rng: random.Random) -> None:
+        leader = cluster.current_leader() or any_server(cluster, rng)
+        mistaken = [server for server in cluster.servers.values() if rng.random() < 0.6]
+        cluster.scheduler.record("refused", leader.id, [server.id for server in mistaken])
+        for server in mistaken:
+            cluster.network.refuse(server.address, leader.address)
+
+    def relent(self, cluster: SimCluster, rng: random.Random) -> None:
+        pass
+
+
 class SlowLinks(Fault):
     """Some links are slow, often in one direction only, or all links are too slow for an election to finish."""
 

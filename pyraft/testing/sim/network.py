@@ -173,6 +173,11 @@ class SimNetwork:
         """Return whether the link from ``src`` to ``dst`` is open and has no extra delay or size limit."""
         return not self._slow.get((src, dst)) and src not in self._max_bytes and self.reachable(src, dst)
 
+    def refuse(self, src: str, dst: str) -> None:
+        """Make ``src`` see a reset from ``dst`` and then a refused connection, although ``dst`` may be running."""
+        if (transport := self.serving(src)) is not None:
+            transport.check_leader(dst, is_firewalled=True)
+
     def reset_connections(self, address: str) -> None:
         """Reset the connections to ``address``, as the OS does when a process exits.
 
@@ -451,7 +456,32 @@ class SimTransport(Transport):
         resets += [partial(stream.fail, reason) for stream in self._streams if stream.dst == address]
         resets += [partial(s.break_at_sender, reason) for s in self._snapshots_out if s.dst == address]
         resets += [partial(s.break_at_receiver, reason) for s in self._snapshots_in if s.src == address]
-        return resets
+        return [*resets, partial(self.check_leader, address)]
+
+    def check_leader(self, address: str, is_firewalled: bool = False) -> None:
+        """Connect to ``address``, which has reset a connection, if it is the leader's. Safe to call between steps.
+
+        Args:
+            is_firewalled: Whether the connection is refused even if the server is running.
+        """
+        network = self.network
+
+        def start(run: Callable[[], None]) -> None:
+            if self.is_serving:
+                network.scheduler.spawn(
+                    f"net-{self._address}-probe", run, self.runtime.group, is_internal=True
+                )
+
+        def connect() -> None:
+            watched = getattr(self._handler, "watch_leader", lambda: None)()
+            if watched is not None and watched[0] == address:
+                network.send(self._address, address, b"", partial(arrive, watched[1]))
+
+        def arrive(on_gone: Callable[[], None]) -> None:
+            if is_firewalled or network.serving(address) is None:
+                network.send(address, self._address, b"", partial(start, on_gone))
+
+        start(connect)
 
     @property
     def has_dead_snapshot_stream(self) -> bool:

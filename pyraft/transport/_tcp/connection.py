@@ -73,6 +73,8 @@ class _HandshakeAbortedError(ConnectionAbortedError, PossibleProtocolMismatchErr
 class TcpConnection:
     """An inbound or outbound TCP connection."""
 
+    has_begun_handshake = False  # whether the peer has sent any part of a TLS handshake
+
     def __init__(
         self,
         runtime: Runtime,
@@ -446,6 +448,7 @@ class TlsConnection(TcpConnection):
             data = super().receive(remaining)
             if not data:
                 raise _HandshakeAbortedError("the peer closed the connection during the TLS handshake")
+            self.has_begun_handshake = True
             self._incoming.write(data)
 
     def peer_certificate(self) -> tuple[dict[str, Any], bytes]:

@@ -14,7 +14,7 @@ from ...runtime.threads import Runtime, Signal
 from .._snapshot_stream import RECEIVE_TIMEOUT_SECONDS
 from ..base import IncomingRpc, SnapshotSource
 from ..network import StreamLimiter
-from .codec import INSTALL_SNAPSHOT, RpcType, encode_result, read_request
+from .codec import APPEND_ENTRIES, INSTALL_SNAPSHOT, RpcType, encode_result, read_request
 from .connection import TcpConnection
 from .reader import MalformedError, MessageReader
 from .requests import accepts_early_response, decode_install_snapshot, snapshot_size
@@ -41,6 +41,7 @@ class _TcpServerOwner(Protocol):
     _snapshots: StreamLimiter[SnapshotBody]
 
     def _connection(self, sock: socket.socket) -> TcpConnection: ...
+    def _check_leader(self) -> None: ...
     def _deliver(self, name: str, rpc: IncomingRpc) -> None: ...
     def _deliver_snapshot(
         self, name: str, request: InstallSnapshotRequest, source: SnapshotSource
@@ -80,6 +81,7 @@ class InboundConnection:
 
     def run(self) -> None:
         """Serve requests until the connection closes. Runs on a dedicated thread."""
+        call = None
         try:
             if not self._handshake():
                 return
@@ -104,13 +106,15 @@ class InboundConnection:
             self.end()
             self.connection.close()
             self._transport._inbound.drop(self)
+            if call is APPEND_ENTRIES or call is INSTALL_SNAPSHOT:
+                self._transport._check_leader()
 
     def _handshake(self) -> bool:
         """Perform the TLS handshake, if TLS is enabled, and return whether the connection is accepted."""
         try:
             self.connection.handshake(self._transport._runtime.now() + self._transport._timeout)
         except OSError as error:
-            if not self._ended:
+            if not self._ended and self.connection.has_begun_handshake:  # An ``ExitProbe`` sends nothing.
                 _log.warning("rejected a connection from=%s: %s", self.name, error)
             return False
         return True

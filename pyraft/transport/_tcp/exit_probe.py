@@ -1,0 +1,44 @@
+"""The check of whether a peer's process has exited. It sends no data, so it works for every protocol over TCP."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from typing import Any
+
+from ...runtime.threads import Runtime
+from .client import HostLookup
+from .connection import TcpConnection
+
+_TIMEOUT = 1.0  # seconds
+_ATTEMPTS = 3  # A proxy in front of a dead server accepts and closes connections forever.
+
+
+class ExitProbe:
+    """One check of an address. ``close`` interrupts it from any thread."""
+
+    def __init__(self, runtime: Runtime, submit: Callable[[Callable[[], None]], Any], address: str) -> None:
+        self._runtime = runtime
+        self._lookup = HostLookup(runtime, address)
+        self._connections = [TcpConnection(runtime, submit, _TIMEOUT) for _ in range(_ATTEMPTS)]
+
+    def is_refused(self) -> bool:
+        """Return whether the address refuses connections, now or as soon as it has closed one. Blocks."""
+        for connection in self._connections:
+            deadline = self._runtime.now() + _TIMEOUT
+            try:
+                connection.connect(self._lookup.resolve(deadline), deadline)
+                # An exiting process may close its listener last, which ends this connection too.
+                while connection.receive(_TIMEOUT) and self._runtime.now() < deadline:
+                    pass  # A gRPC server sends its settings first.
+            except OSError as error:
+                if error.errno not in (errno.ECONNRESET, errno.ENOTCONN):  # An early reset causes the latter.
+                    return isinstance(error, ConnectionRefusedError)
+            finally:
+                connection.close()
+        return False
+
+    def close(self) -> None:
+        self._lookup.close()
+        for connection in self._connections:
+            connection.abort()
