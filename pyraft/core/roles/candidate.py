@@ -18,7 +18,7 @@ from ...messages import (
 from ...transport.base import IncomingRpc, ask_peer
 from ..context import NodeContext
 from ..read_lease import begin_vote, end_vote, with_current_max_lease
-from ..rpc_handlers import UNEXPECTED_TEXT, check_leader_membership
+from ..rpc_handlers import UNEXPECTED_TEXT, check_leader_membership, on_request_pre_vote
 from ..rules.election import LogPosition, is_elected
 from ..rules.timing import randomized
 from ..state.events import (
@@ -77,6 +77,10 @@ class Candidate:
         self._term = 0
         self._deadline = 0.0
         self._duplicate_check = DuplicateIdCheck(node)
+        # Only the first attempt defers to a rival, so one that can never win delays the election only once.
+        self._settles_rivalry = node.state.role is RaftState.FOLLOWER
+        self._rejections: set[str] = set()
+        self._request: VoteRequest  # of the current round
 
     def run(self) -> Transition:
         """Handle events until the role changes, and return the transition.
@@ -157,10 +161,15 @@ class Candidate:
             )
         self._election = object()
         self._votes = {node.id}
-        for voter in state.configuration.voters:
-            if voter.id != node.id:
-                self._request_vote(voter, request)
+        self._request = request
+        self._request_missing_votes()
         return self._check_result()
+
+    def _request_missing_votes(self) -> None:
+        self._rejections.clear()
+        for voter in self._node.state.configuration.voters:
+            if voter.id not in self._votes:
+                self._request_vote(voter, self._request)
 
     def _request_vote(self, voter: Server, request: VoteRequest) -> None:
         """Request a vote on a separate thread, so that an unreachable voter does not delay the others."""
@@ -190,6 +199,7 @@ class Candidate:
             if response.term > self._term:  # not >=: a rejected pre-vote may echo the proposed term
                 state.adopt_term(response.term)
                 return Transition(RoleName.FOLLOWER)
+            self._rejections.add(event.voter)
             return None
         if response.term == self._term:
             self._votes.add(event.voter)
@@ -208,6 +218,8 @@ class Candidate:
     def _on_rpc(self, rpc: IncomingRpc) -> Transition | None:
         node, request = self._node, rpc.request
         term_before = node.state.hard_state.term
+        if isinstance(request, RequestPreVoteRequest) and self._is_pre_vote and self._settles_rivalry:
+            self._on_rival(request)
         sender_term = leader_term(rpc)
         if sender_term is not None and sender_term >= term_before:
             rejection = check_leader_membership(node, request)
@@ -217,8 +229,23 @@ class Candidate:
             return Transition(RoleName.FOLLOWER, pending_rpc=rpc)  # another server won (§5.2)
         if isinstance(request, TimeoutNowRequest):
             return handle_timeout_now(node, rpc)
+        if isinstance(request, RequestPreVoteRequest) and request.term == self._term == term_before:
+            # This request arrived while the vote for that term was being stored. A rival would split the votes.
+            rpc.respond(RequestPreVoteResponse(node.header, term_before, False))
+            return None
         handle_rpc(node, rpc)
         return Transition(RoleName.FOLLOWER) if node.state.hard_state.term > term_before else None
+
+    def _on_rival(self, request: RequestPreVoteRequest) -> None:
+        """Let only one of two simultaneous pre-votes proceed: that of the later log, or else of the lower ID."""
+        node, rival = self._node, request.header.id
+        own_last, rival_last = node.state.log.last, LogPosition(request.last_log_term, request.last_log_index)
+        is_ahead = own_last > rival_last or (own_last == rival_last and node.id < rival)
+        # A rival that rejected this server before it campaigned is unaware of the tie, and will proceed.
+        if (not is_ahead or rival in self._rejections) and on_request_pre_vote(node, request).granted:
+            self._election, self._settles_rivalry = object(), False
+        elif is_ahead:
+            self._request_missing_votes()  # Voters that still had a leader may have lost it, as the rival has.
 
 
 def _pre_vote_fallback(
