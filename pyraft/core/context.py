@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from .._addresses import display_name
 from ..config import Config
+from ..configuration import Server
 from ..errors import RaftError, TransferFailedError
 from ..futures import RaftFuture
 from ..messages import AppendEntriesRequest, InstallSnapshotRequest
@@ -107,6 +109,7 @@ class NodeContext(NodeServices):
         self.foreign_leader: tuple[str, str] | None = None
         self._diverged: tuple[int, LogPosition] | None = None  # See mark_diverged().
         self._observed_leader: tuple[str, str] | None = None  # The leader last reported to observers.
+        self.last_leader: Server | None = None  # The latest leader, unless it has since responded as a voter.
         self._pending_transfer: _PendingTransfer | None = None
         self._compacting = False
         self._total_at_step: int | None = None  # the log's size counter at a compaction step that left more
@@ -251,6 +254,8 @@ class NodeContext(NodeServices):
             self.notifier.observe(role)
         if role is RaftState.LEADER:
             self.finish_transfer(_transfer_failed(f"{self.id} became leader again"))
+        if leader is not None:
+            self._redirect_requests(leader, self.state.last_contact)
         self.leadership_changed.notify()
 
     def mark_diverged(self, request: AppendEntriesRequest | InstallSnapshotRequest) -> None:
@@ -283,16 +288,34 @@ class NodeContext(NodeServices):
         if self.is_diverged(request.term):
             return
         leader = (request.header.id or request.header.addr, request.header.addr)
+        previous_contact = self.state.last_contact
         self.state.last_contact = self.runtime.now()
         if self.state.leader != leader:
             self.problems.clear_peer_problems()
             self._set_leader(leader)
+            self._redirect_requests(leader, previous_contact)
             self.log.info("following leader=%s address=%s", *map(display_name, leader))
             self.leadership_changed.notify()
         transfer = self._pending_transfer
         if transfer is not None and request.term > transfer.term:
             won = leader[0] == transfer.target
             self.finish_transfer(None if won else _transfer_failed(f"{leader[0]} became leader instead"))
+
+    def _redirect_requests(self, leader: tuple[str, str], previous_contact: float | None) -> None:
+        """Wake the requests that wait for a leader, and end those in flight to a predecessor that fell silent."""
+        for wake in list(self.on_new_leader):
+            wake()
+        former, self.last_leader = self.last_leader, Server(*leader)
+        if former is None or former.id in (self.id, leader[0]) or previous_contact is None:
+            return
+
+        def disconnect() -> None:
+            with suppress(RaftError, OSError):
+                for server in dict.fromkeys([former, self.state.configuration.find(former.id) or former]):
+                    self.transport.forget(server)
+
+        if self.runtime.now() - previous_contact >= self.config.heartbeat_timeout:
+            self.spawn(f"forget-{former.id}", disconnect)
 
     def _set_leader(self, leader: tuple[str, str] | None) -> None:
         self.state.leader = leader

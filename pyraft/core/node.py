@@ -182,6 +182,7 @@ class Node:
         self._channels = (self.forwarder.channel, self.verifier.channel, self.coordinator.channel)
         self.reader = ReadIndexThread(self.context)
         self.context.fsm.retry_reads = self.reader.resubmit
+        self.context.on_new_leader.append(partial(self.reader.resubmit, ()))
         if disk is not None:
             self.context.checkpoints = Checkpointer(
                 self.context, snapshot_store, log_store.directory, disk, lambda: self.context.leadership

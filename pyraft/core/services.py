@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from typing import Any
 
 from .._addresses import display_name
@@ -51,6 +52,8 @@ class NodeServices:
         self.metrics = fsm.metrics
         self.log = NodeLogger(logging.getLogger("pyraft"), {"state": state})
         self.failure: NodeFailedError | None = None  # The fatal error that stopped the server, if any.
+        # The main thread calls these when a leader becomes known, so they must not block.
+        self.on_new_leader: list[Callable[[], None]] = []
         self.divergences = Divergences(runtime, state, self._on_divergence)
 
     def _on_divergence(self, divergence: Divergence) -> None:

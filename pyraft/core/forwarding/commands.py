@@ -101,7 +101,7 @@ class CommandForwarder(Forwarder[Command]):
         if (
             request is not None
             and request.batch.term < node.state.hard_state.term
-            and node.runtime.now() >= request.sent_at + node.config.election_timeout
+            and (self._must_query or node.runtime.now() >= request.sent_at + node.config.election_timeout)
         ):
             # Only the former leader knows where it put the commands, and it may never respond.
             self._unanswered, request.placement.is_abandoned = None, True

@@ -32,7 +32,7 @@ from ...runtime.waiters import Waiters
 from ..services import NodeServices
 
 _POLL_SECONDS = 0.02
-"""Seconds between attempts to find a leader, and between checks of the deadlines."""
+"""Seconds between attempts with one leader, and between checks of the deadlines."""
 _MAX_LEADERLESS_SECONDS = 30.0
 """Seconds without a leader after which proposals without a deadline fail, so that no caller waits forever."""
 _JOIN_SECONDS = 5.0
@@ -161,12 +161,15 @@ class Forwarder(ABC, Generic[P]):
     # -- the loop --
 
     def _run(self) -> None:
+        wake = partial(self._inbox.put, self._end_backoff)
+        self._node.on_new_leader.append(wake)
         try:
             while not self._is_stopping:
                 self._process_events()
                 self._advance()
             self._process_events()  # Deliver the responses that have arrived.
         finally:
+            self._node.on_new_leader.remove(wake)
             with self._lock:
                 self._is_stopping = True
             self._inbox.close(lambda _: None)
@@ -242,6 +245,9 @@ class Forwarder(ABC, Generic[P]):
         self._not_before = self._node.runtime.now() + _POLL_SECONDS
         if has_failed:
             self._probed = None
+
+    def _end_backoff(self) -> None:
+        self._not_before = 0.0
 
     # -- the queue --
 

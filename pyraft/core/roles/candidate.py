@@ -195,6 +195,8 @@ class Candidate:
         state, response = self._node.state, event.response
         if response is None:
             return None
+        if self._node.last_leader is not None and self._node.last_leader.id == event.voter:
+            self._node.last_leader = None  # Keep its connections: the next quorum may depend on them.
         if not response.granted:
             if response.term > self._term:  # not >=: a rejected pre-vote may echo the proposed term
                 state.adopt_term(response.term)

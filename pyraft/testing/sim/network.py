@@ -400,6 +400,11 @@ class SimTransport(Transport):
         finally:
             self._snapshots_out.pop(stream, None)
 
+    def forget(self, peer: Server) -> None:
+        for call in list(self._calls):
+            if call.dst == peer.address:
+                call.finish(TransportError("the connections to the peer were closed"))
+
     def close(self) -> None:
         self.runtime.enter()
         self._closed = True
