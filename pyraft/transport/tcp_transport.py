@@ -121,13 +121,14 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
         data = encode_request(request)
         deadline = self._runtime.now() + timeout
         pool = self._connect(peer)
+        is_urgent = isinstance(request, RequestVoteRequest) or getattr(request, "is_heartbeat", False)
         if call.is_extension and pool.is_unsupported(call):
             raise UnsupportedProtocolError(
                 f"{label}: the peer does not support this RPC, according to earlier attempts"
             )
         try:
             try:
-                response = self._exchange(pool, call, data, deadline)
+                response = self._exchange(pool, call, data, deadline, is_urgent=is_urgent)
             except PeerClosedError:
                 if not call.may_be_unsupported:
                     raise
@@ -206,9 +207,18 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
         return True
 
     def _exchange(
-        self, pool: ConnectionPool, call: RpcType, data: bytes, deadline: float, fresh: bool = False
+        self,
+        pool: ConnectionPool,
+        call: RpcType,
+        data: bytes,
+        deadline: float,
+        fresh: bool = False,
+        is_urgent: bool = False,
     ) -> Any:
         """Send ``data`` and return the decoded response, or the message of the peer's error.
+
+        Connecting, the handshake and the exchange each get the time until ``deadline``. Together they take up to
+        four round trips, so with one limit, a link that is fast enough for heartbeats might never carry the first.
 
         Raises:
             NotConnectedError: Connecting failed, so nothing was sent.
@@ -217,13 +227,14 @@ class TcpTransport(NetworkTransport[ConnectionPool]):
             OSError: The connection failed.
             TransportError: The response is invalid.
         """
+        started_at = self._runtime.now()
         try:
-            pooled = pool.acquire(deadline, fresh)
+            pooled = pool.acquire(deadline, fresh, is_urgent)
         except OSError as error:
             raise NotConnectedError(error) from error
         reusable = False
         try:
-            response = pooled.exchange(call, data, deadline)
+            response = pooled.exchange(call, data, deadline + self._runtime.now() - started_at)
             reusable = not pooled.reader.has_more
             return response
         finally:

@@ -101,6 +101,7 @@ class ConnectionPool:
         self.used_at = 0.0
         self._active: set[TcpConnection] = set()
         self._idle: list[_PooledConnection] = []
+        self._reserved: TcpConnection | None = None
         # Both lists are indexed by RpcType.is_newer: 0 for extensions that all pyraft versions support, and 1
         # for newer ones.
         self._closes = [0, 0]
@@ -139,8 +140,12 @@ class ConnectionPool:
         """Forget which RPCs the peer supports, because it may have been replaced or upgraded."""
         self._closes = [0, 0]
 
-    def acquire(self, deadline: float, fresh: bool = False) -> _PooledConnection:
+    def acquire(self, deadline: float, fresh: bool = False, is_urgent: bool = False) -> _PooledConnection:
         """Return a connection for one RPC, reusing an idle connection unless ``fresh`` is set.
+
+        Args:
+            is_urgent: Whether this is a vote request or a heartbeat. Other RPCs leave the connection of the latest
+                one alone, because on a slow link, opening another takes long enough to cause an election.
 
         Raises:
             TimeoutError: No connection was established by ``deadline``.
@@ -148,15 +153,21 @@ class ConnectionPool:
         """
         while not fresh:
             with self._lock:
-                if not self._idle:
+                usable = [idle for idle in self._idle if is_urgent or idle.connection is not self._reserved]
+                if not usable:
                     break
-                pooled = self._idle.pop()
+                pooled = usable[-1]
+                self._idle.remove(pooled)
+                if is_urgent:
+                    self._reserved = pooled.connection
                 self._active.add(pooled.connection)
             if pooled.connection.is_idle:
                 return pooled
             self.release(pooled, False)
             self.reset_support()  # The peer closed the connection, so it may have restarted.
         connection = self.new()
+        if is_urgent:
+            self._reserved = connection
         try:
             self.connect(connection, deadline)
         except BaseException:
@@ -195,8 +206,9 @@ class ConnectionPool:
         return connection
 
     def connect(self, connection: TcpConnection, deadline: float) -> None:
+        timeout = deadline - self._runtime.now()
         connection.connect(self._lookup.resolve(deadline), deadline)
-        self._handshake(connection, deadline)
+        self._handshake(connection, self._runtime.now() + timeout)
 
     def _handshake(self, connection: TcpConnection, deadline: float) -> None:
         connection.handshake(deadline)
