@@ -266,7 +266,8 @@ class Transport(ABC):
     def call(self, peer: Server, request: Request, timeout: float) -> Response:
         """Send ``request`` to ``peer`` and wait up to ``timeout`` seconds for the response.
 
-        Heartbeats and vote requests must never queue behind bulk data.
+        Heartbeats and vote requests must never queue behind bulk data. Opening a connection may take
+        additional time.
 
         Raises:
             TransportError: The call timed out, the connection failed, or the peer returned an error.

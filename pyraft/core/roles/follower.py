@@ -54,7 +54,7 @@ from .base import (
 from .probes import probe_peers
 
 _FIRST_TURN, _TURN = 0.002, 0.02
-"""The delays after a leader's exit, as fractions of ``heartbeat_timeout``: for all voters to notice, and between two."""
+"""Fractions of ``heartbeat_timeout``: the time for all voters to notice a leader's exit, and between their turns."""
 
 
 class Follower:

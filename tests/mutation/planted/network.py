@@ -74,4 +74,24 @@ SLOW_LINKS = Suite(
     ),
 )
 
-SUITES = (DEAD_CONNECTIONS, SLOW_LINKS)
+FAILOVER = Suite(
+    "a leader that is gone is replaced at once, and one that is running is not",
+    ("tests/sim/scenarios/test_failover.py",),
+    (
+        ("refusal-trusted-without-pre-vote", "core/node.py", " or not self.context.config.pre_vote", ""),
+        ("stale-refusal-trusted", "core/roles/follower.py", " or term != state.hard_state.term", ""),
+        ("turn-kept-after-pre-vote", "core/roles/follower.py", "self._has_alternative(event)", "False"),
+        ("rival-ignored", "core/roles/candidate.py", "self._on_rival(request)", "pass"),
+        ("votes-not-requested-again", "core/roles/candidate.py", "elif is_ahead:", "elif False:"),
+        (
+            "rival-always-preferred",
+            "core/roles/candidate.py",
+            "node.state.role is RaftState.FOLLOWER",
+            "True",
+        ),
+        ("silent-leader-awaited", "core/context.py", "self.transport.forget(server)", "pass"),
+        ("lost-response-awaited", "core/forwarding/commands.py", "(self._must_query or ", "("),
+    ),
+)
+
+SUITES = (DEAD_CONNECTIONS, SLOW_LINKS, FAILOVER)

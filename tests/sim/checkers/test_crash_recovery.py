@@ -33,7 +33,7 @@ def cluster(start):
 def die(cluster, way, window):
     """Repeat ``way`` until a server crashes in ``window``. An interrupted write may still reach the disk."""
     exercise, rng = CrashRecoveryCheck(cluster), Random(1)
-    for _ in range(40):
+    for _ in range(150):
         getattr(exercise, way)(exercise._wait_for_leader(), rng)
         cluster.scheduler.unhold(exercise)
         cluster.heal()

@@ -201,7 +201,7 @@ def test_commands_sent_to_a_lost_leader_go_to_the_next(fault):
     with start() as cluster:
         leader, *followers = roles(cluster)
         for server in followers:
-            forward(server).result(5)
+            forward(server, b"first").result(5)
         getattr(cluster, fault)(leader)
         futures = [forward(server) for server in followers]
         assert sorted(future.result(5) for future in futures) == [3, 4]
