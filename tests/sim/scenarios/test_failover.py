@@ -186,3 +186,15 @@ def test_command_whose_response_died_with_the_leader_holds_up_no_other():
 
         first.raft.apply(encode_command("k", ("put", "2")), forward=True).result(0.6)
         assert isinstance(lost.exception(1), OutcomeUnknownError)
+
+
+def test_time_without_a_leader_starts_anew_after_each_leader():
+    with running() as (cluster, leader, first, _):
+        node = first.raft._node.context
+        cluster.partition([first])
+        cluster.run_until(lambda: node.problems.leaderless_s(cluster.now + 1))
+
+        cluster.heal()
+        cluster.run_until(lambda: first.raft.leader_id == leader.id)
+
+        assert not node.problems.leaderless_s(cluster.now + 1)
