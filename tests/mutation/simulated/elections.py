@@ -38,8 +38,8 @@ MUTANTS = [
         also=(
             Edit(
                 "core/roles/candidate.py",
-                "                self._request_vote(voter, request)\n",
-                "                self._request_vote(voter, request)\n"
+                "        self._request = request\n        self._request_missing_votes()\n",
+                "        self._request = request\n        self._request_missing_votes()\n"
                 "        from pyraft.core.state.node_state import HARD_STATE_KEY, encode_hard_state\n"
                 "\n"
                 "        state._stable.set(HARD_STATE_KEY, encode_hard_state(state.hard_state))\n",

@@ -148,7 +148,8 @@ MUTANTS = [
     Mutant(
         "votes-requested-from-committed-voters",
         "core/roles/candidate.py",
-        "        for voter in state.configuration.voters:\n",
+        "        for voter in self._node.state.configuration.voters:\n",
+        "        state = self._node.state\n"
         "        for voter in state.configurations.committed.voters or state.configuration.voters:\n",
         "a candidate never requests the vote of a newly added voter, and cannot reach a quorum without it",
     ),
