@@ -35,8 +35,8 @@ class Config:
     """How long a follower waits without contact from a leader before it starts an election.
 
     The actual timeout is randomized between this value and twice this value. The leader's heartbeat interval
-    is between a tenth and a fifth of this value. Keep the timeout well above one network round trip plus one
-    fsync (section 5.6 of the Raft paper). Below 0.3 seconds, a busy Python process can send heartbeats too
+    is between a tenth and a fifth of this value. A leader steps down if no quorum responds for this long,
+    so keep it above two network round trips. Below 0.3 seconds, a busy Python process can send heartbeats too
     late and cause needless elections.
     """
 
@@ -44,15 +44,14 @@ class Config:
     """How long a candidate waits for votes before it starts a new election.
 
     The actual timeout is randomized between this value and twice this value. It must be at least
-    ``heartbeat_timeout``.
+    ``heartbeat_timeout``. On slow disks, the time that it takes to store a vote is added.
     """
 
     leader_lease_timeout: DurationField = DurationField(0.5)
-    """How long a leader waits without responses from a quorum before it steps down.
+    """The longest time for which a leader relies on a read lease, with ``lease_reads``.
 
-    etcd calls this mechanism CheckQuorum. The value must not exceed ``heartbeat_timeout``. The leader waits
-    for at least half of ``heartbeat_timeout``, so this setting need not be raised with it. A leader whose own
-    process was paused first waits for one more round of heartbeats. A read lease never outlasts this value.
+    The value must not exceed ``heartbeat_timeout``, and need not be raised with it. Unlike in hashicorp/raft,
+    ``heartbeat_timeout`` alone decides when a leader without a quorum steps down.
     """
 
     commit_timeout: DurationField = DurationField(0.05)
@@ -306,8 +305,8 @@ def _check_relations(config: Config) -> None:
     if config.leader_lease_timeout > config.heartbeat_timeout:
         raise ConfigError(
             f"leader_lease_timeout={config.leader_lease_timeout!r} is greater than "
-            f"heartbeat_timeout={config.heartbeat_timeout!r}: a partitioned leader would keep acting as "
-            "leader after the other servers had elected a new one. Use at most "
+            f"heartbeat_timeout={config.heartbeat_timeout!r}: no voter grants a read lease for "
+            "that long. Use at most "
             f"{config.heartbeat_timeout!r}, or a heartbeat_timeout of at least "
             f"{config.leader_lease_timeout!r}."
         )

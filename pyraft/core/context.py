@@ -91,6 +91,7 @@ class NodeContext(NodeServices):
         )
         self.peers_probed_at = -inf  # When the peers were last probed; see roles/probes.py.
         self.own_probes_received = 0  # The number of this server's own probes that it has received itself.
+        self.gave_way_at = -inf  # When this server last gave up leadership; see leader/size_probe.py.
         self.has_duplicate_id = False  # The result of the latest duplicate ID check; see roles/probes.py.
         self.voted_at = 0.0  # When this server last voted for another server.
         self.leadership: Leadership | None = None  # Set while this server is the leader.

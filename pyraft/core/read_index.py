@@ -35,6 +35,7 @@ from ..transport.base import IncomingRpc, ask_peer
 from .apply.fsm_runner import FsmRunner
 from .context import NodeContext
 from .direct_reads import ROUND_TIMEOUT, DirectRead, DirectReads
+from .rules.timing import adaptive_timeout
 from .state.events import ReadIndexRequested
 from .state.node_state import RaftState
 
@@ -102,6 +103,7 @@ class ReadIndexThread:
         self._slow_check_at = inf  # When to check next for slow read functions.
         self._watched: dict[DirectReads, float] = {}  # When to check the deadline of the direct rounds.
         self._has_failed = False  # Whether the last round failed.
+        self._round_s = 0.0  # For how much of the last round the leader was known to be alive.
         self._stopping = False
 
     # -- Any thread --
@@ -297,7 +299,9 @@ class ReadIndexThread:
         # Use the latest deadline. With the earliest, a steady stream of reads with short timeouts would abort
         # every round before its response arrives.
         latest_deadline = max(read.deadline for read in self._in_round)
-        until = min(node.runtime.now() + node.config.election_timeout, latest_deadline)
+        started_at = node.runtime.now()
+        until = min(started_at + adaptive_timeout(node.config, self._round_s), latest_deadline)
+        self._round_s = 0.0
         leader = node.state.leader
         if leader is None:
             return ReadTimeoutError("no leader is known")
@@ -308,6 +312,9 @@ class ReadIndexThread:
         else:
             self._calls.put(_RoundRequest(this_round, Server(*leader), until, tuple(self._in_round)))
         result = self._await_result(this_round, until)
+        if node.state.leader == leader:  # A slow leader gets longer rounds, but a silent one does not.
+            alive_at = node.runtime.now() if node.leadership else node.state.last_contact or 0.0
+            self._round_s = max(alive_at - started_at, 0.0)
         return result if isinstance(result, int | RaftError) else self._index_from_response(result)
 
     def _await_result(self, this_round: object, until: float) -> int | Response | RaftError:

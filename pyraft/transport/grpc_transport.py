@@ -195,7 +195,10 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         label = f"{method.name} to {peer.id} at {peer.address}"
         deadline = self._runtime.now() + timeout
         try:
-            data = connections.unary(method, bulk)(method.encode_request(request), timeout=timeout)
+            # A size probe must not queue behind entries, nor block the heartbeats if it is lost.
+            is_probe = bulk and isinstance(request, AppendEntriesRequest) and not request.term
+            send = connections.unary_apart(method) if is_probe else connections.unary(method, bulk)
+            data = send(method.encode_request(request), timeout=timeout)
         except grpc.RpcError as error:
             code = error.code()
             if code is grpc.StatusCode.DEADLINE_EXCEEDED:

@@ -11,7 +11,6 @@ from pyraft import Config, ConfigError, LogNotFoundError, TransportError
 from pyraft.configuration import Server
 from pyraft.core.leader.leader import Leader
 from pyraft.core.replication.replicator import Replicator
-from pyraft.core.roles.base import RoleName
 from pyraft.core.rules.timing import backoff_delay
 from pyraft.core.state.events import PeerMatched
 from pyraft.core.state.leadership import Leadership, PeerReplication
@@ -378,7 +377,7 @@ def test_top_finding_10_leader_with_stalled_disk_stops_sending():
     assert session.may_send(500.0, timeout=1.0)
 
 
-def test_top_finding_10_leader_steps_down_after_a_stalled_write():
+def test_top_finding_10_a_slow_write_extends_the_time_until_the_next_has_stalled():
     node, leader = leading()
     original = node.state.log._store.store_logs
 
@@ -388,9 +387,11 @@ def test_top_finding_10_leader_steps_down_after_a_stalled_write():
 
     node.state.log._store.store_logs = stall
 
-    transition = leader._appender.append([leader._appender.next_entry(LogType.NOOP, b"")], [None])
+    leader._appender.append([leader._appender.next_entry(LogType.NOOP, b"")], [None])
 
-    assert transition.role is RoleName.FOLLOWER
+    leader._leadership.write_started_at = 100.0
+    assert leader._peers.replication("s2").may_send(102.9, timeout=1.0)
+    assert not leader._peers.replication("s2").may_send(103.1, timeout=1.0)
 
 
 @patches_core

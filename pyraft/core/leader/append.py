@@ -16,7 +16,6 @@ from ...errors import LeadershipTransferInProgressError
 from ...futures import RaftFuture
 from ...log import EntryEncoder, Log, LogType
 from ..context import NodeContext
-from ..roles.base import RoleName, Transition
 from ..rules.log_checksum import unique_noop_data
 from ..state.leadership import Leadership
 from ..state.proposals import Proposal, futures_of
@@ -63,7 +62,7 @@ class Appender:
         self._unapplied: deque[tuple[int, int]] = deque()  # (last index, size in bytes) of each batch
         self._unapplied_bytes = 0
 
-    def append_queued(self) -> Transition | None:
+    def append_queued(self) -> None:
         """Append the queued proposals as one batch, up to the entry and byte limits.
 
         Raises:
@@ -73,25 +72,25 @@ class Appender:
         is_transferring, is_restoring = self._transfers.is_active, self._restore.is_active
         is_rejecting = is_transferring or is_restoring
         if not self.batch_delay.stop() and self.batch_delay.start(is_rejecting):
-            return None
+            return
         # Clear before reading the queue, so that a notification for a later proposal is not lost.
         node.proposals.channel.clear()
         if is_transferring:
             self._reject_during_transfer()
-            return None
+            return
         if is_restoring:
-            return None  # the end of the restore sends a new notification
+            return  # the end of the restore sends a new notification
         entries, size = self._capacity()
         if not entries or not size:
-            return None  # the FSM thread sends a notification when it makes progress
+            return  # the FSM thread sends a notification when it makes progress
         logs, futures = self._next_batch(
             min(entries, config.max_append_entries), min(size, config.max_append_bytes)
         )
-        transition = self.append(logs, futures) if logs else None
+        if logs:
+            self.append(logs, futures)
         if len(node.proposals) or node.forwarded_requests:
             node.proposals.channel.poke()  # via the inbox, so that pending RPCs are handled first
             self.batch_delay.has_backlog = True
-        return transition
 
     def _next_batch(self, max_count: int, max_bytes: int) -> tuple[list[Log], list[RaftFuture[Any] | None]]:
         """Take local or forwarded commands. If both are waiting, they alternate, so that neither starves."""
@@ -110,13 +109,10 @@ class Appender:
             node.metrics.queue_seconds.add(queue_seconds)
         return self._entries_for(proposals)
 
-    def append(self, logs: list[Log], futures: list[RaftFuture[Any] | None]) -> Transition | None:
+    def append(self, logs: list[Log], futures: list[RaftFuture[Any] | None]) -> None:
         """Add entries to the in-flight list, start replicating them, and write them to the local log.
 
         The leader counts its own copy only after the write has returned.
-
-        Returns:
-            A transition to follower if the write took so long that the leader must step down, otherwise None.
 
         Raises:
             StorageError: If the write failed. Followers may already have the entries, so their indexes cannot
@@ -142,15 +138,11 @@ class Appender:
         node.metrics.log_written(node.runtime.measured() - write_started_at, logs[0].index, logs[-1].index)
         for replicator in to_notify:
             replicator.notify()
-        elapsed = node.runtime.now() - started_at
+        self._leadership.write_s = node.runtime.now() - started_at
         node.metrics.appended_entries_total += len(logs)
         node.metrics.appended_batches_total += 1
         inflight.written = logs[-1].index
         inflight.advance()
-        if elapsed >= node.config.election_timeout and len(node.state.configuration.voters) > 1:
-            node.log.warning("stepping down: a log write took %.3f s", elapsed)
-            return Transition(RoleName.FOLLOWER)
-        return None
 
     def first_entry(self) -> Log:
         """Return the no-op that starts the term, with data that is unique to this leader.

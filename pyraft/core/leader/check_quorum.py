@@ -17,7 +17,8 @@ from math import inf
 from ..context import NodeContext
 from ..rules.timing import check_quorum_deadline, check_quorum_timeout, pause_grace_period, quorum_contact
 
-_MIN_CHECK_INTERVAL = 0.01  # seconds
+_MIN_CHECK_INTERVAL = 0.001  # seconds
+_CHECKS_PER_TIMEOUT = 4  # The leader also polls its ``SizeProbe`` at each check.
 _PAUSE_FRACTION = 0.1
 """A check that is late by this fraction of ``check_quorum_timeout`` shows that the leader was paused."""
 
@@ -47,9 +48,11 @@ class CheckQuorum:
         self._grace_started_at = -inf
 
     def schedule(self) -> None:
-        """Schedule the next check for the time when quorum would be lost if no more responses arrived."""
+        """Schedule the next check, at the latest for when quorum would be lost if no more responses arrived."""
         now = self._node.runtime.now()
-        self.check_at = min(max(self._expires_at(now), now + _MIN_CHECK_INTERVAL), now + self._timeout)
+        self.check_at = min(
+            max(self._expires_at(now), now + _MIN_CHECK_INTERVAL), now + self._timeout / _CHECKS_PER_TIMEOUT
+        )
 
     def on_reload(self) -> None:
         """Adopt the reloaded settings, and make the next check due now."""
@@ -66,9 +69,7 @@ class CheckQuorum:
         Call this before ``schedule``, which overwrites the time at which this check was due.
         """
         now = self._node.runtime.now()
-        if self._expires_at(now) > now:
-            return False
-        if self._start_grace_period(now):
+        if self._start_grace_period(now) or self._expires_at(now) > now:
             return False
         self._node.log.info(
             "stepping down: no response from a quorum of voters for %.3f s",
@@ -79,13 +80,14 @@ class CheckQuorum:
     def _start_grace_period(self, now: float) -> bool:
         """Start one more round of heartbeats if the leader was paused, and return whether it did."""
         config, late = self._node.config, now - self.check_at
-        if late < _PAUSE_FRACTION * self._timeout:
+        ends_at = now + pause_grace_period(config.heartbeat_timeout, self._timeout)
+        if late < _PAUSE_FRACTION * self._timeout or self._expires_at(now) >= ends_at:
             return False
         # Without this limit, an isolated leader that is always late would never step down.
         if quorum_contact(self._contacts()) < self._grace_started_at:
             return False
         self._grace_started_at = now
-        self._grace_ends_at = now + pause_grace_period(config.heartbeat_timeout, self._timeout)
+        self._grace_ends_at = ends_at
         self._node.log.info("the quorum check is %.3f s late; waiting for one more round of heartbeats", late)
         self._beat_now()
         return True

@@ -24,7 +24,7 @@ class InflightBatch(NamedTuple):
 
     logs: Sequence[Log]
     futures: Sequence[RaftFuture[Any] | None]
-    appended_at: float  # time of the append, for the commit latency metric
+    appended_at: float  # time of the append
 
     @property
     def last(self) -> int:
@@ -129,6 +129,7 @@ class InflightList:
                 batch = InflightBatch(batch.logs[:count], batch.futures[:count], batch.appended_at)
             logs.extend(batch.logs)
             futures.extend(batch.futures)
-            node.metrics.commit_seconds.add(node.runtime.measured() - batch.appended_at, len(batch.logs))
+            self._leadership.commit_s = node.runtime.now() - batch.appended_at
+            node.metrics.commit_seconds.add(self._leadership.commit_s, len(batch.logs))
         if logs:
             node.fsm.committed(logs, futures)

@@ -64,6 +64,7 @@ from .inflight import InflightList
 from .membership import MembershipChanges
 from .peers import Peers, record_advertised_address
 from .read_index import ReadIndexRounds
+from .size_probe import SizeProbe
 from .transfer import LeadershipTransfer
 from .user_restore import UserRestore
 
@@ -89,6 +90,7 @@ class Leader:
         # A pending step-down, which takes effect after the current event.
         self._step_down: Transition | None = None
         self._check_quorum = CheckQuorum(node, self._peers.contacts, self._peers.beat_now)
+        self._size_probe = SizeProbe(node, self._leadership)
         self._duplicate_check = DuplicateIdCheck(node)
         self._inflight = InflightList(node, self._leadership, self._peers, self._reads, self._changes, self)
         self._appender = Appender(
@@ -103,7 +105,8 @@ class Leader:
         Source: Figure 2, Rules for Servers, Leaders.
         """
         try:
-            transition = self._start() or self._serve()
+            self._start()
+            transition = self._serve()
             if transition.role is not RoleName.STOP:
                 self._restore.on_step_down(self._not_leader_error)
             return transition
@@ -113,7 +116,7 @@ class Leader:
         finally:
             self._stop()
 
-    def _start(self) -> Transition | None:
+    def _start(self) -> None:
         node = self._node
         node.metrics.leaderships_total += 1
         node.leadership = self._leadership
@@ -124,7 +127,7 @@ class Leader:
                 self._peers.start(server)
         node.log.info("became leader last=%d peers=%d", node.state.log.last.index, len(self._peers.by_id))
         # Committing a no-op of this term also commits the entries left by earlier terms (§8).
-        return self._appender.append([self._appender.first_entry()], [None])
+        self._appender.append([self._appender.first_entry()], [None])
 
     def _serve(self) -> Transition:
         node = self._node
@@ -137,7 +140,7 @@ class Leader:
                 case PeerMatched():
                     self._on_matched(event)
                 case ProposalsWaiting():
-                    transition = self._appender.append_queued()
+                    self._appender.append_queued()
                     wake_at = min(wake_at, self._batch_delay.ends_at)
                 case None:
                     transition = self._on_timer()
@@ -223,8 +226,10 @@ class Leader:
                 transition = Transition(RoleName.FOLLOWER)
             self._check_quorum.schedule()
             self._duplicate_check.poll()
+            batches = self._inflight.in_flight
+            self._size_probe.poll(now - batches[0].appended_at if batches else 0.0)
         if now >= self._batch_delay.ends_at and transition is None and self._step_down is None:
-            transition = self._appender.append_queued()
+            self._appender.append_queued()
         return transition
 
     def _next_timer(self) -> float:
@@ -368,8 +373,7 @@ class Leader:
         for peer in former:
             self._peers.start(peer.replication.peer)
             self._peers.by_id[peer.replication.peer.id].replication.contact = peer.replication.contact
-        transition = self._appender.append([self._appender.first_entry()], [written.future])
-        self._step_down = self._step_down or transition
+        self._appender.append([self._appender.first_entry()], [written.future])
 
     def append_configuration(self, configuration: Configuration, future: RaftFuture[None]) -> None:
         """Append ``configuration``, which takes effect immediately.
@@ -386,8 +390,7 @@ class Leader:
         self._node.log_configuration_change(before)
         self._peers.sync_with_configuration()
         self._transfers.on_configuration_changed()
-        transition = self._appender.append([entry], [future])
-        self._step_down = self._step_down or transition
+        self._appender.append([entry], [future])
 
     def configuration_committed(self) -> None:
         """Stop replicating to removed servers, and step down if this server is no longer a voter."""

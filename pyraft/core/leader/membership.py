@@ -17,6 +17,7 @@ from ...futures import RaftFuture
 from ...transport.base import check_newcomers
 from ..context import NodeContext
 from ..rules.membership import Change, MembershipChange, needs_quorum_probe, next_configuration
+from ..rules.timing import adaptive_timeout
 from ..state.events import AddressProbed, MembershipRequested
 from ..state.foreign_logs import FOREIGN_LOG_ADVICE, describe_foreign
 from ..state.leadership import PeerReplication
@@ -259,6 +260,7 @@ class MembershipChanges:
         """Append the change, start another catch-up round, or give up, depending on the server's progress.
 
         The server has caught up once it completes a round within an election timeout (dissertation §4.2.1).
+        If the voters are slow too, it gets longer.
         """
         node = self._node
         replication = self._peers.replication(current.request.change.id)
@@ -276,7 +278,8 @@ class MembershipChanges:
             return
         if replication.match_index < current.target:
             return
-        if current.waiting_for or node.runtime.now() - current.started_at < node.config.election_timeout:
+        limit = adaptive_timeout(node.config, replication.leadership.commit_s)
+        if current.waiting_for or node.runtime.now() - current.started_at < limit:
             self._promote_if_fit(current)
         elif current.round >= node.config.catch_up_rounds:
             self._abort_catch_up(current, f"it is still too far behind after {current.round} rounds")

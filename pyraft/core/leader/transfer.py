@@ -23,6 +23,7 @@ from ...messages import TimeoutNowRequest
 from ...transport.base import transport_errors
 from ..context import NodeContext
 from ..rules.election import majority
+from ..rules.timing import adaptive_timeout
 from ..state.events import TransferRequested, TransferResponded
 from .availability import Unfit, why_unfit
 
@@ -57,6 +58,7 @@ class LeadershipTransfer:
         self._target: Server | None = None
         self._deadline = inf
         self._sent_timeout_now = False
+        self._is_forced = False
 
     @property
     def is_active(self) -> bool:
@@ -76,7 +78,8 @@ class LeadershipTransfer:
             return
         node.log.info("transferring leadership target=%s", target.id)
         self._future, self._target, self._sent_timeout_now = request.future, target, False
-        self._deadline = node.runtime.now() + node.config.election_timeout
+        self._is_forced = request.is_forced
+        self._set_deadline(commits=1)
         unfit = self._poll_fitness(target.id)
         if unfit is not None and unfit.has_diverged:
             self._fail(unfit.reason)
@@ -85,19 +88,16 @@ class LeadershipTransfer:
     def advance(self) -> None:
         """Send TimeoutNow once the target has the entire log, is fit to lead, and a quorum may vote for it."""
         target = self._target
-        if (
-            target is None
-            or self._sent_timeout_now
-            or self._match_index(target.id) < self._node.state.log.last.index
-        ):
+        if target is None or self._sent_timeout_now:
             return
-        if self._poll_fitness(target.id) is not None:
+        is_behind = self._match_index(target.id) < self._node.state.log.last.index
+        if not self._is_forced and (is_behind or self._poll_fitness(target.id) is not None):
             return
         if not self._release_lease(target):
             return
         self._sent_timeout_now = True
-        # Allow another election timeout for the election itself.
-        self._deadline = self._node.runtime.now() + self._node.config.election_timeout
+        # The target and then the voters store a vote, which takes each of them up to two syncs.
+        self._set_deadline(commits=4)
         self._send_timeout_now(target)
 
     def on_response(self, event: TransferResponded) -> None:
@@ -142,6 +142,12 @@ class LeadershipTransfer:
 
     # -- internals --
 
+    def _set_deadline(self, commits: int) -> None:
+        """Allow for a step that takes as long as ``commits`` consecutive commits."""
+        node = self._node
+        commit_s = node.leadership.commit_s if node.leadership else 0.0
+        self._deadline = node.runtime.now() + adaptive_timeout(node.config, commits * commit_s)
+
     def _release_lease(self, target: Server) -> bool:
         """End the read lease, and return whether a quorum is free to vote for the target.
 
@@ -156,6 +162,8 @@ class LeadershipTransfer:
             self._beat_now()
         voters, peers = node.state.configuration.voters, leadership.peers
         released = {id for id, replication in peers.items() if replication.is_released} | {node.id, target.id}
+        if self._is_forced:
+            released.remove(node.id)  # It does not vote for a target that is behind.
         return sum(voter.id in released for voter in voters) >= majority(len(voters))
 
     def _choose_target(self, request: TransferRequested) -> Server:

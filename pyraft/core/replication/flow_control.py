@@ -20,6 +20,9 @@ from ..state.leadership import PeerReplication
 # if it reaches one of these sizes.
 LARGE_BATCH_ENTRIES = 64
 LARGE_BATCH_BYTES = 32 * 1024
+_SMALL_REQUESTS_PER_ROUND_TRIP = 8
+_MIN_SMALL_INTERVAL = 0.005  # seconds
+_MAX_QUEUE_SECONDS = 1.0
 
 _MAX_SLOWNESS = 256
 """The maximum timeout multiplier for a peer that responds to heartbeats but not to entries."""
@@ -88,7 +91,7 @@ class SendWindow:
         self._runtime = runtime
         self.in_flight: deque[SentRequest] = deque()
         self._bytes = 0
-        self._round_trip = 0.001  # seconds; a moving average
+        self._service_s = 0.0  # how long the peer took for the latest entries, apart from the round trip
         self.last_response_at = 0.0
         self.slowness = 1
         self._slow_at = -inf  # when a response last needed the longer timeout
@@ -106,10 +109,10 @@ class SendWindow:
         """Remove the oldest request from the window now that its response is being processed."""
         if self.slowness > 1:
             self._decay_slowness(received.at)
+        if received.sent.size:
+            self._service_s = self._busy_for(received.at)
         self._bytes -= self.in_flight.popleft().size
         self.last_response_at = received.at
-        # The weight of 1/8 is the one that TCP uses for its smoothed round-trip time (RFC 6298).
-        self._round_trip += (received.at - received.sent.at - self._round_trip) / 8
 
     def clear(self) -> None:
         """Discard all requests in flight, because their responses no longer matter."""
@@ -120,11 +123,10 @@ class SendWindow:
         """Return whether to build another request, given that ``waiting`` entries are unsent."""
         if not self.in_flight:
             return True
-        if self._is_full():
+        if self._is_full(now):
             return False
-        # A cheap check before the log is read: a single entry waits for the outstanding response, for up to
-        # one round trip.
-        return waiting >= 2 or now - self.in_flight[0].at >= self._round_trip
+        # A cheap check before the log is read: a single entry counts as a small request.
+        return waiting >= 2 or now >= self._small_request_at()
 
     def may_send_inline(self, entries: int) -> bool:
         """Return whether a small request with ``entries`` entries may be sent inline.
@@ -139,22 +141,38 @@ class SendWindow:
 
     def delay_until(self, entries: int, size: int, now: float) -> float | None:
         """Return the time until which to delay a small request, or None to send it now."""
-        if not self.in_flight or entries >= LARGE_BATCH_ENTRIES or size >= LARGE_BATCH_BYTES:
+        large = min(LARGE_BATCH_ENTRIES, self._replication.leadership.config.max_append_entries)
+        if not self.in_flight or entries >= large or size >= LARGE_BATCH_BYTES:
             return None
-        oldest = self.in_flight[0].at
-        return oldest + self._round_trip if now - oldest < self._round_trip else None
+        return self.next_check_at(now) if now < self._small_request_at() else None
 
     def next_check_at(self, now: float) -> float:
         """Return when to call ``may_send_more`` again, or to time out, if no response arrives."""
-        oldest = self.in_flight[0].at
-        if self._is_full() or now - oldest >= self._round_trip:
-            return self.silent_since() + self.timeout
-        return oldest + self._round_trip
+        return min(
+            self.silent_since() + self.timeout, inf if self._is_full(now) else self._small_request_at()
+        )
 
-    def _is_full(self) -> bool:
+    def _small_request_at(self) -> float:
+        """Return when a small request may follow those in flight, or infinity if it must await a response.
+
+        A distant peer gets several per round trip. One that is only slow gets two, so that batches can form.
+        """
+        round_trip = self._replication.round_trip_s
+        interval = max(round_trip / _SMALL_REQUESTS_PER_ROUND_TRIP, 2 * self._service_s, _MIN_SMALL_INTERVAL)
+        send_at = self.in_flight[-1].at + interval
+        return send_at if len(self.in_flight) == 1 or send_at < self.in_flight[0].at + round_trip else inf
+
+    def _busy_for(self, now: float) -> float:
+        """Return the seconds that the peer has spent on the oldest request."""
+        return now - max(self.in_flight[0].at + self._replication.round_trip_s, self.last_response_at)
+
+    def _is_full(self, now: float) -> bool:
+        config = self._replication.leadership.config
         return (
-            len(self.in_flight) >= self._replication.leadership.config.max_inflight_appends
+            len(self.in_flight) >= config.max_inflight_appends
             or self._bytes >= self._runtime.limits.window_bytes
+            # The peer syncs once per request, so a queue in front of a slow disk would multiply the latency.
+            or (len(self.in_flight) - 1) * max(self._service_s, self._busy_for(now)) >= _MAX_QUEUE_SECONDS
         )
 
     # -- response timeout --
@@ -177,18 +195,22 @@ class SendWindow:
         A peer responds only after it has received the last byte of a request, and a retry starts again at the
         first byte. With a fixed timeout, a link that is too slow would retransmit the same request forever.
         """
-        if self.in_flight and self._replication.contact > self.silent_since():
+        if (
+            self.in_flight
+            and self._replication.contact > self.silent_since()
+            and not self._replication.is_blocked
+        ):
             self.slowness = min(2 * self.slowness, _MAX_SLOWNESS)
 
     def _decay_slowness(self, received_at: float) -> None:
         """Halve the timeout if no response has been slow for a long time.
 
-        A response is slow if it takes at least a quarter of the timeout: with half the timeout and requests
-        twice as large, it would have been too late. The timeout must be able to shrink again, because a dead
-        connection also raises it: a dead connection looks like a slow link until a new connection responds
-        promptly.
+        A response is slow if it exceeds the base timeout, or takes a quarter of the current one: with half the
+        timeout and requests twice as large, it would have been too late. The timeout must be able to shrink
+        again, because a dead connection also raises it: a dead connection looks like a slow link until a new
+        connection responds promptly.
         """
-        if 4 * (received_at - self.silent_since()) >= self.timeout:
+        if max(4, self.slowness) * (received_at - self.silent_since()) >= self.timeout:
             self._slow_at = received_at
         elif received_at - self._slow_at > _SLOWNESS_DECAY_TIMEOUTS * self.timeout / self.slowness:
             self.slowness //= 2

@@ -134,10 +134,12 @@ class Heartbeat:
         while self._replication.alive:
             # Clear before sending, so that a later beat_now() call triggers another heartbeat.
             self._wakeup.clear()
-            if self._replication.may_send(self._runtime.now(), self._config.election_timeout):
-                self._beat()
             now = self._runtime.now()
-            if isinstance(self._inbox.take(now + self._next_delay(now)), _Stop):
+            if self._replication.may_send(now, self._config.election_timeout):
+                self._beat()
+            # The interval counts from the request, so that a round trip does not add to it.
+            since = self._runtime.now() if self._failures else now
+            if isinstance(self._inbox.take(since + self._next_delay(now)), _Stop):
                 return
 
     def _beat(self) -> None:
@@ -158,6 +160,7 @@ class Heartbeat:
             return
         if not isinstance(response, AppendEntriesResponse):
             return
+        replication.round_trip_s = self._runtime.now() - sent_at
         self._on_result(None)
         if response.header.addr not in ("", self._peer_address) and replication.alive:
             self._peer_address = advertised = response.header.addr

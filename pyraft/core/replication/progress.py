@@ -182,13 +182,16 @@ class PeerBackoff:
         self._since_entries += 1
         self.consecutive_failures = max(self.consecutive_failures + 1, self._since_entries)
 
-    def on_failure(self, error: RaftError, is_probe: bool) -> None:
-        """Record that the peer is unreachable or did not accept a request."""
+    def on_failure(self, error: RaftError, is_probe: bool, waited_s: float = 0.0) -> None:
+        """Record that the peer is unreachable or did not accept a request.
+
+        Args:
+            waited_s: How long the request was in flight. The pipeline did not work in that time.
+        """
         if not is_probe:
             now = self._runtime.now()
-            self._send_failures = (
-                self._send_failures + 1 if now - self._send_failed_at < _REPEAT_FAILURE_WINDOW else 1
-            )
+            is_repeat = now - waited_s - self._send_failed_at < _REPEAT_FAILURE_WINDOW
+            self._send_failures = self._send_failures + 1 if is_repeat else 1
             self._send_failed_at = now
         self.count_failure()
         self._on_result(error)

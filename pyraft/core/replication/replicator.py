@@ -511,6 +511,7 @@ class Replicator:
 
     def _on_failure(self, error: RaftError, is_probe: bool = False) -> None:
         """Record a failure and return to probing, with a backoff that grows until entries get through."""
-        self._backoff.on_failure(error, is_probe)
+        waited_s = self._runtime.now() - self._window.silent_since() if self._window.in_flight else 0.0
+        self._backoff.on_failure(error, is_probe, waited_s)
         self._back_to_probing()
         self._progress.reset()

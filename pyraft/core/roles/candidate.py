@@ -58,6 +58,9 @@ from .probes import DuplicateIdCheck, probe_peers
 
 VoteRequest = RequestVoteRequest | RequestPreVoteRequest
 
+_CALL_TIMEOUTS = 4
+"""A request outlasts its round by this factor, because a late response shows how long a round must be."""
+
 
 class Candidate:
     """One attempt to win an election. It ends when a leader is elected or the election times out."""
@@ -76,6 +79,7 @@ class Candidate:
         self._is_pre_vote = node.config.pre_vote and not is_transfer
         self._term = 0
         self._deadline = 0.0
+        self._vote_s = 0.0  # how long a voter is expected to take
         self._duplicate_check = DuplicateIdCheck(node)
         # Only the first attempt defers to a rival, so one that can never win delays the election only once.
         self._settles_rivalry = node.state.role is RaftState.FOLLOWER
@@ -100,6 +104,8 @@ class Candidate:
                     return Transition(RoleName.CANDIDATE)
                 case VoteReceived(election=self._election):
                     transition = self._on_vote(event)
+                case VoteReceived() if event.response and event.elapsed_s > node.config.election_timeout:
+                    self._allow_for(event.elapsed_s)  # Otherwise this voter would miss every round.
                 case DuplicateIdChecked():
                     transition = None if self._duplicate_check.on_result(event) else self._check_result()
                 case IncomingRpc():
@@ -151,8 +157,10 @@ class Candidate:
             return None
         else:
             before = with_current_max_lease(node, state.hard_state)
+            started_at = node.runtime.now()
             state.save_hard_state(before.at_term(before.term + 1).with_vote(node.id))
             end_vote(node)
+            self._allow_for(node.runtime.now() - started_at)
             self._term = state.hard_state.term
             node.metrics.elections_total += 1
             node.log.info("requesting votes last=%d", last.index)
@@ -171,23 +179,35 @@ class Candidate:
             if voter.id not in self._votes:
                 self._request_vote(voter, self._request)
 
+    def _allow_for(self, vote_s: float) -> None:
+        """Restart the round's timer, with time for voters that take ``vote_s`` seconds to store their vote."""
+        node = self._node
+        self._vote_s = max(self._vote_s, vote_s)
+        self._deadline = node.runtime.now() + randomized(
+            node.config.election_timeout + self._vote_s, node.rng
+        )
+
     def _request_vote(self, voter: Server, request: VoteRequest) -> None:
         """Request a vote on a separate thread, so that an unreachable voter does not delay the others."""
         node, election = self._node, self._election
+        sent_at, timeout = node.runtime.now(), _CALL_TIMEOUTS * (node.config.election_timeout + self._vote_s)
 
         def run() -> None:
             response: RequestVoteResponse | RequestPreVoteResponse | None = None
             try:
-                received = ask_peer(node.transport, voter, request, node.config.election_timeout)
+                received = ask_peer(node.transport, voter, request, timeout)
                 if isinstance(received, RequestVoteResponse | RequestPreVoteResponse):
                     response = received
                 node.problems.record_success(voter.id)
             except RaftError as error:
-                node.problems.record_failure(voter, error)
+                if (
+                    node.state.leader is None
+                ):  # Otherwise the failure is older than the leader, and says little.
+                    node.problems.record_failure(voter, error)
                 response = _pre_vote_fallback(node, voter, request, error)
                 if response is None:
                     node.log.info("failed to request a vote from peer=%s error=%s", voter.id, error)
-            node.inbox.put(VoteReceived(election, voter.id, response))
+            node.inbox.put(VoteReceived(election, voter.id, response, node.runtime.now() - sent_at))
 
         node.spawn(f"vote-{voter.id}", run)
 

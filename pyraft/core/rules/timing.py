@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
 MIN_BACKOFF = 0.01
 """The delay in seconds before the first retry of a failed request."""
+_MAX_ADAPTIVE_TIMEOUTS = 30
 
 
 def randomized(minimum: float, rng: random.Random) -> float:
@@ -32,10 +33,18 @@ def heartbeat_interval(heartbeat_timeout: float, rng: random.Random) -> float:
 def check_quorum_timeout(config: Config) -> float:
     """Return the seconds for which a peer's response counts as recent.
 
-    This must outlast the heartbeat interval and the round trips on both sides of it, or an idle leader would
-    step down between two heartbeats. It is not stored in ``Config``, so it also follows a lowered timeout.
+    Heartbeats are sent one at a time and count from when they were sent, so this must outlast two round trips.
+    A shorter time would gain nothing, because no follower votes for another server any sooner.
     """
-    return max(config.leader_lease_timeout, config.heartbeat_timeout / 2)
+    return config.heartbeat_timeout
+
+
+def adaptive_timeout(config: Config, latest_s: float) -> float:
+    """Return the seconds to wait for an operation that took ``latest_s`` seconds the last time.
+
+    With a fixed timeout, a disk or link that is always slower would look as if it had failed.
+    """
+    return min(config.election_timeout + 2 * latest_s, _MAX_ADAPTIVE_TIMEOUTS * config.election_timeout)
 
 
 def backoff_delay(failures: int, maximum: float) -> float:
@@ -72,5 +81,5 @@ def check_quorum_deadline(contacts: Collection[float], lease: float) -> float:
 
 
 def pause_grace_period(heartbeat_timeout: float, lease: float) -> float:
-    """Return the seconds that a leader has to reach a quorum after a pause: one heartbeat interval."""
-    return min(heartbeat_timeout / 5, lease)
+    """Return the seconds that a leader has to reach a quorum after a pause: the longest round trip."""
+    return min(heartbeat_timeout / 2, lease)

@@ -53,6 +53,7 @@ class VoteReceived:
     election: object
     voter: str
     response: RequestVoteResponse | RequestPreVoteResponse | None
+    elapsed_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,11 +107,13 @@ class AddressProbed:
 class TransferRequested(LeaderRequest):
     """The application called ``leadership_transfer()``.
 
-    If ``target`` is None, the leader picks the most up-to-date voter.
+    If ``target`` is None, the leader picks the most up-to-date voter. With ``is_forced``, it does not wait for
+    the target to catch up, so uncommitted entries may be lost.
     """
 
     target: str | None
     address: str | None
+    is_forced: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,6 +28,8 @@ class Leadership:
         commit_index: The leader's commit index.
         write_started_at: The start time of the log write in progress, or None. If the write takes too long,
             the leader stops sending, so that a stalled disk causes a failover.
+        write_s: The duration of the latest log write.
+        commit_s: The time from append to commit of the latest committed entry.
         config: The server's settings. Replaced on reload.
         peers: The replication state of each current peer, by server ID. Replaced, never mutated.
         read_requested_at: The arrival time of the oldest request that awaits quorum confirmation, or
@@ -47,6 +49,7 @@ class Leadership:
     __slots__ = (
         "alive",
         "commit_index",
+        "commit_s",
         "config",
         "is_lease_revoked",
         "is_readable",
@@ -56,6 +59,7 @@ class Leadership:
         "probed_at",
         "read_requested_at",
         "term",
+        "write_s",
         "write_started_at",
     )
 
@@ -66,6 +70,7 @@ class Leadership:
         self.alive = True
         self.commit_index = commit_index
         self.write_started_at: float | None = None
+        self.write_s = self.commit_s = 0.0
         self.read_requested_at = inf
         self.probed_at = inf
         self.is_readable = False
@@ -84,11 +89,13 @@ class PeerReplication:
         match_index: The highest index known to be durable on the peer. Main thread only.
         contact: The send time of the latest request that the peer responded to in this term. The peer's
             replicator and heartbeat threads write it, and the main thread reads it to check for a quorum.
+        round_trip_s: The duration of the latest heartbeat, which involves no disk.
         next_index: The index of the next entry to send. For status reporting.
         state: "probe", "replicate" or "snapshot". For status reporting.
         in_flight: The number of pipelined requests that await a response. For status reporting.
         in_flight_bytes: Returns the size of the entries in flight. For status reporting.
         is_foreign: Whether the peer's log belongs to another cluster. Written by the main thread.
+        blocked_at: The match index at which the peer lost the latest size probe (leader/size_probe.py), or None.
         is_leaving: Whether the peer was removed. The leader still notifies it, but it may already be down.
         acked_index: The index that the peer last acknowledged; a rejection lowers it. A peer that reports a
             lower index has lost its log.
@@ -114,6 +121,7 @@ class PeerReplication:
         "acked_index",
         "awaited_until",
         "awaits_commit",
+        "blocked_at",
         "checked_index",
         "contact",
         "differs_at",
@@ -128,6 +136,7 @@ class PeerReplication:
         "next_index",
         "peer",
         "required_index",
+        "round_trip_s",
         "state",
     )
 
@@ -143,8 +152,10 @@ class PeerReplication:
         self.in_flight = 0
         self.in_flight_bytes: Callable[[], int] = int
         self.is_foreign = False
+        self.blocked_at: int | None = None
         self.is_leaving = False
         self.contact = now  # Gives a new leader one check_quorum_timeout to reach the peer.
+        self.round_trip_s = 0.0
         self.lease_granted_until = -inf
         self.is_released = False
         # As with ``contact``, a new leader trusts a voter until the first heartbeat has ended.
@@ -157,6 +168,11 @@ class PeerReplication:
     @property
     def alive(self) -> bool:
         return self._alive and self.leadership.alive
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether large requests to the peer are lost rather than slow."""
+        return self.blocked_at == self.match_index
 
     def invalidate(self) -> None:
         """Invalidate this state, so that no further requests are sent and no responses are counted."""
@@ -176,6 +192,9 @@ class PeerReplication:
         return sent_at > self.leadership.read_requested_at or sent_at > self.leadership.probed_at
 
     def may_send(self, now: float, timeout: float) -> bool:
-        """Return False if this state was invalidated or a log write has been stalled for ``timeout`` seconds."""
+        """Return False if this state was invalidated or a log write has stalled.
+
+        A write has stalled once it takes ``timeout`` seconds more than twice as long as the previous one.
+        """
         started_at = self.leadership.write_started_at
-        return self.alive and (started_at is None or now - started_at < timeout)
+        return self.alive and (started_at is None or now - started_at < timeout + 2 * self.leadership.write_s)

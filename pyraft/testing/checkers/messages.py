@@ -71,6 +71,8 @@ class MessageChecker:
 
     def request_sent(self, src: str, dst: str, request: AnyRequest) -> None:
         """Check that an outgoing request agrees with its sender's role, log and durable state."""
+        if isinstance(request, AppendEntriesRequest) and not request.term:
+            return  # A size probe, which the receiver rejects.
         server = self._server_at(src)
         seen = self._observed.seen(server.id)
         if isinstance(request, AppendEntriesRequest):

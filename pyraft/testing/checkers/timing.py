@@ -387,7 +387,10 @@ class StalledDiskChecker:
             return
         if write is None or not (write.logs or write.delete):
             return
-        if now - since <= self._cluster.config.election_timeout:
+        leadership = leader.raft._node.context.leadership if leader.raft is not None else None
+        if now - since <= self._cluster.config.election_timeout + 2 * (
+            leadership.write_s if leadership else 0
+        ):
             return
         thread = leader.group, peer, request.is_heartbeat
         if self._late.get(thread) is not write:

@@ -75,6 +75,7 @@ class PeerChannels:
         self._ping_future: Any = None
         self.tls: Tls | None = None  # The settings that the channels were created with.
         self._previous_channels: list[grpc.Channel] = []
+        self._apart: list[grpc.Channel] = []
 
     @property
     def is_in_use(self) -> bool:
@@ -87,6 +88,14 @@ class PeerChannels:
 
     def unary(self, method: Method, bulk: bool) -> Any:
         return (self._bulk if bulk else self._control).unary(method.path)
+
+    def unary_apart(self, method: Method) -> Any:
+        """Like ``unary``, but on a new connection, which replaces that of the previous call."""
+        channel = self._new_channel(self.address)
+        old, self._apart = self._apart, [channel]
+        for previous in old:
+            previous.close()
+        return channel.unary_unary(method.path)
 
     def renew(self) -> None:
         """Open new channels with the current certificates. RPCs in flight continue on the previous channels."""
@@ -121,7 +130,7 @@ class PeerChannels:
         """Close all channels, failing the RPCs and streams in flight."""
         for stream in list(self.streams):
             stream._stop_sending()
-        for channel in (self._control.channel, self._bulk.channel, *self._previous_channels):
+        for channel in (self._control.channel, self._bulk.channel, *self._previous_channels, *self._apart):
             channel.close()
 
     def join(self, timeout: float) -> None:

@@ -67,7 +67,7 @@ BATCH_DELAY = Suite(
             "batch-delay-clears-notify-flag",
             "core/leader/append.py",
             "        if not self.batch_delay.stop() and self.batch_delay.start(is_rejecting):\n"
-            "            return None\n",
+            "            return\n",
             (
                 "        if not self.batch_delay.stop() and self.batch_delay.start(is_rejecting):\n"
                 "            node.proposals.channel.clear()\n"
@@ -85,12 +85,6 @@ BATCH_DELAY = Suite(
             "core/leader/leader.py",
             "        if now >= self._batch_delay.ends_at and transition is None and self._step_down is None:\n",
             "        if now >= self._batch_delay.ends_at and transition is None:\n",
-        ),
-        (
-            "step-down-after-batch-delay-ignored",
-            "core/leader/leader.py",
-            "            transition = self._appender.append_queued()\n        return transition\n",
-            "            self._appender.append_queued()\n        return transition\n",
         ),
         (
             "slow-callers-not-hurried",

@@ -76,7 +76,7 @@ DISSERTATION = Suite(
         (
             "slow-catch-up-round-accepted",
             "core/leader/membership.py",
-            "if current.waiting_for or node.runtime.now() - current.started_at < node.config.election_timeout:",
+            "if current.waiting_for or node.runtime.now() - current.started_at < limit:",
             "if True:",
         ),
         (
@@ -145,14 +145,14 @@ DISSERTATION = Suite(
         (
             "commands-accepted-during-transfer",
             "core/leader/append.py",
-            "            self._reject_during_transfer()\n            return None",
+            "            self._reject_during_transfer()\n            return",
             "            pass",
         ),
         (
             "timeout-now-sent-before-catch-up",
             "core/leader/transfer.py",
-            "or self._match_index(target.id) < self._node.state.log.last.index",
-            "or False",
+            "is_behind = self._match_index(target.id) < self._node.state.log.last.index",
+            "is_behind = False",
         ),
         (
             "transfer-target-ignores-progress",
@@ -217,7 +217,7 @@ DISSERTATION = Suite(
         (
             "transfer-times-out-early",
             "core/leader/transfer.py",
-            "        self._deadline = node.runtime.now() + node.config.election_timeout",
+            "        self._set_deadline(commits=1)",
             "        self._deadline = node.runtime.now() + node.config.election_timeout * 0.1",
         ),
         (

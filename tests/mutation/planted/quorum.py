@@ -79,8 +79,8 @@ PAUSED_LEADER = Suite(
         (
             "pause-grace-without-pause",
             "core/leader/check_quorum.py",
-            "        if late < _PAUSE_FRACTION * self._timeout:\n            return False\n",
-            "",
+            "if late < _PAUSE_FRACTION * self._timeout or self._expires_at(now) >= ends_at:",
+            "if self._expires_at(now) >= ends_at:",
         ),
         (
             "pause-grace-once-per-term",
@@ -91,4 +91,25 @@ PAUSED_LEADER = Suite(
     ),
 )
 
-SUITES = (QUORUM_PROTECTION, JOINING_VOTE_GUARD, PAUSED_LEADER)
+SLOW_MEMBERS = Suite(
+    "slow members keep their leader, and a leader whose entries are lost gives way",
+    ("tests/sim/scenarios/test_slow_is_not_dead.py",),
+    (
+        ("late-vote-ignored", "core/roles/candidate.py", "self._allow_for(event.elapsed_s)", "pass"),
+        ("timeouts-do-not-adapt", "core/rules/timing.py", "2 * latest_s", "0"),
+        (
+            "leader-gives-way-repeatedly",
+            "core/leader/size_probe.py",
+            "_HOLD_TIMEOUTS = 60",
+            "_HOLD_TIMEOUTS = 0",
+        ),
+        (
+            "leader-gives-way-without-successor",
+            "core/leader/size_probe.py",
+            "is_elected(configuration, voters)",
+            "voters",
+        ),
+    ),
+)
+
+SUITES = (QUORUM_PROTECTION, JOINING_VOTE_GUARD, PAUSED_LEADER, SLOW_MEMBERS)

@@ -162,8 +162,7 @@ MUTANTS = [
             ),
             Edit(
                 "core/roles/candidate.py",
-                "                received = ask_peer(node.transport, voter, request, "
-                "node.config.election_timeout)\n",
+                "                received = ask_peer(node.transport, voter, request, timeout)\n",
                 "                received = ask_peer(node.transport, voter, request, 10 * "
                 "node.config.election_timeout)\n",
             ),

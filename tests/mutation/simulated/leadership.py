@@ -13,8 +13,9 @@ MUTANTS = [
     Mutant(
         "check-quorum-never-fails",
         "core/leader/check_quorum.py",
-        "        if self._expires_at(now) > now:\n",
-        "        if self._expires_at(now) > now or len(self._contacts()) > 1:\n",
+        "        if self._start_grace_period(now) or self._expires_at(now) > now:\n",
+        "        if self._start_grace_period(now) or self._expires_at(now) > now "
+        "or len(self._contacts()) > 1:\n",
         "dissertation §6.2: a leader that cannot reach a quorum steps down",
     ),
     Mutant(
@@ -76,7 +77,8 @@ MUTANTS = [
     Mutant(
         "heartbeats-continue-during-disk-stall",
         "core/state/leadership.py",
-        "        return self.alive and (started_at is None or now - started_at < timeout)\n",
+        "        return self.alive and (started_at is None "
+        "or now - started_at < timeout + 2 * self.leadership.write_s)\n",
         "        return self.alive\n",
         "a leader that cannot commit keeps the other servers from electing one that can",
     ),
@@ -118,11 +120,12 @@ MUTANTS = [
     Mutant(
         "check-quorum-skipped-by-leaving-leader",
         "core/leader/check_quorum.py",
-        "        now = self._node.runtime.now()\n        if self._expires_at(now) > now:\n",
+        "        now = self._node.runtime.now()\n"
+        "        if self._start_grace_period(now) or self._expires_at(now) > now:\n",
         "        if not self._node.state.is_voter:\n"
         "            return False\n"
         "        now = self._node.runtime.now()\n"
-        "        if self._expires_at(now) > now:\n",
+        "        if self._start_grace_period(now) or self._expires_at(now) > now:\n",
         "a leader that stops receiving while it removes or demotes itself stays leader and commits nothing",
     ),
     Mutant(

@@ -113,7 +113,7 @@ MUTANTS = [
     Mutant(
         "no-op-not-appended",
         "core/leader/leader.py",
-        "        return self._appender.append([self._appender.first_entry()], [None])",
+        "        self._appender.append([self._appender.first_entry()], [None])",
         "        return None",
         "§8: a leader commits a no-op at the start of its term",
     ),

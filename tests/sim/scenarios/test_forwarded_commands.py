@@ -203,7 +203,8 @@ def test_commands_sent_to_a_lost_leader_go_to_the_next(fault):
         for server in followers:
             forward(server, b"first").result(5)
         getattr(cluster, fault)(leader)
-        futures = [forward(server) for server in followers]
+        # An equal command that is not applied yet would make the outcome unknown.
+        futures = [forward(server, b"y") for server in followers]
         assert sorted(future.result(5) for future in futures) == [3, 4]
 
 

@@ -527,6 +527,8 @@ def test_server_with_a_newer_snapshot_than_the_leader_can_be_added_again(start):
 def test_follower_that_compacted_its_log_while_its_responses_were_lost_catches_up(start):
     cluster = start(servers=3, seed=18, config=replace(QUICK, trailing_logs=0))
     leader, server = cluster.leader(), follower(cluster)
+    wait_for_catch_up(cluster, server)
+    cluster.run(0.1)
     cluster.network.slow(server.address, leader.address, 0.15)
     put(cluster, "x", "1")
     put(cluster, "x", "2")  # carries the commit index of the previous write

@@ -1,4 +1,4 @@
-"""Scenarios in which the leader's process is paused for longer than ``leader_lease_timeout``."""
+"""Scenarios in which the leader's process is paused for longer than the quorum check allows."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import pytest
 
 from pyraft import Config, RaftState
 from pyraft.testing import SimCluster
-from tests.support.simulated import check_outcome
+from tests.support.simulated import check_outcome, follower
 
-PAUSE = 0.7  # seconds: longer than leader_lease_timeout, and shorter than heartbeat_timeout
-GRACE_PERIOD = 0.2
+PAUSE = 1.05  # seconds: longer than heartbeat_timeout
+GRACE_PERIOD = 0.5
 
 
 def pause(cluster, server, seconds=PAUSE):
@@ -28,6 +28,7 @@ def test_leader_keeps_leadership_through_repeated_pauses(seed, running):
     with SimCluster(3, seed, config=Config()) as cluster:
         leader = cluster.leader()
         term = leader.raft.term
+        cluster.crash(follower(cluster))  # Otherwise the followers could elect another leader meanwhile.
 
         for _ in range(4):
             pause(cluster, leader)
@@ -68,7 +69,7 @@ def test_isolated_leader_that_was_not_paused_gets_no_grace_period():
         leader = cluster.leader()
         isolate(cluster, leader)
 
-        cluster.run(1.05 * cluster.config.leader_lease_timeout)
+        cluster.run(1.05 * cluster.config.heartbeat_timeout)
 
         assert leader.raft.state is not RaftState.LEADER
 

@@ -38,5 +38,5 @@ def test_reloads_do_not_keep_an_isolated_leader_in_office(cluster):
             cluster.crash(server)
     for step in range(6):
         reload(leader, 9 - step / 10)
-        cluster.run(0.9)
+        cluster.run(1.8)
     assert leader.raft.state is not RaftState.LEADER

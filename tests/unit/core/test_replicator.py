@@ -249,6 +249,8 @@ def test_catch_up_is_throttled_further_under_write_load():
 
     assert [len(request.entries) for request in sent] == [160]
     assert wake_at == pytest.approx(runtime.at + 0.008)
+    replicator._transport.pipelines[0].answer()
+    replicator._process_responses()
     runtime.at += 1.0  # no further command
     wake_at = replicator._send_pending()
     assert [len(request.entries) for request in sent] == [160, 512]

@@ -310,24 +310,6 @@ def test_removed_leader_appends_nothing():
     assert s.batches == []
 
 
-@patches_core
-def test_leader_steps_down_when_write_after_delay_stalls():
-    s = Steps()
-    write = s.node.state.log.write_staged
-
-    def slowly(commit):
-        write(commit)
-        s.runtime.at += s.node.config.election_timeout
-        s.record_contact()
-
-    s.node.state.log.write_staged = slowly
-
-    transition = s.serve(lambda: s.put(b"1"), nothing, nothing)
-
-    assert transition.role is RoleName.FOLLOWER
-    assert s.batches == [[b"1"]]
-
-
 # -- with real threads --
 
 

@@ -5,9 +5,6 @@ from dataclasses import replace
 import pytest
 
 from pyraft import LeadershipLostError, LogType, NotLeaderError, RaftState, TransportError
-from pyraft.core.leader.leader import Leader
-from pyraft.core.roles.base import RoleName
-from pyraft.core.state.events import StopRequested
 from pyraft.messages import (
     AppendEntriesRequest,
     RequestVoteRequest,
@@ -17,13 +14,11 @@ from pyraft.messages import (
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.compiled_core import patches_core
 from tests.support.leader_steps import SteppedLeader
-from tests.support.logs import entries, indexes, stored
+from tests.support.logs import entries, indexes
 from tests.support.nodes import (
-    NO_SNAPSHOTS,
     StallingStore,
     append_request,
     scripted_cluster,
-    server,
     vote_request,
 )
 
@@ -324,23 +319,6 @@ def test_leader_votes_for_transfer_candidate_and_steps_down():
         assert answer.granted
         eventually(lambda: s.raft.state is RaftState.FOLLOWER)
         assert s.raft.term == term + 1
-
-
-def test_leader_steps_down_after_its_first_write_stalls():
-    store = stored("1")
-    node = server(term=2, store=store)
-    node.spawn = lambda name, run: None
-    node.snapshots = NO_SNAPSHOTS
-    really = store.store_logs
-
-    def stall(logs):
-        node.runtime.at += 60
-        really(logs)
-
-    store.store_logs = stall
-    node.inbox.put(StopRequested())  # ends the test if the leader does not step down
-
-    assert Leader(node).run().role is RoleName.FOLLOWER
 
 
 def test_leader_stops_heartbeats_while_checksum_write_stalls():

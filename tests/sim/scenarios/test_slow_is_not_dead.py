@@ -1,0 +1,210 @@
+"""With the default timeouts, slow links and disks cost only latency, and a leader that loses entries gives way."""
+
+from __future__ import annotations
+
+import pytest
+
+from pyraft import Config, RaftState
+from pyraft.testing.sim_kv import encode_command
+from tests.support.simulated import check_outcome, put, roles
+
+LARGE = "x" * 20_000
+
+
+def settled(start, servers=3, seed=1, **settings):
+    cluster = start(servers, seed, config=Config(**settings))
+    put(cluster, "x", "first")
+    cluster.run(0.5)
+    return cluster
+
+
+def slow_down(cluster, fault):
+    leader, *followers = roles(cluster)
+    if "links" in fault:
+        cluster.network.conditions.delay = 0.2
+    for server in [leader] * ("leader" in fault) + followers * ("followers" in fault):
+        cluster.slow_disk(server, 3.0 if "very" in fault else 1.2)
+
+
+def submit(cluster, leader, value=""):
+    return leader.raft.apply(encode_command("x", ("put", f"{cluster.now}{value}")))
+
+
+def load(cluster, leader, seconds, interval=0.1, value=""):
+    """Submit commands at a fixed rate, and return the latencies of those that have succeeded."""
+    latencies = []
+    for _ in range(round(seconds / interval)):
+        submit(cluster, leader, value).add_done_callback(
+            lambda future, at=cluster.now: future.exception() or latencies.append(cluster.now - at)
+        )
+        cluster.run(interval)
+    return latencies
+
+
+FAULTS = [
+    "links",
+    "leader",
+    "followers",
+    "leader followers",
+    "links leader followers",
+    "very leader followers",
+]
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_slow_cluster_keeps_its_leader_and_serves_writes_and_reads(start, fault):
+    cluster = settled(
+        start, lease_reads=True
+    )  # This disables the direct rounds, which avoid the main thread.
+    leader, follower, _ = roles(cluster)
+    term = leader.raft.term
+    slow_down(cluster, fault)
+
+    assert load(cluster, leader, 8, 0.3)
+    reads = [server.raft.read_index(timeout=60) for server in (leader, follower)]
+    for _ in range(40):
+        if not all(read.done() for read in reads):
+            load(cluster, leader, 0.9, 0.3)
+
+    assert all(read.result(0) for read in reads)
+    assert (leader.raft.state, leader.raft.term) == (RaftState.LEADER, term)
+    check_outcome(cluster)
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_slow_cluster_transfers_leadership(start, fault):
+    cluster = settled(start)
+    leader = cluster.leader()
+    slow_down(cluster, fault)
+    load(cluster, leader, 8, 0.5)
+
+    leader.raft.leadership_transfer().result(30)
+
+    assert cluster.leader() is not leader
+
+
+def test_a_busy_cluster_with_slow_disks_adds_a_voter(start):
+    cluster = settled(start)
+    leader, follower, _ = roles(cluster)
+    leader.raft.demote_voter(follower.id).result(5)
+    slow_down(cluster, "followers")
+    load(cluster, leader, 5, 0.3)
+
+    added = leader.raft.add_voter(follower.id, follower.address)
+    load(cluster, leader, 15, 0.3)
+
+    added.result(0)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_slow_disks_elect_a_leader_in_one_term(start, seed):
+    cluster = settled(start, seed=seed)
+    leader = cluster.leader()
+    term = leader.raft.term
+    slow_down(cluster, "very followers")
+
+    cluster.partition([leader])
+    cluster.crash(leader)
+    put(cluster, "x", "second")
+
+    assert cluster.leader().raft.term == term + 1
+
+
+@pytest.mark.parametrize(("pre_vote", "seconds"), [(True, 2.4), (True, 6.0), (False, 2.4)])
+def test_a_fast_candidate_waits_for_a_slow_voter(start, pre_vote, seconds):
+    cluster = settled(start, pre_vote=pre_vote)
+    leader, fast, slow = roles(cluster)
+    cluster.network.block(leader.address, slow.address)
+    put(cluster, "x", "missing on the slow voter")
+    cluster.slow_disk(slow, seconds)
+
+    cluster.crash(leader)
+
+    assert cluster.leader(60) is fast
+
+
+def test_a_stuck_disk_among_slow_ones_causes_a_failover(start):
+    cluster = settled(start)
+    leader = cluster.leader()
+    slow_down(cluster, "leader followers")
+    put(cluster, "x", "slow")
+
+    cluster.slow_disk(leader, 1000)
+    submit(cluster, leader)
+
+    cluster.run_until(lambda: cluster.leader() is not leader, timeout=15)
+
+
+def test_a_command_on_a_distant_link_does_not_wait_for_earlier_ones(start):
+    cluster = settled(start)
+    slow_down(cluster, "links")
+    cluster.run(1)
+
+    assert max(load(cluster, cluster.leader(), 2, 0.02)) < 0.5
+
+
+@pytest.mark.parametrize("value", ["", LARGE], ids=["small", "large"])
+def test_requests_do_not_queue_in_front_of_slow_followers(start, value):
+    cluster = settled(start)
+    slow_down(cluster, "followers")
+
+    assert load(cluster, cluster.leader(), 15, 0.2, value)[-1] < 4 * 1.2
+
+
+@pytest.mark.parametrize(
+    ("servers", "lease_reads", "mtu", "seconds"),
+    [(3, False, 1400, 2), (3, True, 1400, 2), (5, False, 1400, 2), (3, False, 8900, 20)],
+)
+def test_a_leader_whose_large_messages_are_lost_gives_way(start, servers, lease_reads, mtu, seconds):
+    cluster = settled(start, servers, lease_reads=lease_reads)
+    leader = cluster.leader()
+    term = leader.raft.term
+    cluster.network.drop_large(leader.address, mtu)
+
+    submit(cluster, leader, LARGE).exception(seconds)
+    put(cluster, "y", LARGE)
+    cluster.run(4)
+
+    assert cluster.leader() is not leader
+    assert cluster.leader().raft.term == term + 1
+    check_outcome(cluster)
+
+
+def test_each_server_gives_way_once_if_all_lose_large_messages(start):
+    cluster = settled(start)
+    term = cluster.leader().raft.term
+    for server in cluster.servers.values():
+        cluster.network.drop_large(server.address, 1400)
+
+    for _ in range(15):
+        submit(cluster, cluster.leader(), LARGE)
+        cluster.run(1)
+
+    assert cluster.leader().raft.term <= term + 3
+
+
+def test_a_leader_without_a_possible_successor_stays_and_keeps_reporting_the_peer(start):
+    cluster = settled(start)
+    leader, down, other = roles(cluster)
+    term = leader.raft.term
+    cluster.crash(down)
+    cluster.network.conditions.reset_probability = 0.0
+    cluster.network.drop_large(leader.address, 1400)
+
+    submit(cluster, leader, LARGE)
+    cluster.run(20)
+
+    assert (leader.raft.state, leader.raft.term) == (RaftState.LEADER, term)
+    assert leader.raft._node.context.problems.failure_reason(other.id)
+    cluster.heal()
+    leader.raft.barrier().result(4)
+
+
+def test_a_leader_on_a_narrow_link_stays(start, monkeypatch):
+    cluster = settled(start)
+    draw = cluster.network.draw_delay
+    monkeypatch.setattr(
+        cluster.network, "draw_delay", lambda src, dst, size: draw(src, dst, size) + size / 4000
+    )
+
+    submit(cluster, cluster.leader(), LARGE).result(30)
