@@ -26,6 +26,7 @@ from .transfer import LeadershipTransfer
 from .user_restore import UserRestore
 
 MAX_BATCH_DELAY = 0.05  # seconds
+_SLOW_WRITE = 10 * MAX_BATCH_DELAY
 # A batch delay is expected to last at most this base time plus this time per proposal, in seconds. A longer
 # delay means that another thread is keeping the GIL from the callers.
 _SLOW_CALLERS = 0.003, 0.001
@@ -58,6 +59,7 @@ class Appender:
         self.batch_delay = BatchDelay(node)
         self.forwarded = ForwardedCommands(node, leadership.term)
         self._is_forwarded_turn = False
+        self._written_at = 0.0
         self.taken: list[Proposal] = []
         self._unapplied: deque[tuple[int, int]] = deque()  # (last index, size in bytes) of each batch
         self._unapplied_bytes = 0
@@ -71,6 +73,11 @@ class Appender:
         node, config = self._node, self._node.config
         is_transferring, is_restoring = self._transfers.is_active, self._restore.is_active
         is_rejecting = is_transferring or is_restoring
+        resume_at = self._written_at + MAX_BATCH_DELAY
+        if self._leadership.write_s > _SLOW_WRITE and node.runtime.now() < resume_at:
+            # Otherwise each acknowledgment, and each step of a read, would wait for one more slow write.
+            self.batch_delay.ends_at = resume_at
+            return
         if not self.batch_delay.stop() and self.batch_delay.start(is_rejecting):
             return
         # Clear before reading the queue, so that a notification for a later proposal is not lost.
@@ -138,7 +145,8 @@ class Appender:
         node.metrics.log_written(node.runtime.measured() - write_started_at, logs[0].index, logs[-1].index)
         for replicator in to_notify:
             replicator.notify()
-        self._leadership.write_s = node.runtime.now() - started_at
+        self._written_at = node.runtime.now()
+        self._leadership.write_s = self._written_at - started_at
         node.metrics.appended_entries_total += len(logs)
         node.metrics.appended_batches_total += 1
         inflight.written = logs[-1].index

@@ -135,6 +135,13 @@ def test_a_stuck_disk_among_slow_ones_causes_a_failover(start):
     cluster.run_until(lambda: cluster.leader() is not leader, timeout=15)
 
 
+def test_a_commit_does_not_wait_for_the_next_slow_write(start):
+    cluster = settled(start)
+    slow_down(cluster, "leader followers")
+
+    assert max(load(cluster, cluster.leader(), 10, 0.2)) < 2.2 * 1.2
+
+
 def test_a_command_on_a_distant_link_does_not_wait_for_earlier_ones(start):
     cluster = settled(start)
     slow_down(cluster, "links")
