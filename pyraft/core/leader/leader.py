@@ -126,13 +126,13 @@ class Leader:
             if server.id != node.id:
                 self._peers.start(server)
         node.log.info("became leader last=%d peers=%d", node.state.log.last.index, len(self._peers.by_id))
+        self._check_quorum.schedule()  # before the write, so that a slow one counts as a pause
         # Committing a no-op of this term also commits the entries left by earlier terms (§8).
         self._appender.append([self._appender.first_entry()], [None])
 
     def _serve(self) -> Transition:
         node = self._node
         transition: Transition | None = None
-        self._check_quorum.schedule()
         wake_at = self._check_quorum.check_at
         while transition is None and self._step_down is None:
             event = node.next_event(wake_at)

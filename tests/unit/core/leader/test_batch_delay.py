@@ -80,6 +80,7 @@ class Steps:
         """Run the leader, calling the next action in ``idle`` whenever its inbox is empty."""
         stop = lambda: self.inbox.put(StopRequested())  # noqa: E731
         self.inbox.idle = [*idle, stop]
+        self.leader._check_quorum.schedule()
         return self.leader._serve()
 
     @property
