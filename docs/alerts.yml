@@ -28,12 +28,18 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.job }} has a p99 commit latency above 1 s. Check the disks and the network."
+      - alert: PyraftIsStalled
+        # The server has already waited for 10 seconds.
+        expr: pyraft_is_stalled > 0
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.server }} does not commit or apply entries. Run pyraft status, which names the entry and the line of code."
       - alert: PyraftStandsStill
         expr: pyraft_unapplied_entries > 10000
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.server }} has more than 10,000 committed entries waiting to be applied. Check whether its state machine is stuck."
+          summary: "{{ $labels.server }} has more than 10,000 committed entries waiting to be applied. Check whether its state machine is too slow."
       - alert: PyraftHasDiverged
         # There is no waiting period, because a diverged member does not recover by itself.
         expr: max by (job) (pyraft_diverged_members) > 0

@@ -197,6 +197,7 @@ STATUS_METRICS = (
         TIMES,
         "The number of members that this server knows to have diverged. Raft.status().divergences names them.",
     ),
+    Metric("is_stalled", GAUGE, TIMES, "1 if entries are not being committed or applied, otherwise 0."),
     Metric("changed_replay", GAUGE, TIMES, "1 if a replay differed from the original run, otherwise 0."),
     Metric(
         "failure_tolerance",
@@ -437,6 +438,7 @@ def _status_values(raft: Measured) -> dict[str, dict[str, int]]:
         "last_index": {"": status.last_index},
         "applied_index": {"": status.applied_index},
         "problems": {"": len(status.problems)},
+        "is_stalled": {"": int(status.is_stalled)},
         "changed_replay": {"": int(status.changed_replay is not None)},
         "diverged_members": {"": len({id for report in status.divergences for id in report.members})},
         "failure_tolerance": {} if tolerance is None else {"": tolerance},

@@ -1202,7 +1202,8 @@ class Raft(Generic[_FSM_co]):
         # Read the configurations once, and after the commit index, because an uncommitted configuration may
         # be replaced concurrently.
         commit_index, configurations = state.commit_index, state.configurations
-        divergences = context.divergences.current()
+        divergences, stalls = context.divergences.current(), self._node.coordinator.progress.problems()
+        reports = (*stalls, *context.fsm.replay.problems(), *map(str, divergences))
         return Status(
             id=self._config.local_id,
             address=self._transport.local_address,
@@ -1226,7 +1227,8 @@ class Raft(Generic[_FSM_co]):
             unapplied_entries=max(state.commit_index - context.fsm.applied_index, 0),
             peers=self._peers(),
             failure=self._node.failure,
-            problems=(*context.fsm.replay.problems(), *map(str, divergences), *context.problems.describe()),
+            problems=(*reports, *context.problems.describe()),
+            is_stalled=bool(stalls),
             changed_replay=context.fsm.replay.changed,
             divergences=divergences,
             failure_tolerance=failure_tolerance(context, configurations.latest),

@@ -251,3 +251,8 @@ class Status:
 
     It is also described in ``problems``, until the previous code repairs it or ``Raft.accept_replay`` is called.
     """
+    is_stalled: bool = False
+    """Whether the state machine, or the commit index of a leader, has had work but no progress for 10 seconds.
+
+    ``problems`` names the entry and, for the state machine, the line of code.
+    """

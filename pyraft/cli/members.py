@@ -27,8 +27,8 @@ _SET_SECONDS = 60.0
 def status(options: Namespace) -> int:
     """Print a row for each member, and any warnings on stderr.
 
-    Exit with 1 if the cluster cannot accept writes, and otherwise with 5 if members have diverged or report
-    a changed replay.
+    Exit with 1 if there is no leader, otherwise with 5 if members have diverged or report a changed replay,
+    and otherwise with 1 if a member is stalled.
     """
     try:
         cluster = ClusterClient(options).get_json("/v1/status")

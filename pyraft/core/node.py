@@ -416,6 +416,7 @@ class Node:
         context = self.context
         finish_catch_up(context)
         context.compact()  # The previous run may have stopped between a snapshot and its compaction.
+        context.spawn("progress", partial(self.coordinator.progress.run, self._threads.fsm_stack))
         if context.config.leader_priority:
             context.spawn("priority", self.coordinator.priority.run)
         transition = Transition(RoleName.FOLLOWER)

@@ -66,6 +66,9 @@ class Supervisor:
         self._tasks.append(task)
         return task
 
+    def fsm_stack(self) -> str:
+        return self._fsm_task.stack()
+
     def join(self, grace: float | None) -> str | None:
         """Wait for all threads to exit. They must already have been signaled to stop.
 

@@ -62,6 +62,8 @@ class FsmRunner:
         outcomes: The outcomes of the applied commands, which members compare. A restore replaces it.
         replay: The comparison of those outcomes with the ones of earlier runs.
         calling: The name of the user code that is running, for error messages, or None.
+        is_busy: Whether the thread is handling an event.
+        stalled_at: The latest ``position`` at which the progress thread found this thread stuck.
         stops_at_capture: Whether the thread exits after the next capture of the state, so that a final snapshot
             covers every applied entry.
         retry_reads: Called with the futures of reads whose index a restore has overtaken. Must not block.
@@ -109,6 +111,10 @@ class FsmRunner:
         self.calling: str | None = None
         self.stopping = False
         self.stops_at_capture = False
+        self.is_busy = False
+        self.stalled_at: tuple[int, int, int] | None = None
+        self._steps = 0  # counts the progress that the applied index does not show
+        self._started_index = 0  # the first command of the latest call of a batching or on-disk FSM
         # Two counters with one writer each instead of a flag: the snapshot thread may stage a restore before
         # the FSM thread has finished the previous one.
         self._stages_started = 0
@@ -150,6 +156,28 @@ class FsmRunner:
         return "a function passed to read()" if self.calling == "read" else f"FSM.{self.calling or 'apply'}"
 
     # -- called from other threads --
+
+    @property
+    def position(self) -> tuple[int, int, int]:
+        """A value that changes whenever the thread makes progress."""
+        return self.applied_index, self._started_index, self._steps
+
+    @property
+    def is_stalled(self) -> bool:
+        return self.stalled_at == self.position
+
+    @property
+    def batch_end(self) -> int:
+        """The last index of the batch that is being applied, but at least the first unapplied index."""
+        logs = self._applying
+        return max(logs[-1].index if logs else 0, self.applied_index + 1)
+
+    def describe_work(self) -> str:
+        """Return the call and the entry that the thread is working on."""
+        call = f"in {self.current_call} " if self.calling else ""
+        if call and self._applying and self.calling != "read":
+            return f"{call}at entry {max(self.applied_index + 1, self._started_index)}"
+        return f"{call}after entry {self.applied_index}"
 
     def committed(self, logs: Sequence[Log], futures: Futures | None = None) -> None:
         """Queue ``logs`` to be applied, and their futures, if any, to be resolved."""
@@ -281,6 +309,7 @@ class FsmRunner:
         try:
             while not self.stopping:
                 event = self._inbox.take()
+                self.is_busy = True
                 if isinstance(event, Committed):
                     self._on_committed(event)
                 elif isinstance(event, ReadAt):
@@ -311,6 +340,8 @@ class FsmRunner:
                 # Drop the reference to the event's futures. An unretrieved exception is reported only when
                 # its future is collected, and the next event may be hours away.
                 del event
+                self.is_busy = False
+                self._steps += 1
         except BaseException as error:
             self.failure = error
             raise
@@ -357,6 +388,7 @@ class FsmRunner:
                 continue
             for future in read.futures:
                 future.try_set_result(read.target)
+                self._steps += 1
         self._reads = still_waiting
 
     # log entries
@@ -612,6 +644,7 @@ class FsmRunner:
         errors: dict[int, Exception],
     ) -> int:
         """Apply the command at ``start``, and those that follow if the FSM takes batches, without a commit."""
+        self._started_index = logs[start].index
         end, is_recorded = start + 1, False
         failed: list[tuple[int, Any]] = []
         if self._batching is None:
@@ -852,6 +885,7 @@ class FsmRunner:
         return nullcontext() if self.disk is None else self.disk.staging()
 
     def _is_stopping(self) -> bool:
+        self._steps += 1  # an on-disk restore, which may take minutes, calls this for each read
         return self.stopping
 
     # fatal errors

@@ -542,6 +542,7 @@ class Gateway:
             **describe_features(self.fsm),
             "problems": [to_cli_advice(text) for text in (*status.problems, *about.get("problems", ()))],
             "diverged": sorted({id for report in status.divergences for id in report.members}),
+            "stalled": status.is_stalled,
             "changed_replay": status.changed_replay and list(status.changed_replay),
             "unreachable": {id: to_cli_advice(text) for id, text in unreachable.items()},
         }

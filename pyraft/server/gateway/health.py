@@ -39,12 +39,13 @@ class Health:
         state: ``HEALTHY``, ``DEGRADED`` or ``DOWN``.
         headline: A one-line summary.
         wrong: A description of each problem.
-        leader: The id of the leader, or None if the cluster is down.
+        leader: The id of the leader, or None if there is none or it has no quorum.
         term: The highest term that a member reports.
         ill: The ids of the members that respond but have a problem that they do not report themselves.
         diverged: The ids of the members whose state machines are reported to have diverged.
-        failure_tolerance: How many more voters may fail before the cluster loses its quorum. It is 0 if the
-            cluster is down.
+        failure_tolerance: How many more voters may fail before the cluster loses its quorum. It is 0 without
+            a leader.
+        stalled: The ids of the members that report that they do not commit or apply entries.
     """
 
     state: str
@@ -55,6 +56,7 @@ class Health:
     ill: list[str]
     diverged: list[str] = field(default_factory=list)
     failure_tolerance: int = 0
+    stalled: list[str] = field(default_factory=list)
 
     def as_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -88,20 +90,18 @@ def assess(
     health = _availability(local_id, members, own_problems, rate, own_unreachable)
     reported = {id for member in members if member["answers"] for id in member.get("diverged", ())}
     diverged = [member["id"] for member in members if member["id"] in reported]
-    if diverged and health.leader is not None:
-        names = _join_ids([display_name(id) for id in diverged])
-        headline = (
-            f"{names} {'has' if len(diverged) == 1 else 'have'} diverged; "
-            f"{display_name(health.leader)} is the leader"
-        )
-        health = replace(health, headline=headline)
-    elif (changed := changed_replays(members)) and health.leader is not None:
-        names = _join_ids([display_name(id) for id in changed])
-        headline = (
-            f"{names} replayed the log with different results; {display_name(health.leader)} is the leader"
-        )
-        health = replace(health, headline=headline)
-    return replace(health, diverged=diverged)
+    stalled = [member["id"] for member in members if member["answers"] and member.get("stalled")]
+    for ids, finding in (
+        (diverged, "has diverged" if len(diverged) == 1 else "have diverged"),
+        (list(changed_replays(members)), "replayed the log with different results"),
+        (stalled, "is stalled" if len(stalled) == 1 else "are stalled"),
+    ):
+        if ids and health.leader is not None:
+            names, leader = _join_ids([display_name(id) for id in ids]), display_name(health.leader)
+            health = replace(health, headline=f"{names} {finding}; {leader} is the leader")
+            break
+    state = DOWN if health.leader in stalled else health.state
+    return replace(health, state=state, diverged=diverged, stalled=stalled)
 
 
 def changed_replays(members: Sequence[MemberReport]) -> dict[str, list[int]]:

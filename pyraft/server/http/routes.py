@@ -443,12 +443,14 @@ async def _status(gateway: Gateway, request: Request, name: str) -> Response:
         {
             "leader": health.leader,
             "term": health.term or local["term"],
-            "healthy": health.state != DOWN and not health.diverged and not changed_replays(members),
+            "healthy": health.state != DOWN
+            and not (health.diverged or health.stalled or changed_replays(members)),
             "asked": local["id"],
             "headline": health.headline,
             "wrong": health.wrong,
             "warnings": sqlite_warnings(members),
             "diverged": health.diverged,
+            "stalled": health.stalled,
             "changed_replay": changed_replays(members),
             "failure_tolerance": health.failure_tolerance,
             **summarize_versions(members),
@@ -494,9 +496,11 @@ async def _accept_replay(gateway: Gateway, request: Request, name: str) -> Respo
 
 
 async def _health(gateway: Gateway, request: Request, name: str) -> Response:
-    failure = gateway.describe()["failure"]
+    """Return 200 even during a stall, or a liveness probe would kill every long restore or migration."""
+    local = gateway.describe()
     is_down = gateway.raft.state.name == "SHUTDOWN"
-    return json_response(503 if is_down else 200, {"healthy": not is_down, "failure": failure})
+    body = {"healthy": not (is_down or local["stalled"]), "failure": local["failure"]}
+    return json_response(503 if is_down else 200, body)
 
 
 async def _ready(gateway: Gateway, request: Request, name: str) -> Response:
@@ -509,6 +513,8 @@ async def _ready(gateway: Gateway, request: Request, name: str) -> Response:
     status = gateway.raft.status()
     if any(report.has_majority and status.id in report.members for report in status.divergences):
         raise HttpError(503, "this member has diverged from the majority. Run `pyraft status` for details")
+    if status.is_stalled:
+        raise HttpError(503, "this member is stalled. Run `pyraft status` for details")
     return json_response(200, {"ready": True})
 
 

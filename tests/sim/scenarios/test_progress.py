@@ -1,0 +1,119 @@
+"""A server that makes no progress says so, and a leader hands over only to a member that does better."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from pyraft import FSM, BatchingFSM, Config
+from tests.support.simulated import roles
+
+CONFIG = Config(commit_timeout=0.5)
+
+
+class Machine(FSM):
+    def __init__(self):
+        self.hook = lambda data: None
+
+    def apply(self, log):
+        self.hook(log.data)
+
+    def snapshot(self):
+        self.hook(b"snapshot")
+        return b""
+
+    def restore(self, source):
+        pass
+
+
+class Batching(Machine, BatchingFSM):
+    def apply_batch(self, logs):
+        return [self.hook(log.data) for log in logs]
+
+
+def block(server, command, seconds=600):
+    """Make ``command`` take ``seconds``, or until the returned signal is set."""
+    signal = server.raft._runtime.signal()
+    server.fsm.hook = lambda data: signal.wait(seconds) and None if data == command else None
+    return signal
+
+
+def stalled(servers):
+    return [server for server in servers if server.raft.status().is_stalled]
+
+
+@pytest.mark.parametrize("machine", [Machine, Batching])
+def test_a_stuck_leader_names_its_entry_and_line_and_hands_over(start, machine, caplog):
+    cluster = start(3, 1, machine, CONFIG)
+    leader, stuck, healthy = roles(cluster)
+    signal = block(leader, b"hang")
+    block(stuck, b"hang")
+    future = leader.raft.apply(b"hang")
+    cluster.run(13)
+
+    assert cluster.leader() is healthy
+    assert stalled([leader, stuck, healthy]) == [leader, stuck]
+    [problem] = leader.raft.status().problems
+    signal.set()
+    future.result(1)
+    assert re.search(rf"at entry {future.index}: test_progress.py:\d+ in apply.*signal.wait", problem)
+    assert not leader.raft.status().problems
+    assert caplog.text.count("no progress") == 2
+
+
+def test_a_leader_that_is_stuck_in_a_snapshot_hands_over_once_an_entry_waits(start):
+    cluster = start(3, 1, Machine, CONFIG)
+    cluster.apply(b"first")
+    leader = cluster.leader()
+    block(leader, b"snapshot")
+    leader.raft.snapshot()
+    cluster.run(13)
+    assert "in FSM.snapshot after entry" in leader.raft.status().problems[0]
+    assert cluster.leader() is leader
+
+    leader.raft.apply(b"second")
+    cluster.run(4)
+    assert cluster.leader() is not leader
+
+
+@pytest.mark.parametrize("machine", [Machine, Batching])
+def test_leadership_stays_if_all_members_hang_on_one_entry(start, machine):
+    cluster = start(3, 1, machine, CONFIG)
+    servers = list(roles(cluster))
+    term = servers[0].raft.term
+    for server in servers:
+        block(server, b"hang")
+    for command in (b"first", b"hang", b"last"):
+        servers[0].raft.apply(command)
+    cluster.run(15)
+    assert stalled(servers) == servers
+    assert servers[0].raft.term == term
+
+
+def test_an_idle_or_slow_server_is_not_stalled(start, caplog):
+    cluster = start(1, 1, Machine, CONFIG)
+    leader = cluster.leader()
+    block(leader, b"slow", 9)
+    cluster.run(15)
+    futures = [leader.raft.apply(b"slow") for _ in range(4)]
+    futures[-1].result(40)
+    assert not re.search("no progress|not been committed", caplog.text)
+
+
+def test_a_leader_reports_an_entry_that_its_disk_does_not_commit(start, monkeypatch):
+    cluster = start(1, 1, Machine, CONFIG)
+    cluster.apply(b"first")
+    raft = cluster.leader().raft
+    signal, store = raft._runtime.signal(), raft._node._parts[0]
+    write = store.store_logs
+    monkeypatch.setattr(store, "store_logs", lambda logs: (signal.wait(60), write(logs)))
+    future = raft.apply(b"second")
+    cluster.run(12)
+    status = raft.status()
+    signal.set()
+    future.result(1)
+
+    assert status.is_stalled
+    assert re.match(f"entry {future.index} has not been committed .* this server's disk", status.problems[0])
+    assert not raft.status().is_stalled
