@@ -82,7 +82,6 @@ class Leader:
             node,
             self._leadership.term,
             self._peers.match_index,
-            self._peers.is_responsive,
             lambda id: self._peers.poll_fitness(id, needs_majority=True),
             self._peers.beat_now,
         )

@@ -11,18 +11,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import NamedTuple
+from typing import BinaryIO, NamedTuple
 
 from ..._addresses import display_name
 from ...configuration import Server, Suffrage
 from ...errors import ConfigError, RaftError
 from ...messages import Response, StandingResponse
 from ...observers import PeerObservation
+from ...snapshots.base import SnapshotMeta
 from ..context import NodeContext
 from ..direct_reads import DirectReads
 from ..replication.heartbeat import Heartbeat
 from ..replication.outcomes import PeerComparison
 from ..replication.replicator import Replicator
+from ..replication.snapshot_sender import SnapshotProvider
 from ..rules.election import LogPosition
 from ..rules.timing import check_quorum_timeout
 from ..state.leadership import Leadership, PeerReplication
@@ -49,6 +51,22 @@ class RemovedPeer(NamedTuple):
     until: float
 
 
+class _GuardedSnapshots(NamedTuple):
+    """The leader's snapshots, which it withholds while they could make its wrong state that of the majority."""
+
+    node: NodeContext
+    snapshots: SnapshotProvider
+
+    def open_newest(self) -> tuple[SnapshotMeta, BinaryIO]:
+        history = self.node.fsm.outcomes
+        for report in self.node.divergences.current():
+            # A report outlasts the restore that repairs it, which commits only once its snapshot is sent.
+            is_replaced = history.is_installed and history.start > report.last_index
+            if report.has_majority and self.node.id in report.members and not is_replaced:
+                raise RaftError(f"the leader sends it no snapshot, because {report}")
+        return self.snapshots.open_newest()
+
+
 class Peers:
     """The peers of one term of leadership, including recently removed ones."""
 
@@ -68,11 +86,6 @@ class Peers:
     def match_index(self, server_id: str) -> int:
         replication = self.replication(server_id)
         return 0 if replication is None else replication.match_index
-
-    def is_responsive(self, server_id: str) -> bool:
-        """Return whether the peer has responded within ``check_quorum_timeout``."""
-        replication, timeout = self.replication(server_id), check_quorum_timeout(self._node.config)
-        return replication is not None and self._node.runtime.now() - replication.contact <= timeout
 
     def contacts(self) -> list[float]:
         """Return, for each voter, the send time of the latest request that it responded to.
@@ -215,7 +228,7 @@ class Peers:
             transport=node.transport,
             replication=replication,
             to_main=node.inbox.put,
-            snapshots=node.snapshots.for_peer(replication),
+            snapshots=_GuardedSnapshots(node, node.snapshots.for_peer(replication)),
             on_result=partial(self._record_result, server, "entries"),
             on_lost_entries=partial(self._warn_lost_entries, server),
             restored_index=node.fsm.outcomes.start,

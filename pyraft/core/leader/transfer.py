@@ -25,7 +25,7 @@ from ..context import NodeContext
 from ..rules.election import majority
 from ..rules.timing import adaptive_timeout
 from ..state.events import TransferRequested, TransferResponded
-from .availability import Unfit, why_unfit
+from .availability import Unfit, available_members, why_unfit
 
 
 class LeadershipTransfer:
@@ -36,7 +36,6 @@ class LeadershipTransfer:
         node: NodeContext,
         term: int,
         match_index: Callable[[str], int],
-        is_responsive: Callable[[str], bool],
         poll_fitness: Callable[[str], Unfit | None],
         beat_now: Callable[[], None] = lambda: None,
     ) -> None:
@@ -44,14 +43,12 @@ class LeadershipTransfer:
 
         Args:
             match_index: Returns the highest index known to be durable on a peer.
-            is_responsive: Returns whether a peer has responded recently.
             poll_fitness: Returns why a peer cannot lead, and has ``advance`` called when that may change.
             beat_now: Makes every heartbeat thread send a heartbeat immediately.
         """
         self._node = node
         self._term = term
         self._match_index = match_index
-        self._is_responsive = is_responsive
         self._poll_fitness = poll_fitness
         self._beat_now = beat_now
         self._future: RaftFuture[None] | None = None
@@ -204,7 +201,8 @@ class LeadershipTransfer:
     def _rank(self, voter: Server) -> tuple[bool, bool, bool, int]:
         unfit = why_unfit(self._node, voter.id, needs_majority=True)
         has_diverged = unfit is not None and unfit.has_diverged
-        return not has_diverged, self._is_responsive(voter.id), unfit is None, self._match_index(voter.id)
+        is_available = voter.id in (available_members(self._node) or ())
+        return not has_diverged, is_available, unfit is None, self._match_index(voter.id)
 
     def _find_target(self, request: TransferRequested) -> Server:
         """Return the member that the request identifies, by ID or otherwise by address."""

@@ -132,3 +132,31 @@ def test_the_cluster_is_not_left_to_an_unfit_voter_which_can_be_replaced(cluster
     leader.raft.change_members(addresses(unfit, healthy, new)).result(10)
     assert cluster.leader() is not unfit
     healthy.raft.change_members(addresses(healthy, new)).result(10)
+
+
+@pytest.mark.parametrize("fault", ["state", "results"])
+def test_a_diverged_leader_hands_over_and_does_not_spread_its_state(cluster, fault):
+    leader, healthy, _ = roles(cluster)
+    cluster.scheduler.hold(f"{leader.id}-progress")
+    make_unfit(cluster, leader, fault)
+    leader.raft.snapshot().result(5)
+    new = cluster.add_server()
+    leader.raft.add_nonvoter(new.id, new.address).result(5)
+    cluster.run(1)
+    assert new.fsm.value == 0
+
+    cluster.scheduler.unhold(f"{leader.id}-progress")
+    cluster.run(3)
+    assert cluster.leader() is not leader
+    assert new.fsm.value == healthy.fsm.value
+
+
+def test_a_diverged_leader_can_restore_a_backup(cluster):
+    leader, healthy, _ = roles(cluster)
+    snapshot = healthy.raft.snapshot()
+    snapshot.result(5)
+    meta, reader = snapshot.open()
+    cluster.scheduler.hold(f"{leader.id}-progress")
+    make_unfit(cluster, leader, "state")
+    leader.raft.restore(meta, reader).result(5)
+    cluster.scheduler.unhold(f"{leader.id}-progress")
