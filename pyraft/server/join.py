@@ -1,4 +1,4 @@
-"""Join a running cluster by sending requests to a member until the local configuration includes this server."""
+"""Join a running cluster by sending requests to a member until the leader has added this server."""
 
 from __future__ import annotations
 
@@ -6,14 +6,16 @@ import json
 import logging
 from collections.abc import Callable
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from pathlib import Path
 from ssl import SSLError
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from .._addresses import split_address
 from ..errors import ConfigError, RaftError
-from ..raft import Raft
+from ..raft import Raft, RaftInternals
 from ..runtime import Signal
+from ..runtime.fs import disk_errors, sync_directory, write_durably
 from ..store.codec import pack, unpack
 from .gateway.proposals import VERSION, ProposalOutcome, describe_request
 
@@ -22,6 +24,10 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
+_MARKER = "joining"
+"""The file that marks an unfinished join. The log cannot tell it from a removal: a server that replaces a member
+receives the removal of its own ID while it catches up.
+"""
 _RETRY_SECONDS = 1.0
 _JOIN_TIMEOUT = 60.0
 _PROBE_TIMEOUT = 5.0
@@ -33,8 +39,24 @@ after it finds a leader.
 """
 
 
+def prepare_join(raft: Raft, directory: str) -> None:
+    """Record that an empty server is about to join. Call this before it can receive entries."""
+    if not RaftInternals(raft).configuration.servers:
+        with disk_errors(f"cannot write to {directory}"):
+            write_durably(Path(directory, _MARKER), b"")
+
+
+def _finish_join(marker: Path) -> None:
+    try:
+        marker.unlink(missing_ok=True)
+        sync_directory(marker.parent)
+    except OSError as error:
+        _log.warning("failed to delete %s, so this server may join again after a removal: %s", marker, error)
+
+
 def join_cluster(
     raft: Raft,
+    directory: str,
     address: str,
     stopping: Signal,
     report: Callable[[str | None], None],
@@ -44,6 +66,7 @@ def join_cluster(
     """Join the cluster of the member at ``address``, and block until this server is a member or is stopped.
 
     If this server is already a member, only check that the member at ``address`` belongs to the same cluster.
+    A server that was removed stays out.
 
     Args:
         stopping: A signal that is set when the server stops.
@@ -53,13 +76,23 @@ def join_cluster(
     status = raft.status()
     last_error = ""
     target = _JoinTarget(address, tls, probe)
+    marker = Path(directory, _MARKER)
     if _is_member(raft):
+        _finish_join(marker)
         _check_same_cluster(raft, target, stopping, report)
+        return
+    if not marker.exists():
+        _log.warning(
+            "%s is not joining: its data directory belongs to a cluster that no longer includes it. Add it "
+            "with `pyraft members add`, or restart it with an empty directory",
+            status.id,
+        )
         return
     report(f"joining the cluster through {address}; this server becomes a member once it has caught up")
     while not _is_member(raft):
         try:
             _request_join(raft, target, status.id, status.address)
+            break
         except (RaftError, OSError, HTTPException, ValueError) as error:
             if str(error) != last_error:
                 last_error = str(error)
@@ -67,8 +100,9 @@ def join_cluster(
                 _log.warning(
                     "%s failed to join the cluster through %s: %s; retrying", status.id, address, last_error
                 )
-        if stopping.wait(_RETRY_SECONDS):
+        if stopping.wait(_RETRY_SECONDS) and not _is_member(raft):
             return
+    _finish_join(marker)
     report(None)
 
 

@@ -41,7 +41,7 @@ from .gateway.health import is_loopback
 from .http.app import App
 from .http.auth import AccessList, Authorizer, checked_hosts
 from .http.fork_safety import register_listener
-from .join import join_cluster
+from .join import join_cluster, prepare_join
 from .reload import CredentialReloader
 from .state_kind import check_state_kind
 from .trust import MemberPortFilter, exposure, shares_ca
@@ -236,6 +236,8 @@ class Server:
     def start(self) -> None:
         """Start the Raft server and serve clients in the background, without waiting for a leader."""
         self._review_trust(self._tls)  # Before the member port accepts its first request.
+        if self._join is not None:
+            prepare_join(self.raft, self._directory)
         self.raft.start()
         id = self.raft.status().id
         gateway = Gateway(
@@ -486,6 +488,7 @@ class Server:
         assert self._join is not None
         join_cluster(
             self.raft,
+            self._directory,
             self._join,
             self._stopping,
             self._set_join_problem,
