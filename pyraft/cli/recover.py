@@ -15,6 +15,7 @@ from ..errors import ConfigError, CorruptStoreError, RaftError, StorageError
 from ..log import LogType
 from ..logstore import LMDBStore
 from ..recovery import read_config_json, recover_cluster, recover_members
+from ..runtime.fs import is_io_error
 from ..snapshots import FileSnapshotStore
 from ..store import Sessions, Store, commands, extensions
 from ..store.formats import session_snapshot, store_snapshot
@@ -37,7 +38,9 @@ def recover(options: Namespace) -> int:
             check_disk_state(state, verify=False)
         except StorageError as error:
             reassurance = "" if "Nothing was changed" in str(error) else " Nothing was changed"
-            raise ExitError(CORRUPT, printable(f"{error}{reassurance}")) from error
+            raise ExitError(
+                NEGATIVE if is_io_error(error) else CORRUPT, printable(f"{error}{reassurance}")
+            ) from error
         id = store.server_id
         if id is None:
             raise ExitError(

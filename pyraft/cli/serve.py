@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import gc
 import json
 import logging
@@ -26,7 +25,6 @@ from ..errors import (
     RaftError,
     ReplicaDivergedError,
     StorageError,
-    StoreFullError,
 )
 from ..fsm import FSM
 from ..logstore._lmdb.directory import IDENTITY
@@ -49,8 +47,6 @@ _GC_THRESHOLD = 5000
 A few dozen concurrent requests exceed the default of Python 3.11, which is 700. Their objects then survive
 into the oldest generation and cause full collections, each of which stalls every request.
 """
-_EXHAUSTED = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM}
-"""Errors that mean that a resource ran out, and leave the stored data intact."""
 
 _DEFAULTS: dict[str, Any] = {
     field.name: field.default for field in fields(Config) if field.name != "local_id"
@@ -145,11 +141,9 @@ def serve(options: Namespace) -> int:
 def exit_code(failure: BaseException) -> int:
     """Return the exit code for a failed server. A service manager does not restart it after ``CORRUPT``."""
     cause: BaseException | None = failure
-    while cause is not None and not isinstance(cause, CorruptStoreError):
-        if isinstance(cause, StoreFullError) or (isinstance(cause, OSError) and cause.errno in _EXHAUSTED):
-            return NEGATIVE
+    while isinstance(cause, StorageError) and not isinstance(cause, CorruptStoreError):
         cause = cause.__cause__
-    return CORRUPT if isinstance(failure, StorageError | ReplicaDivergedError) else NEGATIVE
+    return CORRUPT if isinstance(cause, CorruptStoreError | ReplicaDivergedError) else NEGATIVE
 
 
 def _warn_if_root(directory: str) -> None:

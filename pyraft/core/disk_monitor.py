@@ -13,6 +13,8 @@ import os
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
+from ..errors import CorruptStoreError, StorageError
+from ..runtime.fs import is_io_error
 from ..runtime.overrides import find_override
 from ..runtime.threads import Inbox, Runtime
 from .services import NodeServices
@@ -95,7 +97,13 @@ class DirectoryMonitor:
         """
         while not isinstance(self._inbox.take(self._runtime.now() + CHECK_INTERVAL), _Stop):
             for check in self._checks:
-                check()
+                try:
+                    check()
+                except StorageError as error:
+                    if is_io_error(error):
+                        raise
+                    # A service manager must not restart the server on missing or outdated files.
+                    raise CorruptStoreError(str(error)) from error
 
 
 def file_checks(*parts: object) -> list[Callable[[], None]]:

@@ -64,7 +64,7 @@ from .snapshot.backups import Backups
 from .snapshot.checkpointer import Checkpointer
 from .snapshot.disk_startup import check_not_on_disk, open_disk_state
 from .snapshot.snapshotter import Snapshotter
-from .snapshot.startup import check_reaches, restore_newest
+from .snapshot.startup import check_reaches, listing_errors, restore_newest
 from .state import problems
 from .state.events import (
     BootstrapRequested,
@@ -133,17 +133,18 @@ class Node:
         check_stores_available(log_store, stable_store, config.local_id)
         _check_transport_available(transport)
         replayed = None
-        if disk is None:
-            hard_state = load_hard_state(stable_store)
-            check_not_on_disk(hard_state, fsm)
-            restored = restore_newest(snapshot_store, fsm, config.local_id, log_store)
-            state = NodeState(config.local_id, log_store, stable_store, restored, hard_state)
-            check_reaches(snapshot_store, restored, state.log.last, log_store)
-            state.check_hard_state()
-        else:
-            state, restored, replayed = open_disk_state(
-                runtime, config.local_id, fsm, disk, log_store, stable_store, snapshot_store
-            )
+        with listing_errors(snapshot_store):
+            if disk is None:
+                hard_state = load_hard_state(stable_store)
+                check_not_on_disk(hard_state, fsm)
+                restored = restore_newest(snapshot_store, fsm, config.local_id, log_store)
+                state = NodeState(config.local_id, log_store, stable_store, restored, hard_state)
+                check_reaches(snapshot_store, restored, state.log.last, log_store)
+                state.check_hard_state()
+            else:
+                state, restored, replayed = open_disk_state(
+                    runtime, config.local_id, fsm, disk, log_store, stable_store, snapshot_store
+                )
         if config.stop_on_divergence:
             check_previous_stop(stable_store)
         self._stable_store = stable_store

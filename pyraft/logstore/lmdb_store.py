@@ -191,7 +191,7 @@ class LMDBStore(LogStore, StableStore):
             return
         finding = self._file_monitor.find_problem() or self._find_overwritten()
         if finding is not None:
-            environment.unwritable = finding
+            environment.has_lost_files, environment.unwritable = True, finding
             raise StorageError(finding)
 
     def _find_overwritten(self) -> str | None:

@@ -85,6 +85,13 @@ def disk_errors(failed: str) -> Iterator[None]:
         raise kind(f"{failed}: {error}{errno_advice(error.errno)}") from error
 
 
+def is_io_error(error: BaseException | None) -> bool:
+    """Return whether a failed system call caused ``error``, so that the data itself may be intact."""
+    while error is not None and not isinstance(error, OSError):
+        error = error.__cause__
+    return error is not None and error.errno not in (None, errno.ENOENT, errno.ENOTDIR, errno.EISDIR)
+
+
 def errno_advice(code: int | None) -> str:
     """Return advice for the errno ``code`` as a sentence to append to a message, or "" if there is none."""
     advice = _ADVICE_BY_ERRNO.get(code or 0)

@@ -100,7 +100,7 @@ class FileSnapshotStore(SnapshotStore):
         self.directory = str(self._root)
         self._retain = retain
         self._fork_guard = ForkGuard()
-        self._logged_errors: dict[str, str] = {}
+        self._skipped: dict[str, StorageError] = {}  # The latest error of each unreadable snapshot.
         # Replaced with a new object before each deletion of old snapshots.
         self._deletion_marker: object = None
         # The verified snapshots by ID, each with the inode, size and timestamps of its state file.
@@ -275,6 +275,10 @@ class FileSnapshotStore(SnapshotStore):
 
     # Internals
 
+    def _pyraft_skipped(self) -> Sequence[StorageError]:
+        """Return the errors for which ``list`` has skipped a snapshot."""
+        return [*self._skipped.values()]
+
     def _check_writable(self) -> None:
         probe = self._root / "permTest"
         os.close(os.open(probe, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600))
@@ -340,13 +344,13 @@ class FileSnapshotStore(SnapshotStore):
             except FileNotFoundError:
                 pass  # Deleted concurrently.
             except StorageError as error:
-                self._log_once(name, str(error))
+                self._log_once(name, error)
         return snapshots
 
-    def _log_once(self, name: str, text: str) -> None:
-        if self._logged_errors.get(name) != text:  # Log each problem once, because list() is called often.
-            self._logged_errors[name] = text
-            _log.error("skipping the snapshot %s: %s", name, text)
+    def _log_once(self, name: str, error: StorageError) -> None:
+        if str(self._skipped.get(name)) != str(error):  # Log each problem once: list() is called often.
+            self._skipped[name] = error
+            _log.error("skipping the snapshot %s: %s", name, error)
 
     def _check_once(self, stored: MetaFile, file: FileIO, expected: ExpectedFile) -> None:
         status = os.fstat(file.fileno())

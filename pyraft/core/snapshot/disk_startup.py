@@ -38,12 +38,12 @@ from ..state.checkpoint import load_checkpoint
 from ..state.node_log import NodeLog
 from ..state.node_state import NodeState
 from .startup import (
-    _is_read_error,
     _is_superseded,
     _log_errors,
     _restore,
     check_reaches,
     list_snapshots,
+    may_be_intact,
     snapshot_position,
 )
 
@@ -209,7 +209,7 @@ def _stage_snapshot(
     if _log_connects(log_store, found.last_index, base):
         return None
     for failure in failures:
-        if isinstance(failure, FSMFailedError) and not _is_read_error(failure):
+        if may_be_intact(failure):
             raise failure  # no data is lost, so do not advise clearing the directory
     details = "".join(f" ({failure})" for failure in failures)
     raise _rejection(

@@ -22,6 +22,7 @@ from ...errors import (
 from ...fsm import FSM, capabilities_of
 from ...log import LogType
 from ...logstore.base import LogStore
+from ...runtime.fs import is_io_error
 from ...snapshots.base import SnapshotMeta, SnapshotStore
 from ..apply.errors import restore_failure
 from ..rules.election import LogPosition
@@ -63,7 +64,7 @@ def restore_newest(
     unusable: list[SnapshotMeta] = []
     is_fsm_modified = False  # whether the FSM may have loaded part of a snapshot
     skipped: dict[LogPosition, Configuration] = {}
-    rejected: tuple[LogPosition, FSMFailedError] | None = None  # the newest snapshot that the FSM rejected
+    rejected: tuple[LogPosition, RaftError] | None = None  # the newest unusable snapshot that may be intact
     for meta in metas:
         if _is_superseded(meta, log_store):
             _log.warning("skipping snapshot=%s: the cluster continued without it [id=%s]", meta.id, server_id)
@@ -79,22 +80,24 @@ def restore_newest(
             unusable.append(meta)
             is_fsm_modified = is_fsm_modified or isinstance(error, FSMFailedError)
             skipped.setdefault(snapshot_position(meta), meta.configuration)
-            if rejected is None and isinstance(error, FSMFailedError) and not _is_read_error(error):
+            if rejected is None and may_be_intact(error):
                 rejected = snapshot_position(meta), error
             continue
         if rejected is not None and not _log_reaches(log_store, meta, rejected[0]):
             raise rejected[1]
         _log.info("restored snapshot=%s index=%d [id=%s]", meta.id, meta.index, server_id)
         return meta
-    if rejected is not None:  # no data is lost, so do not advise clearing the directory
-        raise rejected[1]
     if reasons and (is_fsm_modified or not _is_log_complete(log_store, () if with_any_members else unusable)):
+        if rejected is not None:  # no data is lost, so do not advise clearing the directory
+            raise rejected[1]
         details = "; ".join(reasons)
         advice = "" if REJOIN in details else f". {REJOIN}"
         raise CorruptStoreError(
             "none of the snapshots can be restored, and the log alone cannot rebuild the state: "
             f"{details}{advice}"
         )
+    if rejected is not None and log_store.last_index() < rejected[0].index:
+        raise rejected[1]
     return None
 
 
@@ -106,6 +109,23 @@ def list_snapshots(store: SnapshotStore) -> Sequence[SnapshotMeta]:
         raise
     except Exception as error:
         raise StorageError(f"the snapshot store failed to list its snapshots: {error!r}") from error
+
+
+@contextmanager
+def listing_errors(store: SnapshotStore) -> Iterator[None]:
+    """Raise the I/O error that has hidden a snapshot from the block, instead of the resulting loss of state."""
+    try:
+        yield
+    except CorruptStoreError:
+        for error in getattr(store, "_pyraft_skipped", list)():
+            if is_io_error(error):
+                raise StorageError(str(error)) from error
+        raise
+
+
+def may_be_intact(error: RaftError) -> bool:
+    """Return whether a restore failed because of the machine or the FSM, rather than the snapshot's data."""
+    return is_io_error(error) or (isinstance(error, FSMFailedError) and not _is_read_error(error))
 
 
 def _is_read_error(failure: FSMFailedError) -> bool:

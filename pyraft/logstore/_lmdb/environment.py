@@ -58,6 +58,7 @@ class Environment:
         stable: The handle of the database that holds the other values.
         writing: The lock to hold while writing to the data file or the journal.
         unwritable: The reason why writes are rejected, or None.
+        has_lost_files: Whether that reason is a deleted or replaced file.
         unreadable: The reason why both reads and writes are rejected, or None.
     """
 
@@ -88,6 +89,7 @@ class Environment:
         self._committed = 0  # The ID of a transaction that the file is known to contain.
         self.unwritable: str | None = None
         self.unreadable: str | None = None
+        self.has_lost_files = False
         # Create new stores in the 0.9 format, which every LMDB tool can read. Existing stores keep their
         # format.
         open_environment = lmdb.open if directory.has_data_file else partial(lmdb.open, lib_version=0)
@@ -152,7 +154,7 @@ class Environment:
         """
         reason = self.unreadable or self.unwritable
         if reason is not None:
-            raise StorageError(reason)
+            raise (CorruptStoreError if self.has_lost_files else StorageError)(reason)
 
     def disable_writes(self, error: BaseException, file: Path | None = None) -> None:
         """Reject all further writes, after a write that may or may not have reached the disk."""

@@ -225,10 +225,12 @@ def test_sighup_stops_only_a_process_attached_to_a_terminal(has_terminal, how, o
         (StoreFullError(), None, 1),
         (StorageError(), StoreFullError(), 1),
         (StorageError(), OSError(errno.EDQUOT, "quota exceeded"), 1),
-        (StorageError(), OSError(errno.EIO, "I/O error"), 5),
+        (StorageError(), OSError(errno.EIO, "I/O error"), 1),
+        (StorageError(), None, 1),
+        (StorageError(), CorruptStoreError(), 5),
         (CorruptStoreError(), None, 5),
     ],
 )
-def test_full_disk_is_not_reported_as_corruption(failure, cause, code):
+def test_full_or_failing_disk_is_not_reported_as_corruption(failure, cause, code):
     failure.__cause__ = cause
     assert exit_code(failure) == code
