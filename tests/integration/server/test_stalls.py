@@ -1,0 +1,84 @@
+"""Every view of a cluster reports a stuck state machine, and none of them waits for its lock."""
+
+from __future__ import annotations
+
+import json
+import threading
+from urllib.request import urlopen
+
+import pytest
+
+from pyraft import Client, Replicated, command, query
+from pyraft.cli.main import main
+from pyraft.core.coordination import progress
+from tests.support.clusters import WAIT_TIMEOUT, eventually
+from tests.support.http_clusters import running, send_http
+
+RELEASE = threading.Event()
+
+
+class Orders(Replicated):
+    @command
+    def place(self, hangs_on: str) -> None:
+        if threading.current_thread().name == f"pyraft-{hangs_on}-fsm":
+            RELEASE.wait(100)
+
+    @query
+    def count(self) -> int:
+        return 0
+
+
+class NewOrders(Orders, version=2, previous=Orders, compatible_with=1):
+    def migrate(self, old):
+        RELEASE.wait(100)
+
+
+@pytest.fixture(autouse=True)
+def quick_samples(monkeypatch):
+    monkeypatch.setattr(progress, "_INTERVAL", 0.1)
+    RELEASE.clear()
+
+
+def check_views(server, capsys, state):
+    eventually(lambda: server.raft.status().is_stalled, "the stall is reported")
+    id = server.raft.status().id
+    assert main(["status", "--servers", server.clients]) == 1
+    output = capsys.readouterr().out
+    assert f"{id} is stalled" in output
+    assert "`RELEASE.wait(100)`" in output
+    health = send_http(server, "GET", "/health")
+    assert (health.status, health.json["healthy"]) == (200, False)
+    assert send_http(server, "GET", "/ready?timeout=0.2").status == 503
+    with urlopen(f"http://{server.clients}/metrics", timeout=WAIT_TIMEOUT) as response:
+        assert f'pyraft_is_stalled{{server="{id}"}} 1' in response.read().decode()
+    with urlopen(f"http://{server.clients}/v1/overview", timeout=WAIT_TIMEOUT) as response:
+        overview = json.loads(next(line for line in response if line.startswith(b"data:"))[5:])
+    assert (overview["state"], overview["stalled"]) == (state, [id])
+
+
+def test_a_stuck_leader_is_replaced_and_stays_reported(tmp_path, capsys):
+    with running(tmp_path, each=lambda id: {"fsm": Orders()}) as servers:
+        id = servers[0].raft.wait_for_leader(WAIT_TIMEOUT).id
+        leader = next(server for server in servers if server.raft.status().id == id)
+        with Client(leader.clients, timeout=WAIT_TIMEOUT) as client:
+            try:
+                client.call(Orders.place, id).result()
+                eventually(lambda: leader.raft.leader_id not in (None, id), "another member leads")
+                check_views(leader, capsys, "ill")
+            finally:
+                RELEASE.set()
+        eventually(lambda: main(["status", "--servers", leader.clients]) == 0, "the report ends")
+
+
+def test_a_stuck_migration_is_reported(tmp_path, capsys):
+    with running(tmp_path, 1, fsm=Orders()) as (server,), server.client(timeout=WAIT_TIMEOUT) as client:
+        client.call(Orders.place, "").result()
+    with running(tmp_path, 1, fsm=NewOrders()) as (server,), Client(server.clients) as client:
+        try:
+            client.call(NewOrders.place, "")
+            eventually(lambda: server.raft.status().is_stalled, "the migration is stuck")
+            client.call(Orders.place, "")
+            client.call(Orders.count)
+            check_views(server, capsys, "down")
+        finally:
+            RELEASE.set()
