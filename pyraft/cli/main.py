@@ -116,8 +116,8 @@ def make_parser() -> argparse.ArgumentParser:
     add(
         "status",
         "members:status",
-        "show the state of each member; exit with 1 if the cluster cannot accept writes, or 5 "
-        "if members have diverged",
+        "show the state of each member; exit with 1 if the cluster cannot accept writes or a member is "
+        "stalled, or 5 if members have diverged",
     )
     _add_verify(commands)
     _add_keys(add)

@@ -113,3 +113,9 @@ def test_divergence_pages_once_until_the_member_is_rebuilt(check_pages):
     ]
 
     check_pages(HEALTHY + shop + reports, {"4m": [], "5m": [("PyraftHasDiverged", "shop")], "11m": []})
+
+
+def test_stall_pages_at_once(check_pages):
+    stall = {"series": 'pyraft_is_stalled{job="test",server="n1"}', "values": "0x4 1x4 0x9"}
+
+    check_pages([*HEALTHY, stall], {"4m": [], "5m": [("PyraftIsStalled", "test")], "11m": []})

@@ -460,3 +460,31 @@ def test_rejoin_reports_shutdown_while_the_member_is_being_re_added(tmp_path, mo
         future = JoinHandler(leader, ThreadRuntime()).join(other.status().id, other.status().address)
 
         assert isinstance(future.exception(WAIT_TIMEOUT), RaftShutdownError)
+
+
+def test_an_interrupted_join_resumes_but_a_removed_server_stays_out(tmp_path, caplog):
+    own, unused = free_ports(2)
+    with running(tmp_path, 1) as (first,):
+        first.raft.wait_for_leader(WAIT_TIMEOUT)
+
+        def has_joined(second):
+            assert second._joining.join(WAIT_TIMEOUT)
+            return first.raft.status().configuration.is_voter("n2")
+
+        def remove(second):
+            first.raft.remove_server("n2").result(WAIT_TIMEOUT)
+            eventually(lambda: second.raft.status().configuration.find("n2") is None, "n2 has its removal")
+
+        with member(tmp_path, "n2", f"127.0.0.1:{unused}", own):
+            assert (tmp_path / "n2" / "joining").exists()
+        with member(tmp_path, "n2", first.clients, own) as second:
+            assert has_joined(second)
+            remove(second)
+        with member(tmp_path, "n2", first.clients, own) as second:
+            assert not has_joined(second)
+            assert "n2 is not joining" in caplog.text
+
+        # A replacement for n2 that is stopped while it catches up has the same log.
+        (tmp_path / "n2" / "joining").touch()
+        with member(tmp_path, "n2", first.clients, own) as second:
+            assert has_joined(second)

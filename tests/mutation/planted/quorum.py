@@ -112,4 +112,27 @@ SLOW_MEMBERS = Suite(
     ),
 )
 
-SUITES = (QUORUM_PROTECTION, JOINING_VOTE_GUARD, PAUSED_LEADER, SLOW_MEMBERS)
+PROGRESS = Suite(
+    "a stall is reported, and an unfit leader hands over only to a member that does better",
+    ("tests/sim/scenarios/test_progress.py", "tests/sim/scenarios/test_fit_members.py"),
+    (
+        (
+            "successor-hangs-on-the-same-entry",
+            "core/coordination/progress.py",
+            " and peer.checked_index >= needed",
+            "",
+        ),
+        (
+            "idle-state-machine-is-stalled",
+            "core/coordination/progress.py",
+            "else 0) + has_work",
+            "else 0) + 1",
+        ),
+        ("stuck-snapshot-is-not-reported", "core/coordination/progress.py", "fsm.is_busy or ", ""),
+        ("idle-leader-is-stalled", "core/coordination/progress.py", " or not has_work:", ":"),
+        ("diverged-leader-sends-its-snapshot", "core/leader/peers.py", "and not is_replaced:", "and False:"),
+        ("diverged-leader-withholds-a-restore", "core/leader/peers.py", " and not is_replaced:", ":"),
+    ),
+)
+
+SUITES = (QUORUM_PROTECTION, JOINING_VOTE_GUARD, PAUSED_LEADER, SLOW_MEMBERS, PROGRESS)

@@ -58,7 +58,7 @@ def make_unfit(cluster, server, fault):
         server.fsm.hook = reject
     else:
         stall(server)
-    cluster.apply(b"second")
+    cluster.leader().raft.apply(b"second").exception(5)
     cluster.run(1)
 
 
@@ -137,7 +137,7 @@ def test_the_cluster_is_not_left_to_an_unfit_voter_which_can_be_replaced(cluster
 @pytest.mark.parametrize("fault", ["state", "results"])
 def test_a_diverged_leader_hands_over_and_does_not_spread_its_state(cluster, fault):
     leader, healthy, _ = roles(cluster)
-    cluster.scheduler.hold(f"{leader.id}-progress")
+    cluster.scheduler.hold("hand-over", lambda task: task.name.endswith("-progress"))
     make_unfit(cluster, leader, fault)
     leader.raft.snapshot().result(5)
     new = cluster.add_server()
@@ -145,7 +145,7 @@ def test_a_diverged_leader_hands_over_and_does_not_spread_its_state(cluster, fau
     cluster.run(1)
     assert new.fsm.value == 0
 
-    cluster.scheduler.unhold(f"{leader.id}-progress")
+    cluster.scheduler.unhold("hand-over")
     cluster.run(3)
     assert cluster.leader() is not leader
     assert new.fsm.value == healthy.fsm.value
@@ -154,9 +154,8 @@ def test_a_diverged_leader_hands_over_and_does_not_spread_its_state(cluster, fau
 def test_a_diverged_leader_can_restore_a_backup(cluster):
     leader, healthy, _ = roles(cluster)
     snapshot = healthy.raft.snapshot()
-    snapshot.result(5)
-    meta, reader = snapshot.open()
-    cluster.scheduler.hold(f"{leader.id}-progress")
+    meta, reader = snapshot.result(5), snapshot.open()
+    cluster.scheduler.hold("hand-over", lambda task: task.name.endswith("-progress"))
     make_unfit(cluster, leader, "state")
     leader.raft.restore(meta, reader).result(5)
-    cluster.scheduler.unhold(f"{leader.id}-progress")
+    cluster.scheduler.unhold("hand-over")
