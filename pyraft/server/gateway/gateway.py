@@ -41,7 +41,7 @@ from .counters import RequestCounters
 from .forwarding import ProposalForwarder
 from .futures import chain
 from .membership import JoinHandler, change_members
-from .overview import Overview
+from .overview import Overview, poll_timeout
 from .proposals import (
     NOT_APPLIED,
     NOT_LEADER,
@@ -436,7 +436,7 @@ class Gateway:
         # Read the index last, so that no result is newer than it.
         return EncodedResults(self.index(), results)
 
-    def who(self, id: str, timeout: float = 1.0) -> RaftFuture[dict[str, Any]]:
+    def who(self, id: str, timeout: float | None = None) -> RaftFuture[dict[str, Any]]:
         """Return a future for the result of ``describe`` on the member ``id``.
 
         Concurrent callers may receive the same dictionary, so do not modify it. The future fails like that of
@@ -459,6 +459,7 @@ class Gateway:
             except Exception as error:
                 future.try_set_exception(error)
 
+        timeout = poll_timeout(self.raft) if timeout is None else timeout
         self.raft.ask(id, describe_request(), timeout).add_done_callback(on_response)
         return future
 

@@ -15,9 +15,7 @@ HEALTHY, DEGRADED, DOWN = "well", "ill", "down"
 """The health states: healthy, degraded but still accepting writes, and unable to accept writes."""
 
 _MAX_CLOCK_OFFSET = 5.0
-"""Clock offsets above this many seconds are reported. Responses time out after one second, which bounds the
-measurement error.
-"""
+"""Clock offsets above this many seconds are reported. The delay of a response is the measurement error."""
 _MAX_LAG = 1000
 """A member is reported as lagging if it is behind by more than this many entries and by more than two seconds
 of traffic. A healthy follower lags by a few batches.

@@ -36,7 +36,6 @@ PERIOD = 0.5
 """Seconds between updates."""
 _ELECTION_PERIOD = 0.1
 """Seconds between updates while there is no leader, because elections are short."""
-_POLL_TIMEOUT = 1.0
 _RESPONSE_WAIT = 0.1
 """Seconds that an update waits for the members' responses. Later responses go into the next update."""
 _FIRST_RESPONSE_WAIT = 0.5
@@ -49,6 +48,11 @@ _MAX_LEADER_HISTORY = 50
 _HISTOGRAM = "commit_seconds"
 
 HistogramSample = Mapping[str, int | float]
+
+
+def poll_timeout(raft: Raft) -> float:
+    """Return the seconds that a member has to describe itself. A link that carries heartbeats is fast enough."""
+    return max(1.0, raft.config.heartbeat_timeout)
 
 
 class _LocalMember(Protocol):
@@ -154,7 +158,7 @@ class Overview:
             if member.id == self._id or member.id in self._in_flight:
                 continue
             try:
-                response = self._raft.ask(member.id, request, _POLL_TIMEOUT)
+                response = self._raft.ask(member.id, request, poll_timeout(self._raft))
             except RaftError as error:
                 self._record_failure(member.id, error)
                 continue
