@@ -1430,6 +1430,17 @@ class RaftInternals:
         """Whether the state machine has applied a command or restored a snapshot."""
         return self._context.fsm.has_changed
 
+    @property
+    def entry_seconds(self) -> float:
+        """The average time that the state machine has recently taken to apply an entry."""
+        return self._context.fsm.entry_seconds
+
+    def backlog_seconds(self) -> float:
+        """Estimate the time to apply the commands that this leader has accepted. Return 0 on other servers."""
+        raft, fsm = self._raft, self._context.fsm
+        count = len(raft._proposals) + raft._state.log.last.index - fsm.applied_index
+        return count * fsm.entry_seconds if raft._state.role is _LEADER else 0.0
+
     def unreachable(self) -> Mapping[str, str]:
         """Return a description of the problem with each member that this server cannot reach, by ID."""
         return self._context.problems.unreachable()

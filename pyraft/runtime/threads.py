@@ -145,7 +145,7 @@ class Runtime(ABC):
         return self.now()
 
     def measured(self) -> float:
-        """Return the time on the monotonic clock for metrics. No decision may depend on this clock."""
+        """Return the time on the monotonic clock for metrics and estimates. No deadline may depend on it."""
         return self.now()
 
     @abstractmethod

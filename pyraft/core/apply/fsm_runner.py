@@ -48,12 +48,16 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
+_AVERAGED_ENTRIES = 64
+
 
 class FsmRunner:
     """The runner that applies committed entries to the FSM.
 
     Attributes:
         applied_index: The index of the last entry reflected in the FSM. Any thread may read it.
+        entry_seconds: A moving average of the time to apply one entry. It omits the commit of an on-disk state,
+            which takes as long for a small batch as for a large one.
         capabilities: The optional capabilities of the FSM.
         metrics: The server's metrics, which are created here.
         has_changed: Whether the FSM has applied a command or restored a snapshot.
@@ -96,6 +100,7 @@ class FsmRunner:
         """
         self.applied_index = 0
         self._applied_term = 0
+        self.entry_seconds = 0.0
         self._configuration, self._configuration_index = Configuration(), 0  # as of applied_index
         if restored is not None:
             self._set_position(restored)
@@ -491,6 +496,7 @@ class FsmRunner:
         started_at = self._runtime.measured()
         if self.disk is None and self._batching is None:
             self._apply_one_by_one(self._fsm, logs, futures)
+            self._record_duration(started_at, len(logs))
         else:
             self._apply_and_commit(logs, futures)
         del logs, futures  # see _apply_one_by_one
@@ -499,6 +505,10 @@ class FsmRunner:
         self._applying = ()
         self.outcomes.advance(self.applied_index)
         self.metrics.applied(self._runtime.measured() - started_at, before + 1, self.applied_index)
+
+    def _record_duration(self, started_at: float, count: int) -> None:
+        excess = self._runtime.measured() - started_at - count * self.entry_seconds
+        self.entry_seconds += excess / max(count, _AVERAGED_ENTRIES)
 
     def _record_outcomes(self, last: Log) -> None:
         """Pass the current batch up to ``last`` to the replay check, before the caller of ``last`` is told."""
@@ -560,7 +570,9 @@ class FsmRunner:
         while start < len(logs) and not self.stopping:
             results: list[Any] = []
             errors: dict[int, Exception] = {}
+            started_at = self._runtime.measured()
             end = self._apply_uncommitted(logs, futures, start, results, errors)
+            self._record_duration(started_at, end - start)
             if end == start:
                 return
             if disk is not None:
