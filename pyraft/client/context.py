@@ -144,6 +144,7 @@ class ClientContext:
             self.endpoints,
             self.timers,
             self.ttl,
+            self.timeout,
             self._on_session_alive,
             self._on_session_end,
         )
@@ -152,7 +153,7 @@ class ClientContext:
         self._fork_guard = ForkGuard()
         self.callbacks = SerialWorker(runtime, "pyraft-client-callbacks", may_wait=True)
         self._lock = runtime.lock()
-        self._readers: dict[bool, ReadBatcher] = {}
+        self._readers: dict[tuple[bool, bool], ReadBatcher] = {}
         self._streams: WeakSet[Closeable] = WeakSet()
         self._operations: WeakSet[ClientFuture[Any]] = WeakSet()
         self.held_names: Callable[[], list[str]] = list
@@ -235,15 +236,15 @@ class ClientContext:
         ``read`` is the operation's name followed by its arguments, such as ``["get", key]``.
         """
         self.check_usable()
-        # Local reads have their own reader, so that they never queue behind reads that wait for a quorum.
-        is_local = max_age == float("inf")
+        # Each kind has its own reader, so that local reads never wait for a quorum, nor keys for a slow query.
+        kind = max_age == float("inf"), read[0] == "query"
         with self._lock:
             # Check again under the lock: ``close`` stops only the readers that exist when it runs.
             self._check_open()
-            reader = self._readers.get(is_local)
+            reader = self._readers.get(kind)
             if reader is None:
                 reader = ReadBatcher(self.runtime, self._new_transport, self.endpoints, self.timers)
-                self._readers[is_local] = reader
+                self._readers[kind] = reader
         reader.submit(PendingRead(read, max_age, self.deadline() if deadline is None else deadline, done))
 
     def register_stream(self, stream: Closeable) -> None:

@@ -37,6 +37,8 @@ MAX_BATCH_BYTES = 1 << 20
 """The size limit of a batch. A single command may exceed it."""
 _MAX_PENDING = 100_000
 _MAX_PENDING_BYTES = 256 << 20
+_EXPIRY_DELAY_PER_COMMAND = 2e-6
+"""Seconds between two scans for expired commands, per pending command, so that scans leave time for sending."""
 _NOOP = commands.write()
 NO_STORE = "the cluster runs a custom state machine without keys, locks or queues; use call() or apply()"
 
@@ -59,6 +61,7 @@ class Command:
         "number",
         "on_late_result",
         "preferred",
+        "queued_at",
         "session",
         "span",
         "ttl",
@@ -103,6 +106,7 @@ class Command:
         self.session = session
         self.preferred = preferred
         self.number = 0
+        self.queued_at = 0.0
         self.span: SpanContext | None = None
         self.may_be_applied = False  # Whether an earlier attempt may have been applied, or may still be.
         self.is_in_flight = False
@@ -137,6 +141,7 @@ class Outbox:
         self._numbered: deque[Command] = deque()
         self._next_number = 1
         self._timer_at = inf
+        self._round_trip = 0.0  # A moving average of the seconds that a successful batch takes.
 
     def put(self, command: Command) -> None:
         """Queue a command.
@@ -147,7 +152,7 @@ class Outbox:
         Raises:
             NotAppliedError: Too many commands are pending.
         """
-        size = len(command.data)
+        size, command.queued_at = len(command.data), self._runtime.now()
         with self._lock:
             if (command.deadline < inf and self._unsent) and (
                 len(self._unsent) >= _MAX_PENDING or self._bytes + size > _MAX_PENDING_BYTES
@@ -215,37 +220,35 @@ class Outbox:
         return command.session not in ("", self.session)
 
     @property
-    def has_unanswered(self) -> bool:
-        """Whether a command has a sequence number, but no result yet."""
-        return bool(self._numbered)
-
-    @property
     def first_unanswered(self) -> int:
         """The lowest sequence number that has no result. All lower numbers have been applied."""
         return self._numbered[0].number if self._numbered else self._next_number
 
     # ── Session thread only ──
 
-    def next_batch(self, max_command_bytes: int) -> list[Command]:
+    def next_batch(self, max_command_bytes: int, max_count: int) -> list[Command]:
         """Assign sequence numbers and return the next batch, which starts with the commands to be retried."""
-        rejected = []
+        rejected, now = [], self._runtime.now()
         with self._lock:
             for command in self._numbered:
                 if command.is_reported and self._can_replace(command):
                     command.data, command.ttl, command.any_state_machine = _NOOP, 0.0, False
                     command.preferred = b""
             size = sum(len(command.data) + len(command.preferred) for command in self._numbered)
-            while self._unsent and len(self._numbered) < MAX_BATCH_COMMANDS:
+            while self._unsent and len(self._numbered) < max_count:
                 command = self._unsent[0]
                 size += len(command.data) + len(command.preferred)
                 is_sendable = not command.is_reported and len(command.data) <= max_command_bytes
                 is_sendable = is_sendable and not self._is_from_ended_session(command)
                 is_sendable = is_sendable and self._is_supported(command)
-                if is_sendable and self._numbered and size > MAX_BATCH_BYTES:
-                    break
+                # Under overload, the oldest commands would all time out in flight. One that has half of its time
+                # left is always sent, which also corrects an outdated estimate.
+                is_late = command.deadline - now < min(3 * self._round_trip, now - command.queued_at)
+                if is_sendable and self._numbered and (size > MAX_BATCH_BYTES or is_late):
+                    break  # A late command must not fail before the earlier ones have completed.
                 self._unsent.popleft()
                 self._bytes -= len(command.data)
-                if is_sendable:
+                if is_sendable and not is_late:
                     command.number = self._next_number
                     self._next_number += 1
                     self._numbered.append(command)
@@ -259,6 +262,8 @@ class Outbox:
                 error = SessionEndedError()
             elif not self._is_supported(command):
                 error = UnsupportedProtocolError(NO_STORE)
+            elif len(command.data) <= max_command_bytes:
+                error = _not_applied(self.last_error or "Commands arrive faster than they are applied")
             else:
                 text = (
                     f"the command has {len(command.data)} bytes, but the servers accept at most "
@@ -307,8 +312,10 @@ class Outbox:
                 self._unsent.appendleft(command)
                 self._bytes += len(command.data)
 
-    def complete(self, batch: Sequence[Command], results: Sequence[bytes]) -> None:
-        """Complete the leading commands of ``batch`` with their encoded results."""
+    def complete(self, batch: Sequence[Command], results: Sequence[bytes], seconds: float) -> None:
+        """Complete the leading commands of ``batch`` with their encoded results, which took ``seconds``."""
+        if batch:
+            self._round_trip += (seconds - self._round_trip) / 4
         for command, result in zip(batch, results, strict=False):
             value, error = decode_result(result)
             # The command was out of order or over a limit, and will be retried.
@@ -402,10 +409,8 @@ class Outbox:
                 reason = self.last_error
                 command.error = _outcome_unknown(command, reason) if is_unknown else _not_applied(reason)
                 command.is_reported = True
-            self._timer_at = min(
-                (command.deadline for command in pending if command.deadline > now), default=inf
-            )
-            next_at = self._timer_at
+            next_at = min((command.deadline for command in pending if command.deadline > now), default=inf)
+            next_at = self._timer_at = max(next_at, now + len(pending) * _EXPIRY_DELAY_PER_COMMAND)
         for command, _ in expired:
             command.done(None, command.error)
         if next_at < inf:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from contextlib import closing, suppress
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -15,6 +16,7 @@ from ..runtime import NotifyChannel
 from ..runtime.durations import to_seconds
 from ..store.codec import pack
 from .http.codec import decode_fields, decode_result
+from .http.connection import LivenessCheck
 from .http.endpoints import EndpointPool
 from .http.retry import AttemptTimeout, RetryPolicy, no_response_yet, response_error
 from .http.transport import Endpoint, HttpRequest, HttpResponse, HttpTransport
@@ -39,7 +41,7 @@ _INFINITE_AGE = 1e18
 class PendingRead:
     """A read with its staleness limit, deadline and callback."""
 
-    __slots__ = ("deadline", "done", "is_reported", "max_age", "operation", "size")
+    __slots__ = ("deadline", "done", "is_alone", "is_reported", "max_age", "operation", "size")
 
     def __init__(self, operation: list[Any], max_age: float, deadline: float, done: DoneCallback) -> None:
         self.operation = operation
@@ -47,6 +49,7 @@ class PendingRead:
         self.deadline = deadline
         self.done = done
         self.is_reported = False
+        self.is_alone = False  # Whether it must be sent on its own, because it may be a slow query.
         self.size = sum(len(field) for field in operation if isinstance(field, bytes | str))
 
 
@@ -70,6 +73,7 @@ class ReadBatcher:
         self._runtime = runtime
         self._endpoints = endpoints
         self._timers = timers
+        self._new_transport = new_transport
         self._inbox = runtime.inbox("pyraft-client-reads")
         self._wakeup = NotifyChannel(self._inbox, True)
         self._lock = runtime.lock()
@@ -81,6 +85,7 @@ class ReadBatcher:
         self._linearizable = _Route(new_transport(), RetryPolicy(endpoints, runtime, "client-reads"))
         self._stale = _Route(new_transport(), RetryPolicy(endpoints, runtime, "client-reads"))
         self._attempt_timeout = AttemptTimeout(_MIN_ATTEMPT_TIMEOUT, _MAX_ATTEMPT_TIMEOUT, runtime)
+        self._timeouts = 0  # The consecutive timeouts reported by servers that know the leader.
         self._last_error = ""  # The last error since a successful response.
 
     def submit(self, read: PendingRead) -> None:
@@ -162,7 +167,7 @@ class ReadBatcher:
                 if read.is_reported:
                     continue
                 size += read.size
-                if batch and size > _MAX_BATCH_BYTES:
+                if batch and (size > _MAX_BATCH_BYTES or read.is_alone or batch[0].is_alone):
                     break
                 batch.append(read)
             return batch
@@ -172,9 +177,10 @@ class ReadBatcher:
         transport, retry = self._linearizable if is_linearizable else self._stale
         endpoint = retry.endpoint
         remaining = batch[0].deadline - self._runtime.now()
-        # Leave time to try other servers before the deadline.
-        seconds = self._attempt_timeout.start(remaining / 3)
-        limit = seconds + _GRACE
+        # Leave time to try other servers before the deadline, unless they would be no faster.
+        seconds = self._attempt_timeout.start(remaining if self._timeouts else remaining / 3)
+        timeouts, self._timeouts = self._timeouts, 0
+        limit, liveness = seconds + _GRACE, None
         # The fields are the format version, the staleness limit, the minimum log index, and the reads.
         fields = [
             1,
@@ -186,12 +192,16 @@ class ReadBatcher:
         if any(read.operation[0] == "query" for read in batch):
             limit = max(limit, remaining / 2)
             fields.append(0.95 * limit)  # This leaves time for a response that names the cause.
+            liveness = LivenessCheck(lambda _: self._responds(endpoint, seconds + _GRACE), 2 * seconds)
         body = pack(fields)
-        request = HttpRequest("POST", f"/v1/read?timeout={seconds:.3f}", body)
+        request = HttpRequest("POST", f"/v1/read?timeout={seconds:.3f}", body, liveness=liveness)
         self._last_error = self._last_error or no_response_yet(endpoint)
         try:
             response = transport.request(endpoint, request, limit)
             if response.status != 200:
+                # A query that has used up its time says nothing about the cluster.
+                is_late = 0.9 * seconds < self._attempt_timeout.elapsed < seconds + _GRACE
+                self._timeouts = timeouts + 1 if is_late and "pyraft-leader" in response.headers else 0
                 self._handle_rejection(retry, endpoint, response, batch)
                 return
             _, index, results, *_ = decode_fields(endpoint, response, 3)
@@ -201,6 +211,11 @@ class ReadBatcher:
                 retry.record_unreachable(endpoint)
             self._fail_over(retry, error)
             return
+        finally:
+            if liveness is not None and self._attempt_timeout.elapsed > 0.9 * limit:
+                self._split(batch)
+        if liveness is None:
+            self._attempt_timeout.record_success()
         self._attempt_timeout.reset()
         self._endpoints.record_members_version(response.headers.get("pyraft-members"))
         self._endpoints.record_response(endpoint, index)
@@ -213,6 +228,19 @@ class ReadBatcher:
         elif is_linearizable:
             retry.follow_read_hint(response.headers.get("pyraft-leader"))
 
+    def _responds(self, endpoint: Endpoint, seconds: float) -> bool:
+        with closing(self._new_transport()) as transport, suppress(TransportError):
+            transport.request(endpoint, HttpRequest("GET", "/v1/health"), seconds)
+            return True
+        return False
+
+    def _split(self, batch: list[PendingRead]) -> None:
+        """Have queries that used up an attempt take turns, so that the slow one does not fail the others."""
+        for read in batch:
+            read.is_alone = True
+        with self._lock:
+            self._waiting.rotate(-1)
+
     def _handle_rejection(
         self, retry: RetryPolicy, endpoint: Endpoint, response: HttpResponse, batch: list[PendingRead]
     ) -> None:
@@ -221,7 +249,11 @@ class ReadBatcher:
             for read in batch:
                 self._report(read, None, error)
             return
+        # The leader is usually the fastest. Prefer it only once, because its state machine may be stuck.
+        leader = response.headers["pyraft-leader"] if self._timeouts == 1 and not batch[0].max_age else None
+        self._attempt_timeout.record_failure(may_lack_leader=leader != str(endpoint))
         self._fail_over(retry, error)
+        retry.follow_read_hint(leader)
 
     def _fail_over(self, retry: RetryPolicy, error: Exception) -> None:
         self._last_error = retry.explain(error)

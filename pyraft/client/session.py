@@ -7,7 +7,7 @@ The session runs on one thread. It does all I/O through an ``HttpTransport`` and
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from copy import copy
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -27,7 +27,7 @@ from .http.codec import decode_fields
 from .http.endpoints import EndpointPool
 from .http.retry import AttemptTimeout, RetryPolicy, is_retryable, no_response_yet, response_error
 from .http.transport import HttpRequest, HttpResponse, HttpTransport, RequestExpiredError
-from .outbox import NO_STORE, Command, Outbox
+from .outbox import MAX_BATCH_COMMANDS, NO_STORE, Command, Outbox
 from .tracing import ClientTracing, find_tracer
 
 if TYPE_CHECKING:
@@ -39,6 +39,10 @@ _CLOCK_DRIFT_FACTOR = 0.95
 _KEEPALIVES_PER_TTL = 5
 _MIN_ATTEMPT_TIMEOUT = 0.5
 _MAX_ATTEMPT_TIMEOUT = 30.0
+_FIRST_ATTEMPT_TIMEOUT = 1.5
+"""Seconds that a server gets until the cluster has proved to be slow, however long the ttl and the timeout are."""
+_BATCH_SECONDS = 0.5
+"""The time that the state machine should need for one batch, during which other clients wait."""
 _GRACE = 0.5
 """Seconds allowed for the response to arrive after the server's own timeout has expired."""
 _CLOSE_TIMEOUT = 1.0
@@ -67,12 +71,14 @@ class ClientSession:
         endpoints: EndpointPool,
         timers: Timers,
         ttl: float,
+        timeout: float,
         on_alive: Callable[[], None],
         on_end: Callable[[int], None],
     ) -> None:
         """Create the session object. Nothing is sent before the first command.
 
         Args:
+            timeout: The default timeout of a call.
             on_alive: Called whenever the cluster confirms that the session is alive. It must not block.
             on_end: Called with the id of a session that has ended. It must not block.
         """
@@ -97,9 +103,13 @@ class ClientSession:
         self._is_closing = False
         self._is_exiting = False
         self._retry = RetryPolicy(endpoints, runtime, "client-commands")
-        self._attempt_timeout = AttemptTimeout(
-            max(ttl / _KEEPALIVES_PER_TTL, _MIN_ATTEMPT_TIMEOUT), _MAX_ATTEMPT_TIMEOUT, runtime
-        )
+        first = max(min(ttl / _KEEPALIVES_PER_TTL, timeout / 3, _FIRST_ATTEMPT_TIMEOUT), _MIN_ATTEMPT_TIMEOUT)
+        # A keepalive waits for neither a disk nor the state machine, so its duration says nothing about a write.
+        self._write_timeout = AttemptTimeout(first, _MAX_ATTEMPT_TIMEOUT, runtime)
+        self._keepalive_timeout = AttemptTimeout(first, _MAX_ATTEMPT_TIMEOUT, runtime)
+        self._batch_micros = int(1e6 * min(_BATCH_SECONDS, ttl / 8, timeout / 8))
+        self._batch_commands = MAX_BATCH_COMMANDS
+        self._is_cluster_slow = False  # Whether the server closest to the leader has just reported a timeout.
         self._keepalive_at = inf
         self._keepalive_requested = False
         self._is_stopped = False
@@ -216,18 +226,16 @@ class ClientSession:
                 return False
             self._open()
         else:
-            batch = self._outbox.next_batch(self._max_command_bytes)
+            batch = self._outbox.next_batch(self._max_command_bytes, self._batch_commands)
             if not batch and self._runtime.now() < self._keepalive_at and not self._keepalive_requested:
                 return False
             self._keepalive_requested = False
             self._send_batch(batch)
-            is_overdue = self._outbox.has_unanswered and self._runtime.now() >= self._keepalive_at
+            is_overdue = bool(batch) and self._runtime.now() >= self._keepalive_at
             if is_overdue and self.has_grants() and not self._is_done:
-                # A batch may take longer than the ttl to apply, and only a success renews the grants. The quick
-                # response to a keepalive must not shorten the next attempt of the batch.
-                attempt_timeout = copy(self._attempt_timeout)
+                # A batch may take longer than the ttl to be admitted and applied, and only a success renews the
+                # grants, from the time at which it was sent.
                 self._send_batch([])
-                self._attempt_timeout = attempt_timeout
         return True
 
     def _open(self) -> None:
@@ -285,7 +293,7 @@ class ClientSession:
         if self._outbox.side_store != "on":  # It is never disabled again, but a member may lag.
             self._outbox.side_store = response.headers.get("pyraft-store", self._outbox.side_store)
         self._record_alive(sent_at)
-        self._outbox.complete(batch, results)
+        self._outbox.complete(batch, results, self._write_timeout.elapsed)
         # The outcome of commands without a result is unknown.
         self._outbox.finish_attempt(batch, is_not_applied=False)
         if batch and not results:
@@ -372,13 +380,8 @@ class ClientSession:
     def _request_traced(
         self, batch: list[Command], path: str, body: bytes, should_send: Callable[[], bool]
     ) -> HttpResponse:
-        if self._tracing is None:
-            return self._request("POST", path, body, should_send)
-        return self._tracing.send(
-            batch,
-            self._retry.endpoint,
-            lambda headers: self._request("POST", path, body, should_send, headers),
-        )
+        send = partial(self._request, "POST", path, body, should_send, is_keepalive=not batch)
+        return send() if self._tracing is None else self._tracing.send(batch, self._retry.endpoint, send)
 
     def _request(
         self,
@@ -388,13 +391,18 @@ class ClientSession:
         should_send: Callable[[], bool] = lambda: True,
         headers: Mapping[str, str] = _NO_HEADERS,
         max_seconds: float = inf,
+        is_keepalive: bool = False,
     ) -> HttpResponse:
         """Send one request to the leader, or to the next server if the leader is unknown."""
+        attempt = self._keepalive_timeout if is_keepalive else self._write_timeout
+        self._is_cluster_slow = False
         # Limit the attempt to half the ttl, so that an unresponsive server cannot make the session expire.
-        seconds = min(self._attempt_timeout.start(self._ttl / 2 if self.id else inf), max_seconds)
+        seconds = min(attempt.start(self._ttl / 2 if self.id else inf), max_seconds)
+        # The leader adds a grace period of its own. Its response must arrive, or it would count as silent.
+        asked = max(seconds - _GRACE / 2, min(seconds, _MIN_ATTEMPT_TIMEOUT))
         separator = "&" if "?" in path else "?"
         request = HttpRequest(
-            method, f"{path}{separator}timeout={seconds:.3f}", body, headers, should_send, wants_receipt=True
+            method, f"{path}{separator}timeout={asked:.3f}", body, headers, should_send, wants_receipt=True
         )
         endpoint = self._retry.endpoint
         self._outbox.last_error = self._outbox.last_error or no_response_yet(endpoint)
@@ -403,21 +411,31 @@ class ClientSession:
         except RequestExpiredError:
             raise
         except TransportError:
-            self._attempt_timeout.record_failure()
+            attempt.record_failure()
             self._retry.record_unreachable(endpoint)
             raise
-        self._attempt_timeout.reset()
         self._endpoints.record_members_version(response.headers.get("pyraft-members"))
         if "pyraft-leader" in response.headers:
             self._endpoints.record_leader_hint(response.headers["pyraft-leader"])
         if response.status == 200:
             self._retry.prefer_leader()
+            attempt.record_success()
+            micros = response.headers.get("pyraft-apply-micros", "")[:18]
+            count = self._batch_micros // max(int(micros) if micros.isdecimal() else 0, 1)
+            self._batch_commands = min(count + 1, MAX_BATCH_COMMANDS)
+        elif response.status == 504:
+            is_closest = "pyraft-leader" in response.headers and self._endpoints.leader in (None, endpoint)
+            self._is_cluster_slow = is_closest and attempt.elapsed > 0.9 * asked
+            attempt.record_failure(may_lack_leader=not self._is_cluster_slow)
+        else:
+            attempt.reset()
         return response
 
     def _fail_over(self, error: Exception) -> None:
         """Record a failed attempt, switch to the next server, and back off."""
         self._outbox.last_error = self._retry.explain(error)
-        self._retry.rotate()
+        if not self._is_cluster_slow:  # Otherwise the next server would be no faster, and may be silent.
+            self._retry.rotate(self._ttl / _KEEPALIVES_PER_TTL if self.id else inf)
 
 
 def _closed_error() -> NotAppliedError:

@@ -85,7 +85,7 @@ class Connection:
     Attributes:
         deadline: The time at which all operations time out.
         idle_timeout: If set, each socket call may take this many seconds, whatever the deadline.
-        liveness: If set, a receive times out before ``idle_timeout`` if the server fails this check.
+        liveness: If set, a receive times out earlier if the server fails this check.
         will_close: Whether the server closes the connection after the current response.
     """
 
@@ -269,17 +269,17 @@ class Connection:
         raise TimeoutError("timed out")
 
     def _receive_while_alive(self, liveness: LivenessCheck) -> bytes:
-        """Wait up to ``idle_timeout`` for data, for as long as the server responds to probes."""
-        assert self.idle_timeout is not None
-        started = responded = self._now()
+        """Wait for data within the deadline or the idle timeout, for as long as the server responds to probes."""
+        responded = self._now()
+        deadline = responded + self.idle_timeout if self.idle_timeout else self.deadline
         # Probe several times, because a load balancer may send one probe to another server that is paused.
-        interval = min(liveness.seconds / 6, self.idle_timeout)
+        interval = min(liveness.seconds / 6, max(deadline - responded, 0.001))
         self._set_timeout(interval)
         while True:
             try:
                 return self._sock.recv(_RECEIVE_BYTES)
             except TimeoutError:
-                if self._now() >= min(started + self.idle_timeout, responded + liveness.seconds):
+                if self._now() >= min(deadline, responded + liveness.seconds):
                     raise
             if liveness.probe(interval):
                 responded = self._now()

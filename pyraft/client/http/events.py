@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 _IDLE_TIMEOUT = 15.0
-"""The idle timeout in seconds. Servers send a keepalive every 5 seconds."""
+"""The idle timeout in seconds. Servers before 0.4 send a keepalive every 5 seconds; see ``max_silence``."""
 _WARNING_INTERVAL = 60.0
 """The minimum number of seconds between two warnings about the same outage."""
 

@@ -84,22 +84,39 @@ class AttemptTimeout:
         self._maximum = maximum
         self._now = runtime.now
         self._started_at = 0.0
-        self._slow_failures = 0
+        self._slow_failures = 0.0
+        self._initial = minimum
 
     def start(self, limit: float = inf) -> float:
         """Start an attempt and return its timeout, capped at ``limit`` but never below the minimum."""
         self._started_at = self._now()
         return min(
-            self._minimum * 2 ** min(self._slow_failures, 10), self._maximum, max(limit, self._minimum)
+            self._initial * 2 ** min(int(self._slow_failures), 10), self._maximum, max(limit, self._minimum)
         )
 
     def reset(self) -> None:
         """Reset the timeout after a response."""
         self._slow_failures = 0
 
-    def record_failure(self) -> None:
-        """Record a failed attempt. Only a slow failure doubles the next timeout."""
-        self._slow_failures += self._now() - self._started_at >= _SLOW_SECONDS
+    @property
+    def elapsed(self) -> float:
+        """The seconds since the latest attempt started."""
+        return self._now() - self._started_at
+
+    def record_success(self) -> None:
+        """Give the next attempts twice as long as this one took, because a slow cluster tends to stay slow."""
+        self._initial = max(2 * self.elapsed, 0.75 * self._initial, self._minimum)
+        self.reset()
+
+    def record_failure(self, may_lack_leader: bool = False) -> None:
+        """Record a failed attempt. Only a slow failure doubles the next timeout.
+
+        Args:
+            may_lack_leader: Whether the server may have waited for an election. It takes two such failures to
+                double the timeout, because the next attempt may go to the silent former leader.
+        """
+        if self.elapsed >= _SLOW_SECONDS:
+            self._slow_failures += 0.5 if may_lack_leader else 1
 
 
 class RetryPolicy:

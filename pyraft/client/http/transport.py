@@ -30,7 +30,9 @@ _MAX_RESPONSE_BYTES = 64 << 20
 _MAX_LINE_BYTES = 64 << 20
 _CHUNK_BYTES = 512 * 1024
 CONNECT_SECONDS = 3.0
-_STREAM_START_SECONDS = 4.0
+_KEEPALIVE_GRACE = 2.0
+"""Seconds by which the keepalive of a stream may be late."""
+_STREAM_START_SECONDS = 3.0
 """The initial timeout for the headers of a streaming response, which servers send immediately."""
 _CONNECTION_ERRORS = (OSError, FramingError, ValueError)
 """The errors of a failed exchange. A TLS socket raises ``ValueError`` after another thread has closed it."""
@@ -81,6 +83,8 @@ class HttpRequest:
     A server echoes the nonce in an error response. This receipt proves that the error does not come from a
     proxy.
     """
+    liveness: LivenessCheck | None = None
+    """If set, a transport may give up early on a server that fails this check."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,11 +223,14 @@ class SocketTransport(HttpTransport):
             if incoming.status != 200:
                 raise StatusError(self._receive(endpoint, incoming))
             body = ResponseStream(incoming.connection, incoming.headers)
+            silence = max_silence(incoming.headers, idle_timeout)
             while True:
                 incoming.connection.deadline = self._runtime.now() + idle_timeout
                 line = body.readline(_MAX_LINE_BYTES + 1)
                 if not line or len(line) > _MAX_LINE_BYTES:
                     return
+                # The first event of a large state takes long to prepare, and no keepalives precede it.
+                incoming.connection.idle_timeout = silence
                 yield line
         except _CONNECTION_ERRORS as error:
             raise _no_response(endpoint, error) from error
@@ -328,7 +335,7 @@ class SocketTransport(HttpTransport):
         connection = self._connection
         if connection is None or endpoint != self._endpoint or connection.is_stale():
             connection = self._open(endpoint, deadline)
-        connection.deadline = deadline
+        connection.deadline, connection.liveness = deadline, request.liveness
         if not request.should_send():
             raise RequestExpiredError("the deadline passed before the request was sent")
         return self._exchange(endpoint, connection, request, nonce)
@@ -432,6 +439,12 @@ def _host_header(endpoint: Endpoint) -> str:
     host = endpoint.host.partition("%")[0]  # The zone of an IPv6 address has no meaning on another host.
     name = host if host.isascii() else host.encode("idna").decode()
     return str(Endpoint(name, endpoint.port)).removesuffix(":80")
+
+
+def max_silence(headers: Mapping[str, str], default: float) -> float:
+    """Return the seconds without data after which a stream counts as broken. Older servers announce no interval."""
+    interval = headers.get("pyraft-keepalive", "")
+    return min(float(interval) + _KEEPALIVE_GRACE, default) if interval.isdecimal() else default
 
 
 def new_nonce() -> str:

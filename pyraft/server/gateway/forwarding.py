@@ -70,7 +70,7 @@ class ProposalForwarder(Forwarder[PendingProposal]):
     def _on_response(self, batch: Batch[PendingProposal], response: RaftFuture[bytes]) -> None:
         retries = []
         for pending, outcome in zip(batch.proposals, _outcomes(response, len(batch.proposals)), strict=True):
-            if outcome.kind == NOT_LEADER:
+            if outcome.kind == NOT_LEADER or pending.should_retry(outcome, self._node.runtime.now):
                 retries.append(pending)
             else:
                 pending.finish(outcome)

@@ -68,7 +68,7 @@ from .reads import RefreshFuture, run_reads
 from .sessions import EXTENSION_BYTES, EncodedResults, OpenedSession, SessionHandler, pack_request
 from .survey import Features, describe_features
 from .tracing import Tracing
-from .versions import ClusterVersions, version_too_low
+from .versions import version_too_low
 
 _SHARED_RPC_SECONDS = 0.1
 """Seconds during which concurrent ``who`` calls share one RPC, because a member serves few RPCs at a time."""
@@ -182,8 +182,8 @@ class Gateway:
         """
         if ttl:
             self._check_sessions()
-        elif self._sole_store is not None and self.versions is not None and self.tracing is None:
-            future = self._apply_as_leader(self.versions, command, timeout)
+        elif self._sole_store is not None and self._sessions is not None and self.tracing is None:
+            future = self._apply_as_leader(self._sessions, command, timeout)
             if future is not None:
                 return future
         return self._propose(ApplyCommand(command, float(ttl) if ttl else None), timeout)
@@ -200,15 +200,16 @@ class Gateway:
         return self._propose(StoreCommand(command, float(ttl)), timeout)
 
     def _apply_as_leader(
-        self, versions: ClusterVersions, command: bytes, timeout: float
+        self, sessions: SessionHandler, command: bytes, timeout: float
     ) -> RaftFuture[Any] | None:
         """Submit a ``Store`` command without building a proposal, or return None if it needs ``_propose``.
 
         The log entry and every outcome are the same as with ``_propose``, which takes about half as much CPU
         time again for a small write.
         """
-        if type(command) is not bytes or not self._is_leader():
+        if type(command) is not bytes or not self._is_leader() or not sessions.admission.has_room():
             return None
+        versions = sessions.versions
         if versions.is_holding() or commands.required_version(command) > versions.current:
             return None
         deadline = self._runtime.now() + timeout
@@ -569,7 +570,8 @@ class Gateway:
         self._execute(pending.fields, partial(self._finish_or_forward, pending))
 
     def _finish_or_forward(self, pending: PendingProposal, outcome: ProposalOutcome) -> None:
-        if outcome.kind == NOT_LEADER and self._runtime.now() < pending.deadline:
+        now = self._runtime.now
+        if (outcome.kind == NOT_LEADER and now() < pending.deadline) or pending.should_retry(outcome, now):
             self._forward(pending)
         else:
             pending.finish(outcome)

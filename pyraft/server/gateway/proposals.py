@@ -6,7 +6,8 @@ the member's description of itself. All messages are msgpack. Receivers ignore u
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from ...core.forwarding.forwarder import Pending
@@ -25,11 +26,18 @@ from ...errors import (
     UnsupportedProtocolError,
 )
 from ...futures import ApplyFuture, RaftFuture
+from ...raft import Raft, RaftInternals
+from ...runtime import Runtime
 from ...store.codec import pack, pack_answer, pack_refusal, read_answer
 
 VERSION = 1
 MAX_RESPONSE_BYTES = 15 << 20
 """Limit on the total size of the outcomes in one response. The limit of ``Raft.ask`` is slightly higher."""
+_MAX_BACKLOG_SECONDS = 0.5
+_MAX_WAIT_SECONDS = 0.4
+"""The wait is short because a forwarded command holds up the response to all others in its request."""
+_RETRY_SECONDS = 3.0
+"""The time that a rejected command must have left to be forwarded, admitted and applied in another attempt."""
 
 UNKNOWN_PROPOSAL = "this member does not recognize the proposal; it may be running an older version"
 STORE_DISABLED = "the cluster runs a custom state machine without keys, locks or queues"
@@ -204,6 +212,11 @@ class PendingProposal(Pending):
         self.future = future
         self.size = 64 + sum(len(field) for field in self.fields if isinstance(field, bytes | str))
 
+    def should_retry(self, outcome: ProposalOutcome, now: Callable[[], float]) -> bool:
+        """Return whether to submit a rejected command again. A client with a session does that itself."""
+        is_rejected = outcome.kind == NOT_APPLIED and isinstance(self.proposal, ApplyCommand | StoreCommand)
+        return is_rejected and now() + _RETRY_SECONDS < self.deadline
+
     def finish(self, outcome: ProposalOutcome) -> None:
         """Complete the future with the outcome's result or error."""
         if type(self.proposal) is StoreCommand and outcome == (INVALID, UNKNOWN_PROPOSAL):
@@ -216,6 +229,50 @@ class PendingProposal(Pending):
             self.future.try_set_result(outcome.result())
         except Exception as error:
             self.future.try_set_exception(error)
+
+
+class AdmissionQueue:
+    """The proposals that stay out of the leader's log while its state machine has a backlog.
+
+    An entry cannot be withdrawn. Under lasting overload, each one would be applied after its caller has timed
+    out, and linearizable reads would wait just as long. A proposal that waits here can still be rejected.
+
+    The methods are thread-safe, but only one thread may call ``poll``.
+    """
+
+    def __init__(self, raft: Raft, runtime: Runtime) -> None:
+        self._backlog_seconds = RaftInternals(raft).backlog_seconds
+        self._runtime = runtime
+        self._lock = runtime.lock()
+        self._waiting: deque[tuple[float, Callable[[bool], None]]] = deque()
+        self._is_closed = False
+
+    def has_room(self) -> bool:
+        """Return whether a new command may be appended without waiting."""
+        return not self._waiting and self._backlog_seconds() < _MAX_BACKLOG_SECONDS
+
+    def put(self, resume: Callable[[bool], None]) -> None:
+        """Call ``resume`` exactly once, with whether the request is admitted. It must neither block nor raise."""
+        deadline = self._runtime.now() + _MAX_WAIT_SECONDS
+        with self._lock:
+            if not self._is_closed:
+                self._waiting.append((deadline, resume))
+                return
+        resume(False)
+
+    def poll(self, is_last: bool = False) -> bool:
+        """Admit or reject the oldest requests, and return whether any still wait. None do after the last poll."""
+        if is_last:
+            with self._lock:
+                self._is_closed = True
+        while self._waiting:
+            deadline, resume = self._waiting[0]
+            is_admitted = self._backlog_seconds() < _MAX_BACKLOG_SECONDS
+            if not is_admitted and not is_last and self._runtime.now() < deadline:
+                return True
+            resume(is_admitted)
+            self._waiting.popleft()  # Only now, so that a new request cannot overtake this one.
+        return False
 
 
 _ERRORS: dict[int, type[RaftError]] = {

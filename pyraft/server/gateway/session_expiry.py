@@ -29,12 +29,14 @@ from ...raft import Raft
 from ...runtime import Inbox, Runtime, Task
 from ...store import Sessions, extensions
 from .key_ages import KeyAges
+from .proposals import AdmissionQueue
 
 _log = logging.getLogger(__name__)
 
 TICK_SECONDS = 0.2
 """Seconds between expiry checks, and thus the maximum delay of an expiry."""
 _READY_SECONDS = 5.0
+_ADMISSION_POLL_SECONDS = 0.01
 _MAX_KEY_LAG = 0.3
 """Seconds by which keys may age unexpectedly before their expiries are rescheduled."""
 
@@ -115,11 +117,14 @@ class SessionExpiry:
         on_tick: Callable[[bool], None],
         ages: KeyAges | None,
         is_paused: Callable[[], bool],
+        admission: AdmissionQueue,
     ) -> None:
         """Start the thread, which also calls ``on_tick`` periodically with whether this server is the leader.
 
         It skips each tick for which ``is_paused`` returns True, and then appends nothing to the log.
+        Between ticks, it polls ``admission``.
         """
+        self._admission = admission
         self._is_paused = is_paused
         self._on_tick = on_tick
         self._ages = ages
@@ -176,8 +181,10 @@ class SessionExpiry:
     def _run(self) -> None:
         next_tick = self._runtime.now()
         while True:
-            match event := self._inbox.take(next_tick):
+            wake_at = self._runtime.now() + _ADMISSION_POLL_SECONDS if self._admission.poll() else next_tick
+            match event := self._inbox.take(min(wake_at, next_tick)):
                 case _Stop():
+                    self._admission.poll(is_last=True)
                     return
                 case _StateConfirmed():
                     self._on_state_confirmed(event)

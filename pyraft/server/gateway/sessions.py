@@ -35,6 +35,7 @@ from .proposals import (
     NOT_LEADER,
     OK,
     UNKNOWN,
+    AdmissionQueue,
     ApplyCommand,
     EndSession,
     OpenSession,
@@ -63,6 +64,9 @@ MAX_BATCH_BYTES = 1 << 20
 EXTENSION_BYTES = 64
 """The maximum number of bytes that a session adds to a command's log entry."""
 _UNKNOWN_COMMAND = pack_refusal(command_error("BadCommand"))
+_OVERLOADED = (
+    "the cluster is overloaded: commands arrive faster than it applies them. Nothing was changed; retry later"
+)
 
 OutcomeCallback = Callable[[ProposalOutcome], None]
 TraceCallback = Callable[[Sequence[RaftFuture[bytes]]], None] | None
@@ -135,6 +139,7 @@ class SessionHandler:
     Attributes:
         versions: The object that raises the cluster version once every member supports the new one.
         ages: The ages of the keys with a TTL, or None if there is no ``Store``.
+        admission: The requests that wait because the state machine has a backlog.
     """
 
     def __init__(self, raft: Raft, sessions: Sessions, runtime: Runtime, index: Callable[[], int]) -> None:
@@ -149,8 +154,9 @@ class SessionHandler:
         store = sessions.store
         self._backoff = None if store is None else QueueBackoff(raft, sessions, store, runtime)
         self.ages = None if store is None else KeyAges(raft, sessions, store, runtime)
+        self.admission = AdmissionQueue(raft, runtime)
         self._expiry = SessionExpiry(
-            raft, sessions, runtime, self._on_tick, self.ages, self.versions.migrations.poll
+            raft, sessions, runtime, self._on_tick, self.ages, self.versions.migrations.poll, self.admission
         )
         self._index = index
         self._lock = runtime.lock()
@@ -172,13 +178,17 @@ class SessionHandler:
         proposal: SessionProposal | ApplyCommand | StoreCommand,
         done: OutcomeCallback,
         trace: TraceCallback,
+        is_admitted: bool = False,
     ) -> None:
         """Execute a proposal, and call ``done`` exactly once with its outcome.
 
         Raises:
             RaftError: If nothing was submitted. ``done`` is not called in that case.
         """
+        must_wait = not is_admitted and not self.admission.has_room()
         match proposal:
+            case ApplyCommand() | StoreCommand() if must_wait:
+                self.admission.put(partial(self._resume, proposal, done, trace))
             case ApplyCommand():
                 # A follower that runs an older version forwards commands unchecked.
                 check_command_limits(self._sessions, proposal.command)
@@ -195,6 +205,9 @@ class SessionHandler:
                 request = _decode_batch(body)
                 if not request.commands:
                     self._keep_alive(session, request, done)
+                elif must_wait and self._belongs_to_client(session, request.session_ttl):
+                    self._expiry.record_activity(session)
+                    self.admission.put(partial(self._resume, proposal, done, trace))
                 elif self._belongs_to_client(session, request.session_ttl):
                     self._in_turn(partial(self._apply, session, request, done, trace), done, session)
                 else:
@@ -203,6 +216,14 @@ class SessionHandler:
                 self._reject(session, ttl, done)
             case EndSession(session):
                 self._in_turn(partial(self._close, session, done), done)
+
+    def _resume(self, proposal: Any, done: OutcomeCallback, trace: TraceCallback, is_admitted: bool) -> None:
+        try:
+            if not is_admitted:
+                raise NotAppliedError(_OVERLOADED)
+            self.execute(proposal, done, trace, is_admitted)
+        except Exception as failure:
+            done(ProposalOutcome(classify_error(failure), str(failure)))
 
     def _in_turn(self, action: Callable[[], None], done: OutcomeCallback, session: int = 0) -> None:
         """Call ``action``, which appends to the log, as soon as the version gate no longer holds back entries."""

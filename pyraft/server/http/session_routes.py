@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from math import inf
 
 from ...errors import ConfigError, SessionEndedError
+from ...raft import RaftInternals
 from ...store import Grant, Sessions, Store
 from ...store.codec import pack, unpack_request
 from ...store.dispatch import is_store
@@ -38,15 +39,17 @@ async def open_session(gateway: Gateway, request: Request, name: str) -> Respons
 
 
 def _state_headers(gateway: Gateway) -> dict[str, str]:
-    """Return the headers that describe a custom state machine.
+    """Return the headers that describe the state machine.
 
+    ``pyraft-apply-micros`` lets a client choose a batch size that is applied in time. For a custom state machine,
     ``pyraft-state`` tells a client not to send unmarked key-value store commands, which that state machine would
     receive. ``pyraft-store`` tells it that it may send marked ones, and whether they are enabled.
     """
+    headers = {"pyraft-apply-micros": str(int(RaftInternals(gateway.raft).entry_seconds * 1e6))}
     if is_store(gateway.fsm):
-        return {}
+        return headers
     is_enabled = isinstance(gateway.fsm, Sessions) and gateway.fsm.is_store_enabled
-    return {"pyraft-state": "other", "pyraft-store": "on" if is_enabled else "off"}
+    return headers | {"pyraft-state": "other", "pyraft-store": "on" if is_enabled else "off"}
 
 
 async def apply_batch(gateway: Gateway, request: Request, name: str) -> Response:

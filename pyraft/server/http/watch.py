@@ -42,8 +42,10 @@ TRY_WRITE = "pyraft.try_write"
 """The ASGI extension through which the server's own protocol offers a ``TryWrite``."""
 
 MAX_WATCHES = 1024
-_KEEPALIVE_SECONDS = 5.0
+_KEEPALIVE_SECONDS = 1
 """Seconds after the last event or keepalive of a stream at which it receives a keepalive."""
+_ELECTION_SECONDS = 1.0
+"""Seconds for which a keepalive waits for a leader before the stream ends. Clients allow two."""
 _DISCONNECT_DELAY = 0.5
 """Seconds to wait before ending a stream because this member has lost contact with the leader."""
 _EVENT_BYTES = 64 * 1024
@@ -71,6 +73,7 @@ _HEADERS = [
     (b"content-type", b"text/event-stream; charset=utf-8"),
     (b"cache-control", b"no-store"),
     (b"x-accel-buffering", b"no"),
+    (b"pyraft-keepalive", b"%d" % _KEEPALIVE_SECONDS),
 ]
 
 _MAX_ID_DIGITS = 19
@@ -473,6 +476,12 @@ class Watches:
                 else:
                     await self._park(parked, send)
                 return True
+        if self._gateway.raft.leader_id is None and not self.is_closed:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_ELECTION_SECONDS):
+                    await self.changed.wait()
+            if self._gateway.raft.leader_id is None:
+                return False
         if self._contact.is_lost:
             await self._delay_disconnect(send)
             return False
@@ -592,7 +601,7 @@ class LeaderContact:
     def __init__(self, gateway: Gateway, now: Callable[[], float]) -> None:
         self._gateway = gateway
         self._now = now
-        self._lost_at = -inf
+        self._lost_at = self._checked_at = -inf
         self._check: RaftFuture[None] | None = None
 
     @property
@@ -601,9 +610,11 @@ class LeaderContact:
         return self._now() - self._lost_at < _CONTACT_VALID_SECONDS
 
     def start_check(self) -> None:
-        """Start a check in the background, unless one is in flight."""
-        if self._check is not None and not self._check.done():
+        """Start a check in the background, unless one is in flight or has succeeded recently."""
+        is_recent = self._now() - self._checked_at < _CONTACT_TIMEOUT and not self.is_lost
+        if is_recent or (self._check is not None and not self._check.done()):
             return
+        self._checked_at = self._now()
         try:
             self._check = self._gateway.refresh(0.0, _CONTACT_TIMEOUT)
         except RaftError as error:  # The server is shut down.

@@ -38,6 +38,17 @@ def test_silent_watch_fails_over_to_another_member(monkeypatch):
                 assert [*next(watch).puts] == ["x"]
 
 
+def test_watch_reconnects_if_an_announced_keepalive_is_missing(tmp_path, monkeypatch):
+    monkeypatch.setattr(events, "_IDLE_TIMEOUT", 3600.0)
+    monkeypatch.setattr("pyraft.client.http.transport._KEEPALIVE_GRACE", 0.0)
+    monkeypatch.setattr("pyraft.server.http.watch._KEEPALIVE_SECONDS", 3600.0)
+    with running(tmp_path, size=1) as (server,), Client(server.clients) as client, client.watch() as watch:
+        next(watch)
+        eventually(lambda: "timed out" in watch._stream.last_error, "the client gives up on the stream")
+        client.put("x", b"1").result()
+        assert [*next(watch).puts] == ["x"]
+
+
 @pytest.mark.parametrize("follow", [True, False])
 def test_client_contacts_members_behind_load_balancer_only_with_follow(follow):
     def reject_after_first(method, path, body):
