@@ -22,6 +22,7 @@ from ...client.http.transport import (
     HttpTransport,
     RequestExpiredError,
     StatusError,
+    max_silence,
 )
 from ...errors import NotDeliveredError, TransportError
 from ...server.http.watch import TRY_WRITE
@@ -264,6 +265,7 @@ class SimHttpTransport(HttpTransport):
             while (chunk := connection.read(clock.read() + idle_timeout)) is not None:
                 if connection.status != 200:
                     raise StatusError(HttpResponse(connection.status, connection.headers, chunk))
+                idle_timeout = max_silence(connection.headers, idle_timeout)
                 yield from chunk.splitlines(keepends=True)
         finally:
             connection.close()
