@@ -37,8 +37,8 @@ CLIENT_SESSION = Suite(
         (
             "fast-failure-raises-timeout",
             "client/http/retry.py",
-            "self._slow_failures += self._now() - self._started_at >= _SLOW_SECONDS",
-            "self._slow_failures += 1",
+            "if self.elapsed >= _SLOW_SECONDS:",
+            "if True:",
         ),
         (
             "oversized-command-sent",
@@ -171,6 +171,37 @@ SUSPENDED_CLIENTS = Suite(
     ),
 )
 
+CLIENT_AVAILABILITY = Suite(
+    "overload and a lost leader cost a client time, but not results",
+    ("tests/sim/scenarios/test_client_availability.py",),
+    (
+        (
+            "backlog-is-unlimited",
+            "server/gateway/proposals.py",
+            "_MAX_BACKLOG_SECONDS = 0.5",
+            "_MAX_BACKLOG_SECONDS = 500",
+        ),
+        (
+            "late-commands-are-sent",
+            "client/outbox.py",
+            "min(3 * self._round_trip,",
+            "min(0 * self._round_trip,",
+        ),
+        (
+            "burst-is-rejected",
+            "server/gateway/proposals.py",
+            "_RETRY_SECONDS = 3.0",
+            "_RETRY_SECONDS = 300.0",
+        ),
+        (
+            "attempt-follows-the-ttl",
+            "client/session.py",
+            "_FIRST_ATTEMPT_TIMEOUT = 1.5",
+            "_FIRST_ATTEMPT_TIMEOUT = 30.0",
+        ),
+    ),
+)
+
 SUITES = (
     CLIENT_SESSION,
     MAPPING,
@@ -178,4 +209,5 @@ SUITES = (
     UNAVAILABLE_MEMBERS,
     LAGGING_WATCHES,
     SUSPENDED_CLIENTS,
+    CLIENT_AVAILABILITY,
 )
