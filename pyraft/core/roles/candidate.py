@@ -200,9 +200,7 @@ class Candidate:
                     response = received
                 node.problems.record_success(voter.id)
             except RaftError as error:
-                if (
-                    node.state.leader is None
-                ):  # Otherwise the failure is older than the leader, and says little.
+                if node.state.leader is None:  # Otherwise the failure predates the leader.
                     node.problems.record_failure(voter, error)
                 response = _pre_vote_fallback(node, voter, request, error)
                 if response is None:
