@@ -33,7 +33,7 @@ from tests.support.clusters import WAIT_TIMEOUT
 from tests.support.project import environment
 
 TTL = 3.0
-_EXPECTED_ERRORS = (NotAppliedError, OutcomeUnknownError, LockLostError, ReadTimeoutError)
+EXPECTED_ERRORS = (NotAppliedError, OutcomeUnknownError, LockLostError, ReadTimeoutError)
 """The errors that clients may legitimately receive during faults."""
 
 
@@ -65,7 +65,7 @@ class Workload(ABC):
             turn += 1
             try:
                 self.step(client, f"{number}.{turn}", rng)
-            except _EXPECTED_ERRORS as error:
+            except EXPECTED_ERRORS as error:
                 with self._lock:
                     self.errors[type(error).__name__] += 1
             if rng.random() < 0.02:  # Simulate an application restart.
