@@ -163,7 +163,7 @@ class CommandForwarder(Forwarder[Command]):
                     too_large = partial(_too_large, limit)
                     self._drop_waiting(lambda command: command.size - _SIZES_BYTES > limit, too_large)
                 return
-        self._back_off(has_failed=True)
+        self._back_off(request.batch.term, has_failed=True)
         if isinstance(error, NotDeliveredError) and not is_query:
             self._place(request, 0, 0)
         else:
@@ -181,7 +181,7 @@ class CommandForwarder(Forwarder[Command]):
         else:
             fsm.forwarded.placements.pop(request.placement, None)
             self._finish(batch, batch.proposals)
-            self._back_off()
+            self._back_off(batch.term)
 
     def _on_settled(self, batch: Batch[Command], retries: list[int]) -> None:
         if self._unanswered is not None and self._unanswered.batch is batch:

@@ -215,7 +215,7 @@ class Forwarder(ABC, Generic[P]):
         error = response.exception()
         self._has_passed_probe = error is None
         if error is not None:
-            self._back_off(has_failed=True)
+            self._back_off(term, has_failed=True)
         if isinstance(error, UnsupportedProtocolError):
             self._drop_waiting(lambda _: True, partial(self._unsupported_error, leader, error))
 
@@ -240,8 +240,10 @@ class Forwarder(ABC, Generic[P]):
     def _when_done(self, future: RaftFuture[Any], handle: Callable[[RaftFuture[Any]], None]) -> None:
         future.add_done_callback(lambda _: self._inbox.put(partial(handle, future)))
 
-    def _back_off(self, has_failed: bool = False) -> None:
-        """Pause before the next request. After a failed RPC, that request is a probe."""
+    def _back_off(self, term: int, has_failed: bool = False) -> None:
+        """Pause before the next request to the leader of ``term``. After a failed RPC, that request is a probe."""
+        if term < self._node.state.hard_state.term:
+            return
         self._not_before = self._node.runtime.now() + _POLL_SECONDS
         if has_failed:
             self._probed = None

@@ -53,7 +53,7 @@ class ProposalForwarder(Forwarder[PendingProposal]):
                 self._when_done(self._request(leader, batch.proposals), partial(self._on_response, batch))
                 continue
             self._finish(batch, [])
-            self._back_off()  # The proposals may be queued again.
+            self._back_off(term)  # The proposals may be queued again.
             for pending in batch.proposals:
                 self._execute_locally(pending)
 
@@ -77,7 +77,7 @@ class ProposalForwarder(Forwarder[PendingProposal]):
         self._finish(batch, retries)
         has_failed = response.exception() is not None
         if retries or has_failed:
-            self._back_off(has_failed)
+            self._back_off(batch.term, has_failed)
 
     def _unsupported_error(self, leader: Server, cause: BaseException) -> RaftError:
         return UnsupportedProtocolError(
