@@ -141,7 +141,7 @@ class Outbox:
         self._numbered: deque[Command] = deque()
         self._next_number = 1
         self._timer_at = inf
-        self._round_trip = 0.0  # A moving average of the seconds that a successful batch takes.
+        self._round_trip = 0.0  # A decaying maximum of the seconds that a successful batch takes.
 
     def put(self, command: Command) -> None:
         """Queue a command.
@@ -315,7 +315,7 @@ class Outbox:
     def complete(self, batch: Sequence[Command], results: Sequence[bytes], seconds: float) -> None:
         """Complete the leading commands of ``batch`` with their encoded results, which took ``seconds``."""
         if batch:
-            self._round_trip += (seconds - self._round_trip) / 4
+            self._round_trip = max(seconds, self._round_trip + (seconds - self._round_trip) / 4)
         for command, result in zip(batch, results, strict=False):
             value, error = decode_result(result)
             # The command was out of order or over a limit, and will be retried.
