@@ -231,7 +231,7 @@ class Peers:
             snapshots=_GuardedSnapshots(node, node.snapshots.for_peer(replication)),
             on_result=partial(self._record_result, server, "entries"),
             on_lost_entries=partial(self._warn_lost_entries, server),
-            restored_index=node.fsm.outcomes.start,
+            restored_index=min(node.fsm.outcomes.start, committed),
         )
         heartbeat = Heartbeat(
             runtime=node.runtime,

@@ -153,7 +153,8 @@ def entries_after(last):
 @pytest.mark.parametrize("pre_vote", [True, False], ids=["pre-vote", "no pre-vote"])
 def test_catching_up_server_elects_neither_stale_server_nor_itself(tmp_path, reaches, pre_vote):
     """The wiped server reaches the leader, but loses it before it has the entries that it once acknowledged."""
-    settings = config(SHORT_TIMEOUT, max_append_entries=1, pre_vote=pre_vote)
+    # One request at a time, because a dropped one also ends those that are still in its pipeline.
+    settings = config(SHORT_TIMEOUT, max_append_entries=1, max_inflight_appends=1, pre_vote=pre_vote)
     with assert_no_thread_leak(), RecordingCluster(root=tmp_path, settings=settings) as cluster:
         leader, stale, victim = wipe_only_up_to_date_follower(cluster)
         requests_before = cluster.vote_requests[victim.id]

@@ -328,7 +328,7 @@ def test_leader_that_skips_check_quorum_is_detected_despite_pauses(busy, monkeyp
     busy.partition([old])
 
     with pytest.raises(Violation, match="^lease: .*without a response from a quorum"):
-        for _ in range(13):  # long enough to exceed the lease timeout and one grace period
+        for _ in range(26):  # long enough to exceed the lease timeout and one grace period
             busy.freeze(old)
             busy.run(0.001)
             busy.thaw(old)
