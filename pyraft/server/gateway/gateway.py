@@ -27,6 +27,7 @@ from ...futures import RaftFuture
 from ...log import Log
 from ...raft import Raft, RaftInternals
 from ...runtime import Runtime, ThreadRuntime
+from ...status import RaftState
 from ...store import Sessions, Store, commands
 from ...store.codec import pack, read_answer, unpack
 from ...store.dispatch import (
@@ -556,18 +557,20 @@ class Gateway:
         if self.tracing is not None:
             fields = self.tracing.mark(fields)
         pending = PendingProposal(proposal, fields, self._runtime.now() + timeout, RaftFuture(self._runtime))
-        if self._is_leader():
-            self._execute_or_forward(pending)
-        else:
-            self._forward(pending)
+        self._execute_or_forward(pending)
         return pending.future
 
     def _is_leader(self) -> bool:
-        return self.raft.leader_id == self._id
+        # A winner names itself before it accepts entries. A command in between would use up the first attempt to
+        # raise the cluster version.
+        return self.raft.leader_id == self._id and self.raft.state is not RaftState.CANDIDATE
 
     def _execute_or_forward(self, pending: PendingProposal) -> None:
         """Execute a proposal locally, and forward it if this server turns out not to be the leader."""
-        self._execute(pending.fields, partial(self._finish_or_forward, pending))
+        if self._is_leader():
+            self._execute(pending.fields, partial(self._finish_or_forward, pending))
+        else:
+            self._forward(pending)
 
     def _finish_or_forward(self, pending: PendingProposal, outcome: ProposalOutcome) -> None:
         now = self._runtime.now

@@ -6,7 +6,7 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
-from pyraft import Client, CommandFailedError, ConfigError, NotAppliedError, Store
+from pyraft import Client, CommandFailedError, ConfigError, NotAppliedError, RaftState, Store
 from pyraft.server import Server
 from pyraft.server.gateway.survey import PROBE_TIMEOUT, Features, find_lacking
 from pyraft.store import commands, encode_call
@@ -75,6 +75,18 @@ def test_commands_that_wait_for_the_version_of_a_new_cluster_keep_their_order(tt
         cluster.run_until(lambda: len(futures) == 40)
 
         assert [sim.wait(future) for future in futures] == list(range(1, 41))
+
+
+def test_command_that_arrives_while_the_winner_takes_office_waits_for_the_version(monkeypatch):
+    with scenario() as sim:
+        gateway = sim.gateway()
+        with monkeypatch.context() as patch:
+            patch.setattr(type(gateway.raft), "state", RaftState.CANDIDATE)
+            future = gateway.apply(PUT)
+            assert not gateway.versions._first_attempts
+
+        sim.wait(future)
+        assert gateway.versions.current == MAX_VERSION
 
 
 def test_waiting_command_fails_if_its_admission_raises(monkeypatch):
