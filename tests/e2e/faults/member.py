@@ -70,7 +70,9 @@ def run_library(path: str, id: str, clients: str, members: str) -> None:
     with Raft.open(path, id=id, address=bootstrap[id], fsm=KvFsm(), bootstrap=bootstrap) as Handler.raft:
         ThreadingHTTPServer.request_queue_size = 128
         Thread(target=ThreadingHTTPServer((host, int(port)), Handler).serve_forever, daemon=True).start()
-        Handler.raft.wait_stopped()
+        with suppress(SystemExit):
+            Handler.raft.wait_stopped()
+        Handler.raft.leadership_transfer().exception()
 
 
 if __name__ == "__main__":

@@ -172,7 +172,7 @@ def stop_leader(how: signal.Signals, trial: Trial) -> None:
         trial.settle()
         time.sleep(1.0)  # A restarted member may serve before the other follower has reconnected to it.
         leader, _ = trial.leader()
-        load.targets, load.interval = [one for one in trial.members if one is not leader], 0.005
+        load.targets, load.interval = [one for one in trial.members if one is not leader], 0.01
         time.sleep(2 * INTERVAL)  # The current pause of the writer ends.
         start = time.monotonic()
         leader.process.send_signal(how)
