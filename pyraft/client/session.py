@@ -43,6 +43,8 @@ _FIRST_ATTEMPT_TIMEOUT = 1.5
 """Seconds that a server gets until the cluster has proved to be slow, however long the ttl and the timeout are."""
 _BATCH_SECONDS = 0.5
 """The time that the state machine should need for one batch, during which other clients wait."""
+_FIRST_BATCH, _BATCH_GROWTH = 16, 4
+"""A burst for a custom state machine starts small, because its cost is unknown and a batch cannot be withdrawn."""
 _GRACE = 0.5
 """Seconds allowed for the response to arrive after the server's own timeout has expired."""
 _CLOSE_TIMEOUT = 1.0
@@ -109,6 +111,7 @@ class ClientSession:
         self._keepalive_timeout = AttemptTimeout(first, _MAX_ATTEMPT_TIMEOUT, runtime)
         self._batch_micros = int(1e6 * min(_BATCH_SECONDS, ttl / 8, timeout / 8))
         self._batch_commands = MAX_BATCH_COMMANDS
+        self._burst_commands = _FIRST_BATCH
         self._is_cluster_slow = False  # Whether the server closest to the leader has just reported a timeout.
         self._keepalive_at = inf
         self._keepalive_requested = False
@@ -226,7 +229,9 @@ class ClientSession:
                 return False
             self._open()
         else:
-            batch = self._outbox.next_batch(self._max_command_bytes, self._batch_commands)
+            burst = MAX_BATCH_COMMANDS if self._outbox.has_store else self._burst_commands
+            batch = self._outbox.next_batch(self._max_command_bytes, min(self._batch_commands, burst))
+            self._burst_commands = max(_BATCH_GROWTH * len(batch), _FIRST_BATCH)
             if not batch and self._runtime.now() < self._keepalive_at and not self._keepalive_requested:
                 return False
             self._keepalive_requested = False

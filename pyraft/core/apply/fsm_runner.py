@@ -48,7 +48,8 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-_AVERAGED_ENTRIES = 64
+_AVERAGED_ENTRIES, _AVERAGED_SECONDS = 64, 2.0
+"""The span of ``entry_seconds`` is the shorter of these, so that a few slow commands suffice to change it."""
 
 
 class FsmRunner:
@@ -495,8 +496,7 @@ class FsmRunner:
             self.has_changed = any(log.type is COMMAND for log in logs)
         started_at = self._runtime.measured()
         if self.disk is None and self._batching is None:
-            self._apply_one_by_one(self._fsm, logs, futures)
-            self._record_duration(started_at, len(logs))
+            self._apply_one_by_one(self._fsm, logs, futures, started_at)
         else:
             self._apply_and_commit(logs, futures)
         del logs, futures  # see _apply_one_by_one
@@ -507,15 +507,17 @@ class FsmRunner:
         self.metrics.applied(self._runtime.measured() - started_at, before + 1, self.applied_index)
 
     def _record_duration(self, started_at: float, count: int) -> None:
-        excess = self._runtime.measured() - started_at - count * self.entry_seconds
-        self.entry_seconds += excess / max(count, _AVERAGED_ENTRIES)
+        seconds, expected = self._runtime.measured() - started_at, count * self.entry_seconds
+        weight = max(count / _AVERAGED_ENTRIES, max(seconds, expected) / _AVERAGED_SECONDS)
+        if count:
+            self.entry_seconds += min(weight, 1.0) * (seconds - expected) / count
 
     def _record_outcomes(self, last: Log) -> None:
         """Pass the current batch up to ``last`` to the replay check, before the caller of ``last`` is told."""
         if not self._is_abandoned:  # another server may be using the directory by now
             self.replay.applied(self.outcomes, self._applying, last)
 
-    def _apply_one_by_one(self, fsm: FSM, logs: Sequence[Log], futures: Futures) -> None:
+    def _apply_one_by_one(self, fsm: FSM, logs: Sequence[Log], futures: Futures, started_at: float) -> None:
         apply, encode = fsm.apply, self._encode_result
         last = logs[-1] if logs else None
         pairs = zip(logs, futures, strict=True)
@@ -548,6 +550,7 @@ class FsmRunner:
                 self.on_marker(log)
                 self.calling = None
             if log is last:
+                self._record_duration(started_at, len(self._applying))  # The response reports it.
                 self._record_outcomes(log)
             self._applied_term = log.term
             self.applied_index = log.index

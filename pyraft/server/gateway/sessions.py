@@ -203,6 +203,8 @@ class SessionHandler:
                 self._keep_alive(session, _CommandBatch(0, 0, []), done)
             case SessionBatch(session, body):
                 request = _decode_batch(body)
+                # Rejecting the retry of an applied command would leave its outcome unknown.
+                must_wait = must_wait and not self._sessions.is_open(session, request.number + 1)
                 if not request.commands:
                     self._keep_alive(session, request, done)
                 elif must_wait and self._belongs_to_client(session, request.session_ttl):

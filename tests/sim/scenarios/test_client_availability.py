@@ -102,6 +102,41 @@ def test_overload_uses_the_capacity_and_rejects_the_rest(service, count, member)
     hold.check()
 
 
+@pytest.mark.parametrize("quick", [0, 300])
+def test_sudden_burst_of_slow_custom_commands_has_no_unknown_outcome(service, monkeypatch, quick):
+    monkeypatch.setattr("pyraft.server.http.session_routes.is_store", lambda fsm: False)
+    client, add = service.connect(), commands.add("n")
+    service.call(lambda: [future.result() for future in [client.apply(add) for _ in range(quick)]])
+    service.run(0.1)
+    service.slow_down(0.1)
+
+    writes = service.call(lambda: [client.apply(add) for _ in range(200)])
+    service.run(10.5)
+
+    applied = service.count() - quick
+    errors = Counter(type(future.exception(0)) for future in writes)
+    assert errors == {type(None): applied, NotAppliedError: 200 - applied}
+    assert applied >= 70
+
+
+def test_overload_with_very_slow_commands_leaves_few_outcomes_unknown(service):
+    clients, writes = [service.connect() for _ in range(8)], []
+    service.slow_down(0.5)
+
+    def load():
+        for number in range(120):
+            writes.append(clients[number % 8].add("n"))
+            service.app.runtime.sleep(0.25)
+
+    service.call(load)
+    service.run(10.5)
+
+    errors = Counter(type(future.exception(0)) for future in writes)
+    # A command that is sent shortly before its deadline can still time out in flight.
+    assert errors[type(None)] + errors[NotAppliedError] >= 118
+    assert errors[type(None)] >= 60
+
+
 def start_burst(service, member):
     """Submit commands for four seconds of work, once the leader has measured their cost."""
     service.slow_down()
