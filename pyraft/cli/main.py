@@ -25,8 +25,9 @@ _Add = Callable[..., argparse.ArgumentParser]
 _MAX_LONG_TIMEOUT = 86_400
 """The limit in seconds for a command whose duration grows with the size of the state."""
 _EXIT_CODES_HELP = (
-    "exit codes: 0 success; 1 negative result (key not found, revision mismatch, cluster unhealthy); 2 "
-    "usage error; 3 not applied, safe to retry; 4 outcome unknown; 5 corruption or divergence found"
+    "exit codes: 0 success; 1 negative result (key not found, revision mismatch, cluster unhealthy, "
+    "I/O error); 2 usage error; 3 not applied, safe to retry; 4 outcome unknown; 5 corruption or divergence "
+    "found"
 )
 
 
