@@ -39,6 +39,7 @@ class Links:
 
     def __exit__(self, *_: object) -> None:
         asyncio.run_coroutine_threadsafe(self._end(), self._loop).result(20)
+        asyncio.run_coroutine_threadsafe(self._loop.shutdown_default_executor(), self._loop).result(20)
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(20)
         self._loop.close()
@@ -97,7 +98,9 @@ class Links:
     async def _carry(
         self, id: str, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        dialer = self._owner(writer.get_extra_info("peername")[1], writer.get_extra_info("sockname")[1])
+        ports = writer.get_extra_info("peername")[1], writer.get_extra_info("sockname")[1]
+        # With many sockets on the machine, the search takes long enough to stall every other connection.
+        dialer = await asyncio.to_thread(self._owner, *ports)
         await self._wait_connected(dialer, id)
         try:
             onward, outward = await asyncio.open_connection(LOOPBACK, port, limit=_CHUNK_BYTES)
@@ -135,7 +138,7 @@ class Links:
     def _owner(self, port: int, listener: int) -> str | None:
         """Return the server that owns the loopback connection from ``port`` to ``listener``, or None."""
         inode = _inode(port, listener)
-        for id, pid in self._pids.items():
+        for id, pid in self._pids.copy().items():
             with suppress(OSError):
                 for descriptor in Path(f"/proc/{pid}/fd").iterdir():
                     with suppress(OSError):
@@ -150,8 +153,7 @@ def _inode(local: int, remote: int) -> str | None:
     # Dual-stack sockets are listed in a separate table, with IPv4-mapped addresses.
     for table, before in (("tcp", ""), ("tcp6", "0000000000000000FFFF0000")):
         with suppress(OSError):
-            for line in Path(f"/proc/net/{table}").read_text().splitlines()[1:]:
-                fields = line.split()
-                if (fields[1], fields[2]) == tuple(before + end for end in ends):
-                    return fields[9]
+            text = Path(f"/proc/net/{table}").read_text()
+            if rest := text.partition(f": {before}{ends[0]} {before}{ends[1]} ")[2]:
+                return rest.split(maxsplit=7)[6]
     return None
