@@ -20,6 +20,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush
+from itertools import takewhile
 from typing import NamedTuple
 
 from ...errors import AbortedByRestoreError, NotAppliedError, RaftError
@@ -28,6 +29,7 @@ from ...log import Log
 from ...raft import Raft
 from ...runtime import Inbox, Runtime, Task
 from ...store import Sessions, extensions
+from ...store.internals import SessionsInternals
 from .key_ages import KeyAges
 from .proposals import AdmissionQueue
 
@@ -100,6 +102,7 @@ class _ExpiryCompleted(NamedTuple):
     term: int
     session: int
     future: RaftFuture[bytes]
+    had_client: bool
 
 
 class _Stop:
@@ -251,11 +254,18 @@ class SessionExpiry:
         changes = self._sessions.changes
         if changes == self._changes:
             return
+        states = SessionsInternals(self._sessions).states
+        is_replaced = self._changes < 0 or self._sessions.epoch != self._epoch
+        is_full = is_replaced or len(self._tracked) > 2 * len(states)
         self._changes = changes  # Record this first, so that the next tick sees any change made from here on.
-        open_sessions = self._sessions.open
+        if is_full:
+            open_sessions = self._sessions.open
+        else:  # New sessions are at the end. Ended ones are dropped when they are due, or once they outnumber the rest.
+            new = list(takewhile(lambda id: id not in self._tracked, reversed(list(states))))
+            open_sessions = {id: state.ttl for id in new if (state := states.get(id)) is not None}
         with self._lock:
             now = self._clock.now()
-            for id in [id for id in self._tracked if id not in open_sessions]:
+            for id in self._tracked.keys() - open_sessions.keys() if is_full else ():
                 del self._tracked[id]
             for id, ttl in open_sessions.items():
                 # A restore can replace a session with another one that has the same id.
@@ -296,7 +306,9 @@ class SessionExpiry:
                 tracked = self._tracked.get(id)
                 if tracked is None:
                     continue
-                if (deadline := self._deadline(id, tracked)) <= now:
+                if not self._sessions.is_open(id):
+                    del self._tracked[id]
+                elif (deadline := self._deadline(id, tracked)) <= now:
                     timed_out.append(id)
                 else:
                     heappush(self._queue, (deadline, id))
@@ -322,10 +334,13 @@ class SessionExpiry:
             return
         is_confirmed = event.future.exception() is None
         for id in event.timed_out:
+            has_client = self._sessions.is_open(id, answered_below=1)
             if not is_confirmed:
                 self._restart_ttl(id)
             elif (future := self._propose_expiry(id)) is not None:
-                future.add_done_callback(self._expiry_callback(event.term, id, future))
+                future.add_done_callback(
+                    self._expiry_callback(_ExpiryCompleted(event.term, id, future, has_client))
+                )
 
     def _propose_expiry(self, id: int) -> RaftFuture[bytes] | None:
         """Propose the expiry of a session, unless its client has been active in the meantime.
@@ -350,8 +365,8 @@ class SessionExpiry:
             except RaftError:  # The server is shut down.
                 return None
 
-    def _expiry_callback(self, term: int, id: int, future: RaftFuture[bytes]) -> Callable[[object], None]:
-        return lambda _: self._inbox.put(_ExpiryCompleted(term, id, future))
+    def _expiry_callback(self, event: _ExpiryCompleted) -> Callable[[object], None]:
+        return lambda _: self._inbox.put(event)
 
     def _on_expiry_completed(self, event: _ExpiryCompleted) -> None:
         """Resume tracking a session once its expiry has been applied or can no longer be applied.
@@ -366,7 +381,7 @@ class SessionExpiry:
         with self._lock:
             self._expiring.discard(event.session)
         self._restart_ttl(event.session)
-        if error is None:
+        if error is None and event.had_client:
             _log.info("session %d expired: its client sent no keepalive within the TTL", event.session)
 
     def _restart_ttl(self, id: int) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 
 from pyraft import Config, RaftError
-from pyraft.store import commands, extensions
+from pyraft.store import Sessions, commands, extensions
 from tests.support.gateways import TTL, followers, scenario
 
 SLOW = Config(heartbeat_timeout=2.0, election_timeout=2.0, leader_lease_timeout=2.0)
@@ -197,3 +197,26 @@ def test_resends_of_a_batch_that_is_still_in_flight_keep_the_session_alive(monke
             sim.ask(session, what=batch, timeout=TTL / 4)
             sim.cluster.run(TTL / 4)
         assert session not in sim.ends
+
+
+def test_new_keys_with_a_ttl_expire_without_a_scan_of_the_others_or_a_log_line(monkeypatch, caplog):
+    def put(key, ttl):
+        sim.wait(sim.gateway().apply(commands.write({key: b"1"}, bound=True), ttl=ttl))
+
+    caplog.set_level("INFO")
+    with scenario() as sim:
+        for number in range(20):
+            put(f"old/{number}", 3600)
+        sim.cluster.run(1)
+        scans, scan = [], Sessions.open.fget
+        monkeypatch.setattr(Sessions, "open", property(lambda self: scans.append(1) or scan(self)))
+        session = sim.open_session()
+        for number in range(5):
+            put(f"new/{number}", 1)
+            sim.cluster.run(0.15)
+        assert not scans
+        sim.cluster.run(2 * TTL + 2)
+
+        assert not any(sim.gateway().store.get(f"new/{number}") for number in range(5))
+        assert sim.gateway().store.get("old/0")
+        assert [record.args for record in caplog.records if "expired" in record.msg] == [(session,)]
