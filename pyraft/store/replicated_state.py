@@ -300,9 +300,11 @@ def pack_state(values: dict[str, Any], sharing: bool = True, types: TypeTable | 
     except (TypeError, ValueError, OverflowError, RecursionError):
         if types is not None:
             with suppress(UnknownTypeError, ValueError, ConfigError):
-                return pack_state(
-                    {_TYPED_KEY: types.encode(values, "storage" if sharing else "digest")}, sharing
-                )
+                plain, needs_scan = types.encode_state(values, "storage" if sharing else "digest")
+                if not needs_scan:
+                    with suppress(TypeError, ValueError, RecursionError):
+                        return _pack_shallow({_TYPED_KEY: plain})
+                return pack_state({_TYPED_KEY: plain}, sharing)
         for name, value in values.items():
             try:
                 _pack(value if types is None else _encode_or_keep(value, types))

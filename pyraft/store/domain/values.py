@@ -17,10 +17,10 @@ import dataclasses
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import suppress
 from copy import deepcopy
-from datetime import date, datetime, time, timedelta, timezone, tzinfo
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum, Flag
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import cycle
 from operator import itemgetter
 from types import GeneratorType, MemberDescriptorType, NoneType, UnionType
@@ -175,6 +175,11 @@ class TypeTable:
         """
         return _convert(value, _Encoder(self, purpose).visit)
 
+    def encode_state(self, value: Any, purpose: _Purpose) -> tuple[Any, bool]:
+        """Like ``encode``, but also return whether the result may contain a shared object or an ``ExtType``."""
+        encoder = _Encoder(self, purpose)
+        return _convert(value, encoder.visit), encoder.needs_scan
+
     def decode(self, plain: Any, is_result: bool = False) -> Any:
         """Reverse ``encode``. An unknown field is dropped if it is marked as a default, or is in a result.
 
@@ -293,17 +298,22 @@ def _has_init_hook(kind: Any) -> bool:
 
 def own_attributes(value: object) -> dict[str, Any]:
     """Return the slots and instance attributes of ``value``, except caches, which a query may have filled."""
-    kind = type(value)
-    found = {
-        name: getattr(value, name)
-        for base in kind.__mro__
-        for name, member in vars(base).items()
-        if isinstance(member, MemberDescriptorType) and not name.startswith("__") and hasattr(value, name)
-    }
+    kind: type = type(value)
+    found = {name: getattr(value, name) for name in _slots(kind) if hasattr(value, name)}
     for name, item in getattr(value, "__dict__", {}).items():
         if not name.startswith("__") and not isinstance(getattr(kind, name, None), cached_property):
             found[name] = item
     return found
+
+
+@lru_cache(1024)
+def _slots(kind: type) -> list[str]:
+    return [
+        name
+        for base in kind.__mro__
+        for name, member in vars(base).items()
+        if isinstance(member, MemberDescriptorType) and not name.startswith("__")
+    ]
 
 
 def _convert(value: Any, visit: Callable[[Any], Any]) -> Any:
@@ -345,6 +355,18 @@ def _is_atom(value: Any) -> bool:
     return -(1 << 63) <= value < 1 << 64 if type(value) is int else type(value) in _ATOMS
 
 
+def _encode_int(value: int) -> Any:
+    return value if _is_atom(value) else {"$int": value.to_bytes(value.bit_length() // 8 + 1, signed=True)}
+
+
+_LEAVES: dict[type, Callable[[Any], Any]] = {
+    **dict.fromkeys(_ATOMS - {msgpack.ExtType}, lambda value: value),
+    **dict.fromkeys([bytearray, memoryview], bytes),
+    int: _encode_int,
+}
+"""The conversion of each type whose values contain no others."""
+
+
 class _Encoder:
     def __init__(self, table: TypeTable, purpose: _Purpose) -> None:
         self._table = table
@@ -354,15 +376,26 @@ class _Encoder:
         self._active: set[int] = set()
         self._layouts: dict[type, tuple[str, list[str], bool]] = {}
         self._is_in_key = False
+        self._leaves = _LEAVES.copy()
+        self._flat: set[type] = set()  # The dataclasses whose fields are ordinary instance attributes.
+        self.needs_scan = False
 
     def visit(self, value: Any) -> Any:
-        kind = type(value)
-        if _is_atom(value):
+        kind, leaves = type(value), self._leaves
+        if kind in leaves:
+            return leaves[kind](value)
+        if kind in self._flat and not self._is_in_key and id(value) not in self._done:
+            # Most of a large state takes this path, which needs no generators.
+            (tag, fields, has_identity), content = self._layouts[kind], vars(value)
+            if [*content] == fields and all(map(leaves.__contains__, map(type, content.values()))):
+                plain = {name: leaves[type(item)](item) for name, item in content.items()}
+                plain = {tag: self._with_defaults(kind, fields, plain)}
+                if has_identity:
+                    self._done[id(value)] = value, plain
+                return plain
+        if kind is msgpack.ExtType:
+            self.needs_scan = True
             return value
-        if kind is int:
-            return {"$int": value.to_bytes(value.bit_length() // 8 + 1, signed=True)}
-        if kind is bytearray or kind is memoryview:
-            return bytes(value)
         if kind is list:
             return self._track(value, _each(value), True)
         if kind is dict:
@@ -370,14 +403,17 @@ class _Encoder:
         if kind in (tuple, set, frozenset):
             return self._track(value, self._collection(value), kind is set)
         if is_standard_type(kind):
-            return {f"${kind.__name__}": _STANDARD[kind.__name__][0](value)}
+            tag, encode = f"${kind.__name__}", _STANDARD[kind.__name__][0]
+            leaves[kind] = lambda value: {tag: encode(value)}
+            return leaves[kind](value)
         if kind not in self._layouts:
             self._layouts[kind] = f"${self._table.name_of(kind)}", field_names(kind), _has_identity(kind)
         tag, fields, has_identity = self._layouts[kind]
         if kind in self._table.codecs:
             return self._track(value, self._custom(tag, value), False)
         if isinstance(value, Enum):
-            return {tag: value.value if isinstance(value, Flag) else value.name}
+            leaves[kind] = lambda value: {tag: value.value if isinstance(value, Flag) else value.name}
+            return leaves[kind](value)
         return self._track(value, self._record(tag, fields, value), has_identity)
 
     def _track(self, value: Any, steps: _Steps, has_identity: bool) -> _Steps:
@@ -387,6 +423,7 @@ class _Encoder:
                 f"a dict key contains a mutable {name}: make it frozen, or use its ID as the key"
             )
         if key in self._done:
+            self.needs_scan = True
             return self._done[key][1]
         if key in self._active:
             raise ValueError(f"a {name} contains itself: refer to it by a key instead")
@@ -399,15 +436,24 @@ class _Encoder:
 
     def _dict(self, value: dict[Any, Any]) -> _Steps:
         if all(map(_is_atom, value)) and _tag_of(value) is None:
-            return (yield from _each_value(value))
+            self.needs_scan |= msgpack.ExtType in map(type, value)
+            return (yield from self._values(value))
         # The content remains a map, so that members ignore its order when they compare results.
         content = {}
         for key, item in value.items():
-            packed = pack((yield from self._visit_as(key, is_in_key=True)))
+            leaf = self._leaves.get(type(key))
+            packed = pack(leaf(key) if leaf else (yield from self._visit_as(key, is_in_key=True)))
             content[packed] = yield item
         if len(content) != len(value):
             raise ValueError("a dict has different keys with the same content, such as two NaNs")
         return {"$dict": content}
+
+    def _values(self, items: dict[Any, Any]) -> _Steps:
+        plain = {}
+        for key, item in items.items():
+            leaf = self._leaves.get(type(item))
+            plain[key] = leaf(item) if leaf else (yield item)
+        return plain
 
     def _collection(self, value: Any) -> _Steps:
         items = yield from _each(value)
@@ -436,24 +482,34 @@ class _Encoder:
                 _PRIVATE: dict(value.__pydantic_private__ or {}),
                 _UNSET: [name for name in fields if name not in value.model_fields_set],
             }
-        plain = yield from _each_value(content)
+        elif (
+            content
+            and len(content) == len(fields)
+            and not isinstance(value, tuple)
+            and not _slots(type(value))
+        ):
+            self._flat.add(type(value))
+        plain = yield from self._values(content)
         # These containers exist only in the encoding, so they do not make a dict key mutable.
         for key, item in others.items():
             if item:
                 plain[key] = item if key == _UNSET else (yield from self._dict(item))
+        return {tag: self._with_defaults(type(value), fields, plain)}
+
+    def _with_defaults(self, kind: type, fields: list[str], plain: dict[str, Any]) -> dict[str, Any]:
+        """Mark or supply the defaults of a record, as the purpose requires."""
         if self._purpose == "result":
-            return {tag: plain}
-        defaults = self._table.defaults(type(value), self._purpose)
+            return plain
+        defaults = self._table.defaults(kind, self._purpose)
         unset = plain.pop(_UNSET, [])
         if self._purpose == "digest":
+            self.needs_scan |= not defaults.keys() <= plain.keys()
             plain = defaults | plain.pop(_PRIVATE, {}) | plain
             unset = [name for name in unset if not _is_default(defaults, name, plain.get(name))]
-            plain = {
-                name: plain[name] for name in (*fields, *_private_names(type(value)), _EXTRA) if name in plain
-            }
+            plain = {name: plain[name] for name in (*fields, *_private_names(kind), _EXTRA) if name in plain}
         elif defaults:
             unset += [position for position, item in enumerate(plain.items()) if _is_default(defaults, *item)]
-        return {tag: plain | {_UNSET: unset} if unset else plain}
+        return plain | {_UNSET: unset} if unset else plain
 
 
 def _is_default(defaults: dict[str, Any], name: str, plain: Any) -> bool:
@@ -608,6 +664,8 @@ def _encode_clock(value: datetime | time) -> list[Any]:
 def _encode_zone(zone: tzinfo | None) -> Any:
     if zone is None:
         return None
+    if zone is UTC:
+        return [0]
     if isinstance(zone, ZoneInfo) and zone.key:
         return zone.key
     offset = zone.utcoffset(None)
