@@ -365,7 +365,8 @@ class InvariantChecker:
         for log in logs[len(self.observed.committed) :]:
             self.elections.record_committed(server.id, log, seen.hard_state.term)
         self.membership.recovered(configuration, last)
-        self.snapshots.recovered(last, configuration)
+        if server.disk.state is None:  # An on-disk server gets the configuration in a later log entry.
+            self.snapshots.recovered(last, configuration)
         seen.disk.adopt_configuration(configuration, last)
         # The terms and votes of the lost servers can no longer affect the cluster.
         self.observed.reset_terms()
