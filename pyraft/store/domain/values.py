@@ -473,28 +473,24 @@ class _Encoder:
         return plain
 
     def _record(self, tag: str, fields: list[str], value: Any) -> _Steps:
+        kind: type = type(value)
         attributes = value._asdict() if isinstance(value, tuple) else own_attributes(value)  # type: ignore[attr-defined]
         content = {name: attributes.pop(name) for name in fields if name in attributes}
         others: dict[str, Any] = {_EXTRA: dict(sorted(attributes.items(), key=itemgetter(0)))}
-        if is_pydantic(type(value)):
+        if is_pydantic(kind):
             others = {
                 _EXTRA: dict(value.__pydantic_extra__ or {}),
                 _PRIVATE: dict(value.__pydantic_private__ or {}),
                 _UNSET: [name for name in fields if name not in value.model_fields_set],
             }
-        elif (
-            content
-            and len(content) == len(fields)
-            and not isinstance(value, tuple)
-            and not _slots(type(value))
-        ):
-            self._flat.add(type(value))
+        elif content and len(content) == len(fields) and not isinstance(value, tuple) and not _slots(kind):
+            self._flat.add(kind)
         plain = yield from self._values(content)
         # These containers exist only in the encoding, so they do not make a dict key mutable.
         for key, item in others.items():
             if item:
                 plain[key] = item if key == _UNSET else (yield from self._dict(item))
-        return {tag: self._with_defaults(type(value), fields, plain)}
+        return {tag: self._with_defaults(kind, fields, plain)}
 
     def _with_defaults(self, kind: type, fields: list[str], plain: dict[str, Any]) -> dict[str, Any]:
         """Mark or supply the defaults of a record, as the purpose requires."""
