@@ -249,6 +249,8 @@ class ReadBatcher:
             for read in batch:
                 self._report(read, None, error)
             return
+        if self._timeouts:
+            self._endpoints.record_response(endpoint)  # A stalled member can still name the others.
         # The leader is usually the fastest. Prefer it only once, because its state machine may be stuck.
         leader = response.headers["pyraft-leader"] if self._timeouts == 1 and not batch[0].max_age else None
         self._attempt_timeout.record_failure(may_lack_leader=leader != str(endpoint))

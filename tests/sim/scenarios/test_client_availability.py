@@ -137,6 +137,15 @@ def test_overload_with_very_slow_commands_leaves_few_outcomes_unknown(service):
     assert errors[type(None)] >= 60
 
 
+def test_new_client_of_a_stalled_member_finds_the_others(service):
+    stalled = service.servers[service.ids[1]]
+    stalled.fsm.store.pause = partial(stalled.raft._runtime.sleep, 60)
+    service.call(lambda: service.gateway(0).apply(commands.add("n")).result())
+    client = service.connect([1])
+
+    assert service.call(lambda: client.get("n").result()).value == b"1"
+
+
 def start_burst(service, member):
     """Submit commands for four seconds of work, once the leader has measured their cost."""
     service.slow_down()
