@@ -60,12 +60,17 @@ class SnapshotSchedule:
         if not self._is_behind:
             return self._exceeds_threshold(node.fsm.applied_index, newest)
         # Use the commit index: the FSM may still be applying the backlog, and the capture is queued behind
-        # it.
-        return self._exceeds_threshold(node.state.commit_index, newest)
+        # it. A snapshot before the end of the replay would not be stored.
+        commit_index = node.state.commit_index
+        is_storable = node.fsm.disk is not None or commit_index >= node.fsm.replay.end
+        return is_storable and self._exceeds_threshold(commit_index, newest)
 
-    def record_attempt(self, newest: int, is_taken: bool) -> None:
-        """Record an attempt to take a snapshot. ``newest`` is the index of the newest snapshot afterward."""
-        self._is_behind = False
+    def record_attempt(self, newest: int, is_taken: bool, is_early: bool = False) -> None:
+        """Record an attempt to take a snapshot. ``newest`` is the index of the newest snapshot afterward.
+
+        With ``is_early``, the attempt began during the replay, so an overdue snapshot may still be needed.
+        """
+        self._is_behind = self._is_behind and is_early and not is_taken
         if is_taken:
             self.reset_threshold(newest)
         else:  # an immediate retry would probably fail too

@@ -288,7 +288,7 @@ class Snapshotter:
 
         If nothing has been applied since the newest snapshot, they resolve to that snapshot.
         """
-        before = self._newest
+        before, is_early = self._newest, self._node.fsm.applied_index < self._node.fsm.replay.end
         try:
             try:
                 self._take(newer_than)
@@ -303,7 +303,7 @@ class Snapshotter:
                 self._node.notifier.fail_one(future, error)
             if not served and not isinstance(error, NothingNewToSnapshotError | RaftShutdownError):
                 self._node.log.error("failed to take a snapshot: %s", error)
-        self._schedule.record_attempt(self._newest, self._newest > before)
+        self._schedule.record_attempt(self._newest, self._newest > before, is_early)
 
     def _resolve_with_newest(self, newest: int) -> bool:
         """Resolve the waiting futures with the snapshot at ``newest``, or return False if unreadable."""

@@ -133,6 +133,21 @@ def test_empty_member_does_not_replay_the_entries_of_an_earlier_release(tmp_path
         assert empty.fsm.orders == [5, 80, 7]
 
 
+def test_snapshot_that_is_due_during_the_replay_is_taken_after_it(tmp_path):
+    with Cluster(["n1", "n2"], settings=config(restore_committed_logs=True), root=tmp_path) as cluster:
+        cluster.start().write(5)
+        id = cluster.leader().id
+        cluster.stop("n1", "n2")
+        cluster.settings = config(restore_committed_logs=True, snapshot_threshold=2, snapshot_interval=3600)
+        raft = cluster.start(id).members[id].raft
+        for _ in range(2):
+            raft.snapshot().result(10)  # The first scheduled check has passed by now.
+
+        cluster.start()
+
+        eventually(lambda: raft.status().snapshot_index, "the overdue snapshot is taken")
+
+
 def test_report_outlasts_the_kept_log_until_it_is_accepted(home, monkeypatch):
     monkeypatch.setattr(replay, "KEPT_LOG_BYTES", 0)
     with serve(home, Shop(NEW)) as raft:
