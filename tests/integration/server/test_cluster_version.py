@@ -117,7 +117,7 @@ def test_leader_forgets_the_deadlines_of_overwritten_ttls():
             sim.cluster.run(0.25)
 
         assert len(leader.fsm.open) == 1
-        assert len(sim.gateway()._sessions._expiry._queue) <= 2
+        assert len(sim.gateway()._sessions._expiry._queue) <= 3  # Ended ones are dropped in bulk.
 
 
 @pytest.mark.parametrize("verb", ["add", "add-nonvoter", "join"])
