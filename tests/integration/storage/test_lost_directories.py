@@ -13,7 +13,8 @@ PATIENCE = 60
 
 
 def delete(path):
-    shutil.rmtree(path)
+    """Remove ``path`` in one step, so that the server can neither add a file to it nor find a part of it."""
+    shutil.rmtree(path.rename(path.with_name("deleted")), ignore_errors=True)
 
 
 def move(path):
@@ -22,7 +23,7 @@ def move(path):
 
 def replace(path):
     shutil.copytree(path, path.with_name("copy"))
-    shutil.rmtree(path)
+    path.rename(path.with_name("original"))  # the server might notice the gap that a deletion leaves
     path.with_name("copy").rename(path)
 
 
