@@ -32,7 +32,6 @@ from ..state.node_log import NodeLog
 from .append_entries import PipelineFailed, RequestBuilder, ResponseHandler
 from .flow_control import (
     LARGE_BATCH_BYTES,
-    LARGE_BATCH_ENTRIES,
     CatchUpThrottle,
     PipelineState,
     ReceivedResponse,
@@ -148,7 +147,7 @@ class Replicator:
             Whether the caller must call ``notify`` later, because the replicator thread would otherwise sleep
             too long to follow up on the request.
         """
-        if len(logs) >= LARGE_BATCH_ENTRIES or size >= LARGE_BATCH_BYTES or not self._token.try_acquire():
+        if size >= LARGE_BATCH_BYTES or not self._token.try_acquire():
             self._wakeup.poke()
             return False
         try:

@@ -475,6 +475,15 @@ def test_single_command_is_sent_inline(parked):
     assert stream.senders[-1] == threading.get_ident()
 
 
+def test_many_small_commands_are_sent_inline(parked):
+    replicator, stream, _ = parked
+
+    stage(replicator, *[b"x"] * 200)
+
+    assert indexes(stream)[-1] == list(range(4, 204))
+    assert stream.senders[-1] == threading.get_ident()
+
+
 def test_command_behind_inflight_request_is_sent_by_replicator_thread(parked):
     replicator, stream, _ = parked
     stage(replicator, b"x")
@@ -487,7 +496,7 @@ def test_command_behind_inflight_request_is_sent_by_replicator_thread(parked):
     assert stream.senders[-1] != threading.get_ident()
 
 
-@pytest.mark.parametrize("data", [[b"x"] * 64, [b"x" * 40_000]], ids=["many", "large"])
+@pytest.mark.parametrize("data", [[b"x" * 600] * 64, [b"x" * 40_000]], ids=["many", "large"])
 def test_large_batch_is_sent_by_replicator_thread(parked, data):
     replicator, stream, _ = parked
     sent = len(stream.sent)
@@ -502,7 +511,7 @@ def test_command_offered_to_busy_replicator_is_sent_afterward(parked):
     replicator, stream, _ = parked
     stream.gate.clear()
     stream.inside.clear()
-    stage(replicator, *[b"x"] * 64)
+    stage(replicator, *[b"x" * 600] * 64)
     assert stream.inside.wait(WAIT_TIMEOUT)
     sent = len(stream.sent)
 
