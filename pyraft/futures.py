@@ -404,10 +404,10 @@ class _Condition:
 
 
 def _call_all(queue: deque[Callable[..., Any]], *arguments: RaftFuture[Any]) -> None:
-    while True:
+    while queue:
         try:
             callback = queue.popleft()
-        except IndexError:
+        except IndexError:  # another thread has taken the last one
             return
         try:
             callback(*arguments)

@@ -46,10 +46,9 @@ def checked_timeout(timeout: object) -> float | None:
     Raises:
         ConfigError: If ``timeout`` is neither None nor a duration.
     """
-    if timeout is None:
-        return None
-    if type(timeout) is not float:
-        timeout = to_seconds(timeout)
+    if timeout is None or (type(timeout) is float and timeout < _MAX_TIMEOUT):
+        return timeout
+    timeout = to_seconds(timeout)
     # List the concrete types first, because the check against Real takes as long as the rest of this
     # function.
     if isinstance(timeout, bool) or not isinstance(timeout, (float, int, Real)) or timeout != timeout:
@@ -528,7 +527,7 @@ class ThreadRuntime(Runtime):
     def must_not_wait(self) -> str | None:
         if self._fork_guard.is_child:
             return "this is a forked child and the server's threads run only in the parent"
-        if getattr(_current, "is_pyraft_thread", False) and not _current.may_wait:
+        if not _current.__dict__.get("may_wait", True):  # getattr() would raise and catch an exception
             return f"this is pyraft's own thread {threading.current_thread().name}"
         return "an asyncio loop is running on this thread" if self.runs_loop() else None
 

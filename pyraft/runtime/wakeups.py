@@ -161,6 +161,8 @@ class WakeupChain:
         call()
 
     def _take_lane(self) -> bool:
+        if not self._free:  # true for most callers of a batch, and cheaper than the exception
+            return False
         try:
             self._free.pop()
         except IndexError:
