@@ -269,7 +269,7 @@ class Server:
         """Let in-flight requests finish, and shut down. Calling this method again has no effect.
 
         A leader first spends up to a second on transferring leadership, so that the other members do not
-        have to wait for an election timeout. A custom state machine in memory is then saved in a snapshot, so
+        have to detect its absence first. A custom state machine in memory is then saved in a snapshot, so
         that the next release has nothing to replay. If the snapshot fails or takes longer than
         ``Config.shutdown_grace``, the server logs a warning and stops without it.
 

@@ -34,7 +34,7 @@ def check_quorum_timeout(config: Config) -> float:
     """Return the seconds for which a peer's response counts as recent.
 
     Heartbeats are sent one at a time and count from when they were sent, so this must outlast two round trips.
-    A shorter time would gain nothing, because no follower votes for another server any sooner.
+    A shorter time would gain nothing, because no follower times out any sooner.
     """
     return config.heartbeat_timeout
 
