@@ -2,6 +2,7 @@
 
 python -m benchmarks                  measure pyraft only (about two minutes)
 python -m benchmarks peers            compare with other libraries (under 40 minutes)
+python -m benchmarks published        measure the figures of the performance page (ten minutes)
 python -m benchmarks all              run everything (several hours; resumable)
 python -m benchmarks compare <ref>    compare this checkout with another commit
 python -m benchmarks show <plan>      print the tables and draw the plots of saved results

@@ -217,4 +217,31 @@ def mixed() -> list[Group]:
     return [Group("mixed", [*pure.values(), *MIXED], 3, cases, seconds=1.5)]
 
 
-PLANS = {"mixed": mixed, "ours": ours, "peers": with_peers, "all": everything, "catch-up": catching_up}
+def published() -> list[Group]:
+    """Return the plan behind the library's figures in docs/reference/performance.md (ten minutes)."""
+    both = [PYRAFT_GRPC, PYRAFT_TCP]
+    wal, *other_go = (
+        SUBJECTS_BY_NAME[f"hashicorp-{name}-tuned"]
+        for name in ("wal-tcp", "wal-grpc", "wal-cached-tcp", "boltdb-tcp")
+    )
+    load = [ONE, clients(64), clients(256), tasks(1024), outstanding(8192)]
+    large = [case for case in sizes() if case.name in ("one-16384b", "outstanding-16384b")]
+    no_snapshots = {"snapshot_threshold": 1 << 40}
+    return [
+        Group("load", [*both, wal, *other_go], 3, load, seconds=1.0, warm_up=0.3),
+        Group("other", [*both, wal], 3, [*READS, *BUSY, *large], seconds=0.7, warm_up=0.1),
+        Group("servers-5", [*both, wal], 3, [outstanding(8192)], servers=5, seconds=1.0, warm_up=0.3),
+        Group("idle", both, 1, kind="idle"),
+        replace(failover(1), subjects=[*both, wal, PYSYNCOBJ]),
+        Group("catch-up", both, 1, kind="catch_up", config=no_snapshots, options={"count": 10**6}),
+    ]
+
+
+PLANS = {
+    "mixed": mixed,
+    "ours": ours,
+    "peers": with_peers,
+    "published": published,
+    "all": everything,
+    "catch-up": catching_up,
+}

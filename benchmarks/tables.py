@@ -107,7 +107,7 @@ def cost_tables(group: Group, values: Values) -> list[str]:
     """Return tables of CPU, disk, network and memory usage for the sequential and the pipelined case."""
     tables = []
     for case in group.cases:
-        if case.name not in ("one", "outstanding-1024"):
+        if case.name not in ("one", "read_index-1", "outstanding-1024", "outstanding-8192"):
             continue
         lines = []
         for figure, title in _COSTS.items():
