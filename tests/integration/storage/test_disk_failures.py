@@ -107,8 +107,9 @@ def test_bit_flip_found_during_replay_stops_only_that_server(tmp_path):
     """Opening the store reads only the ends of the log; the FSM thread reads the rest."""
     with assert_no_thread_leak(), Cluster(root=tmp_path) as cluster:
         victim = cluster.members[cluster.start().followers(of=cluster.leader())[0].id]
-        cluster.write(20)
-        cluster.check_nothing_lost()
+        for _ in range(3):  # a lagging follower would store all entries in one block
+            cluster.write(6)
+            cluster.check_nothing_lost()
         corrupt = cluster.acknowledged[9]
         cluster.stop(victim.id)
         flip(cluster.directory(victim.id) / "data.mdb", corrupt, len(corrupt) - 1)
