@@ -17,7 +17,7 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
-from ..errors import RaftError
+from ..errors import RaftError, UnsupportedProtocolError
 from ..messages import AppendEntriesRequest, AppendEntriesResponse, ReadIndexResponse
 from ..transport.base import AppendPipeline, IncomingRpc, check_sender, transport_errors
 from .services import NodeServices
@@ -27,6 +27,8 @@ ROUND_TIMEOUT = 0.02
 """Seconds after which a direct round falls back. On slower links, the thread handoffs are negligible."""
 _PROBE_INTERVAL = 0.1
 """Minimum seconds between two attempts to make a peer's pipeline usable."""
+_UNSUPPORTED_INTERVAL = 30.0
+"""The same interval for a peer that does not support the pipeline. It may be upgraded at any time."""
 _IDLE_SECONDS = 30.0
 """Seconds without a read after which the pipelines are closed, because each occupies a thread at both ends."""
 
@@ -50,6 +52,7 @@ class _Channel:
         self.missed_at = -inf  # the deadline of the latest round that fell back without this peer's response
         self.is_sending = False
         self.is_broken = False
+        self.is_unsupported = False
 
 
 class _Round(NamedTuple):
@@ -155,6 +158,8 @@ class DirectReads:
             sent_at = channel.sent_at
             is_stuck = sent_at is not None and now - sent_at > node.config.heartbeat_timeout
             if channel.is_broken or is_stuck or not is_wanted:
+                if channel.is_unsupported:
+                    self._probe_at[replication] = now + _UNSUPPORTED_INTERVAL
                 self.close(replication)
                 channel = None
         if not is_wanted or now < self._probe_at.get(replication, -inf):
@@ -185,16 +190,19 @@ class DirectReads:
                 channel.pipeline.close()
 
     def _open(self, replication: PeerReplication, request: AppendEntriesRequest) -> _Channel | None:
+        # A slow peer cannot confirm a round in time. If the cause is a thread that keeps the GIL, starting the
+        # pipeline's threads would also delay the next heartbeat by many such pauses.
+        if replication.round_trip_s >= ROUND_TIMEOUT:
+            return None
         node, channel = self._node, _Channel(replication, request)
         try:
             with transport_errors(node.transport):
-                if not node.transport.allows_second_pipeline(replication.peer):
-                    return None
-                channel.pipeline = node.transport.pipeline(
+                channel.pipeline = node.transport._read_pipeline(
                     replication.peer, partial(self._on_response, channel), partial(self._on_error, channel)
                 )
         except RaftError:
             self._probe_at[replication] = node.runtime.now() + node.config.heartbeat_timeout
+        if channel.pipeline is None:
             return None
         with self._lock:
             self._channels[replication] = channel
@@ -305,6 +313,7 @@ class DirectReads:
     def _on_error(self, channel: _Channel, error: RaftError | None = None) -> None:
         """Stop using ``channel``. The peer's heartbeat thread replaces it."""
         with self._lock:
+            channel.is_unsupported |= isinstance(error, UnsupportedProtocolError)
             channel.is_broken, channel.is_prompt = True, False
             reads = self._abort() if self._round is not None and channel in self._round.awaited else []
         _fall_back(reads)

@@ -303,6 +303,15 @@ class Transport(ABC):
         """
         return False
 
+    def _read_pipeline(
+        self,
+        peer: Server,
+        on_reply: Callable[[AppendEntriesResponse], None],
+        on_error: Callable[[RaftError], None],
+    ) -> AppendPipeline | None:
+        """Open a pipeline on which the leader confirms reads, one heartbeat at a time, or return None."""
+        return self.pipeline(peer, on_reply, on_error) if self.allows_second_pipeline(peer) else None
+
     def install_snapshot(
         self,
         peer: Server,

@@ -10,6 +10,9 @@ response or start the next read.
 
     send() → gRPC sender │ network │ poller → handler … respond() → worker │ network │ poller → on_reply
 
+Periodic heartbeats are unary calls. On a stream they would take less CPU time, but the leader would wait for
+the GIL five times per heartbeat instead of once, so a busy application would lose leadership much sooner.
+
 To avoid leaking threads, unary RPCs have deadlines, a callback wakes each worker when its caller disconnects,
 and all workers are daemon threads.
 """
@@ -41,6 +44,7 @@ from ..messages import (
 from ..runtime.executor import RetryingExecutor
 from ._grpc.client import GrpcPipeline, GrpcUpload, PeerChannels
 from ._grpc.codec import (
+    HEARTBEATS,
     INSTALL_SNAPSHOT,
     METHODS,
     PIPELINE,
@@ -52,6 +56,7 @@ from ._grpc.codec import (
 from ._grpc.options import channel_options, quiet_core, server_credentials, server_options
 from ._grpc.server import (
     CallerFilter,
+    InboundHeartbeats,
     InboundSnapshot,
     InboundStream,
     PendingCall,
@@ -78,6 +83,8 @@ _MAX_INBOUND_STREAMS = 64
 """The maximum number of inbound pipelines. Each occupies two workers; the rest handle votes and heartbeats."""
 _MAX_INBOUND_SNAPSHOTS = 4
 """The maximum number of inbound snapshots. Each occupies two workers and buffers a few chunks."""
+_MAX_INBOUND_HEARTBEATS = 16
+"""The maximum number of inbound streams of heartbeats. Each occupies one worker."""
 _MAX_WORKERS = 256
 _THREADS_PER_STREAM = 3
 """The threads that a stream needs: its reader, gRPC's sender, and the channel's polling thread."""
@@ -137,6 +144,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         self._certificates = None if tls is None else Certificates(self._runtime, tls)
         self._streams: StreamLimiter[InboundStream] = StreamLimiter(self._runtime, _MAX_INBOUND_STREAMS)
         self._snapshots: StreamLimiter[InboundSnapshot] = StreamLimiter(self._runtime, _MAX_INBOUND_SNAPSHOTS)
+        self._heartbeats = StreamLimiter[InboundHeartbeats](self._runtime, _MAX_INBOUND_HEARTBEATS)
         # An authorization check that runs after the TLS handshake. A pyraft.server.Server sets it when clients
         # and members share a CA, because a client's certificate is then also valid on the member port. The
         # filter does not apply to the admin service.
@@ -233,10 +241,28 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         To avoid a deadlock, ``on_reply`` must not acquire a lock that any thread holds while calling
         ``close``.
         """
+        return self._open_pipeline(PIPELINE, peer, on_reply, on_error)
+
+    def _read_pipeline(
+        self,
+        peer: Server,
+        on_reply: Callable[[AppendEntriesResponse], None],
+        on_error: Callable[[RaftError], None],
+    ) -> AppendPipeline:
+        # This needs its own gRPC method, because a server ends the older of two pipelines from one sender.
+        return self._open_pipeline(HEARTBEATS, peer, on_reply, on_error)
+
+    def _open_pipeline(
+        self,
+        method: Method,
+        peer: Server,
+        on_reply: Callable[[AppendEntriesResponse], None],
+        on_error: Callable[[RaftError], None],
+    ) -> AppendPipeline:
         connections = self._connect(peer)
         self._check_for_threads(f"pipeline to {peer.id} at {peer.address}")
         try:
-            return GrpcPipeline(self, connections, peer, on_reply, on_error)
+            return GrpcPipeline(self, connections, method, peer, on_reply, on_error)
         except ValueError as error:
             raise TransportError(
                 f"pipeline to {peer.id} at {peer.address}: {self._close_reason()}"
@@ -411,6 +437,9 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         by_service[PIPELINE.service][PIPELINE.name] = grpc.stream_stream_rpc_method_handler(
             self._serve_stream, request_deserializer=self._receive_streamed
         )
+        by_service[HEARTBEATS.service][HEARTBEATS.name] = grpc.stream_stream_rpc_method_handler(
+            self._serve_heartbeats
+        )
         by_service[PIPELINE.service][INSTALL_SNAPSHOT] = grpc.stream_unary_rpc_method_handler(
             self._serve_snapshot
         )
@@ -451,12 +480,30 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         pending.context = context
         if context.add_callback(pending.responded.set):
             pending.responded.wait()
-        response = pending.response
-        if response is None:
-            return b""  # The caller has disconnected, so this value is discarded.
-        if isinstance(response, RaftError):
-            context.abort(grpc.StatusCode.UNKNOWN, str(response))
-        return method.encode_response(response)
+        return pending.encode_response(method, context)
+
+    def _serve_heartbeats(self, requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
+        """Respond to each request before reading the next, which takes one worker and no handoff."""
+        check_caller(self.caller_filter, context)
+        stream, pending = InboundHeartbeats(context), PendingCall(self._runtime)
+        if not self._heartbeats.admit(stream):
+            context.abort(
+                grpc.StatusCode.RESOURCE_EXHAUSTED,
+                f"too many inbound streams of heartbeats (limit: {_MAX_INBOUND_HEARTBEATS})",
+            )
+        try:
+            # One callback serves whichever request is the latest, because gRPC never removes a callback.
+            context.add_callback(lambda: pending.responded.set())
+            for data in requests:
+                pending = PendingCall(self._runtime)
+                pending.context = context
+                self._dispatch(HEARTBEATS, pending, data)
+                self._heartbeats.identify(stream, pending.sender)
+                if pending.response is None and context.is_active():
+                    pending.responded.wait()
+                yield pending.encode_response(HEARTBEATS, context)
+        finally:
+            self._heartbeats.drop(stream)
 
     def _serve_stream(
         self, requests: Iterator[PendingRequest], context: grpc.ServicerContext

@@ -16,7 +16,14 @@ from ...runtime.threads import Runtime, Task
 from .._snapshot_stream import DEAD_SECONDS, SnapshotSender
 from ..base import AppendPipeline
 from ..tls import Tls
-from .codec import INSTALL_SNAPSHOT, PIPELINE, Method, decode_install_snapshot_response, encode_snapshot_chunk
+from .codec import (
+    HEARTBEATS,
+    INSTALL_SNAPSHOT,
+    PIPELINE,
+    Method,
+    decode_install_snapshot_response,
+    encode_snapshot_chunk,
+)
 
 _PING = "/grpc.health.v1.Health/Check"
 ACCEPTS_EARLY_RESPONSE = ("pyraft-takes-early-answer", "1")
@@ -109,8 +116,9 @@ class PeerChannels:
         old, self._control = self._control, _Channel(self._new_channel(self.address))
         old.channel.close()
 
-    def stream(self, requests: Iterator[bytes], on_received: Callable[[bytes], Any]) -> Any:
-        call: Any = self._bulk.channel.stream_stream(PIPELINE.path, response_deserializer=on_received)
+    def stream(self, method: Method, requests: Iterator[bytes], on_received: Callable[[bytes], Any]) -> Any:
+        channel = (self._control if method is HEARTBEATS else self._bulk).channel
+        call: Any = channel.stream_stream(method.path, response_deserializer=on_received)
         return call(requests)
 
     def upload(self, messages: Iterator[bytes]) -> Any:
@@ -144,12 +152,14 @@ class GrpcPipeline(AppendPipeline):
         self,
         transport: _GrpcClientOwner,
         connections: PeerChannels,
+        method: Method,
         peer: Server,
         on_reply: Callable[[AppendEntriesResponse], None],
         on_error: Callable[[RaftError], None],
     ) -> None:
         self._transport = transport
         self._connections = connections
+        self._method = method
         self._label = f"pipeline to {peer.id} at {peer.address}"
         self._on_reply = on_reply
         self._on_error = on_error
@@ -158,7 +168,10 @@ class GrpcPipeline(AppendPipeline):
         self._failure: TransportError | None = None
         self._outbox: SimpleQueue[bytes | None] = SimpleQueue()
         # The None sentinel ends the iterator. Without it, gRPC's sender thread would block forever.
-        self._call = connections.stream(iter(self._outbox.get, None), self._received)
+        requests: Iterator[bytes] = iter(self._outbox.get, None)
+        if method is HEARTBEATS:
+            requests = self._one_at_a_time(requests)
+        self._call = connections.stream(method, requests, self._received)
         self.task: Task | None = None
         connections.streams.add(self)
         self.task = transport._runtime.spawn(
@@ -168,7 +181,7 @@ class GrpcPipeline(AppendPipeline):
     def send(self, request: AppendEntriesRequest) -> None:
         if self._ended or self._closed:
             raise TransportError(f"{self._label}: the pipeline is {'closed' if self._closed else 'broken'}")
-        self._outbox.put(self._transport.encode_cached(request, PIPELINE.encode_request))
+        self._outbox.put(self._transport.encode_cached(request, self._method.encode_request))
 
     def close(self) -> None:
         self._closed = True
@@ -179,16 +192,24 @@ class GrpcPipeline(AppendPipeline):
         self._ended = True
         self._outbox.put(None)
 
-    def _received(self, data: bytes) -> bytes | None:
+    def _one_at_a_time(self, requests: Iterator[bytes]) -> Iterator[bytes]:
+        """Make gRPC's sender thread wait for each response itself, which saves waking the reader twice."""
+        for data in requests:
+            yield data
+            with suppress(grpc.RpcError):  # _read() reports it.
+                next(self._call, None)
+
+    def _received(self, data: bytes) -> bytes:
         """Decode a response and pass it to ``on_reply``. Called in order on gRPC's polling thread."""
         if self._closed:
             return data
         try:
-            response = PIPELINE.decode_response(data)
+            response = self._method.decode_response(data)
             assert isinstance(response, AppendEntriesResponse)
         except TransportError as error:
             self._failure = error
-            return None  # Returning None from a deserializer fails the RPC.
+            self._call.cancel()  # Returning None would fail the RPC without running its callbacks.
+            return data
         self._connections.timeouts = 0
         self._on_reply(response)
         return data
@@ -196,6 +217,10 @@ class GrpcPipeline(AppendPipeline):
     def _read(self) -> None:
         """Keep requesting responses until the stream ends. ``_received`` handles each of them."""
         try:
+            if self._method is HEARTBEATS:  # The sender thread reads, and gRPC allows only one reader.
+                done = self._transport._runtime.signal()
+                self._call.add_done_callback(lambda _: done.set())
+                done.wait()
             for _ in self._call:
                 pass
             error: RaftError = TransportError(f"{self._label}: the peer closed the stream")

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
 
 from ...configuration import (
@@ -267,6 +268,16 @@ PIPELINE = Method(
     decode_append_entries_response,
 )
 """The bidirectional AppendEntries stream, whose responses arrive in request order."""
+
+HEARTBEATS = Method(
+    _EXTENSION_SERVICE,
+    "Heartbeats",
+    encode_append_entries,
+    lru_cache(maxsize=1)(decode_append_entries),
+    encode_append_entries_response,
+    lru_cache(maxsize=1)(decode_append_entries_response),
+)
+"""The stream of heartbeats that confirm reads. It has one request in flight, and its messages mostly repeat."""
 
 METHODS: dict[type[Request], Method] = {
     AppendEntriesRequest: Method(

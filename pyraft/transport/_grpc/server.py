@@ -16,7 +16,7 @@ from ...messages import Response
 from ...runtime.threads import Inbox, Runtime
 from .._snapshot_stream import CHUNKS_AHEAD, SnapshotReceiver
 from .client import ACCEPTS_EARLY_RESPONSE
-from .codec import decode_snapshot_chunk
+from .codec import Method, decode_snapshot_chunk
 
 _MAX_PENDING = 64
 _MAX_PENDING_BYTES = 16 * 1024 * 1024
@@ -53,7 +53,7 @@ class PendingRequest:
 
 
 class PendingCall(PendingRequest):
-    """A unary request whose response a worker is waiting for."""
+    """A request whose response a worker is waiting for."""
 
     __slots__ = ("responded",)
 
@@ -65,6 +65,28 @@ class PendingCall(PendingRequest):
         if self.response is None:
             self.response = response
             self.responded.set()
+
+    def encode_response(self, method: Method, context: grpc.ServicerContext) -> bytes:
+        """Return the encoded response, or abort the RPC if it is an error."""
+        response = self.response
+        if response is None:
+            return b""  # The caller has disconnected, so this value is discarded.
+        if isinstance(response, RaftError):
+            context.abort(grpc.StatusCode.UNKNOWN, str(response))
+        return method.encode_response(response)
+
+
+class InboundHeartbeats:
+    """An inbound stream of heartbeats. Only canceling it wakes a worker that waits for the next one."""
+
+    def __init__(self, context: grpc.ServicerContext) -> None:
+        self._context = context
+
+    def fail(self, error: RaftError) -> None:
+        self.end()
+
+    def end(self) -> None:
+        self._context.cancel()
 
 
 class InboundStream:

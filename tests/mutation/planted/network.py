@@ -94,4 +94,31 @@ FAILOVER = Suite(
     ),
 )
 
-SUITES = (DEAD_CONNECTIONS, SLOW_LINKS, FAILOVER)
+GRPC_READS = Suite(
+    "the pipelines that confirm reads are independent of entries, bounded, and opened only where they help",
+    ("tests/integration/transport/test_grpc_reads.py", "tests/sim/scenarios/test_direct_reads.py"),
+    (
+        ("reads-queue-behind-entries", "transport/_grpc/client.py", "self._control if", "self._bulk if"),
+        (
+            "older-heartbeat-stream-kept",
+            "transport/grpc_transport.py",
+            "self._heartbeats.identify(stream, pending.sender)",
+            "pass",
+        ),
+        (
+            "heartbeat-worker-not-woken",
+            "transport/grpc_transport.py",
+            "lambda: pending.responded.set()",
+            "pending.responded.set",
+        ),
+        ("unsupported-pipeline-reopened", "core/direct_reads.py", "if channel.is_unsupported:", "if False:"),
+        (
+            "pipeline-opened-to-slow-peer",
+            "core/direct_reads.py",
+            "replication.round_trip_s >= ROUND_TIMEOUT",
+            "False",
+        ),
+    ),
+)
+
+SUITES = (DEAD_CONNECTIONS, SLOW_LINKS, FAILOVER, GRPC_READS)

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from pyraft import Config, RaftShutdownError, ReadTimeoutError
+from pyraft import Config, RaftShutdownError, ReadTimeoutError, TransportError, UnsupportedProtocolError
 from pyraft.core.direct_reads import ROUND_TIMEOUT, DirectReads
 from pyraft.testing import SimCluster
 from pyraft.testing.sim.network import SimTransport
@@ -180,3 +180,28 @@ def test_transport_without_a_second_pipeline_uses_the_regular_rounds(monkeypatch
     with SimCluster(3, 1, config=CONFIG) as cluster:
         rounds = Rounds(cluster, monkeypatch)
         assert rounds.read().done() and not rounds.held
+
+
+@pytest.mark.parametrize(("error", "is_retried"), [(UnsupportedProtocolError, False), (TransportError, True)])
+def test_only_a_peer_without_support_gets_its_next_pipeline_late(rounds, error, is_retried):
+    rounds.read()
+    direct, channel, _ = rounds.held.pop()
+    rounds.is_holding = False
+    direct._on_error(channel, error("failed"))
+    direct._on_error(channel)  # A send fails too.
+    rounds.cluster.run(20.0)
+    assert (channel.replication in direct._channels) == is_retried
+    rounds.read()
+    rounds.cluster.run(11.0)
+    assert direct._channels[channel.replication].is_prompt
+
+
+def test_no_pipeline_is_opened_while_heartbeats_are_slower_than_a_round(monkeypatch):
+    opened = []
+    monkeypatch.setattr(SimTransport, "_read_pipeline", lambda *arguments: opened.append(arguments))
+    with SimCluster(3, 1, config=CONFIG) as cluster:
+        with monkeypatch.context() as slow:
+            slow.setattr("pyraft.core.direct_reads.ROUND_TIMEOUT", 1e-9)
+            assert Rounds(cluster, slow).read().done() and not opened
+        cluster.run(0.3)
+        assert opened
