@@ -197,7 +197,7 @@ class DirectReads:
         node, channel = self._node, _Channel(replication, request)
         try:
             with transport_errors(node.transport):
-                channel.pipeline = node.transport._read_pipeline(
+                channel.pipeline = node.transport._pipeline_for_reads(
                     replication.peer, partial(self._on_response, channel), partial(self._on_error, channel)
                 )
         except RaftError:

@@ -303,7 +303,7 @@ class Transport(ABC):
         """
         return False
 
-    def _read_pipeline(
+    def _pipeline_for_reads(
         self,
         peer: Server,
         on_reply: Callable[[AppendEntriesResponse], None],

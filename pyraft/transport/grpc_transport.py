@@ -243,7 +243,7 @@ class GrpcTransport(NetworkTransport[PeerChannels]):
         """
         return self._open_pipeline(PIPELINE, peer, on_reply, on_error)
 
-    def _read_pipeline(
+    def _pipeline_for_reads(
         self,
         peer: Server,
         on_reply: Callable[[AppendEntriesResponse], None],

@@ -22,7 +22,7 @@ def kind():
 class Stream:
     def __init__(self, client, server, header=HEADER):
         self._events, self.request = SimpleQueue(), AppendEntriesRequest(header, 7)
-        self.pipeline = client._read_pipeline(peer_of(server), self._events.put, self._events.put)
+        self.pipeline = client._pipeline_for_reads(peer_of(server), self._events.put, self._events.put)
 
     def outcome(self):
         return self._events.get(timeout=WAIT_TIMEOUT)

@@ -198,7 +198,7 @@ def test_only_a_peer_without_support_gets_its_next_pipeline_late(rounds, error, 
 
 def test_no_pipeline_is_opened_while_heartbeats_are_slower_than_a_round(monkeypatch):
     opened = []
-    monkeypatch.setattr(SimTransport, "_read_pipeline", lambda *arguments: opened.append(arguments))
+    monkeypatch.setattr(SimTransport, "_pipeline_for_reads", lambda *arguments: opened.append(arguments))
     with SimCluster(3, 1, config=CONFIG) as cluster:
         with monkeypatch.context() as slow:
             slow.setattr("pyraft.core.direct_reads.ROUND_TIMEOUT", 1e-9)
