@@ -24,7 +24,7 @@ from hashlib import blake2b
 from itertools import accumulate, chain
 from math import isnan
 from types import MemberDescriptorType, NoneType
-from typing import Any
+from typing import Any, Final
 
 import msgpack
 
@@ -32,8 +32,8 @@ from ..errors import ConfigError
 from ..runtime.introspection import assigned_attributes
 from .codec import UNSTORABLE_ATTRIBUTE, UNSUPPORTED_TYPE
 from .domain.schema import Schema
-from .domain.values import TypeTable, UnknownTypeError, UnsupportedTypeError, is_record_type
-from .nesting import Container, describe_container, pack_nested, unpack_nested
+from .domain.values import ColumnPacker, TypeTable, UnknownTypeError, UnsupportedTypeError, is_record_type
+from .nesting import Container, describe_container, pack_nested, read_header, unpack_nested
 
 _MUTABLE_TYPES = (list, dict, set)
 
@@ -290,27 +290,28 @@ def pack_state(values: dict[str, Any], sharing: bool = True, types: TypeTable | 
         ConfigError: An attribute holds an unsupported value. The message names the attribute.
     """
     try:
-        packed = _pack(values)
-        repeated = _shared_ids(values) if sharing else None
-        return (
-            _pack({**values, _SHARED_KEY: [_checksum(packed), _shared_paths(values, repeated)]})
-            if repeated
-            else packed
-        )
+        return _with_paths(_pack(values), values) if sharing else _pack(values)
     except (TypeError, ValueError, OverflowError, RecursionError):
         if types is not None:
             with suppress(UnknownTypeError, ValueError, ConfigError):
-                plain, needs_scan = types.encode_state(values, "storage" if sharing else "digest")
-                if not needs_scan:
-                    with suppress(TypeError, ValueError, RecursionError):
-                        return _pack_shallow({_TYPED_KEY: plain})
-                return pack_state({_TYPED_KEY: plain}, sharing)
+                return _pack_typed(values, sharing, types)
         for name, value in values.items():
             try:
                 _pack(value if types is None else _encode_or_keep(value, types))
             except (TypeError, ValueError, OverflowError, RecursionError) as error:
                 raise ConfigError(UNSTORABLE_ATTRIBUTE.format(name, error)) from error
         raise
+
+
+def _pack_typed(values: dict[str, Any], sharing: bool, types: TypeTable) -> bytes:
+    purpose: Final = "storage" if sharing else "digest"
+    packer = ColumnPacker(types, purpose)
+    with suppress(Exception):  # If the state is invalid, encode() reports why.
+        (packed,) = packer.pack([{_TYPED_KEY: values}])
+        if sharing and packer.has_shared:
+            return _with_paths(packed, {_TYPED_KEY: types.encode(values, purpose)})
+        return packed
+    return pack_state({_TYPED_KEY: types.encode(values, purpose)}, sharing)
 
 
 def _encode_or_keep(value: Any, types: TypeTable) -> Any:
@@ -338,7 +339,8 @@ def unpack_state(data: bytes, types: TypeTable | None = None) -> Any:
     values = _unpack(data)
     if type(values) is dict and _SHARED_KEY in values:
         checksum, path_groups = values.pop(_SHARED_KEY)
-        if checksum == _checksum(_pack(values)):
+        # No release that leaves stale paths can read domain values.
+        if has_domain_values(data) or checksum == _checksum(_pack(values)):
             _restore_sharing(values, path_groups)
     return types.decode(values[_TYPED_KEY]) if types is not None and has_domain_values(data) else values
 
@@ -422,7 +424,14 @@ def _unpack(data: bytes) -> Any:
 
 def _unpack_shallow(data: bytes, depth: int) -> Any:
     hook = partial(_from_extension, depth + 1)
-    return msgpack.unpackb(data, strict_map_key=False, ext_hook=hook, unicode_errors="surrogatepass")
+    # Other threads, such as those that send heartbeats, can run only when msgpack calls Python code.
+    return msgpack.unpackb(
+        data,
+        strict_map_key=False,
+        ext_hook=hook,
+        object_hook=lambda item: item,
+        unicode_errors="surrogatepass",
+    )
 
 
 def _from_extension(depth: int, code: int, data: bytes) -> Any:
@@ -445,6 +454,15 @@ def _from_extension(depth: int, code: int, data: bytes) -> Any:
 
 
 # Shared references
+
+
+def _with_paths(packed: bytes, values: dict[str, Any]) -> bytes:
+    """Add the paths of any shared objects to ``packed``, which is the encoding of ``values``."""
+    if not (repeated := _shared_ids(values)):
+        return packed
+    header: bytes = msgpack.Packer().pack_map_header(len(values) + 1)
+    content = packed[read_header(packed, 0)[2] :]
+    return header + content + _pack(_SHARED_KEY) + _pack([_checksum(packed), _shared_paths(values, repeated)])
 
 
 def _shared_ids(values: dict[str, Any]) -> set[int]:

@@ -14,15 +14,16 @@ that a changed default cannot alter it.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum, Flag
 from functools import cached_property, lru_cache
-from itertools import cycle
-from operator import itemgetter
+from itertools import chain, compress, cycle, islice, repeat
+from operator import add, itemgetter
+from struct import iter_unpack
 from types import GeneratorType, MemberDescriptorType, NoneType, UnionType
 from typing import Any, Generic, Literal, TypeVar, Union, get_args, get_origin
 from uuid import UUID
@@ -48,6 +49,9 @@ _MICROSECOND = timedelta(microseconds=1)
 
 _EXTRA, _PRIVATE, _UNSET = "(extra)", "(private)", "(unset)"
 """The keys under which a record stores what is not a field."""
+
+_BATCH = 500  # Values that are packed together. No other thread runs during a loop in C.
+_MAX_COLUMN_DEPTH = 50  # Each level takes space on the C stack. A value that contains itself ends here too.
 
 
 class UnknownTypeError(Exception):
@@ -175,11 +179,6 @@ class TypeTable:
         """
         return _convert(value, _Encoder(self, purpose).visit)
 
-    def encode_state(self, value: Any, purpose: _Purpose) -> tuple[Any, bool]:
-        """Like ``encode``, but also return whether the result may contain a shared object or an ``ExtType``."""
-        encoder = _Encoder(self, purpose)
-        return _convert(value, encoder.visit), encoder.needs_scan
-
     def decode(self, plain: Any, is_result: bool = False) -> Any:
         """Reverse ``encode``. An unknown field is dropped if it is marked as a default, or is in a result.
 
@@ -241,6 +240,7 @@ def is_record_type(kind: type) -> bool:
     return dataclasses.is_dataclass(kind) or is_pydantic(kind)
 
 
+@lru_cache(1024)
 def is_pydantic(kind: type) -> bool:
     """Return whether ``kind`` is a model of pydantic 2, without importing pydantic."""
     return any(
@@ -301,9 +301,14 @@ def own_attributes(value: object) -> dict[str, Any]:
     kind: type = type(value)
     found = {name: getattr(value, name) for name in _slots(kind) if hasattr(value, name)}
     for name, item in getattr(value, "__dict__", {}).items():
-        if not name.startswith("__") and not isinstance(getattr(kind, name, None), cached_property):
+        if _is_stored(kind, name):
             found[name] = item
     return found
+
+
+@lru_cache(4096)
+def _is_stored(kind: type, name: str) -> bool:
+    return not name.startswith("__") and not isinstance(getattr(kind, name, None), cached_property)
 
 
 @lru_cache(1024)
@@ -338,7 +343,7 @@ def _convert(value: Any, visit: Callable[[Any], Any]) -> Any:
 def _each(items: Iterable[Any]) -> _Steps:
     converted = []
     for item in items:
-        converted.append((yield item))
+        converted.append(item if type(item) in _ATOMS else (yield item))
     return converted
 
 
@@ -355,12 +360,20 @@ def _is_atom(value: Any) -> bool:
     return -(1 << 63) <= value < 1 << 64 if type(value) is int else type(value) in _ATOMS
 
 
+def _has_plain_keys(value: dict[Any, Any]) -> bool:
+    return (_ATOMS.issuperset(map(type, value)) or all(map(_is_atom, value))) and _tag_of(value) is None
+
+
 def _encode_int(value: int) -> Any:
     return value if _is_atom(value) else {"$int": value.to_bytes(value.bit_length() // 8 + 1, signed=True)}
 
 
+def _encode_member(member: Enum) -> Any:
+    return member.value if isinstance(member, Flag) else member.name
+
+
 _LEAVES: dict[type, Callable[[Any], Any]] = {
-    **dict.fromkeys(_ATOMS - {msgpack.ExtType}, lambda value: value),
+    **dict.fromkeys(_ATOMS, lambda value: value),
     **dict.fromkeys([bytearray, memoryview], bytes),
     int: _encode_int,
 }
@@ -377,25 +390,11 @@ class _Encoder:
         self._layouts: dict[type, tuple[str, list[str], bool]] = {}
         self._is_in_key = False
         self._leaves = _LEAVES.copy()
-        self._flat: set[type] = set()  # The dataclasses whose fields are ordinary instance attributes.
-        self.needs_scan = False
 
     def visit(self, value: Any) -> Any:
         kind, leaves = type(value), self._leaves
         if kind in leaves:
             return leaves[kind](value)
-        if kind in self._flat and not self._is_in_key and id(value) not in self._done:
-            # Most of a large state takes this path, which needs no generators.
-            (tag, fields, has_identity), content = self._layouts[kind], vars(value)
-            if [*content] == fields and all(map(leaves.__contains__, map(type, content.values()))):
-                plain = {name: leaves[type(item)](item) for name, item in content.items()}
-                plain = {tag: self._with_defaults(kind, fields, plain)}
-                if has_identity:
-                    self._done[id(value)] = value, plain
-                return plain
-        if kind is msgpack.ExtType:
-            self.needs_scan = True
-            return value
         if kind is list:
             return self._track(value, _each(value), True)
         if kind is dict:
@@ -412,7 +411,7 @@ class _Encoder:
         if kind in self._table.codecs:
             return self._track(value, self._custom(tag, value), False)
         if isinstance(value, Enum):
-            leaves[kind] = lambda value: {tag: value.value if isinstance(value, Flag) else value.name}
+            leaves[kind] = lambda value: {tag: _encode_member(value)}
             return leaves[kind](value)
         return self._track(value, self._record(tag, fields, value), has_identity)
 
@@ -423,7 +422,6 @@ class _Encoder:
                 f"a dict key contains a mutable {name}: make it frozen, or use its ID as the key"
             )
         if key in self._done:
-            self.needs_scan = True
             return self._done[key][1]
         if key in self._active:
             raise ValueError(f"a {name} contains itself: refer to it by a key instead")
@@ -435,8 +433,7 @@ class _Encoder:
         return plain
 
     def _dict(self, value: dict[Any, Any]) -> _Steps:
-        if all(map(_is_atom, value)) and _tag_of(value) is None:
-            self.needs_scan |= msgpack.ExtType in map(type, value)
+        if _has_plain_keys(value):
             return (yield from self._values(value))
         # The content remains a map, so that members ignore its order when they compare results.
         content = {}
@@ -476,15 +473,13 @@ class _Encoder:
         kind: type = type(value)
         attributes = value._asdict() if isinstance(value, tuple) else own_attributes(value)  # type: ignore[attr-defined]
         content = {name: attributes.pop(name) for name in fields if name in attributes}
-        others: dict[str, Any] = {_EXTRA: dict(sorted(attributes.items(), key=itemgetter(0)))}
+        others: dict[str, Any] = {_EXTRA: dict(sorted(attributes.items()))} if attributes else {}
         if is_pydantic(kind):
             others = {
                 _EXTRA: dict(value.__pydantic_extra__ or {}),
                 _PRIVATE: dict(value.__pydantic_private__ or {}),
                 _UNSET: [name for name in fields if name not in value.model_fields_set],
             }
-        elif content and len(content) == len(fields) and not isinstance(value, tuple) and not _slots(kind):
-            self._flat.add(kind)
         plain = yield from self._values(content)
         # These containers exist only in the encoding, so they do not make a dict key mutable.
         for key, item in others.items():
@@ -499,7 +494,6 @@ class _Encoder:
         defaults = self._table.defaults(kind, self._purpose)
         unset = plain.pop(_UNSET, [])
         if self._purpose == "digest":
-            self.needs_scan |= not defaults.keys() <= plain.keys()
             plain = defaults | plain.pop(_PRIVATE, {}) | plain
             unset = [name for name in unset if not _is_default(defaults, name, plain.get(name))]
             plain = {name: plain[name] for name in (*fields, *_private_names(kind), _EXTRA) if name in plain}
@@ -523,24 +517,172 @@ def _has_identity(kind: Any) -> bool:
     return is_pydantic(kind) and not kind.model_config.get("frozen")
 
 
+class ColumnPacker:
+    """A serializer for one state, which may be large and blocks the state machine meanwhile.
+
+    A *column* is a series of values, such as the items of some lists, or one field of some records. Values of one
+    type are packed together, so that their class is inspected once and most loops run in C. They go straight to
+    bytes, which the garbage collector does not track.
+
+    ``_Encoder`` defines the format and the errors. Calls need it, because their columns would be short, and
+    because their first error in depth-first order is stored as their result.
+
+    Attributes:
+        has_shared: Whether a mutable object may have been referenced twice.
+    """
+
+    def __init__(self, table: TypeTable, purpose: _Purpose) -> None:
+        self._table, self._purpose = table, purpose
+        self._packer = msgpack.Packer(default=_encode_int)
+        self._mutable: dict[int, Any] = {}  # By id(). Holding an object keeps its id from being reused.
+        self.has_shared = False
+
+    def pack(self, column: Iterable[Any], depth: int = 0, is_in_key: bool = False) -> Iterator[bytes]:
+        """Yield ``pack(table.encode(value, purpose))`` for each value.
+
+        Raises:
+            Exception: A value is invalid, or needs ``encode``: it is too deep, lacks a field, or contains an
+                ``ExtType`` or a lone surrogate.
+        """
+        rest = iter(column)
+        while batch := list(islice(rest, _BATCH)):
+            if len(kinds := set(map(type, batch))) == 1:
+                yield from self._alike(batch, depth + 1, is_in_key)
+                continue
+            groups = {kind: [value for value in batch if type(value) is kind] for kind in kinds}
+            packed = {kind: self._alike(group, depth + 1, is_in_key) for kind, group in groups.items()}
+            yield from [next(packed[type(value)]) for value in batch]
+
+    def _alike(self, values: list[Any], depth: int, is_in_key: bool) -> Iterator[bytes]:
+        kind, pack = type(values[0]), self._packer.pack
+        is_mutable = kind in (list, dict, set) or _has_identity(kind)
+        if depth > _MAX_COLUMN_DEPTH or kind is msgpack.ExtType or (is_mutable and is_in_key):
+            raise ValueError(f"cannot pack this {kind.__name__} in a column")
+        if kind in _LEAVES:
+            return map(pack, values)
+        if kind is UUID:  # str() would take a third of the time for a typical record.
+            digits = b"".join([value.int.to_bytes(16) for value in values]).hex().encode()
+            return map(b"\x81\xa5$UUID\xd9\x24%b-%b-%b-%b-%b".__mod__, iter_unpack("8s4s4s4s12s", digits))
+        if is_standard_type(kind):
+            encode = _STANDARD[kind.__name__][0]
+            return _tagged(kind.__name__, [pack(encode(value)) for value in values])
+        # Pack each object once, or a cycle would multiply the work at each level.
+        unique, known = {id(value): value for value in values}, len(self._mutable)
+        if is_mutable:
+            self._mutable |= unique
+            self.has_shared |= len(self._mutable) < known + len(unique)
+        packed = self._objects(kind, [*unique.values()], depth, is_in_key)
+        if len(unique) == len(values):
+            return packed
+        by_id = dict(zip(unique, packed, strict=True))
+        self.has_shared |= len(self._mutable) > known  # Even an immutable object can contain a mutable one.
+        return map(by_id.__getitem__, map(id, values))
+
+    def _objects(self, kind: type, values: list[Any], depth: int, is_in_key: bool) -> Iterator[bytes]:
+        if kind is dict:
+            return self._dicts(values, depth, is_in_key)
+        if kind in (list, tuple, set, frozenset):
+            items, header = self.pack(chain(*values), depth, is_in_key), self._packer.pack_array_header
+            order: Any = list if kind in (list, tuple) else sorted
+            arrays = (header(size) + b"".join(order(islice(items, size))) for size in map(len, values))
+            return arrays if kind is list else _tagged(kind.__name__, arrays)
+        name = self._table.name_of(kind)
+        if codec := self._table.codecs.get(kind):
+            # With map(), a StopIteration from the application would silently end the column.
+            return _tagged(name, self.pack([codec.encode(value) for value in values], depth))
+        if issubclass(kind, Enum):
+            return _tagged(name, map(pack, map(_encode_member, values)))
+        return _tagged(name, self._records(kind, values, depth, is_in_key))
+
+    def _dicts(self, values: list[Any], depth: int, is_in_key: bool) -> Iterator[bytes]:
+        all_keys = self.pack(chain(*values), depth, is_in_key=True)
+        items = self.pack(chain(*map(dict.values, values)), depth, is_in_key)
+        for value in values:
+            header = self._packer.pack_map_header(len(value))
+            keys: Any = islice(all_keys, len(value))
+            if not _has_plain_keys(value):
+                header, keys = b"\x81\xa5$dict" + header, dict.fromkeys(map(self._packer.pack, keys))
+                if len(keys) < len(value):
+                    raise ValueError("a dict has different keys with the same content")
+            yield header + b"".join(map(add, keys, items))
+
+    def _records(self, kind: Any, values: list[Any], depth: int, is_in_key: bool) -> Iterator[bytes]:
+        fields = field_names(kind)
+        read: Any = kind._asdict if _is_named(kind) else own_attributes
+        rows: list[Any] = []
+        if not hasattr(values[0], "__dict__") and {*vars(kind).get("_fields", _slots(kind))} == {*fields}:
+            # These objects have no room for anything but their fields.
+            cells: dict[str, Any] = {name: [getattr(value, name) for value in values] for name in fields}
+        else:
+            is_in_dict = not (_slots(kind) or _is_named(kind)) and read(values[0]).keys() >= {*fields}
+            rows = list(map(vars if is_in_dict else read, values))
+            cells = {name: map(itemgetter(name), rows) for name in fields}
+        others = {}
+        if is_pydantic(kind):
+            others[_EXTRA] = [value.__pydantic_extra__ or {} for value in values]
+            private = [value.__pydantic_private__ or {} for value in values]
+            if self._purpose == "digest":
+                cells |= {name: map(itemgetter(name), private) for name in _private_names(kind)}
+            else:
+                others[_PRIVATE] = private
+        elif rows and max(map(len, rows)) > len(fields):
+            own = map(read, values)
+            others[_EXTRA] = [{name: row[name] for name in sorted(row.keys() - fields)} for row in own]
+        # With a separate call for each field, every node of a binary tree would be a column of its own.
+        packed = self.pack(chain(*cells.values()), depth, is_in_key)
+        columns = {name: list(islice(packed, len(values))) for name in cells}
+        optional = {key: self._dicts(maps, depth, is_in_key) for key, maps in others.items() if any(maps)}
+        if marks := self._marks(kind, values, columns):
+            flags = zip(*marks.values(), strict=True)
+            optional[_UNSET] = (self._packer.pack([*compress(marks, row)]) for row in flags)
+        sizes = [len(columns)] * len(values)
+        parts = [part for name, column in columns.items() for part in (repeat(pack(name)), column)]
+        for key, items in zip(map(pack, optional), optional.values(), strict=True):
+            parts.append([key + item if len(item) > 1 else b"" for item in items])  # One byte means empty.
+            sizes = list(map(add, sizes, map(bool, parts[-1])))
+        return map(b"".join, zip(map(self._packer.pack_map_header, sizes), *parts, strict=False))
+
+    def _marks(self, kind: type, values: list[Any], columns: dict[str, list[bytes]]) -> dict[Any, Any]:
+        """Return each possible item of "(unset)", with a column that tells which records have it."""
+        defaults = {name: pack(item) for name, item in self._table.defaults(kind, self._purpose).items()}
+        marks: dict[Any, Any] = {}
+        if is_pydantic(kind):
+            given = [value.model_fields_set for value in values]
+            for name in field_names(kind):
+                hidden = defaults.get(name) if self._purpose == "digest" else None
+                pairs = zip(given, columns[name], strict=True)
+                marks[name] = [name not in names and item != hidden for names, item in pairs]
+        for position, name in enumerate(columns):
+            if name in defaults and self._purpose == "storage":
+                marks[position] = [item == defaults[name] for item in columns[name]]
+        return marks
+
+
+def _tagged(name: str, contents: Iterable[bytes]) -> Iterator[bytes]:
+    return map(add, repeat(b"\x81" + pack(f"${name}")), contents)
+
+
 class _Decoder:
     def __init__(self, table: TypeTable, is_result: bool) -> None:
         self._table = table
         self._is_result = is_result
+        self._fields: dict[type, list[str]] = {}
         self._done: dict[int, tuple[Any, Any]] = {}
 
     def visit(self, plain: Any) -> Any:
-        return self._once(plain) if type(plain) in (list, dict) else plain
+        if type(plain) not in (list, dict):
+            return plain
+        tag = _tag_of(plain) if type(plain) is dict else None
+        return _STANDARD[tag][1](*plain.values()) if tag in _STANDARD else self._once(plain, tag)
 
-    def _once(self, plain: Any) -> _Steps:
+    def _once(self, plain: Any, tag: str | None) -> _Steps:
         if id(plain) not in self._done:
-            self._done[id(plain)] = plain, (yield from self._container(plain))
+            self._done[id(plain)] = plain, (yield from self._container(plain, tag))
         return self._done[id(plain)][1]
 
-    def _container(self, plain: Any) -> _Steps:
+    def _container(self, plain: Any, tag: str | None) -> _Steps:
         if type(plain) is list:
             return (yield from _each(plain))
-        tag = _tag_of(plain)
         if tag is None:
             return (yield from _each_value(plain))
         (content,) = plain.values()
@@ -548,8 +690,6 @@ class _Decoder:
             return int.from_bytes(b"" + content, signed=True)
         if tag in _COLLECTIONS:
             return self._complete(_COLLECTIONS[tag]((yield from _each(content))), content)
-        if tag in _STANDARD:
-            return _STANDARD[tag][1](content)
         if tag == "dict":
             for key in content:
                 check_limits(key, "a dict key")
@@ -560,9 +700,11 @@ class _Decoder:
             return self._table.codecs[kind].decode((yield content))
         if issubclass(kind, Enum):
             return _enum_member(kind, content)
-        if not is_model_type(kind):
-            raise UnknownTypeError(f"{tag} is not a dataclass, model or enum")
-        names, marks = field_names(kind), content.get(_UNSET, ())
+        if kind not in self._fields:
+            if not is_model_type(kind):
+                raise UnknownTypeError(f"{tag} is not a dataclass, model or enum")
+            self._fields[kind] = field_names(kind)
+        names, marks = self._fields[kind], content.get(_UNSET, ())
         # Drop fields before decoding them, because their types may be unknown too.
         kept = {
             name: item
@@ -654,7 +796,9 @@ def with_tuples(value: Any, hint: Any) -> Any:
 
 
 def _encode_clock(value: datetime | time) -> list[Any]:
-    return [value.replace(tzinfo=None).isoformat(), value.fold, _encode_zone(value.tzinfo)]
+    # combine() is faster than replace().
+    naive = value.replace(tzinfo=None) if isinstance(value, time) else datetime.combine(value, value.time())
+    return [naive.isoformat(), value.fold, _encode_zone(value.tzinfo)]
 
 
 def _encode_zone(zone: tzinfo | None) -> Any:

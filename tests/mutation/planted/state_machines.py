@@ -239,4 +239,28 @@ REPLAY = Suite(
     ),
 )
 
-SUITES = (FSM_REUSE, KEY_VALUE_STORE, OUTCOMES, REPLAY)
+DOMAIN_STATE = Suite(
+    "a state that is packed in columns has the bytes and the errors of the general encoding",
+    ("tests/unit/store/test_state_encoding.py",),
+    (
+        (
+            "sharing-between-batches-lost",
+            "store/domain/values.py",
+            "len(self._mutable) < known + len(unique)",
+            "False",
+        ),
+        ("sharing-within-a-batch-lost", "store/domain/values.py", "len(self._mutable) > known", "is_mutable"),
+        ("mutable-key-stored", "store/domain/values.py", " or (is_mutable and is_in_key)", ""),
+        ("equal-keys-merged", "store/domain/values.py", "if len(keys) < len(value):", "if False:"),
+        (
+            "set-stored-unsorted",
+            "store/domain/values.py",
+            "(list, tuple) else sorted",
+            "(list, tuple) else list",
+        ),
+        ("extra-attributes-lost", "store/domain/values.py", "max(map(len, rows))", "min(map(len, rows))"),
+        ("digest-reveals-supplied-default", "store/domain/values.py", " and item != hidden", ""),
+    ),
+)
+
+SUITES = (FSM_REUSE, KEY_VALUE_STORE, OUTCOMES, REPLAY, DOMAIN_STATE)
