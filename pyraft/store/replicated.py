@@ -199,7 +199,7 @@ class Replicated(FSM):
                 state = unpack_state(data, holder.__pyraft_schema__.types)
             except UnknownTypeError as error:
                 raise UpdateNeededError(f"cannot restore the snapshot: {error}. {TYPE_ADVICE}") from None
-            except (ValueError, TypeError) as error:
+            except (ValueError, TypeError, LookupError) as error:
                 raise CorruptStoreError(f"the snapshot is truncated or corrupt: {error}") from error
             attributes = holder._attach()
             if holder is not self and bookkeeping.older is None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import sys
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta, timezone
@@ -17,7 +18,7 @@ import msgpack
 import pytest
 from pydantic import BaseModel
 
-from pyraft import ConfigError
+from pyraft import ConfigError, CorruptStoreError, Replicated
 from pyraft.store.domain import values
 from pyraft.store.formats import store_snapshot
 from pyraft.store.replicated_state import pack_state, unpack_state
@@ -189,6 +190,15 @@ def test_sharing_inside_an_immutable_object_is_restored(types, shared, distance)
     items = unpack_state(pack_state({"items": [outer, *range(distance), outer]}, types=types), types)["items"]
 
     assert items[0].first is items[-1].first
+
+
+def test_path_that_leads_nowhere_is_reported_as_corruption():
+    class Prices(Replicated):
+        def __init__(self):
+            self.old = self.new = [Decimal(1)]
+
+    with pytest.raises(CorruptStoreError):
+        Prices().restore(io.BytesIO(Prices().snapshot().replace(b"new", b"now", 1)))
 
 
 def test_paths_are_added_to_the_largest_map_with_a_short_header():
