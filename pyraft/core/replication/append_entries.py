@@ -229,7 +229,12 @@ class ResponseHandler:
             self._to_main(HigherTermSeen(replication, response.term))
         elif response.term == term:
             is_awaited = replication.record_response(sent_at)
-            if response.success:
+            # The response to a request that carried only the commit index usually tells the main thread nothing.
+            if response.success and (
+                request.entries
+                or request.prev_log_entry > replication.match_index
+                or response.awaits_commit != replication.awaits_commit
+            ):
                 replication.awaits_commit = response.awaits_commit  # set before the main thread is notified
                 round_trip_s = now - sent_at if request.entries else None
                 self._to_main(

@@ -1,8 +1,8 @@
 """Flow control for replication to one peer.
 
 ``SendWindow`` limits the requests in flight and adapts the response timeout. ``CatchUpThrottle`` keeps a
-lagging peer from slowing down new commands. ``SendToken`` determines whether the replicator thread or the
-main thread may use the pipeline; only its holder may access the window.
+lagging peer from slowing down new commands. ``SendToken`` determines whether the replicator thread or
+another one may use the pipeline; only its holder may access the window.
 """
 
 from __future__ import annotations
@@ -134,10 +134,11 @@ class SendWindow:
         If a request is in flight, this allows only a single command after a single command. That is the
         pattern of a sequential writer, which gets its result once a quorum has responded, before the slowest
         peer has. Waiting would gain nothing, because no other command will arrive to share the message.
+        Either request may also carry only the commit index.
         """
         if not self.in_flight:
             return True
-        return entries == 1 == len(self.in_flight) == len(self.in_flight[0].request.entries)
+        return len(self.in_flight) == 1 and entries <= 1 and len(self.in_flight[0].request.entries) <= 1
 
     def delay_until(self, entries: int, size: int, now: float) -> float | None:
         """Return the time until which to delay a small request, or None to send it now."""
@@ -263,7 +264,7 @@ class CatchUpThrottle:
 
 
 class _TokenReleased(NamedTuple):
-    """A wake-up for the replicator: the main thread has released the send token."""
+    """A wake-up for the replicator: another thread has released the send token."""
 
 
 class SendToken:
@@ -271,8 +272,8 @@ class SendToken:
 
     A single command typically finds the peer up to date and the replicator thread asleep. Waking that thread
     would cost as much as sending the message, so the main thread takes the token and sends the command itself
-    (``Replicator.try_send_inline``). The token is not a lock: the main thread only tries to take it and never
-    blocks.
+    (``Replicator.try_send_inline``). So does a thread that expedites the commit index. The token is not a lock:
+    these threads only try to take it and never block.
     """
 
     def __init__(self, inbox: Inbox) -> None:
@@ -290,7 +291,7 @@ class SendToken:
         return True
 
     def release(self) -> None:
-        """Release the token. Main thread only."""
+        """Release the token. The replicator thread uses ``park`` instead."""
         self._free.append(None)
         # No wake-up is lost: the replicator sets the flag and then retries the token, whereas this thread
         # releases the token and then reads the flag. Whichever runs second sees the other's write.

@@ -131,8 +131,22 @@ class Replicator:
         """
         if index > self._awaited_commit:
             self._awaited_commit = index
-            if index > self._replication.acked_commit:
+            if index > self._replication.acked_commit and not self._try_send_commit(index):
                 self._wakeup.poke()
+
+    def _try_send_commit(self, index: int) -> bool:
+        """Send the commit index from this thread if it covers the whole log. Return False to wake the replicator."""
+        if index != self._entries.last.index or not self._token.try_acquire():
+            return False
+        try:
+            request = self._requests.build(index + 1) if self._prepare_inline(index, 0) else None
+            if request is None or request.entries:  # the log has just grown
+                return False
+            now = self._runtime.now()
+            self._send_inline(request, now, 0)
+        finally:
+            self._token.release()
+        return not self._sleeps_too_long(now)
 
     def try_send_inline(self, logs: Sequence[Log], size: int, before: LogPosition, now: float) -> bool:
         """Send newly staged entries from the main thread if the batch is small and the replicator is idle.
@@ -151,13 +165,17 @@ class Replicator:
             self._wakeup.poke()
             return False
         try:
-            is_sent = self._send_inline(logs, size, before, now)
+            if is_sent := self._prepare_inline(before.index, len(logs)):
+                self._send_inline(self._requests.build_staged(logs, before), now, size)
         finally:
             self._token.release()
         if not is_sent:
             self._wakeup.poke()
+        return is_sent and self._sleeps_too_long(now)
+
+    def _sleeps_too_long(self, now: float) -> bool:
         commit_timeout = self._replication.leadership.config.commit_timeout
-        return is_sent and self._wakes_at > now + min(commit_timeout, self._window.timeout / 4)
+        return self._wakes_at > now + min(commit_timeout, self._window.timeout / 4)
 
     def peer_is_reachable(self) -> None:
         """Report that the peer has reconnected, which ends the backoff and closes an idle pipeline."""
@@ -284,10 +302,10 @@ class Replicator:
         self._wakes_at = wake_at
         return self._token.park(wake_at)
 
-    def _send_inline(self, logs: Sequence[Log], size: int, before: LogPosition, now: float) -> bool:
-        """Send ``logs`` and return True, or return False if the replicator has other work to do first.
+    def _prepare_inline(self, prev: int, count: int) -> bool:
+        """Process routine responses, and return whether ``count`` entries after ``prev`` may be sent inline.
 
-        Runs on the main thread, which must hold the send token.
+        The calling thread must hold the send token.
         """
         stream, replication = self._stream, self._replication
         if stream is None or stream.pipeline is None or self._has_reconnected:
@@ -296,14 +314,15 @@ class Replicator:
             if not self._responses.is_routine(stream.responses[0].response):
                 return False
             self._on_response(stream.responses.popleft())
-        if self._progress.next != before.index + 1 or not self._window.may_send_inline(len(logs)):
+        if self._progress.next != prev + 1 or not self._window.may_send_inline(count):
             return False
-        if not replication.alive:
-            return False
-        error = self._send(self._requests.build_staged(logs, before), now, size)
+        return replication.alive
+
+    def _send_inline(self, request: AppendEntriesRequest, now: float, size: int) -> None:
+        error = self._send(request, now, size)
         if error is not None:
-            self._inbox.put(PipelineFailed(stream, error))
-        return True
+            assert self._stream is not None
+            self._inbox.put(PipelineFailed(self._stream, error))
 
     def _process_responses(self, until: float = inf) -> None:
         """Process the responses that arrived at or before ``until``."""

@@ -86,7 +86,7 @@ class PeerReplication:
     instance are ignored.
 
     Attributes:
-        match_index: The highest index known to be durable on the peer. Main thread only.
+        match_index: The highest index known to be durable on the peer. Written by the main thread.
         contact: The send time of the latest request that the peer responded to in this term. The peer's
             replicator and heartbeat threads write it, and the main thread reads it to check for a quorum.
         round_trip_s: The duration of the latest heartbeat, which involves no disk.

@@ -49,8 +49,8 @@ MUTANTS = [
     Mutant(
         "rejection-counted-as-match",
         "core/replication/append_entries.py",
-        "            is_awaited = replication.record_response(sent_at)\n            if response.success:\n",
-        "            is_awaited = replication.record_response(sent_at)\n            if response:\n",
+        "            if response.success and (\n",
+        "            if response and (\n",
         "Figure 2, Rules for Servers, Leaders: matchIndex advances only on success",
         also=(
             # Start after the no-op, as in Figure 2, so that the first request is rejected.
@@ -172,7 +172,7 @@ MUTANTS = [
     Mutant(
         "inline-send-leaves-replicator-asleep",
         "core/replication/replicator.py",
-        "        return is_sent and self._wakes_at > now + min(commit_timeout, self._window.timeout / 4)\n",
+        "        return is_sent and self._sleeps_too_long(now)\n",
         "        return False\n",
         "§5.3: followers must learn the commit index even if no further command arrives",
         threads=True,

@@ -13,6 +13,7 @@ from pyraft.testing import SimCluster
 from pyraft.testing.sim_kv import encode_command
 from tests.support.compiled_core import patches_core
 from tests.support.simulated import check_outcome
+from tests.support.simulated_restores import hold
 
 CONFIG = Config(commit_timeout=0.2)
 PROMPT = CONFIG.commit_timeout / 10
@@ -131,6 +132,18 @@ def test_watching_follower_acknowledges_before_the_entry_is_committed():
             cluster.slow_disk(server, 0.01)
         with open_watch(watcher):
             assert applied_after_write(cluster, "a") == [watcher]
+
+
+@pytest.mark.parametrize("slow_follower", [0, 1], ids=["acknowledges last", "acknowledges first"])
+def test_notification_does_not_need_the_replicator_thread(slow_follower):
+    with SimCluster(3, 1, config=CONFIG) as cluster:
+        watcher = followers(cluster)[0]
+        cluster.slow_disk(followers(cluster)[slow_follower], 0.005)
+        cluster.run(1)
+        hold(cluster, cluster.leader(), f"-repl-{watcher.id}")
+        with open_watch(watcher):
+            for value in "abc":
+                assert applied_after_write(cluster, value) == [watcher]
 
 
 def test_new_leader_notifies_a_follower_whose_watch_was_already_open(cluster):

@@ -580,6 +580,64 @@ def test_inline_send_to_long_idle_replicator_requests_wakeup(parked):
     assert stage(replicator, b"x")
 
 
+@pytest.fixture
+def idle():
+    """Like ``parked``, but with no thread, and with entries whose commit the peer has not been told of."""
+    runtime, peer, facts = ThreadRuntime(), Peer(), []
+    leadership = Leadership(1, 3, Config(local_id="n1"))
+    replication = PeerReplication(Server("n2", "n2.test:1"), leadership, runtime.now(), 4)
+    replication.match_index = 3
+    replicator = Replicator(
+        runtime=runtime,
+        header=LEADER,
+        log=node_log("111"),
+        transport=peer,
+        replication=replication,
+        to_main=facts.append,
+        snapshots=None,
+    )
+    replicator._open_stream()
+    replicator._token.release()
+    return replicator, peer.pipelines[0], facts
+
+
+@pytest.mark.parametrize("wakes_at", [0.0, inf])
+def test_awaited_commit_is_sent_inline_once_and_wakes_only_a_long_idle_replicator(idle, wakes_at):
+    replicator, stream, _ = idle
+    replicator._wakes_at = wakes_at
+    replicator.expedite_commit(3)
+    replicator.expedite_commit(3)
+    stage(replicator, b"x")
+
+    assert indexes(stream) == [[], [4]] and stream.sent[0].leader_commit_index == 3
+    assert replicator._wakeup.is_marked == (wakes_at == inf)
+
+
+@pytest.mark.parametrize("obstacle", ["token", "later entry", "lag", "stall"])
+def test_awaited_commit_is_otherwise_left_to_the_replicator(idle, obstacle):
+    replicator, stream, _ = idle
+    if obstacle == "token":
+        replicator._token.try_acquire()
+    elif obstacle == "lag":
+        replicator._progress.next = 3
+    elif obstacle == "stall":
+        replicator._replication.leadership.write_started_at = -inf
+    replicator.expedite_commit(2 if obstacle == "later entry" else 3)
+
+    assert not stream.sent and replicator._wakeup.is_marked
+
+
+@pytest.mark.parametrize("news", [None, "match", "watch", "read"])
+def test_response_to_a_commit_index_wakes_the_main_thread_only_with_news(idle, news):
+    replicator, stream, facts = idle
+    replicator._replication.match_index = 2 if news == "match" else 3
+    replicator._replication.leadership.read_requested_at = -inf if news == "read" else inf
+    replicator.expedite_commit(3)
+    stream.on_reply(AppendEntriesResponse(FOLLOWER, 1, 3, True, awaits_commit=news == "watch"))
+
+    assert len(facts) == (news is not None)
+
+
 def test_rejected_inline_send_is_handled_immediately(parked):
     replicator, stream, _ = parked
     stage(replicator, b"x")
