@@ -1421,6 +1421,11 @@ class RaftInternals:
         return self._raft._state.configurations.latest
 
     @property
+    def configuration_index(self) -> int:
+        """The log index of ``configuration``."""
+        return self._raft._state.configurations.latest_index
+
+    @property
     def is_founder(self) -> bool:
         """Whether this server has been running since its cluster was created."""
         return self._context.is_founder
@@ -1434,6 +1439,12 @@ class RaftInternals:
     def entry_seconds(self) -> float:
         """The average time that the state machine has recently taken to apply an entry."""
         return self._context.fsm.entry_seconds
+
+    def apply(self, data: bytes, extensions: bytes) -> ApplyFuture:
+        """Like ``Raft.apply_log`` with a timeout of 0, but without the cost of encoding a ``Log``."""
+        future = ApplyFuture(self._raft._runtime)
+        self._raft._propose(COMMAND, data, extensions, 0.0, future)
+        return future
 
     def backlog_seconds(self) -> float:
         """Estimate the time to apply the commands that this leader has accepted. Return 0 on other servers."""

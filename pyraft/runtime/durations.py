@@ -63,5 +63,5 @@ def parse_seconds(text: str) -> float:
     Raises:
         ValueError: The text is neither a number nor a duration.
     """
-    seconds = to_seconds(text)
+    seconds = None if text[-1:].isdigit() else to_seconds(text)  # Most requests give a plain number.
     return seconds if isinstance(seconds, float) else float(text)

@@ -163,7 +163,8 @@ def _checked(fields: list[Any]) -> Extension:
     if len(fields) == 6 and fields[1] in ("do", "store"):
         _, kind, session, number, below, ttl = fields
         if (
-            (_is_count(session) and _is_count(number) and _is_count(below))
+            type(session) is type(number) is type(below) is int
+            and (0 <= session <= LARGEST and 0 <= number <= LARGEST and 0 <= below <= LARGEST)
             and (number > 0) == (session > 0)
             and (type(ttl) is float and 0 <= ttl <= LONGEST_TTL)
         ):

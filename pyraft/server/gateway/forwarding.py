@@ -43,6 +43,10 @@ class ProposalForwarder(Forwarder[PendingProposal]):
         self._execute_locally = execute_locally
         self._max_batch = max_batch
 
+    def put(self, pending: PendingProposal, may_wait: bool = False) -> None:
+        pending.size = 64 + sum(len(field) for field in pending.fields if isinstance(field, bytes | str))
+        super().put(pending, may_wait)
+
     def _ask(self, leader: Server, request: bytes, seconds: float) -> RaftFuture[bytes]:
         return self._raft.ask(leader.id, request, seconds)
 

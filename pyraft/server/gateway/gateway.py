@@ -50,6 +50,7 @@ from .proposals import (
     UNKNOWN_PROPOSAL,
     ApplyCommand,
     ChangeMembers,
+    Convert,
     EndSession,
     OpenSession,
     PendingProposal,
@@ -243,8 +244,7 @@ class Gateway:
         """
         self._check_sessions()
         max_bytes = self.raft.config.max_command_bytes - EXTENSION_BYTES
-        opened = self._propose(OpenSession(float(ttl)), timeout)
-        return chain(opened, lambda id: OpenedSession(id.result(), max_bytes), RaftFuture(self._runtime))
+        return self._propose(OpenSession(float(ttl)), timeout, lambda id: OpenedSession(id, max_bytes))
 
     def do(
         self,
@@ -273,8 +273,7 @@ class Gateway:
     def do_packed(self, session: int, request: bytes, timeout: float = 10.0) -> RaftFuture[EncodedResults]:
         """Like ``do``, but take the request as the client encoded it. An empty request is a keepalive."""
         self._check_sessions()
-        applied = self._propose(SessionBatch(session, request), timeout)
-        return chain(applied, lambda fields: EncodedResults(*fields.result()), RaftFuture(self._runtime))
+        return self._propose(SessionBatch(session, request), timeout, lambda fields: EncodedResults(*fields))
 
     def end_session(self, session: int, timeout: float = 10.0, ttl: float = 0.0) -> RaftFuture[None]:
         """Close a session on behalf of its client.
@@ -289,8 +288,7 @@ class Gateway:
             SessionEndedError: Through the future, if the session has already ended.
         """
         self._check_sessions()
-        ended = self._propose(EndSession(session, float(ttl)), timeout)
-        return chain(ended, _discard_result, RaftFuture(self._runtime))
+        return self._propose(EndSession(session, float(ttl)), timeout, lambda _: None)
 
     def _check_sessions(self) -> None:
         if self._sessions is None:
@@ -488,10 +486,7 @@ class Gateway:
 
         The index increases with every membership change.
         """
-        try:
-            return self.raft.get_configuration().index
-        except RaftError:  # The server is shut down.
-            return 0
+        return RaftInternals(self.raft).configuration_index
 
     def leader_clients(self) -> str | None:
         """Return the leader's client address as "host:port", or None if it is not known yet.
@@ -501,9 +496,11 @@ class Gateway:
         leader, term = self.raft.leader_id, self.raft.term
         if leader is None:
             return None
-        if leader == self._id:
-            return _string_or_none(self._about().get("clients"))
         cached_for, clients = self._leader_clients
+        if leader == self._id and (clients is None or cached_for != (leader, term)):
+            clients = _string_or_none(self._about().get("clients"))
+            self._leader_clients = (leader, term), clients
+            return clients
         if cached_for != (leader, term):
             self._leader_clients = (leader, term), None
             self.who(leader).add_done_callback(partial(self._on_leader_described, (leader, term)))
@@ -552,11 +549,12 @@ class Gateway:
 
     # -- proposals ---------------------------------------------------------------------------------
 
-    def _propose(self, proposal: Proposal, timeout: float) -> RaftFuture[Any]:
+    def _propose(self, proposal: Proposal, timeout: float, convert: Convert = None) -> RaftFuture[Any]:
         fields = encode_proposal(proposal)
         if self.tracing is not None:
             fields = self.tracing.mark(fields)
-        pending = PendingProposal(proposal, fields, self._runtime.now() + timeout, RaftFuture(self._runtime))
+        deadline = self._runtime.now() + timeout
+        pending = PendingProposal(proposal, fields, deadline, RaftFuture(self._runtime), convert)
         self._execute_or_forward(pending)
         return pending.future
 
@@ -689,10 +687,6 @@ class Gateway:
         for position, fields in enumerate(proposals):
             self._execute(fields, partial(done, position))
         return response
-
-
-def _discard_result(future: RaftFuture[Any]) -> None:
-    future.result()
 
 
 def _string_or_none(value: Any) -> str | None:

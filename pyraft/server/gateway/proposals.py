@@ -105,6 +105,8 @@ Proposal = ApplyCommand | StoreCommand | SessionProposal | ChangeMembers
 
 WireProposal = list[Any]
 """A proposal as it is sent: a tag, the proposal's fields, and a ``traceparent`` if it is traced."""
+Convert = Callable[[Any], Any] | None
+"""A function that turns the decoded result of a proposal into the result of its future."""
 
 _TAGS: dict[type, str] = {
     ApplyCommand: "keep",
@@ -201,16 +203,21 @@ class ProposalOutcome(NamedTuple):
 class PendingProposal(Pending):
     """A proposal with its wire form, its deadline and the future that receives its outcome."""
 
-    __slots__ = ("fields", "proposal")
+    __slots__ = ("convert", "fields", "proposal")
 
     def __init__(
-        self, proposal: Proposal, fields: WireProposal, deadline: float, future: RaftFuture[Any]
+        self,
+        proposal: Proposal,
+        fields: WireProposal,
+        deadline: float,
+        future: RaftFuture[Any],
+        convert: Convert = None,
     ) -> None:
+        self.convert = convert
         self.proposal = proposal
         self.fields = fields
         self.deadline = deadline
         self.future = future
-        self.size = 64 + sum(len(field) for field in self.fields if isinstance(field, bytes | str))
 
     def should_retry(self, outcome: ProposalOutcome, now: Callable[[], float]) -> bool:
         """Return whether to submit a rejected command again. A client with a session does that itself."""
@@ -226,7 +233,8 @@ class PendingProposal(Pending):
                 "with store=True (pyraft serve --store)",
             )
         try:
-            self.future.try_set_result(outcome.result())
+            result = outcome.result()
+            self.future.try_set_result(result if self.convert is None else self.convert(result))
         except Exception as error:
             self.future.try_set_exception(error)
 

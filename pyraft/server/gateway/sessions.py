@@ -16,8 +16,7 @@ from ...errors import (
     UnsupportedProtocolError,
 )
 from ...futures import RaftFuture
-from ...log import Log
-from ...raft import Raft
+from ...raft import Raft, RaftInternals
 from ...runtime import Runtime
 from ...store import Sessions, check_command, extensions, pack_answer, pack_refusal
 from ...store.calls import typed_version
@@ -102,6 +101,7 @@ class _CommandBatch(NamedTuple):
         commands: Each encoded command with its TTL in seconds, or 0 for none. A command with a TTL, such as
             ``put(..., ttl=60)``, gets a separate session that owns its ephemeral keys and grants and expires
             after that time.
+        size: The total size in bytes of the commands.
         session_ttl: The TTL that the client opened its session with, or 0 if the client did not send it.
         preferred: A form of some commands, by sequence number, to apply if the cluster version supports it.
         for_store: The sequence numbers of the commands for the ``Store`` beside the state machine.
@@ -110,6 +110,7 @@ class _CommandBatch(NamedTuple):
     number: int
     answered_below: int
     commands: list[tuple[bytes, float]]
+    size: int = 0
     session_ttl: float = 0.0
     preferred: Mapping[int, bytes] | None = None
     for_store: frozenset[int] = frozenset()
@@ -122,10 +123,6 @@ class _CommandBatch(NamedTuple):
     def store_commands(self) -> list[bytes]:
         """Return the commands for the ``Store`` beside the state machine."""
         return [self.commands[number - self.number][0] for number in self.for_store]
-
-    @property
-    def size(self) -> int:
-        return sum(len(command) for command, _ in self.commands)
 
 
 def pack_request(number: int, answered_below: int, commands: Sequence[bytes | tuple[bytes, float]]) -> bytes:
@@ -149,6 +146,7 @@ class SessionHandler:
             index: A function that returns an upper bound on the index that the state machine has applied.
         """
         self._raft = raft
+        self._append = RaftInternals(raft).apply
         self._sessions = sessions
         self.versions = ClusterVersions(raft, sessions, runtime)
         store = sessions.store
@@ -330,7 +328,7 @@ class SessionHandler:
         self._propose(extensions.end_session(session), on_outcome)
 
     def _propose(self, extension: bytes, done: OutcomeCallback, data: bytes = b"") -> RaftFuture[bytes]:
-        future = self._raft.apply_log(Log(data=data, extensions=extension), 0)
+        future = self._append(data, extension)
         future.add_done_callback(lambda _: done(to_outcome(future, is_encoded=True)))
         return future
 
@@ -421,7 +419,7 @@ class SessionHandler:
                 and _is_store_command(form)  # A later release may prefer a verb that this one lacks.
             )
             commands.append((form if is_usable else command, ttl))
-        return request._replace(commands=commands)
+        return request._replace(commands=commands, size=sum(len(command) for command, _ in commands))
 
     def _apply(
         self, session: int, request: _CommandBatch, done: OutcomeCallback, trace: TraceCallback
@@ -471,7 +469,7 @@ class SessionHandler:
             for number, (command, ttl) in enumerate(request.commands, request.number):
                 encode = extensions.do_in_store if number in request.for_store else extensions.do
                 extension = encode(session, number, request.answered_below, ttl)
-                futures.append(self._raft.apply_log(Log(data=command, extensions=extension), 0))
+                futures.append(self._append(command, extension))
         except RaftError:  # The server is shut down.
             if not futures:
                 self._release(session, request)
@@ -637,9 +635,13 @@ def _decode_batch(body: bytes) -> _CommandBatch:
             )
     if commands and not answered_below:
         raise ConfigError("commands are numbered from 1, so answered_below must be at least 1")
-    decoded = [_decode_command(command) for command in commands]
-    for_store = frozenset(n for n, field in enumerate(commands, number) if type(field) is list and field[2:])
-    request = _CommandBatch(number, answered_below, decoded, ttl, for_store=for_store)
+    decoded, for_store, size = [], [], 0
+    for at, field in enumerate(commands, number):
+        decoded.append(_decode_command(field))
+        size += len(decoded[-1][0])
+        if type(field) is list and field[2:]:
+            for_store.append(at)
+    request = _CommandBatch(number, answered_below, decoded, size, ttl, None, frozenset(for_store))
     if preferred:
         # A form in a list is one that the leaders of earlier releases must ignore.
         preferred = {at: form[0] if type(form) is list and form else form for at, form in preferred.items()}
