@@ -67,12 +67,11 @@ class ForeignLogFilter:
             None if the request may be processed. Otherwise, the rejection to send and the message to log,
             which is empty if this sender was already reported.
         """
-        if self._rejected is None and isinstance(request, AppendEntriesRequest) and request.entries:
-            last = self._state.log.last
-            if request.prev_log_entry == last.index and request.lineage == self._state.log.checksum.encode_at(
-                last
-            ):
-                return None  # Fast path: the request extends the end of the local log.
+        if self._rejected is None and isinstance(request, AppendEntriesRequest):
+            log = self._state.log
+            is_at_end = (request.entries or request.lineage) and request.prev_log_entry == log.last.index
+            if is_at_end and request.lineage == log.checksum.encode_at(log.last):
+                return None  # Fast path: the request extends or commits the end of the local log.
         match request:
             case AppendEntriesRequest() | InstallSnapshotRequest():
                 reason = self._check_leader(request)
