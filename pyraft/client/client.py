@@ -552,9 +552,10 @@ class Client:
         transform: Callable[[Any], Any] | None = None,
         ttl: float = 0.0,
     ) -> RaftFuture[Any]:
-        future = self._context.new_future(description)
+        context = self._context
+        future = context.new_future(description)
         finish = future.finish if transform is None else future.map_callback(transform)
-        self._context.send(data, finish, deadline=self._deadline(), ttl=ttl)
+        context.send(data, finish, deadline=context.deadline(self._timeout), ttl=ttl)
         return future
 
     # ── Shutdown ──

@@ -228,6 +228,8 @@ class Outbox:
 
     def next_batch(self, max_command_bytes: int, max_count: int) -> list[Command]:
         """Assign sequence numbers and return the next batch, which starts with the commands to be retried."""
+        if not self._unsent and not self._numbered:
+            return []  # A command that is being queued wakes the session thread again.
         rejected, now = [], self._runtime.now()
         with self._lock:
             for command in self._numbered:
@@ -243,7 +245,8 @@ class Outbox:
                 is_sendable = is_sendable and self._is_supported(command)
                 # Under overload, the oldest commands would all time out in flight. One that has half of its time
                 # left is always sent, which also corrects an outdated estimate.
-                is_late = command.deadline - now < min(3 * self._round_trip, now - command.queued_at)
+                remaining = command.deadline - now
+                is_late = remaining < 3 * self._round_trip and remaining < now - command.queued_at
                 if is_sendable and self._numbered and (size > MAX_BATCH_BYTES or is_late):
                     break  # A late command must not fail before the earlier ones have completed.
                 self._unsent.popleft()
@@ -376,6 +379,8 @@ class Outbox:
         That happens if the command cannot be replaced with a no-op. It must not be retried either, so the
         session has to be abandoned.
         """
+        if not self._numbered:
+            return False
         with self._lock:
             return any(command.is_reported and not self._can_replace(command) for command in self._numbered)
 

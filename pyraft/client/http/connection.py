@@ -318,7 +318,7 @@ def _parse_headers(lines: list[str]) -> dict[str, str]:
     headers: dict[str, str] = {}
     name = ""
     for line in lines:
-        if name and line.startswith((" ", "\t")):  # An obsolete line folding continues the previous value.
+        if name and line[:1] in (" ", "\t"):  # An obsolete line folding continues the previous value.
             headers[name] = f"{headers[name]} {line.strip()}".lstrip()
             continue
         name, colon, value = line.partition(":")
@@ -326,5 +326,6 @@ def _parse_headers(lines: list[str]) -> dict[str, str]:
             raise FramingError(f"the response has the malformed header {line!r:.80}")
         name, value = name.lower(), value.strip()
         # Keep both values of a repeated header, so that conflicting lengths are rejected.
-        headers[name] = value if headers.get(name, value) == value else f"{headers[name]}, {value}"
+        if headers.setdefault(name, value) != value:
+            headers[name] += f", {value}"
     return headers

@@ -67,7 +67,7 @@ class Endpoint(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class HttpRequest:
     """An HTTP request. ``target`` is the percent-encoded path and query."""
 
@@ -87,7 +87,7 @@ class HttpRequest:
     """If set, a transport may give up early on a server that fails this check."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class HttpResponse:
     """An HTTP response. Header names are lowercase."""
 

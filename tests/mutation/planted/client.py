@@ -184,8 +184,8 @@ CLIENT_AVAILABILITY = Suite(
         (
             "late-commands-are-sent",
             "client/outbox.py",
-            "min(3 * self._round_trip,",
-            "min(0 * self._round_trip,",
+            "remaining < 3 * self._round_trip",
+            "remaining < 0 * self._round_trip",
         ),
         (
             "burst-is-rejected",
