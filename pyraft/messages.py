@@ -204,10 +204,12 @@ class StandingResponse:
 class ReadIndexRequest:
     """A request to the leader for the index that the sender must apply before it serves a linearizable read.
 
-    This RPC is a pyraft extension that hashicorp/raft does not implement.
+    ``term`` is the term in which the sender was following the receiver after the read began, or 0. Releases before
+    0.4 neither send nor read it. This RPC is a pyraft extension that hashicorp/raft does not implement.
     """
 
     header: RpcHeader
+    term: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from math import inf
 from typing import NamedTuple
 
 from ..errors import RaftError, UnsupportedProtocolError
-from ..messages import AppendEntriesRequest, AppendEntriesResponse, ReadIndexResponse
+from ..messages import AppendEntriesRequest, AppendEntriesResponse, ReadIndexRequest, ReadIndexResponse
 from ..transport.base import AppendPipeline, IncomingRpc, check_sender, transport_errors
 from .services import NodeServices
 from .state.leadership import Leadership, PeerReplication
@@ -117,9 +117,26 @@ class DirectReads:
             if index != sent:
                 self._send_commit(rpc.request.header.id)
 
+        read, sender = DirectRead(confirm, fall_back), self._confirming_sender(rpc)
+        if sender is not None and (confirmed := self._new_round([read], sender)) is not None:
+            if sender.match_index >= confirmed.commit:
+                sent = confirmed.commit  # The sender takes the commit index from the response.
+            self._finish(confirmed)
+            return
         if leadership.is_readable:
             sent = self._send_commit(rpc.request.header.id)
-        self.submit(DirectRead(confirm, fall_back), watch)
+        self.submit(read, watch)
+
+    def _confirming_sender(self, rpc: IncomingRpc) -> PeerReplication | None:
+        """Return the sender of a ReadIndex request if the request proves as much as a response to a heartbeat."""
+        node, request = self._node, rpc.request
+        assert isinstance(request, ReadIndexRequest)
+        sender = self._leadership.peers.get(request.header.id)
+        if sender is None or request.term != self._leadership.term or sender.is_foreign:
+            return None
+        if request.header.addr != sender.peer.address:  # A server that was replaced may still use the ID.
+            return None
+        return sender if sender.may_send(node.runtime.now(), node.config.election_timeout) else None
 
     def _send_commit(self, server_id: str) -> int:
         """Have the commit index sent to a peer now, and return it."""
@@ -234,8 +251,12 @@ class DirectReads:
             elif not channels:  # A single voter is its own quorum.
                 self._finish(started)
 
-    def _new_round(self, reads: list[DirectRead]) -> _Round | None:
-        """Choose the read index and reserve a quorum of channels, or return None. The lock must be held."""
+    def _new_round(self, reads: list[DirectRead], sender: PeerReplication | None = None) -> _Round | None:
+        """Choose the read index and reserve a quorum of channels, or return None.
+
+        Args:
+            sender: A peer that has confirmed the reads, and must suffice. Without one, the lock must be held.
+        """
         node, leadership = self._node, self._leadership
         # Read the flag before the commit index. In the opposite order, the first commit of the term could
         # fall between the two and validate a stale index.
@@ -246,6 +267,9 @@ class DirectReads:
         if configurations.latest_index != configurations.committed_index or node.id not in voters:
             return None
         needed = len(voters) // 2  # The leader itself completes the quorum.
+        if sender is not None:
+            is_quorum = needed == 1 and sender.peer.id in voters
+            return _Round(reads, index, configurations, [], node.runtime.measured()) if is_quorum else None
         usable = [
             channel
             for replication, channel in self._channels.items()

@@ -36,7 +36,7 @@ from .apply.fsm_runner import FsmRunner
 from .context import NodeContext
 from .direct_reads import ROUND_TIMEOUT, DirectRead, DirectReads
 from .rules.timing import adaptive_timeout
-from .state.events import ReadIndexRequested
+from .state.events import CommitLearned, ReadIndexRequested
 from .state.node_state import RaftState
 
 _RETRY_DELAY = 0.02
@@ -183,16 +183,21 @@ class ReadIndexThread:
         """Send ReadIndex requests to the leader until stopped. Blocking here does not delay the read thread."""
         while isinstance(call := self._calls.take(), _RoundRequest):
             timeout = call.until - self._node.runtime.now()
-            request = ReadIndexRequest(self._node.header)
+            # The term confirms the leader, so it must be read after the round's last read has arrived.
+            state = self._node.state
+            is_following = state.leader == (call.leader.id, call.leader.address)
+            request = ReadIndexRequest(self._node.header, state.hard_state.term if is_following else 0)
             try:
                 result: Response | RaftError = ask_peer(
                     self._node.transport, call.leader, request, max(timeout, 0.001)
                 )
             except RaftError as error:
                 result = error
-            if not isinstance(result, RaftError) and isinstance(
+            if isinstance(result, ReadIndexResponse) and isinstance(
                 index := self._index_from_response(result), int
             ):
+                if index > state.commit_index:
+                    self._node.inbox.put(CommitLearned(result.term, index))
                 for read in call.reads:  # Skip the handoffs to the read and FSM threads, if possible.
                     self._try_complete(read.future, index)
             self._inbox.put(_RoundResult(call.round, result))

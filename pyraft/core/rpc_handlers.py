@@ -206,6 +206,8 @@ def on_append_entries(
         error = _store_missing(node, request, missing, commit)
         if error is not None:
             return error
+    if not is_heartbeat:
+        node.verified = request.term, last_verified
 
     state.advance_commit(commit)  # Step 5. apply_committed() passes the entries to the FSM.
     if state.hard_state.catch_up is not None:
@@ -213,6 +215,22 @@ def on_append_entries(
     # Refresh the contact time after the write, so that a slow local disk is not mistaken for a silent leader.
     state.last_contact = node.runtime.now()
     return _heartbeat_reply(node, request) if is_heartbeat else _append_reply(node, success=True)
+
+
+def on_commit_learned(node: NodeContext, term: int, index: int) -> None:
+    """Commit and apply up to a read index from the leader of ``term``, if that leader has verified the entry.
+
+    The index and term alone would not do, because a foreign log may have another entry with both.
+
+    Raises:
+        StorageError: If a write to the stable store fails.
+    """
+    state, (verified_term, verified_index) = node.state, node.verified
+    if term == verified_term and index <= verified_index and state.log.term_at(index) == term:
+        before = state.commit_index
+        state.advance_commit(index)
+        finish_catch_up(node)
+        apply_committed(node, before)
 
 
 def on_request_vote(node: NodeContext, request: RequestVoteRequest) -> RequestVoteResponse:

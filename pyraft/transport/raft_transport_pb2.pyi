@@ -237,10 +237,12 @@ class StandingResponse(_message.Message):
     def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ..., last_log: _Optional[int] = ..., configuration: _Optional[bytes] = ..., first_members: _Optional[bytes] = ...) -> None: ...
 
 class ReadIndexRequest(_message.Message):
-    __slots__ = ("rpc_header",)
+    __slots__ = ("rpc_header", "term")
     RPC_HEADER_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
     rpc_header: RPCHeader
-    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ...) -> None: ...
+    term: int
+    def __init__(self, rpc_header: _Optional[_Union[RPCHeader, _Mapping]] = ..., term: _Optional[int] = ...) -> None: ...
 
 class ReadIndexResponse(_message.Message):
     __slots__ = ("rpc_header", "term", "index")

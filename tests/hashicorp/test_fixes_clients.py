@@ -282,7 +282,7 @@ def test_fix_G4_read_index_resolves_once_applied_locally():
 def test_fix_G4_lagging_follower_applies_up_to_the_read_index_first():
     with scripted_cluster() as s:
         commands = [Log(index, 2, LogType.COMMAND, b"%d" % index) for index in range(2, 6)]
-        s.s2.sends(append_request(2, prev=(1, 1), logs=commands, commit=3))
+        s.s2.sends(append_request(2, prev=(1, 1), logs=commands[:-1], commit=3))
         eventually(lambda: s.raft.applied_index == 3, "a part is applied")
 
         def confirms(rpc):
@@ -295,7 +295,7 @@ def test_fix_G4_lagging_follower_applies_up_to_the_read_index_first():
         eventually(lambda: runner._reads or future.done(), "the leader has responded")
         assert not future.done()
 
-        s.s2.sends(append_request(2, prev=(5, 2), commit=5))
+        s.s2.sends(append_request(2, prev=(4, 2), logs=commands[-1:], commit=5))
 
         assert future.result(WAIT_TIMEOUT) == 5
         assert s.raft.applied_index == 5

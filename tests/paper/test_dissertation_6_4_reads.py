@@ -265,14 +265,14 @@ def serve_read_index(peer, index):
 
 def test_follower_gets_read_index_from_leader_and_waits_for_its_own_fsm():
     with scripted_cluster() as s:
-        follows_s2(s, index=6, commit=3)
+        follows_s2(s, index=5, commit=3)
         serve_read_index(s.s2, 6)
 
         reading = s.raft.read_index()
         eventually(lambda: s.s2.received(ReadIndexRequest), "the leader receives ReadIndex")
         assert not s.s3.received(ReadIndexRequest)
         assert not reading.done()
-        s.s2.sends(append_request(2, prev=(6, 2), commit=6))
+        s.s2.sends(append_request(2, prev=(5, 2), logs=[Log(6, 2, data=b"6")], commit=6))
 
         assert reading.result(WAIT_TIMEOUT) == 6
         assert [log.data for log in s.fsm.applied] == [b"2", b"3", b"4", b"5", b"6"]

@@ -15,7 +15,7 @@ from ...log import Log, LogType
 from ...messages import RequestPreVoteRequest, StandingResponse, TimeoutNowRequest
 from ...transport.base import IncomingRpc, check_newcomers
 from ..context import NodeContext
-from ..rpc_handlers import committed_position, finish_catch_up, on_request_pre_vote
+from ..rpc_handlers import committed_position, finish_catch_up, on_commit_learned, on_request_pre_vote
 from ..rules.bootstrap import PeerInfo, bounded_by_leader, waits_for_target_index
 from ..rules.election import may_have_participated
 from ..rules.timing import randomized
@@ -23,6 +23,7 @@ from ..state.events import (
     AddressProbed,
     BootstrapRequested,
     CampaignRequested,
+    CommitLearned,
     ConfigReloaded,
     DuplicateIdChecked,
     ForeignLogFound,
@@ -102,6 +103,8 @@ class Follower:
                         # Draw a new timeout. Otherwise a candidate that cannot receive responses could time
                         # out before this server in every round, and no election would succeed.
                         self._randomize_timeout()
+                case CommitLearned():
+                    on_commit_learned(node, event.term, event.index)
                 case LeaderGone():
                     self._on_leader_gone(event.term)
                 case ProposalsWaiting():

@@ -270,6 +270,14 @@ class LeaderGone:
 
 
 @dataclass(frozen=True, slots=True)
+class CommitLearned:
+    """The leader of ``term`` has returned the read index ``index``, which is therefore committed."""
+
+    term: int
+    index: int
+
+
+@dataclass(frozen=True, slots=True)
 class CampaignRequested:
     """The application called ``campaign()``."""
 

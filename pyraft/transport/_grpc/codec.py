@@ -154,7 +154,7 @@ def _decode_pre_vote_response(data: bytes) -> RequestPreVoteResponse:
 # ── Other unary RPCs ──
 
 
-def _encode_header_only(message: TimeoutNowResponse | ReadIndexRequest) -> bytes:
+def _encode_header_only(message: TimeoutNowResponse) -> bytes:
     return header_field(message.header)
 
 
@@ -216,8 +216,13 @@ def _decode_members(data: bytes) -> Configuration:
         raise TransportError(f"failed to decode configuration: {error}") from error
 
 
+def _encode_read_index_request(request: ReadIndexRequest) -> bytes:
+    return header_field(request.header) + pb.ReadIndexRequest(term=request.term).SerializeToString()
+
+
 def _decode_read_index_request(data: bytes) -> ReadIndexRequest:
-    return ReadIndexRequest(decode_header(parse(pb.ReadIndexRequest, data)))
+    message = parse(pb.ReadIndexRequest, data)
+    return ReadIndexRequest(decode_header(message), message.term)
 
 
 def _encode_read_index_response(response: ReadIndexResponse) -> bytes:
@@ -323,7 +328,7 @@ METHODS: dict[type[Request], Method] = {
     ReadIndexRequest: Method(
         _EXTENSION_SERVICE,
         "ReadIndex",
-        _encode_header_only,
+        _encode_read_index_request,
         _decode_read_index_request,
         _encode_read_index_response,
         _decode_read_index_response,

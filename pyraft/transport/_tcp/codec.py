@@ -44,11 +44,11 @@ from .requests import (
     decode_vote,
     encode_append_entries,
     encode_ask_request,
+    encode_header_and_term,
     encode_header_only,
     encode_install_snapshot,
     encode_pre_vote,
     encode_standing_request,
-    encode_timeout_now,
     encode_vote,
 )
 from .responses import (
@@ -155,7 +155,7 @@ _CALLS: dict[type[Any], RpcType] = {
     TimeoutNowRequest: RpcType(
         3,
         "TimeoutNow",
-        encode_timeout_now,
+        encode_header_and_term,
         lambda fields: TimeoutNowRequest(get_header(fields), get_uint(fields, b"Term")),
         HEADER_FIELDS,
         encode_header_only,
@@ -185,8 +185,8 @@ _CALLS: dict[type[Any], RpcType] = {
     ReadIndexRequest: RpcType(
         0x71,
         "ReadIndex",
-        encode_header_only,
-        lambda fields: ReadIndexRequest(get_header(fields)),
+        encode_header_and_term,
+        lambda fields: ReadIndexRequest(get_header(fields), get_uint(fields, b"Term")),
         HEADER_FIELDS,
         encode_read_index_response,
         decode_read_index_response,

@@ -172,13 +172,11 @@ def decode_pre_vote(fields: Fields) -> RequestPreVoteRequest:
     )
 
 
-def encode_header_only(
-    message: TimeoutNowResponse | ReadIndexRequest | TimeoutNowRequest,
-) -> bytes:
+def encode_header_only(message: TimeoutNowResponse) -> bytes:
     return pack(header_map(message.header))
 
 
-def encode_timeout_now(request: TimeoutNowRequest) -> bytes:
+def encode_header_and_term(request: TimeoutNowRequest | ReadIndexRequest) -> bytes:
     term = {"Term": request.term} if request.term else {}  # A pyraft extension.
     return pack({**header_map(request.header), **term})
 

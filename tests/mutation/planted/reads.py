@@ -97,4 +97,47 @@ DIRECT_ROUNDS = Suite(
     ),
 )
 
-SUITES = (BOUNDED_STALENESS, DIRECT_ROUNDS)
+FOLLOWER_READS = Suite(
+    "a follower's request counts only where its heartbeat would, and commits only verified entries",
+    ("tests/sim/scenarios/test_follower_reads.py",),
+    (
+        (
+            "read-request-ignores-term",
+            "core/direct_reads.py",
+            "request.term != self._leadership.term or ",
+            "",
+        ),
+        ("read-request-of-foreign-log-counts", "core/direct_reads.py", " or sender.is_foreign:", ":"),
+        (
+            "read-request-ignores-address",
+            "core/direct_reads.py",
+            "request.header.addr != sender.peer.address",
+            "False",
+        ),
+        (
+            "read-request-ignores-stall",
+            "core/direct_reads.py",
+            "sender if sender.may_send(",
+            "sender if True or sender.may_send(",
+        ),
+        ("read-request-lacks-a-voter", "core/direct_reads.py", "needed == 1 and", "needed <= 2 and"),
+        ("read-request-of-nonvoter-counts", "core/direct_reads.py", " and sender.peer.id in voters", ""),
+        (
+            "read-request-gets-no-commit",
+            "core/direct_reads.py",
+            "sender.match_index >= confirmed.commit",
+            "True",
+        ),
+        ("read-request-confirms-any-leader", "core/read_index.py", " if is_following else 0", ""),
+        ("read-request-commits-for-other-leader", "core/rpc_handlers.py", "term == verified_term and ", ""),
+        ("read-request-commits-unverified-entry", "core/rpc_handlers.py", "index <= verified_index and ", ""),
+        (
+            "read-request-commits-older-entry",
+            "core/rpc_handlers.py",
+            " and state.log.term_at(index) == term:",
+            ":",
+        ),
+    ),
+)
+
+SUITES = (BOUNDED_STALENESS, DIRECT_ROUNDS, FOLLOWER_READS)

@@ -158,12 +158,14 @@ def test_callbacks_and_read_functions_run_on_the_fsm_thread(rounds):
     assert threads == ["fsm", "fsm"]
 
 
+@pytest.mark.parametrize("rounds", [4, 5], indirect=True)
 def test_follower_read_needs_neither_main_thread_of_the_leader_nor_its_own_fsm_thread(rounds):
     follower = next(server for server in rounds.cluster.servers.values() if server is not rounds.leader)
     rounds.hold("-main")
     hold(rounds.cluster, follower, "-fsm")
     read = rounds.read(follower)
     rounds.cluster.run(2 * ROUND_TRIP)
+    rounds.deliver()
     assert not read.done()
     rounds.deliver()
     assert read.result(ROUND_TRIP) == rounds.leader.raft.commit_index

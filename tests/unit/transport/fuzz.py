@@ -60,7 +60,7 @@ HEADER = RpcHeader("n1", "10.0.0.1:7000")
 CONFIGURATION = Configuration((Server("n1", "a:1"), Server("n2", "b:2", Suffrage.NONVOTER)))
 PYRAFT_REQUESTS = [
     StandingRequest(HEADER),
-    ReadIndexRequest(HEADER),
+    ReadIndexRequest(HEADER, 7),
     TimeoutNowRequest(HEADER, 7),
     AppendEntriesRequest(
         HEADER, 3, 6, 2, [Log(7 + i, 3, LogType.COMMAND, b"x" * i, b"e", 10**18) for i in range(5)], 6

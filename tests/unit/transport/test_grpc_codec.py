@@ -193,7 +193,7 @@ def test_a_snapshot_of_an_impossible_size_is_not_sent(size):
             StandingRequest(HEADER, MEMBERS),
             StandingResponse(HEADER, 7, 42, MEMBERS, MEMBERS),
         ),
-        ("/PyRaft/ReadIndex", ReadIndexRequest(HEADER), ReadIndexResponse(HEADER, 7, LARGEST)),
+        ("/PyRaft/ReadIndex", ReadIndexRequest(HEADER, 7), ReadIndexResponse(HEADER, 7, LARGEST)),
         ("/PyRaft/Ask", AskRequest(HEADER, "n2", b"\x00\xff"), AskResponse(HEADER, b"\xff", "é")),
     ],
 )

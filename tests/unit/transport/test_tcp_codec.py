@@ -246,7 +246,7 @@ EVERY_REQUEST = [
     RequestPreVoteRequest(LEADER, LARGEST, 2**32, 2**16),
     TimeoutNowRequest(LEADER, LARGEST),
     StandingRequest(LEADER, SUFFRAGES),
-    ReadIndexRequest(LEADER),
+    ReadIndexRequest(LEADER, 7),
     InstallSnapshotRequest(LEADER, LARGEST, 2**63, 2**40, SUFFRAGES, 2**33, 2**60),
     InstallSnapshotRequest(LEADER, 1, 12, 1, Configuration((Server("a1", "a1"),)), 12, 128, 0),
     AskRequest(LEADER, "é", b"\x00\xff" * 40_000),
