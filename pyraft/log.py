@@ -192,7 +192,7 @@ class EntryEncoder:
 
     def __call__(self, index: int, type: LogType, data: bytes, extensions: bytes) -> bytes:
         """Encode an entry. The result is identical to that of ``encode_log``."""
-        if type or extensions or not data or index < 128:
+        if type or not data or index < 128:
             return _encode(index, self._term, type, data, extensions, self._stamp)
         if index >> 7 != self._high_bits:
             self._high_bits = index >> 7
@@ -200,7 +200,12 @@ class EntryEncoder:
         if len(data) != self._length:
             self._length = len(data)
             self._before_data = self._term + b"\x22" + _cached_uvarint(self._length)
-        return b"".join((_INDEX_LOW[index & 0x7F], self._high_bytes, self._before_data, data, self._stamp))
+        after = (
+            b"\x2a" + _cached_uvarint(len(extensions)) + extensions + self._stamp
+            if extensions
+            else self._stamp
+        )
+        return b"".join((_INDEX_LOW[index & 0x7F], self._high_bytes, self._before_data, data, after))
 
 
 _INDEX_LOW = tuple(b"\x08" + bytes((low | 0x80,)) for low in range(128))

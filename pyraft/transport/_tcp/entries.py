@@ -41,7 +41,9 @@ def _name(name: bytes) -> bytes:
 
 _BEFORE_TIME = b"\x86" + _name(b"AppendedAt")
 _BEFORE_DATA = _name(b"Data")
-_BEFORE_INDEX = _name(b"Extensions") + b"\xc0" + _name(b"Index")
+_BEFORE_EXTENSIONS = _name(b"Extensions")
+_BEFORE_INDEX = _name(b"Index")
+_NO_EXTENSIONS = _BEFORE_EXTENSIONS + b"\xc0" + _BEFORE_INDEX
 _BEFORE_TERM = _name(b"Term")
 _AFTER_TERM = _name(b"Type") + b"\x00"
 
@@ -62,21 +64,29 @@ def pack_entries(
     parts = [array_header(len(entries))]
     term = length = -1
     appended_at: int | bytes | None = None
-    before = after = b""  # The bytes before the data, and the bytes after the index.
+    head = before = after = b""  # The bytes before the data's header, before the data, and after the index.
+    extensions, between = b"", _NO_EXTENSIONS
     for log in entries:
         data, index = log.data, log.index
-        if log.type is not COMMAND or log.extensions or not data or not 0xFF < index < 1 << 32:
+        if log.type is not COMMAND or not data or not 0xFF < index < 1 << 32:
             parts.append(pack_entry(log))
             continue
         # Compare the stored timestamp, which avoids a property call. All entries of a batch have the same
         # value.
-        if appended_at is None or appended_at != log._appended_at or length != len(data) or term != log.term:
-            term, appended_at, length = log.term, log._appended_at, len(data)
+        if appended_at is None or appended_at != log._appended_at or term != log.term:
+            term, appended_at, length = log.term, log._appended_at, -1
             timestamp = pack_time(log.appended_at)
-            before = _BEFORE_TIME + raw_header(len(timestamp)) + timestamp + _BEFORE_DATA + raw_header(length)
+            head = _BEFORE_TIME + raw_header(len(timestamp)) + timestamp + _BEFORE_DATA
             after = _BEFORE_TERM + pack(term) + _AFTER_TERM
+        if length != len(data):
+            length = len(data)
+            before = head + raw_header(length)
+        if extensions != log.extensions:
+            extensions = log.extensions
+            packed = raw_header(len(extensions)) + extensions if extensions else b"\xc0"
+            between = _BEFORE_EXTENSIONS + packed + _BEFORE_INDEX
         packed_index = _INDEX_32.pack(0xCE, index) if index > 0xFFFF else _INDEX_16.pack(0xCD, index)
-        parts += (before, data, _BEFORE_INDEX, packed_index, after)
+        parts += (before, data, between, packed_index, after)
     return b"".join(parts)
 
 
@@ -85,8 +95,7 @@ _BEFORE_TIME_15 = _BEFORE_TIME + raw_header(_TIME_BYTES)
 _TIME_VERSION = b"\x01"
 """The version byte of Go's time encoding, except for zones whose offset is not a whole number of minutes."""
 _INDEX_BYTES = {_BEFORE_INDEX + b"\xcd": 2, _BEFORE_INDEX + b"\xce": 4}
-"""The size of the index, keyed by the bytes between the data and the index."""
-_BETWEEN_BYTES = len(_BEFORE_INDEX) + 1
+"""The size of the index, keyed by the bytes between the extensions and the index."""
 
 
 def unpack_commands(
@@ -113,6 +122,7 @@ def unpack_commands(
     after = _BEFORE_TERM + pack(term) + _AFTER_TERM
     position, end = 0, len(block)
     head, appended_at, encode = b"", 0, EntryEncoder(term, 0)
+    between, extensions, index_size = b"", b"", 0
     while len(logs) < max_entries:
         if not head or not block.startswith(head, position):
             head = _batch_prefix(block, position)
@@ -122,26 +132,38 @@ def unpack_commands(
             encode = EntryEncoder(term, appended_at)
         start, length = _data_at(block, position + len(head))
         stop = start + length
-        index_at = stop + _BETWEEN_BYTES
-        between = block[stop:index_at]
-        index_size = _INDEX_BYTES.get(between, 0)
+        if not between or not block.startswith(between, stop):
+            between, extensions, index_size = _extensions_at(block, stop)
+        index_at = stop + len(between)
         after_at = index_at + index_size
         if not start or not index_size or not block.startswith(after, after_at):
             break
         index, data = int.from_bytes(block[index_at:after_at], "big"), block[start:stop]
-        logs.append(Log(index, term, COMMAND, data, b"", appended_at, encode(index, COMMAND, data, b"")))
+        logs.append(
+            Log(index, term, COMMAND, data, extensions, appended_at, encode(index, COMMAND, data, extensions))
+        )
         before, size = block[position:start], after_at + len(after) - position
         position += size
-        if not block.startswith(before, position):
+        if not block.startswith(before, position) or not block.startswith(between, stop + size):
             continue
-        # A run of commands of equal length follows; unpack it with a single call.
+        # A run of commands with the same length and extensions follows; unpack it with a single call.
         run_start = len(logs)
         run = memoryview(block)[position:][: size * min(max_entries - run_start, (end - position) // size)]
-        layout = _entry_struct(len(before), length, index_size, len(after))
+        layout = _entry_struct(len(before), length, len(between), index_size, len(after))
         for entry_before, data, entry_between, index, entry_after in layout.iter_unpack(run):
             if entry_before != before or entry_between != between or entry_after != after:
                 break
-            logs.append(Log(index, term, COMMAND, data, b"", appended_at, encode(index, COMMAND, data, b"")))
+            logs.append(
+                Log(
+                    index,
+                    term,
+                    COMMAND,
+                    data,
+                    extensions,
+                    appended_at,
+                    encode(index, COMMAND, data, extensions),
+                )
+            )
         position += size * (len(logs) - run_start)
     return logs, position
 
@@ -155,6 +177,20 @@ def _batch_prefix(block: bytes, position: int) -> bytes:
     end = position + len(_BEFORE_TIME_15) + _TIME_BYTES + len(_BEFORE_DATA)
     head = block[position:end]
     return head if head.startswith(_BEFORE_TIME_15 + _TIME_VERSION) and head.endswith(_BEFORE_DATA) else b""
+
+
+def _extensions_at(block: bytes, position: int) -> tuple[bytes, bytes, int]:
+    """Return the bytes from ``position`` to the index, the extensions among them, and the size of the index.
+
+    The size is 0 if the entry does not have the expected layout.
+    """
+    header_at = position + len(_BEFORE_EXTENSIONS)
+    start, length = (header_at + 1, 0) if block.startswith(b"\xc0", header_at) else _data_at(block, header_at)
+    if not start or not block.startswith(_BEFORE_EXTENSIONS, position):
+        return b"", b"", 0
+    stop = start + length
+    index_at = stop + len(_BEFORE_INDEX) + 1
+    return block[position:index_at], block[start:stop], _INDEX_BYTES.get(block[stop:index_at], 0)
 
 
 def _data_at(block: bytes, position: int) -> tuple[int, int]:
@@ -173,7 +209,9 @@ def _data_at(block: bytes, position: int) -> tuple[int, int]:
 
 
 @lru_cache(maxsize=64)
-def _entry_struct(prefix_size: int, data_size: int, index_size: int, suffix_size: int) -> struct.Struct:
+def _entry_struct(
+    prefix_size: int, data_size: int, between_size: int, index_size: int, suffix_size: int
+) -> struct.Struct:
     """Return the struct for one entry: prefix, data, the bytes before the index, index and suffix."""
     index_format = "H" if index_size == 2 else "I"
-    return struct.Struct(f">{prefix_size}s{data_size}s{_BETWEEN_BYTES}s{index_format}{suffix_size}s")
+    return struct.Struct(f">{prefix_size}s{data_size}s{between_size}s{index_format}{suffix_size}s")

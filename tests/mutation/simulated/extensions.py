@@ -8,9 +8,9 @@ MUTANTS = [
     Mutant(
         "extensions-dropped-by-fast-encoder",
         "log.py",
-        "        if type or extensions or not data or index < 128:\n",
-        "        if type or not data or index < 128:\n",
-        "the fast path of the encoder has no field for extensions",
+        "self._before_data, data, after))",
+        "self._before_data, data, self._stamp))",
+        "the fast path of the encoder must include the extensions",
     ),
     Mutant(
         "extensions-dropped-by-apply-log",

@@ -30,7 +30,7 @@ ENTRIES = st.builds(
     term=NUMBERS,
     type=st.sampled_from([LogType.COMMAND, LogType.COMMAND, LogType.COMMAND, *LogType]),
     data=DATA,
-    extensions=st.sampled_from([b"", b"", b"more"]),
+    extensions=st.sampled_from([b"", b"", b"more", b"else", b"e" * 32, b"f" * 70_000]),
     appended_at=INSTANTS,
 )
 
@@ -91,10 +91,19 @@ FIRSTS = (250, 65_530, 1 << 20)
 """First indexes of runs whose indexes take 8 and 16 bits, 16 and 32 bits, and 32 bits."""
 
 
-def run_of(lengths, first=1 << 20, term=3, batch=5):
+EXTENSIONS = ([b""], [b"same"], [b"one", b"one", b"one", b"two", b"", b"long" * 8])
+
+
+def run_of(lengths, first=1 << 20, term=3, batch=5, extensions=(b"",)):
     """Return commands as a leader creates them, with one timestamp per batch."""
     return [
-        Log(first + number, term, data=bytes([number & 0xFF]) * length, appended_at=10**18 + number // batch)
+        Log(
+            first + number,
+            term,
+            data=bytes([number & 0xFF]) * length,
+            extensions=extensions[number % len(extensions)],
+            appended_at=10**18 + number // batch,
+        )
         for number, length in enumerate(lengths)
     ]
 
@@ -135,6 +144,7 @@ RUNS = st.one_of(
         st.lists(st.sampled_from([0, 1, 31, 32, 70_000]), max_size=40),
         st.sampled_from(FIRSTS),
         batch=st.integers(1, 9),
+        extensions=st.sampled_from(EXTENSIONS),
     ),
     st.builds(
         lambda *parts: [log for part in parts for log in part],
@@ -157,9 +167,10 @@ def test_batch_encoded_by_msgpack_is_decoded(entries, step):
 
 @patches_core
 @pytest.mark.parametrize("first", [256, 65_000, 1 << 20])
-def test_most_commands_in_batch_use_fast_path(first, monkeypatch):
+@pytest.mark.parametrize("extensions", EXTENSIONS)
+def test_most_commands_in_batch_use_fast_path(first, extensions, monkeypatch):
     """Otherwise the other tests in this file would not exercise the fast path."""
-    entries = run_of([16] * 3000, first)
+    entries = run_of([16] * 3000, first, extensions=extensions)
     fast_path_entries = []
 
     def counted(*arguments):
@@ -168,17 +179,26 @@ def test_most_commands_in_batch_use_fast_path(first, monkeypatch):
         return logs, used
 
     monkeypatch.setattr(tcp_reader, "unpack_commands", counted)
-    decode_all(packed_by_msgpack(append(entries)), 64 * 1024)
+    data = packed_by_msgpack(append(entries))
 
+    assert tcp_codec.encode_request(append(entries)) == data
+    assert decode_all(data, 64 * 1024)[1] == (append(entries), [log.encoded for log in entries])
     assert len(fast_path_entries) > 2980
 
 
 @pytest.mark.parametrize(
-    ("lengths", "first"), [([5] * 8, 1 << 20), ([16, 17, 40, 300] * 2, 1 << 20), ([5] * 8, 65_532)]
+    ("lengths", "first", "extensions"),
+    [
+        ([5] * 8, 1 << 20, [b""]),
+        ([16, 17, 40, 300] * 2, 1 << 20, [b""]),
+        ([5] * 8, 65_532, [b""]),
+        ([5] * 6, 1 << 20, EXTENSIONS[2]),
+    ],
 )
-def test_fast_and_slow_paths_agree_on_corrupt_input(lengths, first, monkeypatch):
+def test_fast_and_slow_paths_agree_on_corrupt_input(lengths, first, extensions, monkeypatch):
     """Corrupt each byte of a batch in turn, and also decode the next message on the connection."""
-    data = tcp_codec.encode_request(append(run_of(lengths, first)))
+    monkeypatch.setattr(tcp_reader, "_SMALL_REQUEST_BYTES", 0)  # A small request bypasses the fast path.
+    data = tcp_codec.encode_request(append(run_of(lengths, first, extensions=extensions)))
     damaged = []
     for at in range(len(data)):
         for change in (1, 0x10, 0x60, 0x80):
@@ -204,8 +224,9 @@ def commands_in(block, at_most=99):
 
 
 @pytest.mark.parametrize(("length", "first"), [(16, 1 << 20), (300, 1000), (70_000, 1 << 20)])
-def test_incomplete_entries_are_left_unread(length, first):
-    entries = run_of([length] * 4, first)
+@pytest.mark.parametrize("extensions", [[b""], [b"one", b"two"]])
+def test_incomplete_entries_are_left_unread(length, first, extensions):
+    entries = run_of([length] * 4, first, extensions=extensions)
     block = in_one_block(entries)
     whole = len(block) // 4
 
