@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from typing import Any
@@ -41,8 +41,8 @@ class RequestCounters:
         self.watchers = 0
         self.exports = 0
         self.watches_restarted = 0
-        self._counts: Counter[tuple[str, int]] = Counter()
-        self._seconds: dict[str, Histogram] = {}
+        self._counts: defaultdict[tuple[str, int], int] = defaultdict(int)
+        self._seconds: defaultdict[str, Histogram] = defaultdict(Histogram)
 
     def has_watchers(self) -> bool:
         """Return whether any event stream is open."""
@@ -53,10 +53,7 @@ class RequestCounters:
         with self._lock:
             self.total += 1
             self._counts[route, code] += 1
-            histogram = self._seconds.get(route)
-            if histogram is None:
-                histogram = self._seconds[route] = Histogram()
-            histogram.add(seconds)
+            self._seconds[route].add(seconds)
 
     def families(self, server: str) -> Iterator[Any]:
         """Yield the counters as ``prometheus_client`` metric families."""

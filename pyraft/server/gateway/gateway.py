@@ -24,7 +24,7 @@ from ...errors import (
 )
 from ...fsm import FSM
 from ...futures import RaftFuture
-from ...log import Log
+from ...log import COMMAND, Log
 from ...raft import Raft, RaftInternals
 from ...runtime import Runtime, ThreadRuntime
 from ...status import RaftState
@@ -126,6 +126,7 @@ class Gateway:
         self.fsm = fsm
         self.store: Store | None = store_of(fsm)
         self._sole_store = self.store if is_store(fsm) else None  # Its index covers every command.
+        self._fsm_with_epoch = fsm if isinstance(fsm, Sessions | Store) else None
         self.transfers: Any = None
         self.upload_directory = directory
         self._about = about
@@ -217,7 +218,8 @@ class Gateway:
         deadline = self._runtime.now() + timeout
         try:
             commands.check_cost(command)
-            applied = self.raft.apply_log(Log(data=command, extensions=NO_SESSION), 0)
+            # The leader encodes the entry once it has an index.
+            applied = self.raft.apply_log(Log(0, 0, COMMAND, command, NO_SESSION, 0, b""), 0.0)
         except RaftError:  # Nothing was submitted, and ``_propose`` reports why.
             return None
         future: RaftFuture[Any] = RaftFuture(self._runtime)
@@ -373,7 +375,7 @@ class Gateway:
 
         A read is valid only if the epoch after the read equals the epoch before ``refresh``.
         """
-        return self.fsm.epoch if isinstance(self.fsm, Sessions | Store) else 0
+        return 0 if self._fsm_with_epoch is None else self._fsm_with_epoch.epoch
 
     def refresh(self, max_age: float = 0.0, timeout: float = 10.0, seen: int = 0) -> RaftFuture[None]:
         """Return a future that resolves once the local state machine is recent enough for a read.

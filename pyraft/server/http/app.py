@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+from collections.abc import Callable
 from typing import Any
 
 from ..._advice import to_cli_advice
@@ -43,8 +44,9 @@ from .messages import (
     receipt_for,
     write,
 )
-from .routes import Route, find_route, metric_label
+from .routes import Route, find_route
 from .session_routes import serve_grants
+from .validation import needs_checks
 from .watch import TRY_WRITE, TryWrite, Watches
 
 _log = logging.getLogger(__name__)
@@ -92,25 +94,31 @@ class App:
         if scope["type"] == "lifespan":
             await _handle_lifespan(receive, send)
         elif scope["type"] == "http":
-            await self._serve(scope, receive, send)
+            now, try_write = asyncio.get_running_loop().time, (scope.get("extensions") or {}).get(TRY_WRITE)
+            await self._serve(Request(scope, receive, self._budget), send, now, now(), try_write)
         elif scope["type"] == "websocket":
             await send({"type": "websocket.close", "code": 1003})
 
-    async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
-        request: Request | None = None
-        is_change = is_authorized = False
-        label, now = "none", asyncio.get_running_loop().time
-        started = now()
-        query = scope.get("query_string", b"")
+    async def _serve(
+        self,
+        request: Request,
+        send: Send,
+        now: Callable[[], float],
+        started: float,
+        try_write: TryWrite | None = None,
+    ) -> None:
+        """Respond to a request that arrived at the time ``started``. ``DirectCycle`` enters here."""
+        route: Route | None = None
+        is_authorized = False
+        query = request.raw_query
         try:
-            request = Request(scope, receive, self._budget)
+            request.parse_url()
             route, name = find_route(request)
-            label = metric_label(route)
-            is_change = request.method not in ("GET", "HEAD") and route.right != READ
             if not route.is_probe:
                 self._guard.check(request, route.right)
             is_authorized = True
-            await route.check(request)
+            if needs_checks(request, route.has_body):
+                await route.check(request)
             if route.is_stream:
                 if request.method == "HEAD":
                     raise HttpError(
@@ -120,10 +128,9 @@ class App:
                     )
                 send = self._guard.while_allowed(request, route.right, send)
             if route.serve is None:
-                try_write = (scope.get("extensions") or {}).get(TRY_WRITE)
                 if try_write is not None:
                     try_write = self._guard._write_while_allowed(request, route.right, try_write)
-                await self._stream(request, name, receive, send, try_write)
+                await self._stream(request, name, request.receive, send, try_write)
                 return
             if self.gateway.tracing is None or route.is_stream:
                 response = await route.serve(self.gateway, request, name)
@@ -134,16 +141,18 @@ class App:
         except Exception as error:
             response = _error_response(error, query)
         finally:
-            if request is not None:
-                request.close()
-        self.gateway.requests.add(label, response.status, now() - started)
-        if request is not None and _CLIENT_LIBRARY_PATH.match(request.path):
+            request.close()
+        self.gateway.requests.add("none" if route is None else route.label, response.status, now() - started)
+        if _CLIENT_LIBRARY_PATH.match(request.path):
             self._add_cluster_headers(response, is_authorized)
+        if request.try_respond(response):
+            return
         try:
             await write(send, response, request, self._budget)
         except ClientDisconnected:
             return
         except HttpError as error:
+            is_change = route is not None and route.right != READ and request.method not in ("GET", "HEAD")
             # A 503 would tell the client to retry a change that has already been applied.
             unknown = OutcomeUnknownError(
                 f"the request may have been applied, but its response could not be sent: {error}"
@@ -155,7 +164,7 @@ class App:
         tracing = self.gateway.tracing
         assert route.serve is not None and tracing is not None
         with tracing.request(
-            request.method, metric_label(route), request.scheme, request.version, request.header
+            request.method, route.label, request.scheme, request.version, request.header
         ) as record_status:
             try:
                 response = await route.serve(self.gateway, request, name)

@@ -42,19 +42,20 @@ class Authorizer:
         """
         self._hosts = None if hosts is None else {"localhost", *map(_host_name, checked_hosts(hosts))}
         self._rights = rights
-        self._last_allowed_host: str | None = None  # Saves parsing the same IP address for every request.
+        self._last_allowed_host: bytes | None = None  # Saves parsing the same IP address for every request.
 
-    def _is_allowed_host(self, host: str) -> bool:
-        """Return whether ``host`` has an accepted host name or an IP address, which cannot be rebound."""
-        if host != self._last_allowed_host:
-            name = _host_name(host)
-            if name not in (self._hosts or ()):
-                try:
-                    ip_address(name.removeprefix("[").removesuffix("]"))
-                except ValueError:
-                    return False
-            self._last_allowed_host = host
-        return True
+    def _check_host(self, host: str) -> None:
+        """Raise ``HttpError`` unless ``host`` has an accepted name or an IP address, which cannot be rebound."""
+        name = _host_name(host)
+        if name not in (self._hosts or ()):
+            try:
+                ip_address(name.removeprefix("[").removesuffix("]"))
+            except ValueError:
+                raise HttpError(
+                    421,
+                    f"unknown host {host!r:.200}: use one of this server's own names, or allow the name "
+                    "with --host",
+                ) from None
 
     def check(self, request: Request, right: str | None) -> None:
         """Check that the sender of a request has ``right``, or check only the headers if ``right`` is None.
@@ -63,20 +64,14 @@ class Authorizer:
             HttpError: With status 421 for an unknown host, 401 for missing or unknown credentials, and 403 for
                 a cross-origin write or an insufficient right.
         """
-        host = request.header("host") or ""
-        if self._hosts is not None and not self._is_allowed_host(host):
-            raise HttpError(
-                421,
-                f"unknown host {host!r:.200}: use one of this server's own names, or allow the name "
-                "with --host",
-            )
-        origin = request.header("origin")
-        if (
-            origin is not None
-            and request.method not in ("GET", "HEAD")
-            and not _is_same_origin(request, origin)
-        ):
-            raise HttpError(403, f"cross-origin requests from {origin!r:.200} may not change data")
+        host = request.headers.get(b"host", b"")
+        if self._hosts is not None and host != self._last_allowed_host:
+            self._check_host(host.decode("latin-1"))
+            self._last_allowed_host = host
+        if b"origin" in request.headers and request.method not in ("GET", "HEAD"):
+            origin = request.header("origin") or ""
+            if not _is_same_origin(request, origin):
+                raise HttpError(403, f"cross-origin requests from {origin!r:.200} may not change data")
         if self._rights is None or right is None:
             return
         scheme, _, token = (request.header("authorization") or "").partition(" ")

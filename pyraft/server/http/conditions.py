@@ -39,15 +39,8 @@ class Precondition:
         Raises:
             HttpError: If a header is malformed.
         """
-        self._match = self._none_match = None
-        if b"if-match" in request.headers or b"if-none-match" in request.headers:
-            self._match = _parse(request, "If-Match", allow_weak=False)
-            self._none_match = _parse(request, "If-None-Match", allow_weak=True)
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether the request is unconditional."""
-        return self._match is None and self._none_match is None
+        self._match = _parse(request, "If-Match", allow_weak=False)
+        self._none_match = _parse(request, "If-None-Match", allow_weak=True)
 
     @property
     def only_revision(self) -> int | None:
@@ -66,6 +59,12 @@ class Precondition:
         return self.passes_if_match(revision) and not (
             self._none_match is not None and self._none_match.matches(revision)
         )
+
+
+def precondition_of(request: Request) -> Precondition | None:
+    """Return the request's condition, or None if it has none. Raise ``HttpError`` if it is malformed."""
+    headers = request.headers
+    return Precondition(request) if b"if-match" in headers or b"if-none-match" in headers else None
 
 
 def _parse(request: Request, name: str, *, allow_weak: bool) -> Tags | None:

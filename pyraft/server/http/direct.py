@@ -13,110 +13,156 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+from collections import defaultdict
 from collections.abc import Coroutine, Mapping
 from contextvars import copy_context
+from functools import lru_cache, partial
 from http import HTTPStatus
 from typing import Any
 
-from .messages import SHARED_READS, SharedReads
+from .messages import COMMON_HEADERS, Request, Response, merge_headers
 
 _log = logging.getLogger(__name__)
 
-DIRECT_TARGET = re.compile(rb"/v1/(?:keys/|(?:keys|apply|read|sessions|sessions/[0-9]+)(?:\?|\Z))")
-"""The request targets whose handlers need no task and send a response of known length."""
+DIRECT_TARGET = re.compile(
+    rb'(/v1/(?:keys/[!"$->@-~]{0,8192}|keys|apply|read|sessions|sessions/[0-9]{1,19}))(?:\?([!"$-~]{0,8192})|)'
+)
+"""The path and query of the requests whose handlers need no task and send a response of known length.
 
+A target that is very long, has a fragment or is not printable ASCII is left to uvicorn's URL parser.
+"""
+
+_GATHER_SECONDS = 0.005
+"""The time after which a batch starts even though more requests are arriving."""
 _POLL_SECONDS = 0.1
 _STATUS_LINES = {int(status): f"HTTP/1.1 {status:d} {status.phrase}\r\n".encode() for status in HTTPStatus}
 
-_batches: dict[asyncio.AbstractEventLoop, list[tuple[DirectCycle, dict[str, Any]]]] = {}
-"""The requests that each event loop has received in its current iteration, with their ASGI scopes."""
+_batches: dict[asyncio.AbstractEventLoop, list[DirectCycle]] = {}
+"""The requests that each event loop has received but not started."""
 
 
-class DirectCycle:
+class DirectCycle(Request):
     """A request and its response.
 
     To uvicorn, this object is the connection's current ``RequestResponseCycle`` and also its task. uvicorn
     therefore queues pipelined requests behind it, and waits for it or cancels it during a shutdown.
     """
 
-    __slots__ = (
-        "_connection",
-        "_context",
-        "_coroutine",
-        "_head",
-        "_waiter",
-        "disconnected",
-        "keep_alive",
-        "response_complete",
-        "response_started",
-    )
     _coroutine: Coroutine[Any, None, None]
     more_body = False
     message_event = asyncio.Event()  # uvicorn sets it when the connection is lost. Nothing waits for it.
 
-    def __init__(self, connection: Any, scope: dict[str, Any]) -> None:
-        """Schedule the request on ``connection``, an ``HttpProtocol``, for the loop's next iteration."""
+    def __init__(self, connection: Any, method: str, target: re.Match[bytes], body: bytes) -> None:
+        """Add the request that ``connection``, an ``HttpProtocol``, has just parsed to the next batch."""
+        # The base class would take these fields from an ASGI scope, which is expensive to build.
+        self.method = method
+        self.headers = dict(connection.headers)
+        if len(self.headers) < len(connection.headers):
+            self.headers = merge_headers(connection.headers)
+        self.scheme, self.server, self.names = connection.scheme, connection.server, connection.names
+        self._raw_path, self.raw_query = target.groups(b"")
+        self._whole_body = body
+        app = connection.config.app  # uvicorn may have wrapped ``connection.app`` for logging.
+        self._budget = app._budget
         self._connection = connection
         self._context = copy_context()  # Keeps the current span apart from those of other requests.
         self._head = b""
+        self._short_body: bytes | None = None
         self._waiter: Any = None
         self.keep_alive = True
-        self.disconnected = self.response_started = self.response_complete = False
+        self.response_started = self.response_complete = self._is_canceled = False
         connection.tasks.add(self)
         loop = connection.loop
         batch = _batches.get(loop)
         if batch is None:
             batch = _batches[loop] = []
-            loop.call_soon(self._start_batch, loop)
-        batch.append((self, scope))
+            loop.call_soon(self._start_batch, loop, loop.time() + _GATHER_SECONDS)
+        batch.append(self)
 
-    @staticmethod
-    def _start_batch(loop: asyncio.AbstractEventLoop) -> None:
-        """Start the requests of one iteration.
+    @classmethod
+    def _start_batch(cls, loop: asyncio.AbstractEventLoop, deadline: float, previous_size: int = 1) -> None:
+        """Start the waiting requests, unless the loop's last iteration has added to them.
 
-        No socket is read between them, so their commands reach the leader loop together. All of them arrived
-        before the first one starts, so a read index that one of them requests is valid for the others.
+        No socket is read between them, so their commands reach the leader loop together. A lone request starts
+        at once.
         """
-        reads: SharedReads = {}
-        for cycle, scope in _batches.pop(loop):
-            scope["extensions"][SHARED_READS] = reads
-            cycle._coroutine = cycle._connection.app(scope, cycle._receive, cycle._send)
-            cycle._context.run(cycle._step)
+        now = loop.time
+        size, started = len(_batches[loop]), now()
+        if size > previous_size and started < deadline:
+            loop.call_soon(cls._start_batch, loop, deadline, size)
+            return
+        cycles = _batches.pop(loop)
+        for cycle in cycles:
+            app = cycle._connection.config.app
+            cycle._coroutine = app._serve(cycle, cycle._send, now, started)
+        cls._run(cycles)
+
+    @classmethod
+    def _run(cls, cycles: list[DirectCycle], woken_by: Any = None) -> None:
+        """Run each handler until it waits for a future or returns, and then send the short responses.
+
+        All of the requests arrived before the first one runs, so a read index that one of them requests is
+        valid for the others. Those that wait for the same future resume together.
+        """
+        reads: dict[Any, Any] = {}
+        waiting: defaultdict[Any, list[DirectCycle]] = defaultdict(list)
+        ended = []
+        for cycle in cycles:
+            cycle.shared_reads = reads  # Never those of another run, because a waiter has only one callback.
+            try:
+                if cycle._is_canceled:
+                    cycle._is_canceled = False
+                    cycle._waiter = cycle._context.run(cycle._coroutine.throw, asyncio.CancelledError)
+                else:
+                    cycle._waiter = cycle._context.run(cycle._coroutine.send, None)
+                cycle._waiter._asyncio_future_blocking = False
+                waiting[cycle._waiter].append(cycle)
+                continue
+            except (StopIteration, asyncio.CancelledError):
+                pass
+            except BaseException:  # No exception may keep the other handlers from running.
+                _log.exception("failed to handle a request")
+            ended.append(cycle)
+        reads.clear()  # Idle connections must not keep the futures alive.
+        for waiter, group in waiting.items():
+            waiter.add_done_callback(partial(cls._run, group), context=copy_context())
+        for cycle in ended:
+            cycle._end()
 
     def cancel(self, msg: str | None = None) -> None:
-        """Raise ``CancelledError`` in the handler if it is waiting."""
+        """Raise ``CancelledError`` in the handler if it is waiting. uvicorn cancels all requests at once."""
         if self._waiter is not None:
+            self._is_canceled = True
             self._waiter.cancel(msg)
 
-    def _step(self, woken_by: object = None) -> None:
-        """Run the application until it waits for a future or returns."""
-        try:
-            waiter = self._coroutine.send(None) if woken_by is None else self._resume()
-            waiter._asyncio_future_blocking = False
-            waiter.add_done_callback(self._step, context=self._context)
-            self._waiter = waiter
-            return
-        except (StopIteration, asyncio.CancelledError):
-            pass
-        except BaseException:  # No exception may keep the rest of a batch from starting.
-            _log.exception("failed to handle a request")
-        self._waiter = None
-        del self._coroutine
-        self._connection.tasks.discard(self)
-        if not self.response_complete:
-            self._connection.transport.abort()  # The client learns that the outcome is unknown.
+    def _end(self) -> None:
+        connection = self._connection
+        connection.tasks.discard(self)
+        if self._short_body is not None and not connection.transport.is_closing():
+            connection.transport.write(self._head + self._short_body)
+            self.response_complete = True
+            connection.on_direct_response()
+        elif not self.response_complete:
+            connection.transport.abort()  # The client learns that the outcome is unknown.
+        # The connection keeps this object until its next request.
+        self._connection = self._waiter = self._whole_body = self._short_body = None
 
-    def _resume(self) -> Any:
-        try:
-            self._waiter.result()
-        except (Exception, asyncio.CancelledError) as error:
-            return self._coroutine.throw(error)
-        return self._coroutine.send(None)
+    def try_respond(self, response: Response) -> bool:
+        """Accept a short response for sending once the handler has returned, unless the client is slow."""
+        connection = self._connection
+        if not response.is_short() or not self.keep_alive or connection.flow.write_paused:
+            return False
+        head = _common_head(response.status, *connection.server_state.default_headers)
+        for name, value in response.headers.items():
+            head += f"{name}: {value}\r\n"
+        head += "\r\n" if response.status in (204, 304) else f"content-length: {len(response.body)}\r\n\r\n"
+        self._head, self._short_body = head.encode("latin-1"), response.body
+        return True
 
-    async def _receive(self) -> Mapping[str, Any]:
-        """Wait until the client has disconnected, which is the only message, as the scope has the whole body."""
+    async def receive(self) -> Mapping[str, Any]:
+        """Wait until the client has disconnected, which is the only message, as the body is complete."""
         # Only slow requests wait here, so polling is cheaper than an event for every request.
-        while not self._connection.transport.is_closing():
+        while self._connection is not None and not self._connection.transport.is_closing():
             await asyncio.sleep(_POLL_SECONDS)
         return {"type": "http.disconnect"}
 
@@ -145,3 +191,10 @@ class DirectCycle:
             if not self.keep_alive:
                 transport.close()
             connection.on_direct_response()
+
+
+@lru_cache(32)
+def _common_head(status: int, *server_headers: tuple[bytes, bytes]) -> str:
+    """Return the status line, the server's date and the headers that every response has."""
+    start = _STATUS_LINES[status] + b"".join(b"%b: %b\r\n" % header for header in server_headers)
+    return start.decode("latin-1") + "".join(f"{name}: {value}\r\n" for name, value in COMMON_HEADERS.items())

@@ -10,7 +10,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from math import isnan
 from typing import Any, TypeVar
-from urllib.parse import parse_qsl, unquote_to_bytes
+from urllib.parse import parse_qsl, quote, unquote_to_bytes
 
 from ...errors import OutcomeUnknownError
 from ...futures import RaftFuture
@@ -34,6 +34,7 @@ _DRAIN_BYTES = 64 * 1024 * 1024
 """Bytes to read and discard after an early error response, which a client that is still sending might
 otherwise miss.
 """
+_TIMEOUT = 10.0
 MAX_TIMEOUT = 60.0
 MAX_LONG_TIMEOUT = 86_400.0
 """The limit in seconds for a request whose duration grows with the size of the state."""
@@ -51,6 +52,9 @@ _LIST_HEADERS = (
     *DIGEST_HEADERS,
 )
 """Headers whose list of values may be spread over several lines (RFC 9110 §5.3)."""
+COMMON_HEADERS = {"cache-control": "no-store", "x-content-type-options": "nosniff"}
+"""The headers of every response."""
+_PERCENT = ord("%")  # Searching bytes for an int is several times faster than searching them for bytes.
 _RECEIPT = re.compile(rb"(?:^|[?&])receipt=([0-9a-f]{16,64})")
 
 
@@ -116,6 +120,10 @@ class Response:
     chunks: AsyncGenerator[bytes, None] | None = None
     """A streamed body to send instead of ``body``. The caller sets ``content-length`` if the length is known."""
 
+    def is_short(self) -> bool:
+        """Return whether one write can send the response, and the connection stays open."""
+        return self.chunks is None and len(self.body) <= _CHUNK_BYTES and "connection" not in self.headers
+
 
 def json_response(status: int, value: Any, headers: Mapping[str, str] | None = None) -> Response:
     """Return a response whose body is ``value`` as one line of JSON."""
@@ -125,48 +133,68 @@ def json_response(status: int, value: Any, headers: Mapping[str, str] | None = N
 
 CERTIFICATE_NAMES = "pyraft.names"
 """The ASGI scope extension that holds the names in the client's certificate."""
-WHOLE_BODY = "pyraft.body"
-"""The ASGI scope extension that holds the body of a request that has been received completely."""
-SHARED_READS = "pyraft.reads"
-"""The ASGI scope extension that holds the ``SharedReads`` of requests that all arrived before any started."""
-SharedReads = dict[tuple[float, float, int], tuple[object, RaftFuture[None]]]
-"""The calls to ``Gateway.refresh`` by their arguments, each with the gateway's epoch before the call."""
 
 
 class Request:
-    """An HTTP request whose body is read on demand."""
+    """An HTTP request whose body is read on demand.
+
+    Attributes:
+        path, query: The decoded parts of the URL, which ``parse_url`` sets.
+        shared_reads: The refreshes of the requests that run together with this one, by their arguments.
+    """
+
+    version = "1.1"
+    is_complete = False
+    _root_path = ""
+    _whole_body: bytes | None = None
+    _reserved = 0
+    _digests: BodyDigests | None = None
 
     def __init__(self, scope: Scope, receive: Receive, budget: MemoryBudget) -> None:
-        """Parse the request's headers, path and query.
+        self.method: str = scope["method"]
+        self.headers = merge_headers(scope["headers"])
+        self.version = scope.get("http_version", "1.1")
+        self.scheme: str = scope.get("scheme", "http")
+        self.server: tuple[str, int | None] | None = scope.get("server")
+        self.names: Sequence[str] = (scope.get("extensions") or {}).get(CERTIFICATE_NAMES, ())
+        self.shared_reads: dict[tuple[float, float, int], Any] = {}
+        self.raw_query: bytes = scope.get("query_string") or b""
+        self._raw_path: bytes = scope.get("raw_path") or quote(scope["path"], errors="surrogatepass").encode()
+        self._root_path = scope.get("root_path", "")
+        self._receive = receive
+        self._budget = budget
+
+    def parse_url(self) -> None:
+        """Set ``path`` and ``query``.
 
         Raises:
             HttpError: If the URL is not percent-encoded UTF-8, or gives a parameter two different values.
         """
-        self.method: str = scope["method"]
-        self.headers = _merge_headers(scope["headers"])
-        self.version: str = scope.get("http_version", "1.1")
-        self.server_port: int | None = (scope.get("server") or (None, None))[1]
-        self.scheme: str = scope.get("scheme", "http")
-        extensions = scope.get("extensions") or {}
-        self.names: Sequence[str] = extensions.get(CERTIFICATE_NAMES, ())
-        self.shared_reads: SharedReads = extensions.get(SHARED_READS, {})
-        self._whole_body: bytes | None = extensions.get(WHOLE_BODY)
-        self.is_complete = False
-        self._receive = receive
-        self._budget = budget
-        self._reserved = 0
-        self._digests: BodyDigests | None = None
+        self.path = ""
+        self.query: dict[str, str] = {}
+        raw = self._raw_path
         try:
-            raw = scope.get("raw_path")
-            path = (unquote_to_bytes(raw) if b"%" in raw else raw).decode() if raw else scope["path"]
-            pairs = _parse_query(query.decode("ascii")) if (query := scope.get("query_string")) else ()
+            path = (unquote_to_bytes(raw) if _PERCENT in raw else raw).decode()
+            pairs = _parse_query(self.raw_query.decode("ascii")) if self.raw_query else ()
         except ValueError as error:
             raise HttpError(400, f"the URL must be percent-encoded UTF-8: {error}") from error
-        self.query = dict(pairs)
         for name, value in pairs:
-            if value != self.query[name]:
+            if value != self.query.setdefault(name, value):
                 raise HttpError(400, f"parameter {name!r:.80} has more than one value: pass it only once")
-        self.path: str = _route_path(path, root) if (root := scope.get("root_path")) else path
+        self.path = _route_path(path, self._root_path) if self._root_path else path
+
+    @property
+    def server_port(self) -> int | None:
+        """The port on which the request arrived, if it is known."""
+        return self.server[1] if self.server else None
+
+    async def receive(self) -> Mapping[str, Any]:
+        """Return the next ASGI message from the client."""
+        return await self._receive()
+
+    def try_respond(self, response: Response) -> bool:
+        """Take over the sending of a response, or return False if the caller must ``write`` it."""
+        return False
 
     def header(self, name: str) -> str | None:
         """Return the value of a header, or None if it is absent. ``name`` must be lowercase."""
@@ -200,7 +228,7 @@ class Request:
     @property
     def timeout(self) -> float:
         """The number of seconds that the client is willing to wait."""
-        return self.seconds("timeout", 10.0, MAX_TIMEOUT)
+        return self.seconds("timeout", _TIMEOUT, MAX_TIMEOUT) if self.query else _TIMEOUT
 
     async def body(self) -> bytes:
         """Read and return the entire body.
@@ -271,7 +299,7 @@ class Request:
 
     async def wait_for_disconnect(self) -> None:
         """Wait until the client disconnects. Any unread part of the body is discarded."""
-        while (await self._receive())["type"] != "http.disconnect":
+        while (await self.receive())["type"] != "http.disconnect":
             pass
 
     async def drain(self) -> None:
@@ -294,8 +322,9 @@ class Request:
 
     def close(self) -> None:
         """Return the request's memory to the budget."""
-        self._budget.release(self._reserved)
-        self._reserved = 0
+        if self._reserved:
+            self._budget.release(self._reserved)
+            self._reserved = 0
 
 
 def _parse_query(query: str) -> Sequence[tuple[str, str]]:
@@ -305,7 +334,8 @@ def _parse_query(query: str) -> Sequence[tuple[str, str]]:
     return [field.partition("=")[::2] for field in query.split("&") if field]
 
 
-def _merge_headers(lines: Iterable[tuple[bytes, bytes]]) -> dict[bytes, bytes]:
+def merge_headers(lines: Iterable[tuple[bytes, bytes]]) -> dict[bytes, bytes]:
+    """Return the headers by lowercase name. Repeated lists are joined; otherwise the last line counts."""
     headers: dict[bytes, bytes] = {}
     for raw_name, value in lines:
         if type(raw_name) is not bytes or type(value) is not bytes:  # Even a needless conversion is slow.
@@ -347,7 +377,7 @@ async def write(send: Send, response: Response, request: Request | None, budget:
         return
     body = response.body
     head = _head(response, None if response.status in (204, 304) else len(body))
-    if len(body) <= _CHUNK_BYTES and "connection" not in response.headers:
+    if response.is_short():
         await send(head)
         await send({"type": "http.response.body", "body": body, "more_body": False})
         return
@@ -393,7 +423,7 @@ async def await_result(future: RaftFuture[T], request: Request, seconds: float |
 
 
 def _head(response: Response, length: int | None) -> dict[str, Any]:
-    headers = {"cache-control": "no-store", "x-content-type-options": "nosniff", **response.headers}
+    headers = COMMON_HEADERS | response.headers
     if length is not None:
         headers["content-length"] = str(length)
     encoded = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in headers.items()]

@@ -20,16 +20,16 @@ import json
 import re
 import resource
 import socket
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from httptools import HttpParserUpgrade, HttpRequestParser, parse_url
+from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from .direct import DIRECT_TARGET, DirectCycle
 from .fork_safety import register_connection, unregister_connection
-from .messages import CERTIFICATE_NAMES, WHOLE_BODY, receipt_for
+from .messages import CERTIFICATE_NAMES, receipt_for
 from .watch import TRY_WRITE
 
 MAX_CONNECTIONS = 2048
@@ -53,15 +53,16 @@ class HttpProtocol(HttpToolsProtocol):
     """A client connection."""
 
     cycle: Any
+    timeout_keep_alive_task: asyncio.TimerHandle | None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.access_log = False  # The access logger belongs to the host application's own uvicorn, if any.
-        self.parser: Any = UpgradeIgnoringParser(self._new_parser, lambda: (self.url, self.headers))
+        self.parser: Any = self._new_parser()
         self._is_rejected = False
         self._is_over_limit = False
         self._first_bytes = b""  # The start of a request on a rejected connection.
-        self._names: tuple[str, ...] = ()
+        self.names: tuple[str, ...] = ()
         self._made_progress = False
         self._is_between_requests = True
         self._idle_bytes = 0  # Bytes received since the parser last completed a head or delivered body data.
@@ -97,7 +98,7 @@ class HttpProtocol(HttpToolsProtocol):
             self.transport = transport
         else:
             super().connection_made(transport)
-            self._names = certificate_names(transport.get_extra_info("peercert"))
+            self.names = certificate_names(transport.get_extra_info("peercert"))
         self._head_timer = self.loop.call_later(_HEAD_SECONDS, transport.abort)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -117,7 +118,15 @@ class HttpProtocol(HttpToolsProtocol):
             self._receive_over_limit(data)
             return
         self._made_progress = False
-        super().data_received(encode_request_line(data) if self._is_between_requests else data)
+        if self.timeout_keep_alive_task is not None:
+            self._unset_keepalive_if_required()
+        try:
+            self._parse(
+                encode_request_line(data) if self._is_between_requests and not data.isascii() else data
+            )
+        except (HttpParserError, HttpParserUpgrade):
+            self.logger.warning("Invalid HTTP request received.")
+            self._reject_invalid()
         if self._direct_body is not None:
             self._continue_in_task(self._direct_body)
         if self._is_in_head and self._head_timer is None:
@@ -134,6 +143,27 @@ class HttpProtocol(HttpToolsProtocol):
             self.timeout_keep_alive_task = self.loop.call_later(
                 self.timeout_keep_alive, self.timeout_keep_alive_handler
             )
+
+    def _parse(self, data: bytes | memoryview) -> None:
+        """Feed the parser, and parse each head that offers an upgrade again without the offer.
+
+        Raises:
+            HttpParserError: If the data is not valid HTTP.
+        """
+        while True:
+            try:
+                self.parser.feed_data(data)
+                return
+            except HttpParserUpgrade as upgrade:
+                data = memoryview(data)[upgrade.args[0] :]
+            method, version = self.parser.get_method(), self.parser.get_http_version().encode()
+            if method == b"CONNECT":  # The application rejects it, and the rest of the data is not HTTP.
+                return
+            lines = b"".join(b"%b: %b\r\n" % header for header in self.headers if header[0] != b"upgrade")
+            # Use a new parser, because the old one discards all data if the request was the last one on its
+            # connection ("Connection: close" or HTTP/1.0).
+            self.parser = self._new_parser()
+            self.parser.feed_data(b"%b %b HTTP/%b\r\n%b\r\n" % (method, self.url, version, lines))
 
     def _receive_over_limit(self, data: bytes) -> None:
         """Reject the request on a connection beyond the limit, unless it is a liveness check.
@@ -166,7 +196,7 @@ class HttpProtocol(HttpToolsProtocol):
             return False
         return bool(self.pipeline) or cycle.response_started or not cycle.more_body
 
-    def send_400_response(self, msg: str) -> None:
+    def _reject_invalid(self) -> None:
         """Reject data that is not valid HTTP."""
         if self._has_pending_response:
             self.transport.abort()
@@ -200,21 +230,22 @@ class HttpProtocol(HttpToolsProtocol):
 
     def on_headers_complete(self) -> None:
         """Pass the request to the application, unless its head is about to be parsed again."""
-        if self.parser.is_at_upgrade:
+        parser = self.parser
+        method = parser.get_method()
+        if parser.should_upgrade() and method != b"CONNECT":
             return
         self._made_progress, self._is_in_head = True, False
-        _cancel(self._head_timer)
-        parser = self.parser.current
+        if self._head_timer is not None:
+            self._head_timer.cancel()
         if (
-            DIRECT_TARGET.match(self.url)
-            and self.url.isascii()
+            (target := DIRECT_TARGET.fullmatch(self.url))
             and (self.cycle is None or self.cycle.response_complete)
-            and parser.get_method() in _DIRECT_METHODS
+            and method in _DIRECT_METHODS
             and parser.get_http_version() == "1.1"
             and parser.should_keep_alive()
             and not (self.expect_100_continue or self._is_over_limit)
         ):
-            self._direct_body, self._direct_url = [], parse_url(self.url)
+            self._direct_body, self._direct_method, self._direct_target = [], _DIRECT_METHODS[method], target
         else:
             self._start_task()
 
@@ -232,7 +263,7 @@ class HttpProtocol(HttpToolsProtocol):
         super().on_message_begin()
         self.url, self.expect_100_continue = url, expects_continue
         self.headers += headers
-        self.scope["extensions"] = {CERTIFICATE_NAMES: self._names}
+        self.scope["extensions"] = {CERTIFICATE_NAMES: self.names}
         super().on_headers_complete()
         # Older versions of uvicorn miss "close" in a Connection header with several options.
         if self._is_over_limit or not self.parser.should_keep_alive():
@@ -253,24 +284,14 @@ class HttpProtocol(HttpToolsProtocol):
 
     def on_message_complete(self) -> None:
         """Finish the request, unless its head is about to be parsed again."""
-        if self.parser.is_at_upgrade:
+        if self._is_in_head:
             return
         self._made_progress = self._is_between_requests = True
         body, self._direct_body = self._direct_body, None
         if body is None:
             super().on_message_complete()
-            return
-        scope = {
-            "type": "http",
-            "method": _DIRECT_METHODS[self.parser.current.get_method()],
-            "scheme": self.scheme,
-            "server": self.server,
-            "raw_path": self._direct_url.path,
-            "query_string": self._direct_url.query or b"",
-            "headers": self.headers,
-            "extensions": {CERTIFICATE_NAMES: self._names, WHOLE_BODY: b"".join(body)},
-        }
-        self.cycle = DirectCycle(self, scope)
+        else:
+            self.cycle = DirectCycle(self, self._direct_method, self._direct_target, b"".join(body))
 
     def on_direct_response(self) -> None:
         """Start the next pipelined request, or else the keep-alive timeout."""
@@ -361,70 +382,6 @@ def certificate_names(certificate: Mapping[str, Any] | None) -> tuple[str, ...]:
 def _cancel(timer: asyncio.TimerHandle | None) -> None:
     if timer is not None:
         timer.cancel()
-
-
-class UpgradeIgnoringParser:
-    """A wrapper for the httptools request parser that ignores protocol upgrades.
-
-    Attributes:
-        current: The wrapped parser, which is replaced after each offer of an upgrade.
-    """
-
-    def __init__(
-        self,
-        new_parser: Callable[[], Any],
-        latest_head: Callable[[], tuple[bytes, list[tuple[bytes, bytes]]]],
-    ) -> None:
-        """Create the first parser.
-
-        Args:
-            new_parser: A function that creates an httptools request parser.
-            latest_head: A function that returns the target and headers of the most recently parsed request.
-        """
-        self._new_parser = new_parser
-        self.current = new_parser()
-        self._latest_head = latest_head
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.current, name)
-
-    @property
-    def is_at_upgrade(self) -> bool:
-        """Whether the current request offers an upgrade and will be parsed again.
-
-        This is false for CONNECT, which is unsupported.
-        """
-        return bool(self.current.should_upgrade()) and self.current.get_method() != b"CONNECT"
-
-    def feed_data(self, data: bytes) -> None:
-        """Parse more data.
-
-        Raises:
-            HttpParserError: If the data is not valid HTTP.
-            HttpParserUpgrade: After a CONNECT request.
-        """
-        rest: bytes | memoryview = data
-        while True:
-            try:
-                self.current.feed_data(rest)
-                return
-            except HttpParserUpgrade as upgrade:
-                if not self.is_at_upgrade:
-                    raise
-                rest = memoryview(rest)[upgrade.args[0] :]
-            # Use a new parser, because the old one discards all data if the request was the last one on its
-            # connection ("Connection: close" or HTTP/1.0).
-            head, self.current = self._head(), self._new_parser()
-            self.current.feed_data(head)
-
-    def _head(self) -> bytes:
-        target, headers = self._latest_head()
-        method, version = self.current.get_method(), self.current.get_http_version().encode()
-        return b"%b %b HTTP/%b\r\n%b\r\n" % (method, target, version, b"".join(_lines(headers)))
-
-
-def _lines(headers: Iterable[tuple[bytes, bytes]]) -> Iterable[bytes]:
-    return (b"%b: %b\r\n" % header for header in headers if header[0] != b"upgrade")
 
 
 def encode_request_line(data: bytes) -> bytes:

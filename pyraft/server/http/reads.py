@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Generator, Iterator
 from concurrent.futures import Future
 from contextvars import copy_context
 from math import inf
@@ -32,13 +32,18 @@ def require_store(gateway: Gateway) -> Store:
 
 
 async def read_store(gateway: Gateway, request: Request, read: Callable[[Store], T]) -> T:
-    """Call ``read`` on the key-value store once it is as recent as the request's ``max_age`` requires."""
+    """Call ``read`` on the key-value store once it is as recent as the request's ``max_age`` requires.
+
+    This is ``read_fresh`` for a function that does not wait, which saves two coroutines for each request.
+    """
     store = require_store(gateway)
-
-    async def read_now() -> T:
-        return read(store)
-
-    return await read_fresh(gateway, request, read_now, request.seconds("max_age", 0.0, inf))
+    refresh = _shared_refresh(gateway, request, request.seconds("max_age", 0.0, inf))
+    while True:
+        await refresh
+        result = read(store)
+        if gateway.epoch == refresh.epoch:
+            return result
+        refresh = refresh.repeat()
 
 
 async def run_queries(
@@ -89,22 +94,49 @@ async def read_fresh(
     Raises:
         ReadTimeoutError: If the refresh times out, or the state keeps being replaced until the timeout.
     """
-    now = asyncio.get_running_loop().time
-    timeout = request.timeout
-    deadline = now() + timeout
-    arguments = max_age, timeout, seen if max_age else 0  # A new read index covers what any client has seen.
-    shared = request.shared_reads
-    if arguments not in shared:
-        shared[arguments] = gateway.epoch, gateway.refresh(max_age, timeout, seen)
-    epoch, refreshed = shared[arguments]
+    refresh = _shared_refresh(gateway, request, max_age, seen)
     while True:
-        await refreshed
+        await refresh
         result = await read()
-        if gateway.epoch == epoch:
+        if gateway.epoch == refresh.epoch:
             return result
-        timeout = deadline - now()
+        refresh = refresh.repeat()
+
+
+def _shared_refresh(gateway: Gateway, request: Request, max_age: float, seen: int = 0) -> _Refresh:
+    timeout = request.timeout
+    arguments = max_age, timeout, seen if max_age else 0  # A new read index covers what any client has seen.
+    refresh: _Refresh | None = request.shared_reads.get(arguments)
+    if refresh is None:
+        refresh = request.shared_reads[arguments] = _Refresh(gateway, max_age, timeout, seen)
+    return refresh
+
+
+class _Refresh:
+    """A call of ``Gateway.refresh``. The requests that share it also share one wakeup.
+
+    Attributes:
+        epoch: The gateway's epoch before the call.
+    """
+
+    def __init__(self, gateway: Gateway, max_age: float, timeout: float, seen: int) -> None:
+        self._gateway, self._max_age, self._seen = gateway, max_age, seen
+        self._deadline = asyncio.get_running_loop().time() + timeout
+        self.epoch = gateway.epoch
+        self._future = gateway.refresh(max_age, timeout, seen)
+        self._waiting = self._future.__await__()  # Dropping the generator would cancel the wakeup.
+        self._waiter = next(self._waiting, None)
+
+    def __await__(self) -> Generator[Any, None, None]:
+        if not self._future.done():
+            yield self._waiter
+        self._future.result()
+
+    def repeat(self) -> _Refresh:
+        """Start another refresh for the remaining time, or raise ``ReadTimeoutError`` if there is none."""
+        timeout = self._deadline - asyncio.get_running_loop().time()
         if timeout <= 0:
             raise ReadTimeoutError(
                 "a snapshot or a backup replaced the state during the read; retry the request"
             )
-        epoch, refreshed = gateway.epoch, gateway.refresh(max_age, timeout, seen)
+        return _Refresh(self._gateway, self._max_age, timeout, self._seen)

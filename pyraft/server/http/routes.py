@@ -34,7 +34,7 @@ from ..gateway.sessions import MIN_TTL
 from ..gateway.survey import summarize_versions
 from .auth import ADMIN, READ, WRITE
 from .backup import BackupStreams
-from .conditions import Precondition
+from .conditions import Precondition, precondition_of
 from .dashboard import serve_overview, serve_page
 from .messages import (
     API_PREFIX,
@@ -73,6 +73,9 @@ class Route(NamedTuple):
         parameters: The query parameters that the handler reads, apart from ``timeout`` and ``receipt``.
         has_body: Whether the handler reads the request body.
         is_conditional: Whether the handler evaluates ``If-Match`` and ``If-None-Match``.
+        is_stream: Whether the response is a stream that lasts until the client disconnects.
+        is_probe: Whether the route is a health check, which load balancers send with any ``Host`` header or none.
+        label: The route's label for metrics, with any key or id replaced by ``*``.
     """
 
     serve: Callable[[Gateway, Request, str], Awaitable[Response]] | None
@@ -80,16 +83,9 @@ class Route(NamedTuple):
     parameters: tuple[str, ...] = ()
     has_body: bool = False
     is_conditional: bool = False
-
-    @property
-    def is_stream(self) -> bool:
-        """Whether the response is a stream that lasts until the client disconnects."""
-        return self.serve is None or self.serve is serve_overview
-
-    @property
-    def is_probe(self) -> bool:
-        """Whether the route is a health check, which load balancers send with any ``Host`` header or none."""
-        return self.serve in (_health, _ready)
+    is_stream: bool = False
+    is_probe: bool = False
+    label: str = "none"
 
     async def check(self, request: Request) -> None:
         """Raise ``HttpError`` if the handler would ignore a parameter, a condition or the body."""
@@ -107,6 +103,9 @@ def find_route(request: Request) -> tuple[Route, str]:
     Raises:
         HttpError: If the path is unknown or does not support the method.
     """
+    before, _, key = request.path.partition("/v1/keys/")
+    if key and not before and "key" not in request.query:  # Most requests need none of the steps below.
+        return _route(_ROUTES["keys/"], request), key
     if request.path in ("", "/"):
         return _route({"GET": Route(serve_page, None)}, request), ""
     path = f"/v1{request.path}" if request.path in ROOT_PATHS else request.path
@@ -146,7 +145,7 @@ def _route(methods: dict[str, Route], request: Request) -> Route:
 
 
 async def _get_key(gateway: Gateway, request: Request, key: str) -> Response:
-    condition = Precondition(request)
+    condition = precondition_of(request)
     entry = await read_store(gateway, request, lambda store: (gateway.ages or store).get(key))
     if entry is None:
         raise HttpError(404, f"key {key!r:.200} not found")
@@ -157,7 +156,7 @@ async def _get_key(gateway: Gateway, request: Request, key: str) -> Response:
     }
     if type(entry) is not Entry:  # The key has a TTL.
         headers["pyraft-ttl"] = f"{entry.ttl:.3f}"
-    if condition.is_empty or condition.holds(entry.revision):
+    if condition is None or condition.holds(entry.revision):
         return Response(200, entry.value, headers)
     if not condition.passes_if_match(entry.revision):
         raise ConflictError({key: entry.revision})
@@ -174,14 +173,14 @@ def _key_ttl(request: Request) -> float:
 async def _put_key(gateway: Gateway, request: Request, key: str) -> Response:
     require_store(gateway)
     ttl = _key_ttl(request) if "ttl" in request.query else 0.0
-    condition = Precondition(request)
+    condition = precondition_of(request)
     revision = await _write_key(gateway, request, key, await request.body(), condition, ttl)
     return Response(204, b"", {"etag": f'"{revision}"'})
 
 
 async def _delete_key(gateway: Gateway, request: Request, key: str) -> Response:
     require_store(gateway)
-    revision = await _write_key(gateway, request, key, None, Precondition(request))
+    revision = await _write_key(gateway, request, key, None, precondition_of(request))
     if not revision:
         raise HttpError(404, f"key {key!r:.200} not found")
     return Response(204)
@@ -221,7 +220,7 @@ async def _write_key(
     request: Request,
     key: str,
     value: bytes | None,
-    condition: Precondition,
+    condition: Precondition | None,
     ttl: float = 0.0,
 ) -> int:
     """Put ``value``, or delete the key if it is None, and return the result of the command.
@@ -234,13 +233,13 @@ async def _write_key(
         NotAppliedError: If other writes keep coming first until the request times out.
     """
 
-    def write(expect: dict[str, int], timeout: float) -> Awaitable[int]:
+    def write(expect: dict[str, int] | None, timeout: float) -> Awaitable[int]:
         puts, deletes = ({}, [key]) if value is None else ({key: value}, [])
         command = commands.write(puts, deletes, expect, bound=ttl > 0)
         return await_result(gateway.apply_to_store(command, timeout, ttl), request, timeout)
 
-    if condition.is_empty:
-        return await write({}, request.timeout)
+    if condition is None:
+        return await write(None, request.timeout)
     if (revision := condition.only_revision) is not None:
         return await write({key: revision}, request.timeout)
     now = asyncio.get_running_loop().time
@@ -560,7 +559,7 @@ _ROUTES: dict[str, dict[str, Route]] = {
         "DELETE": Route(_delete_prefix, WRITE, ("prefix", "confirm")),
     },
     "export": {"GET": Route(export.export_keys, READ, ("prefix", "max_age"))},
-    "watch": {"GET": Route(None, READ, ("prefix", "after"))},
+    "watch": {"GET": Route(None, READ, ("prefix", "after"), is_stream=True)},
     "queues": {"GET": Route(queues.list_queues, READ, ("prefix", "after", "limit", "max_age"))},
     "queues/": {
         "GET": Route(queues.get_size, READ, ("max_age",)),
@@ -579,7 +578,7 @@ _ROUTES: dict[str, dict[str, Route]] = {
         "POST": Route(apply_batch, WRITE, has_body=True),
         "DELETE": Route(end_session, WRITE, ("ttl",)),
     },
-    "sessions//news": {"GET": Route(None, WRITE, ("ttl",))},
+    "sessions//news": {"GET": Route(None, WRITE, ("ttl",), is_stream=True)},
     "read": {"POST": Route(read, READ, has_body=True)},
     "members": {
         "GET": Route(_members, READ),
@@ -600,11 +599,11 @@ _ROUTES: dict[str, dict[str, Route]] = {
         "PUT": Route(_restore, ADMIN, ("forward",), has_body=True),
     },
     "status": {"GET": Route(_status, READ, ("alone",))},
-    "overview": {"GET": Route(serve_overview, READ)},
+    "overview": {"GET": Route(serve_overview, READ, is_stream=True)},
     "metrics": {"GET": Route(_metrics, READ)},
     # haproxy's health check uses OPTIONS unless it is configured otherwise.
-    "health": {"GET": Route(_health, None), "OPTIONS": Route(_health, None)},
-    "ready": {"GET": Route(_ready, None), "OPTIONS": Route(_ready, None)},
+    "health": dict.fromkeys(("GET", "OPTIONS"), Route(_health, None, is_probe=True)),
+    "ready": dict.fromkeys(("GET", "OPTIONS"), Route(_ready, None, is_probe=True)),
 }
 """Routes by resource and method.
 
@@ -612,13 +611,6 @@ A trailing slash stands for a key or id, and so does the gap in a double slash: 
 /v1/members/ID, and "members//lead" matches /v1/members/ID/lead. The "news" route streams a session's grants.
 """
 
-_LABELS = {
-    route: API_PREFIX + resource.replace("//", "/*/") + "*" * resource.endswith("/")
-    for resource, methods in _ROUTES.items()
-    for route in methods.values()
-}
-
-
-def metric_label(route: Route) -> str:
-    """Return the route's label for metrics, with any key or id replaced by ``*``."""
-    return _LABELS.get(route, "none")
+for _resource, _methods in _ROUTES.items():
+    _label = API_PREFIX + _resource.replace("//", "/*/") + "*" * _resource.endswith("/")
+    _methods.update({method: route._replace(label=_label) for method, route in _methods.items()})

@@ -46,6 +46,13 @@ _UNSUPPORTED_ON_WRITES = {
 _CHECKED_HEADERS = frozenset((*_UNSUPPORTED_ON_WRITES, b"content-encoding", b"transfer-encoding"))
 
 
+def needs_checks(request: Request, has_body: bool) -> bool:
+    """Return whether a request has anything that this module could reject, on a route with or without a body."""
+    if request.query or not _CHECKED_HEADERS.isdisjoint(request.headers):
+        return True
+    return not has_body and b"content-length" in request.headers
+
+
 def check_parameters(request: Request, parameters: Sequence[str]) -> None:
     """Raise ``HttpError`` unless the query has only ``parameters`` and those that every route accepts."""
     if not request.query:

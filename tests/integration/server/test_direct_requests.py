@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import socket
 import ssl
 import threading
@@ -10,10 +11,12 @@ from http.client import parse_headers
 
 import pytest
 
+from pyraft.errors import ReadTimeoutError
 from pyraft.futures import RaftFuture
 from pyraft.server import AccessList
-from pyraft.server.http import messages, protocol
+from pyraft.server.http import direct, messages, protocol
 from pyraft.server.http.direct import DirectCycle
+from pyraft.store.codec import pack
 from tests.support.authorities import Authority
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
@@ -57,15 +60,15 @@ class Connection:
         return status, self.file.read(int(self.headers.get("content-length", 0)))
 
 
-def hold_writes(server, monkeypatch):
-    """Make each write wait for a future that the test completes, and return the list of these futures."""
+def hold(server, monkeypatch, method="apply"):
+    """Make each write or refresh wait for a future that the test completes, and return the list of these futures."""
     futures = []
 
-    def apply(*arguments):
+    def call(*arguments):
         futures.append(RaftFuture(server._runtime))
         return futures[-1]
 
-    monkeypatch.setattr(server._app.gateway, "apply", apply)
+    monkeypatch.setattr(server._app.gateway, method, call)
     return futures
 
 
@@ -90,6 +93,8 @@ def paused(loop):
         (request("HEAD", "/v1/keys/missing", headers="connection: close\r\n"), 404, False),
         (request("GET", "/v1/keys/missing", headers="connection: close\r\n"), 404, False),
         (request("GET", "/v1/sessions/99999/news"), 410, False),
+        (request("GET", "/v1/keys?limit=1#fragment"), 200, False),
+        (request("GET", "/v1/keys/missing#?unknown"), 404, False),
         (request("GET", "/v1/status"), 200, False),
     ],
 )
@@ -123,7 +128,7 @@ def test_client_that_expects_100_continue_receives_it(server):
 
 
 def test_pipelined_request_waits_for_a_direct_one(server, monkeypatch):
-    writes = hold_writes(server, monkeypatch)
+    writes = hold(server, monkeypatch)
     with Connection(server) as connection:
         connection.send(request("PUT", "/v1/keys/held"))
         eventually(lambda: writes, "the write is submitted")
@@ -136,13 +141,7 @@ def test_pipelined_request_waits_for_a_direct_one(server, monkeypatch):
 
 
 def test_reads_share_a_read_index_only_if_they_arrived_before_it_was_requested(server, monkeypatch):
-    refreshes = []
-
-    def refresh(*arguments):
-        refreshes.append(RaftFuture(server._runtime))
-        return refreshes[-1]
-
-    monkeypatch.setattr(server._app.gateway, "refresh", refresh)
+    refreshes = hold(server, monkeypatch, "refresh")
     with ExitStack() as stack:
         *early, stale, late = connections = [stack.enter_context(Connection(server)) for _ in range(5)]
         (loop,) = {connection.protocol.loop for connection in connections}
@@ -159,9 +158,131 @@ def test_reads_share_a_read_index_only_if_they_arrived_before_it_was_requested(s
     assert len(refreshes) == 3
 
 
+@contextmanager
+def sent_together(server, *requests):
+    with ExitStack() as stack:
+        connections = [stack.enter_context(Connection(server)) for _ in requests]
+        (loop,) = {connection.protocol.loop for connection in connections}
+        with paused(loop):
+            for connection, data in zip(connections, requests, strict=True):
+                connection.send(data)
+        yield connections
+
+
+READS = request("GET", "/v1/keys"), request("POST", "/v1/read", pack([1, 0, 0, [["get", "a"]]]))
+
+
+def test_failed_refresh_fails_every_read_that_shares_it(server, monkeypatch):
+    refreshes = hold(server, monkeypatch, "refresh")
+    with sent_together(server, *READS) as connections:
+        eventually(lambda: refreshes, "the refresh has started")
+        refreshes[0].set_exception(ReadTimeoutError("no leader"))
+        assert [connection.response()[0] for connection in connections] == [503, 503]
+
+
+def test_reads_that_share_a_refresh_are_repeated_if_the_state_is_replaced(server, monkeypatch):
+    refreshes = hold(server, monkeypatch, "refresh")
+    with sent_together(server, *READS, request("GET", "/v1/keys?timeout=0")) as connections:
+        eventually(lambda: len(refreshes) == 2, "each timeout has a refresh")
+        server.fsm._epoch += 1
+        for future in refreshes[:2]:
+            future.set_result(None)
+        eventually(lambda: len(refreshes) == 4, "the reads that have time left are repeated")
+        for future in refreshes[2:]:
+            future.set_result(None)
+        assert [connection.response()[0] for connection in connections] == [200, 200, 503]
+
+
+def test_canceled_reads_end_without_a_response(server, monkeypatch):
+    refreshes = hold(server, monkeypatch, "refresh")
+    with sent_together(server, *READS) as connections:
+        eventually(lambda: refreshes, "the refresh has started")
+        accepted = [connection.protocol for connection in connections]
+        accepted[0].loop.call_soon_threadsafe(lambda: [one.cycle.cancel() for one in accepted])
+        assert [connection.file.read() for connection in connections] == [b"", b""]
+
+
+@pytest.mark.parametrize(("first", "seconds", "batches"), [(2, 3600, 1), (2, 0, 2), (1, 3600, 2)])
+def test_batch_includes_the_next_iteration_unless_it_is_overdue_or_a_lone_request(
+    server, monkeypatch, first, seconds, batches
+):
+    monkeypatch.setattr(direct, "_GATHER_SECONDS", seconds)
+    refreshes = hold(server, monkeypatch, "refresh")
+    with ExitStack() as stack:
+        connections = [stack.enter_context(Connection(server)) for _ in range(first + 1)]
+        *early, late = [connection.protocol for connection in connections]
+
+        def receive():
+            for accepted in early:
+                accepted.data_received(READS[0])
+            late.loop.call_soon(late.data_received, READS[0])
+
+        late.loop.call_soon_threadsafe(receive)
+        eventually(lambda: late.cycle is not None and late.cycle._waiter is not None, "the last read waits")
+        for future in refreshes:
+            future.set_result(None)
+        assert {connection.response()[0] for connection in connections} == {200}
+    assert len(refreshes) == batches
+
+
+@pytest.mark.parametrize(
+    ("method", "target", "headers", "status"),
+    [
+        ("GET", "/v1/keys/same", "", 200),
+        ("GET", "/v1/keys/s%61me?", "if-none-match: {etag}\r\nif-none-match: 0\r\n", 304),
+        ("DELETE", "/v1/keys/same", "", 204),
+        ("GET", "/v1/keys/%ff", "", 400),
+        ("GET", "/v1/keys/same?key=other", "", 400),
+        ("GET", "/other/v1/keys/same", "", 404),
+    ],
+)
+def test_direct_response_equals_that_of_a_task(server, method, target, headers, status):
+    responses = []
+    for closing in ("", "connection: close\r\n"):
+        with Connection(server) as connection:
+            connection.send(request("PUT", "/v1/keys/same", b"value"))
+            connection.response()
+            connection.send(request(method, target, headers=headers.format_map(connection.headers) + closing))
+            response = connection.response()
+            del connection.headers["connection"]
+            fields = [(name, name in ("date", "etag") or value) for name, value in connection.headers.items()]
+            responses.append((*response, fields))
+    assert responses[0] == responses[1]
+    assert responses[0][0] == status
+
+
+def test_short_response_waits_for_a_slow_reader(server):
+    with Connection(server) as connection:
+        accepted = connection.protocol
+        with paused(accepted.loop):
+            accepted.flow.pause_writing()
+        connection.send(request("GET", "/v1/keys/missing"))
+        eventually(
+            lambda: accepted.cycle is not None and accepted.cycle.response_started, "the response waits"
+        )
+        assert not accepted.cycle.response_complete
+        accepted.loop.call_soon_threadsafe(accepted.flow.resume_writing)
+        assert connection.response()[0] == 404
+
+
+def test_body_counts_toward_the_memory_budget_until_the_response(server, monkeypatch):
+    monkeypatch.setattr(server._app, "_budget", messages.MemoryBudget(5))
+    with Connection(server) as connection:
+        for body, status in [(b"12345", 204), (b"12345", 204), (b"123456", 503)]:
+            connection.send(request("PUT", "/v1/keys/budget", body))
+            assert connection.response()[0] == status
+
+
+def test_direct_request_succeeds_when_uvicorn_wraps_the_application_for_logging(tmp_path, caplog):
+    caplog.set_level(logging.NOTSET + 1, "uvicorn.error")
+    with running(tmp_path, 1) as (server,), Connection(server) as connection:
+        connection.send(request("PUT", "/v1/keys/a", b"value"))
+        assert connection.response()[0] == 204
+
+
 def test_each_write_times_out_at_its_own_deadline(server, monkeypatch):
     monkeypatch.setattr(messages, "_GRACE_SECONDS", 0.0)
-    writes = hold_writes(server, monkeypatch)
+    writes = hold(server, monkeypatch)
     with Connection(server) as patient, Connection(server) as first, Connection(server) as second:
         patient.send(request("PUT", "/v1/keys/held?timeout=60"))
         eventually(lambda: writes, "the write is submitted")
@@ -186,7 +307,7 @@ def test_large_responses_wait_for_a_slow_reader(server):
 
 def test_idle_timeout_spares_a_request_in_progress(server, monkeypatch):
     monkeypatch.setattr(server._http.config, "timeout_keep_alive", 0.3)
-    writes = hold_writes(server, monkeypatch)
+    writes = hold(server, monkeypatch)
     with Connection(server) as connection:
         connection.send(request("GET", "/v1/keys/missing"))
         assert connection.response()[0] == 404
@@ -210,7 +331,7 @@ def test_incomplete_head_after_a_direct_request_times_out(server, monkeypatch):
 
 def test_shutdown_lets_a_request_finish_and_cancels_one_that_does_not(tmp_path, monkeypatch):
     with running(tmp_path, 1) as (server,), Connection(server) as quick, Connection(server) as stuck:
-        writes = hold_writes(server, monkeypatch)
+        writes = hold(server, monkeypatch)
         server._http.config.timeout_graceful_shutdown = 0.5
         quick.send(request("PUT", "/v1/keys/held"))
         eventually(lambda: writes, "the first write is submitted")

@@ -202,7 +202,23 @@ CLIENT_AVAILABILITY = Suite(
     ),
 )
 
+DIRECT_REQUESTS = Suite(
+    "a request without a task starts in time, reads a confirmed state and respects a slow client",
+    ("tests/integration/server/test_direct_requests.py",),
+    (
+        ("batch-gathers-without-limit", "server/http/direct.py", " and started < deadline", ""),
+        (
+            "short-response-ignores-slow-client",
+            "server/http/direct.py",
+            " or connection.flow.write_paused",
+            "",
+        ),
+        ("failed-refresh-ignored", "server/http/reads.py", "        self._future.result()\n", ""),
+    ),
+)
+
 SUITES = (
+    DIRECT_REQUESTS,
     CLIENT_SESSION,
     MAPPING,
     RECREATED_CLUSTERS,
