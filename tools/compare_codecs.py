@@ -73,7 +73,7 @@ def describe_outcome(decode: Callable[[], object]) -> str:
         return " < ".join(chain)
     logs = [
         (log.index, log.term, log.type, log.data, log.extensions, log.encoded, log.appended_at)
-        for log in getattr(message, "entries", [message] if hasattr(message, "encode_request_line") else ())
+        for log in getattr(message, "entries", [message] if hasattr(message, "encoded") else ())
     ]
     return f"{message!r} {logs}"
 
