@@ -24,7 +24,6 @@ from ...errors import (
 )
 from ...fsm import FSM
 from ...futures import RaftFuture
-from ...log import COMMAND, Log
 from ...raft import Raft, RaftInternals
 from ...runtime import Runtime, ThreadRuntime
 from ...status import RaftState
@@ -123,6 +122,7 @@ class Gateway:
                 directory.
         """
         self.raft = raft
+        self._internals = RaftInternals(raft)
         self.fsm = fsm
         self.store: Store | None = store_of(fsm)
         self._sole_store = self.store if is_store(fsm) else None  # Its index covers every command.
@@ -218,8 +218,7 @@ class Gateway:
         deadline = self._runtime.now() + timeout
         try:
             commands.check_cost(command)
-            # The leader encodes the entry once it has an index.
-            applied = self.raft.apply_log(Log(0, 0, COMMAND, command, NO_SESSION, 0, b""), 0.0)
+            applied = self._internals.apply(command, NO_SESSION)
         except RaftError:  # Nothing was submitted, and ``_propose`` reports why.
             return None
         future: RaftFuture[Any] = RaftFuture(self._runtime)
@@ -488,7 +487,7 @@ class Gateway:
 
         The index increases with every membership change.
         """
-        return RaftInternals(self.raft).configuration_index
+        return self._internals.configuration_index
 
     def leader_clients(self) -> str | None:
         """Return the leader's client address as "host:port", or None if it is not known yet.
