@@ -6,21 +6,45 @@ The history is limited in size and never waits for a slow watcher.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Collection
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from struct import Struct
 from typing import NamedTuple
 
 OVERHEAD = 100
 """The approximate memory used per key, in bytes, in addition to the key and value themselves."""
 
 _MAX_CHANGES_PER_READ = 10_000
+_MAX_PACKED_BYTES = 2048
+"""Larger values are not packed, so that readers share them instead of copying them."""
+_TRAILER = Struct("QQ")
+_TRAILER_BYTES = _TRAILER.size
 
+Cell = tuple[bytes, int, int]
+"""A value, its revision and its session (0 for none)."""
+PackedCell = bytes | Cell
+"""A cell as the key table and the history store it."""
 
-Change = tuple[str, bytes | None]
-"""A key and its new value, which is None if the key was deleted.
+Change = tuple[str, PackedCell | None]
+"""A key and its new cell, which is None if the key was deleted.
 
 This is a plain tuple because the garbage collector stops tracking those, which keeps collections short.
 """
+
+
+def pack_cell(value: bytes, revision: int, session: int) -> PackedCell:
+    """Return a cell as one object, which saves up to 80 bytes and gives the garbage collector nothing to follow."""
+    if len(value) > _MAX_PACKED_BYTES:
+        return value, revision, session
+    return value + _TRAILER.pack(revision, session)
+
+
+def unpack_cell(packed: PackedCell) -> Cell:
+    """Return the arguments of ``pack_cell``."""
+    if isinstance(packed, bytes):
+        revision, session = _TRAILER.unpack_from(packed, -_TRAILER_BYTES)
+        return packed[:-_TRAILER_BYTES], revision, session
+    return packed
 
 
 class ChangeHistory:
@@ -53,19 +77,23 @@ class ChangeHistory:
         # Any other cursor below the first command was issued for a different state.
         return self._first_command > 0 and cursor >= max(self._floor, self._first_command)
 
-    def add(self, index: int, changes: Collection[Change], size: int) -> None:
+    def add(self, index: int, changes: Iterable[Change], size: int) -> None:
         """Append changes, evicting the oldest ones if the history exceeds its size limit.
 
         Args:
             size: The total length of the keys and values, plus ``OVERHEAD`` for each change.
         """
-        self._indexes += [index] * len(changes)
+        if size > self._max_bytes:  # They would evict everything else, and then part of themselves.
+            self._floor, self._bytes, self._first = index, 0, 0
+            self._indexes, self._changes = [], []
+            return
         self._changes += changes
+        self._indexes += [index] * (len(self._changes) - len(self._indexes))
         self._bytes += size
         if self._bytes > self._max_bytes:
             self._evict()
 
-    def after(self, cursor: int, last: int, max_bytes: int) -> tuple[int, list[tuple[int, Change]]]:
+    def after(self, cursor: int, last: int, max_bytes: int) -> tuple[int, Iterator[Change]]:
         """Return the index up to which the result is complete, and the changes after ``cursor``.
 
         The result contains at least one command and never part of a command. The history must cover
@@ -77,16 +105,15 @@ class ChangeHistory:
         start = position = bisect_right(self._indexes, cursor, self._first)
         end, size = len(self._indexes), 0
         while position < end:
-            is_over_limit = size > max_bytes or position - start > _MAX_CHANGES_PER_READ
-            if is_over_limit and self._indexes[position] != self._indexes[position - 1]:
-                last = self._indexes[position - 1]
+            if position > start and (size > max_bytes or position - start > _MAX_CHANGES_PER_READ):
+                position = bisect_right(self._indexes, self._indexes[position - 1], position)
+                last = self._indexes[position - 1] if position < end else last
                 break
             change = self._changes[position]
             assert change is not None
             size += _size(change)
             position += 1
-        selected = zip(self._indexes[start:position], self._changes[start:position], strict=True)
-        return last, [(index, change) for index, change in selected if change is not None]
+        return last, filter(None, self._changes[start:position])
 
     def _evict(self) -> None:
         """Evict the oldest changes until the history fits its size limit.
@@ -107,8 +134,10 @@ class ChangeHistory:
 
 
 def _size(change: Change) -> int:
-    key, value = change
-    return len(key) + len(value or b"") + OVERHEAD
+    key, packed = change
+    if isinstance(packed, bytes):
+        return len(key) + len(packed) - _TRAILER_BYTES + OVERHEAD
+    return len(key) + (len(packed[0]) if packed else 0) + OVERHEAD
 
 
 class Entry(NamedTuple):

@@ -11,12 +11,12 @@ from typing import NamedTuple, TypeVar
 
 from ..log import Log
 from . import commands, extensions
-from .changes import Entry, Page
+from .changes import Cell, Entry, Page
 from .semaphores import DelayClock, Grant, Item
 from .session_table import SessionState
 from .sessions import Sessions
 from .store import Store
-from .table import Cell, PageLimits
+from .table import Cells, PageLimits
 
 T = TypeVar("T")
 
@@ -89,13 +89,16 @@ class StoreInternals:
         with self._store._lock:
             return self._store._table.cells.get(key)
 
-    def capture_cells(
-        self, prefix: str, find: Callable[[int], T]
-    ) -> tuple[int, list[tuple[str, Cell]], dict[int, T]]:
+    def copy_cells(self, prefix: str) -> tuple[int, Cells]:
+        """Return the log index and the keys under ``prefix``."""
+        with self._store._lock:
+            return self._store._index, self._store._table.cells.copy(prefix)
+
+    def capture_cells(self, prefix: str, find: Callable[[int], T]) -> tuple[int, Cells, dict[int, T]]:
         """Return the log index, the sorted keys under ``prefix``, and ``find(session)`` for their sessions."""
         with self._store._lock:
-            cells = list(self._store._table.all(prefix))
-            return self._store._index, cells, {cell[2]: find(cell[2]) for _, cell in cells if cell[2]}
+            cells = self._store._table.cells.copy(prefix)
+            return self._store._index, cells, {id: find(id) for id in self._store._table.sessions_of(cells)}
 
     def get_with_owner(self, key: str, find: Callable[[int], T]) -> tuple[Entry | None, int, T | None]:
         """Return the entry and the session of ``key``, and ``find(session)`` as of the same log index."""
@@ -113,14 +116,17 @@ class StoreInternals:
         """Return a page, and the position, the session and ``find(session)`` of each key that has a session."""
         with self._store._lock:
             table = self._store._table
-            page = table.page(prefix, after, self._store._index, PageLimits(limit, max_bytes))
-            sessions = [table.cells[entry.key][2] for entry in page.entries] if table.has_sessions() else []
+            page, sessions = table.page(prefix, after, self._store._index, PageLimits(limit, max_bytes))
             return page, [(position, id, find(id)) for position, id in enumerate(sessions) if id]
 
     def owns_only_keys(self, session: int) -> bool:
         """Return whether ``session`` has keys, but neither holds nor awaits a lock or a queue item."""
         with self._store._lock:
             return self._store._table.has_keys(session) and not self._store._semaphores.has_tickets(session)
+
+    def key_count(self, session: int) -> int:
+        """Return the number of keys that belong to ``session``."""
+        return self._store._table.key_count(session)
 
     def has_ephemeral_keys(self) -> bool:
         """Return whether any key belongs to a session."""

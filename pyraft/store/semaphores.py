@@ -19,14 +19,15 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
-from heapq import heapify, heappop, heappush, nsmallest
-from itertools import count, islice, takewhile
+from heapq import heappop, heappush, nsmallest
+from itertools import chain, count, islice, takewhile
 from math import ceil
 from typing import Any, NamedTuple
 
 from .changes import OVERHEAD
 from .commands import MAX_DELAY
 from .session_table import SessionState, SessionTable
+from .table import sorted_in_pieces
 from .versions import QUEUE_BACKOFF
 
 MAX_TICKETS = 100_000
@@ -50,6 +51,16 @@ class Item(NamedTuple):
     content: bytes
     attempt: int
     """How many times the item has been granted, including the current or next grant."""
+
+
+_PlainItem = tuple[int, bytes, int]
+"""The fields of an ``Item``.
+
+Whatever a queue can have millions of is stored as a plain tuple. The garbage collector stops tracking those,
+whereas a million named tuples stop all threads for a third of a second in each full collection.
+"""
+_PlainDelay = tuple[int, int]
+_PlainLetter = tuple[int, bytes, int, str]
 
 
 class Requester(NamedTuple):
@@ -186,24 +197,24 @@ class SemaphoreSnapshot(NamedTuple):
     name: str
     slots: int
     unused: int
-    free: list[Item]
+    free: list[_PlainItem]
     waiters: list[tuple[int, Requester]]
     granted: list[tuple[int, _GrantState]]
-    delayed: list[Item]
-    delays: dict[int, Delay]
+    delayed: list[_PlainItem]
+    delays: dict[int, _PlainDelay]
     item_limits: dict[int, int]
     ticket_limits: dict[int, int]
-    dead: list[DeadLetter]
+    dead: list[_PlainLetter]
     backoffs: dict[int, int]
     unseen: set[int]
 
     def extras(self) -> dict[str, list[Any]]:
         """Return the records that require cluster version 3 or 4, sorted, without the kinds that have none."""
         records: dict[str, list[Any]] = {
-            "delays": [(position, *delay) for position, delay in sorted(self.delays.items())],
-            "item_limits": sorted(self.item_limits.items()),
+            "delays": sorted_in_pieces((position, *delay) for position, delay in self.delays.items()),
+            "item_limits": sorted_in_pieces(self.item_limits.items()),
             "ticket_limits": sorted(self.ticket_limits.items()),
-            "dead": sorted(self.dead),
+            "dead": sorted_in_pieces(self.dead),
             "backoffs": sorted(self.backoffs.items()),
             "unseen": [(ticket,) for ticket in sorted(self.unseen)],
         }
@@ -215,8 +226,8 @@ class SemaphoreSnapshot(NamedTuple):
 
     def after_restore(self) -> SemaphoreSnapshot:
         """Return this state without backoffs, which the cluster's version may not support, or ticket options."""
-        backing_off = [item for item in self.delayed if item.position not in self.delays]
-        delayed = [item for item in self.delayed if item.position in self.delays]
+        backing_off = [item for item in self.delayed if item[0] not in self.delays]
+        delayed = [item for item in self.delayed if item[0] in self.delays]
         return self._replace(
             free=self.free + backing_off, delayed=delayed, ticket_limits={}, backoffs={}, unseen=set()
         )
@@ -231,7 +242,7 @@ class SemaphoreSnapshot(NamedTuple):
         grants = {(grant.item.position, grant.item.content): grant for _, grant in other.granted}
         # An item that has backed off has changed its position, so only its content identifies it. With a
         # consumer's own delay, that can happen before the second attempt.
-        positions = {item.position for item in self.free}
+        positions = {position for position, _, _ in self.free}
         moved = {
             grant.item.content: grant
             for grant in grants.values()
@@ -240,9 +251,10 @@ class SemaphoreSnapshot(NamedTuple):
         }
         free, granted = [], [*self.granted]
         for item in self.free:
-            grant = grants.get((item.position, item.content))
-            if grant is None and item.content in moved:
-                grant = moved[item.content]._replace(item=item)
+            position, content, _ = item
+            grant = grants.get((position, content))
+            if grant is None and content in moved:
+                grant = moved[content]._replace(item=Item(*item))
             if grant is None:
                 free.append(item)
             else:
@@ -261,7 +273,9 @@ class SemaphoreSnapshot(NamedTuple):
     def delayed_for(self, seconds: float, clock: DelayClock) -> SemaphoreSnapshot:
         """Return this state with at least ``seconds`` left of every delay."""
         minimum = ceil(seconds * 1000)
-        short = [position for position, delay in self.delays.items() if delay.remaining(clock) < minimum]
+        short = [
+            position for position, delay in self.delays.items() if Delay(*delay).remaining(clock) < minimum
+        ]
         return self._replace(delays=self.delays | dict.fromkeys(short, Delay(minimum)))
 
 
@@ -271,14 +285,14 @@ class Semaphore:
     def __init__(self, slots: int) -> None:
         self.slots = slots
         self.unused = 0  # Permits from this position on have never been granted, and are not in the heap.
-        self.free: list[Item] = []  # A heap.
+        self.free: list[_PlainItem] = []  # A heap.
         self.waiters: OrderedDict[int, Requester] = OrderedDict()
         self.granted: dict[int, _GrantState] = {}
-        self.delayed: dict[int, Item] = {}  # The queue items that are delayed or backing off, by position.
-        self.delays: dict[int, Delay] = {}  # By position. An item that is backing off has none.
+        self.delayed: dict[int, _PlainItem] = {}  # The items that are delayed or backing off, by position.
+        self.delays: dict[int, _PlainDelay] = {}  # By position. An item that is backing off has none.
         self.item_limits: dict[int, int] = {}  # The producer's max_attempts, by position.
         self.ticket_limits: dict[int, int] = {}  # The consumer's max_attempts, by ticket.
-        self.dead: dict[int, DeadLetter] = {}  # By id, which is the item's last position.
+        self.dead: dict[int, _PlainLetter] = {}  # By id, which is the item's last position.
         self.backoffs: dict[int, int] = {}  # The consumer's first backoff in milliseconds, by ticket.
         self.unseen: set[int] = set()  # The tickets whose delivery counts only after a receipt.
 
@@ -287,7 +301,7 @@ class Semaphore:
         tickets = []
         while self.waiters and (self.free or self.unused < self.slots):
             if self.free:
-                item = heappop(self.free)
+                item = Item(*heappop(self.free))
             else:
                 item = Item(self.unused, b"", 1)
                 self.unused += 1
@@ -328,12 +342,12 @@ class Semaphore:
         elif error is None:
             heappush(self.free, grant.item)
         elif not self.slots and self.is_last_attempt(ticket, grant.item):
-            self.dead[grant.item.position] = DeadLetter(*grant.item, error)
+            self.dead[grant.item.position] = (*grant.item, error)
             return -len(error)
         else:
-            item = grant.item._replace(attempt=grant.item.attempt + 1)
+            item = grant.item.position, grant.item.content, grant.item.attempt + 1
             if backs_off:
-                self.delayed[item.position] = item
+                self.delayed[grant.item.position] = item
             else:
                 heappush(self.free, item)
         return 0
@@ -401,7 +415,7 @@ class SemaphoreTable:
         semaphore = self._semaphores.get(name)
         if semaphore is None:
             semaphore = self._semaphores[name] = Semaphore(0)
-        item = Item(index, content, 1)
+        item = index, content, 1
         if max_attempts:
             semaphore.item_limits[index] = max_attempts
         if delay:
@@ -473,18 +487,20 @@ class SemaphoreTable:
         self._remove_delay(name, position)
         if position in semaphore.item_limits:
             semaphore.item_limits[index] = semaphore.item_limits.pop(position)
-        heappush(semaphore.free, semaphore.delayed.pop(position)._replace(position=index))
+        _, content, attempt = semaphore.delayed.pop(position)
+        heappush(semaphore.free, (index, content, attempt))
         self._grant_or_delete(name, index)
         return True
 
     def delayed_items(self, after: int) -> list[tuple[str, Item]]:
         """Return the items whose delay or backoff started after the log index ``after``, with their queues."""
         keys = _added_after(self._delayed, after)
-        return [(name, self._semaphores[name].delayed[position]) for name, position in keys]
+        return [(name, Item(*self._semaphores[name].delayed[position])) for name, position in keys]
 
     def delay_of(self, name: str, position: int) -> Delay | None:
         """Return the delay of a delayed item, or None if the item is backing off."""
-        return self._semaphores[name].delays.get(position)
+        delay = self._semaphores[name].delays.get(position)
+        return delay and Delay(*delay)
 
     def is_delayed(self, name: str, position: int) -> bool:
         """Return whether the item at ``position`` is delayed or backing off."""
@@ -501,12 +517,13 @@ class SemaphoreTable:
         self.clock = DelayClock(self.clock.elapsed + milliseconds, index)
         for name, position in self._new_delays:
             delays = self._semaphores[name].delays
-            delays[position] = delays[position]._replace(due=self.clock.elapsed + delays[position].length)
+            length, _ = delays[position]
+            delays[position] = length, self.clock.elapsed + length
         self._new_delays.clear()
         return True
 
     def _add_delay(self, name: str, position: int, delay: Delay) -> None:
-        self._semaphores[name].delays[position] = delay
+        self._semaphores[name].delays[position] = delay.length, delay.due
         self._delay_count += 1
         if not delay.due:
             self._new_delays.add((name, position))
@@ -528,30 +545,31 @@ class SemaphoreTable:
             del self._delayed[name, position]
             self._remove_delay(name, position)
         semaphore.free, semaphore.delayed = [], {}
-        for item in items:
-            semaphore.item_limits.pop(item.position, None)
+        purged = len(items)
+        while items:  # Freeing the list would free all items in one call.
+            item = items.pop()
+            semaphore.item_limits.pop(item[0], None)
             self.bytes -= _size(item)
         self._grant_or_delete(name, index)
-        return len(items)
+        return purged
 
     def remove_dead(self, name: str, id: int, requeues: bool, index: int) -> int:
         """Requeue or discard a dead letter, or all of them if ``id`` is 0, and return their number."""
         semaphore = self._semaphores.get(name)
         if semaphore is None:
             return 0
-        letters = [
-            semaphore.dead.pop(one) for one in ([id] if id else [*semaphore.dead]) if one in semaphore.dead
-        ]
-        for letter in letters:
-            item = Item(letter.id, letter.item, 1)
-            self.bytes -= len(letter.error)
+        positions = [one for one in ([id] if id else semaphore.dead) if one in semaphore.dead]
+        for position in positions:
+            _, content, _, error = semaphore.dead.pop(position)
+            item = position, content, 1
+            self.bytes -= len(error)
             if requeues:
                 heappush(semaphore.free, item)
             else:
-                semaphore.item_limits.pop(letter.id, None)
+                semaphore.item_limits.pop(position, None)
                 self.bytes -= _size(item)
         self._grant_or_delete(name, index)
-        return len(letters)
+        return len(positions)
 
     def queue_size(self, name: str) -> QueueSize:
         """Return the size of a queue, which is all zeros if the name is not in use."""
@@ -562,7 +580,7 @@ class SemaphoreTable:
         """Return the first dead letters of a queue whose ids are greater than ``after``."""
         semaphore = self._semaphores.get(name)
         dead = {} if semaphore is None else semaphore.dead
-        return [dead[id] for id in nsmallest(limit, (id for id in dead if id > after))]
+        return [DeadLetter(*dead[id]) for id in nsmallest(limit, (id for id in dead if id > after))]
 
     def has_extras(self) -> bool:
         """Return whether any queue has state that requires cluster version 3."""
@@ -702,10 +720,10 @@ class SemaphoreTable:
         if delayed and isinstance(delayed[-1], dict):
             self._restore_extras(name, **delayed.pop())
         semaphore.unused = unused
-        semaphore.free = [Item(*item) for item in free]
-        heapify(semaphore.free)
+        for item in free:
+            heappush(semaphore.free, item)
         for position, content, attempt in delayed:
-            semaphore.delayed[position] = Item(position, content, attempt)
+            semaphore.delayed[position] = position, content, attempt
             self._delayed[name, position] = position
         semaphore.waiters.update((ticket, Requester(session, note)) for ticket, session, note in waiters)
         for ticket, session, note, token, *item in granted:
@@ -719,7 +737,7 @@ class SemaphoreTable:
             self.tickets += 1
         if not slots:
             held = (grant.item for grant in semaphore.granted.values())
-            self.bytes += sum(map(_size, [*semaphore.free, *semaphore.delayed.values(), *held]))
+            self.bytes += sum(map(_size, chain(semaphore.free, semaphore.delayed.values(), held)))
 
     def _restore_extras(
         self,
@@ -737,7 +755,7 @@ class SemaphoreTable:
         semaphore.item_limits, semaphore.ticket_limits = dict(item_limits), dict(ticket_limits)
         semaphore.backoffs, semaphore.unseen = dict(backoffs), {ticket for (ticket,) in unseen}
         for id, content, attempts, error in dead:
-            semaphore.dead[id] = DeadLetter(id, content, attempts, error)
+            semaphore.dead[id] = id, content, attempts, error
             self.bytes += len(content) + len(error) + OVERHEAD
 
 
@@ -748,14 +766,15 @@ def serialize_semaphore(semaphore: SemaphoreSnapshot) -> list[Any]:
         [ticket, *grant.requester, grant.token, *grant.item] for ticket, grant in sorted(semaphore.granted)
     ]
     # Delayed items follow the six fields of cluster version 1, which never has any.
-    free, delayed = sorted(semaphore.free), sorted(semaphore.delayed)
+    free, delayed = sorted_in_pieces(semaphore.free), sorted_in_pieces(semaphore.delayed)
     fields = [semaphore.name, semaphore.slots, semaphore.unused, free, waiters, granted, *delayed]
     extras = semaphore.extras()
     return [*fields, extras] if extras else fields
 
 
-def _size(item: Item) -> int:
-    return len(item.content) + OVERHEAD
+def _size(item: _PlainItem) -> int:
+    _, content, _ = item
+    return len(content) + OVERHEAD
 
 
 _FIRST_PLACEHOLDER = 1 << 62
@@ -833,8 +852,8 @@ def _merge(restored: list[SemaphoreSnapshot], replaced: list[SemaphoreSnapshot])
         elif in_backup.free and not in_backup.granted:
             # The name is a queue in the backup and a held lock now. It could become a lock again as soon as
             # the queue is empty, so hold back the last item. Its release must not count as a failed attempt.
-            *free, last = sorted(in_backup.free)
+            *free, (position, content, attempt) = sorted_in_pieces(in_backup.free)
             _, grant = semaphore.granted[0]
-            held = grant._replace(item=last._replace(attempt=last.attempt - 1))
+            held = grant._replace(item=Item(position, content, attempt - 1))
             merged[semaphore.name] = in_backup._replace(free=free, granted=[(0, held)])
     return list(merged.values())

@@ -217,6 +217,11 @@ class SessionTable:
         session.discard_acknowledged(do.answered_below)
         return session.admit() or pack_refusal(command_error(TOO_MANY_UNACKNOWLEDGED))
 
+    def capture(self) -> list[tuple[Any, ...]]:
+        """Return the ID and the snapshot representation of each session."""
+        # Most sessions have no client and no results. A list for each would trigger full garbage collections.
+        return [(id, *one.serialize()) if one.next else (id, one.ttl, 0, ()) for id, one in self.open.items()]
+
     def key_ttls(self) -> dict[int, float]:
         """Return the TTL of each session that has no client, and thus holds keys with a TTL."""
         return {id: session.ttl for id, session in self.open.items() if not session.next}

@@ -29,7 +29,7 @@ from ...store.codec import unpack
 from ...store.commands import MAX_DELAY
 from ...store.internals import SessionsInternals, StoreInternals, report_ttl_time
 from ...store.session_table import SessionState
-from ...store.table import Cell
+from ...store.table import Cells
 from ...store.versions import KEY_OPTIONS
 from .proposals import describe_request
 
@@ -164,6 +164,10 @@ class KeyAges:
         state = self._find_session(session)
         return state is not None and not state.next and self._keys.owns_only_keys(session)
 
+    def expiring_key_count(self, session: int) -> int:
+        """Return the number of the session's keys if it ``owns_expiring_keys``, or else 0."""
+        return self._keys.key_count(session) if self.owns_expiring_keys(session) else 0
+
     def get(self, key: str) -> Entry | None:
         """Like ``Store.get``, but set ``Entry.ttl``."""
         entry, session, state = self._keys.get_with_owner(key, self._find_session)
@@ -176,7 +180,7 @@ class KeyAges:
             page.entries[position] = self._with_ttl(page.entries[position], session, state)
         return page
 
-    def capture(self, prefix: str) -> tuple[int, list[tuple[str, Cell]], dict[int, float | None]]:
+    def capture(self, prefix: str) -> tuple[int, Cells, dict[int, float | None]]:
         """Return the log index, all keys under ``prefix``, and their remaining TTLs by session."""
         index, cells, owners = self._keys.capture_cells(prefix, self._find_session)
         return index, cells, {session: self._remaining(session, state) for session, state in owners.items()}

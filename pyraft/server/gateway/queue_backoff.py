@@ -21,6 +21,7 @@ from ...runtime import Runtime
 from ...store import Sessions, Store, commands
 from ...store.internals import DelayState, SessionsInternals, StoreCursor, StoreInternals, report_delay_time
 from ...store.semaphores import FIRST_DELAYED_ATTEMPT, DelayClock
+from ...store.table import sorted_in_pieces
 from .key_ages import TimeReports
 
 _FIRST_DELAY, _MAX_DELAY = 0.5, 30.0
@@ -88,8 +89,10 @@ class QueueBackoff:
 
     def _drop_obsolete_timers(self) -> None:
         """Keep only the earliest timer of each item that is still delayed."""
-        earliest = {timer[1:]: timer for timer in sorted(self._timers, reverse=True)}
-        self._timers = sorted(timer for key, timer in earliest.items() if self._store.is_delayed(*key))
+        earliest = {timer[1:]: timer for timer in reversed(sorted_in_pieces(self._timers))}
+        self._timers = sorted_in_pieces(
+            timer for key, timer in earliest.items() if self._store.is_delayed(*key)
+        )
 
     def _resume_due_items(self, now: float) -> None:
         """Propose to resume the items that are due.

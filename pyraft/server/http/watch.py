@@ -33,6 +33,7 @@ from weakref import WeakValueDictionary
 from ...errors import RaftError, UnsupportedProtocolError
 from ...futures import RaftFuture
 from ...store import Changes, Entry, Store
+from ...store.internals import StoreInternals
 from ..gateway.gateway import Gateway
 from .messages import HttpError, Receive, Request, Send
 
@@ -108,20 +109,20 @@ class _FullSnapshot:
         self._encoded: dict[tuple[str, bool], tuple[list[bytes], Iterator[bytes]]] = {}
         # Read the epoch first, so that a concurrent restore makes this copy outdated.
         self.epoch = store.epoch
-        changes = store.changes(None, prefix)
-        assert changes is not None  # Without a cursor, the store always returns the full state.
-        self.changes = changes
-        self.next_at = now + min(len(changes.puts) * _COPY_DELAY_PER_KEY, _MAX_COPY_DELAY)
+        index, self._cells = StoreInternals(store).copy_cells(prefix)
+        # The entries are created as they are sent, because all at once would block the event loop.
+        self.changes = Changes(index, {}, [], True)
+        self.next_at = now + min(len(self._cells) * _COPY_DELAY_PER_KEY, _MAX_COPY_DELAY)
 
     def events(self, head: str, is_reset: bool) -> Iterator[bytes]:
         """Yield the snapshot's events. Each is encoded once for all watches, unless the state is too large to
         cache.
         """
+        events = _events(self.changes, head, is_reset, self._cells.entries())
         if not self._is_small:
-            yield from _events(self.changes, head, is_reset)
+            yield from events
             return
-        encoder = _with_terminator(_events(self.changes, head, is_reset))
-        cached, remaining = self._encoded.setdefault((head, is_reset), ([], encoder))
+        cached, remaining = self._encoded.setdefault((head, is_reset), ([], _with_terminator(events)))
         for position in count():
             if position == len(cached):
                 cached.append(next(remaining))
@@ -393,6 +394,8 @@ class Watches:
             for event in (
                 _events(changes, head, is_reset) if snapshot is None else snapshot.events(head, is_reset)
             ):
+                if event_count:
+                    await asyncio.sleep(0)  # Sending to a fast client never yields to other requests.
                 event_count += 1
                 await send({"type": "http.response.body", "body": event, "more_body": True})
             is_reset = False
@@ -411,7 +414,7 @@ class Watches:
     async def _full_snapshot(self, prefix: str) -> _FullSnapshot:
         """Return a copy of the keys under ``prefix`` that is at least as recent as this call.
 
-        After a restart, all watches need a copy at the same time, and each copy has an entry per key. To
+        After a restart, all watches need a copy at the same time, and each copy is encoded anew. To
         share copies, a watch that arrives while an outdated copy is being sent waits briefly for the next
         one.
         """
@@ -524,7 +527,9 @@ def _with_terminator(events: Iterator[bytes]) -> Iterator[bytes]:
     yield b""
 
 
-def _events(changes: Changes, head: str, is_reset: bool) -> Iterator[bytes]:
+def _events(
+    changes: Changes, head: str, is_reset: bool, entries: Iterator[Entry] | None = None
+) -> Iterator[bytes]:
     """Encode ``changes`` as one or more events.
 
     In an event, ``whole`` marks the start of a full snapshot, ``more`` means that further events of the same
@@ -534,8 +539,9 @@ def _events(changes: Changes, head: str, is_reset: bool) -> Iterator[bytes]:
         head: The lines with the event id and other fields. Only the last event has them, so that a client
             cannot resume from a partial update.
         is_reset: Whether the client's cursor belongs to a history that this cluster does not have.
+        entries: The entries to send instead of ``changes.puts``.
     """
-    entries = iter(changes.puts.values())
+    entries = entries or iter(changes.puts.values())
     is_first = True
     entry = next(entries, None)
     while True:

@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 
 from ...errors import ConfigError
 from ...runtime.durations import to_seconds
+from ..changes import Cell
 from ..commands import check_key
 from ..extensions import LONGEST_TTL
-from ..table import Cell
 
 MIN_TTL = 0.1
 _FIELDS = ("key", "value", "value_base64", "ttl", "ephemeral", "revision")

@@ -43,7 +43,7 @@ def wrap_snapshot(table: SessionTable, captured: FSMSnapshot | bytes, is_store: 
     """
     if table.is_pristine() and isinstance(captured, bytes) and not captured.startswith(MAGIC):
         return captured
-    sessions = [(id, *session.serialize()) for id, session in table.open.items()]
+    sessions = table.capture()
     header = [table.max_sessions, len(sessions)]
     if table.version > INITIAL_VERSION:
         header.append(table.version)

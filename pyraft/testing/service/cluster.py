@@ -208,7 +208,7 @@ class ServiceCluster(SimCluster):
         self._expect_of_store(
             "an ephemeral key or a key with a TTL did not expire",
             timeout,
-            lambda store: not any(session for _, _, session in store._table.cells.values()),
+            lambda store: not any(session for *_, session in store._table.cells.rows()),
         )
 
     def _check_expiry_under_load(self, timeout: float) -> None:

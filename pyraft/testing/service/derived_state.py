@@ -15,7 +15,7 @@ from typing import Any
 from ...store import Sessions, Store
 from ...store.semaphores import Semaphore, SemaphoreTable
 from ...store.session_table import SessionTable
-from ...store.table import KeyTable, SortedKeys
+from ...store.table import Cells, KeyTable
 from ..conformance.common import _attributes, short
 
 _LOCAL: dict[type, set[str]] = {
@@ -33,14 +33,13 @@ def _pop_order(heap: list[Any]) -> list[Any]:
     return [heappop(heap) for _ in range(len(heap))]
 
 
-def _scans(order: SortedKeys) -> list[Any]:
-    """Return the keys, and the successor of each, which is found through the index of the chunks."""
-    keys = list(order.scan("", ""))
-    return [keys, [next(order.scan("", key), None) for key in keys]]
+def _scans(cells: Cells) -> list[Any]:
+    """Return the keys with their cells, both as listed and as found through the index of the chunks."""
+    return [(key, cell, cells.get(key)) for key, cell in cells.items()]
 
 
 _OBSERVABLE: dict[tuple[type, str], Callable[[Any], Any]] = {
-    (KeyTable, "_order"): _scans,
+    (KeyTable, "cells"): _scans,
     (Semaphore, "free"): _pop_order,
     (SemaphoreTable, "_delayed"): set,
     (SemaphoreTable, "_grants_by_session"): lambda by_session: {

@@ -130,8 +130,8 @@ def _observe(store: Store) -> dict[bytes, _Observed]:
     for queue in store._capture_semaphores():
         if queue.name == JOBS:
             for state, waiting in ("ready", queue.free), ("delayed", queue.delayed):
-                items |= {item.content: _Observed(state, item.attempt - 1) for item in waiting}
+                items |= {item: _Observed(state, attempt - 1) for _, item, attempt in waiting}
             for ticket, grant in queue.granted:
                 items[grant.item.content] = _Observed("granted", grant.item.attempt - 1, ticket)
-            items |= {dead.item: _Observed("dead", dead.attempts, error=dead.error) for dead in queue.dead}
+            items |= {item: _Observed("dead", count, error=error) for _, item, count, error in queue.dead}
     return items

@@ -136,7 +136,7 @@ class Timeline:
         self._revoke(
             index, {grant for grant in grants if grant[0] in LOCKS and not self._store.holders(grant[0])}
         )
-        self._cells = dict(self._store._table.cells)
+        self._cells = dict(self._store._table.cells.items())
         self._items = queue_items(self._store)
         self.jobs.restore(self._store, index)
 
@@ -216,8 +216,8 @@ class Timeline:
 def queue_items(store: Store) -> list[bytes]:
     """Return the items in the queue, whether they are free, granted or backing off."""
     return [
-        item.content
+        content
         for queue in store._capture_semaphores()
         if queue.name == QUEUE
-        for item in (*queue.free, *queue.delayed, *(grant.item for _, grant in queue.granted))
+        for _, content, _ in (*queue.free, *queue.delayed, *(grant.item for _, grant in queue.granted))
     ]

@@ -18,6 +18,7 @@ from pyraft.server import Server
 from pyraft.server.http.resources import export
 from pyraft.store import commands
 from pyraft.store.internals import StoreInternals
+from pyraft.store.table import Cells
 from tests.support.clusters import WAIT_TIMEOUT, config, eventually
 from tests.support.http_clusters import running, send_http
 from tests.support.http_proxies import proxy
@@ -219,7 +220,9 @@ def test_export_that_is_cut_off_starts_over(client, cli, monkeypatch):
     client.write({"a": b"1", "b": b"2"}).result()
     chunks, limits = export._chunks, [1, 2]
     monkeypatch.setattr(
-        export, "_chunks", lambda gateway, cells, ttls: chunks(gateway, cells[: limits.pop(0)], ttls)
+        export,
+        "_chunks",
+        lambda gateway, cells, ttls: chunks(gateway, Cells([*cells.rows()][: limits.pop(0)]), ttls),
     )
     output = cli("export")
     assert [json.loads(line)["key"] for line in output.out.splitlines()] == ["a", "b"]

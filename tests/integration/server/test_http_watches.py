@@ -14,6 +14,7 @@ from pyraft.server.http import watch as watching
 from pyraft.server.http.watch import Cursor, decode_cursor, encode_cursor
 from pyraft.store import commands
 from pyraft.store.codec import unpack
+from pyraft.store.table import Cells
 from tests.support.clusters import WAIT_TIMEOUT, eventually
 from tests.support.http_clusters import running, send_http
 
@@ -158,18 +159,11 @@ def test_watches_that_share_an_event_receive_all_of_its_chunks(server):
 
 
 def test_concurrent_watches_share_one_full_snapshot(server, monkeypatch):
-    """After a restart every watch needs a snapshot, and each copy has an entry for every key."""
+    """After a restart every watch needs a snapshot, and each copy is encoded anew."""
     monkeypatch.setattr(watching, "_COPY_DELAY_PER_KEY", 0.1)
     send_http(server, "PUT", "/v1/keys/whole/a", b"0")
-    store, copies = server.fsm.fsm, []
-    read = store.changes
-
-    def changes(after, *rest):
-        found = read(after, *rest)
-        copies.extend([found] if found is not None and found.is_whole else [])
-        return found
-
-    monkeypatch.setattr(store, "changes", changes)
+    copies, copy = [], Cells.copy
+    monkeypatch.setattr(Cells, "copy", lambda cells, prefix="": copies.append(prefix) or copy(cells, prefix))
     received = []
 
     async def watch(may_read):
@@ -200,7 +194,30 @@ def test_concurrent_watches_share_one_full_snapshot(server, monkeypatch):
     app = App(server.raft, server.fsm, gateway=server._app.gateway)
     asyncio.run(asyncio.wait_for(main(), WAIT_TIMEOUT))
     assert received == ["0"] * 20 + ["1"] * 20
-    assert len(copies) == 2
+    assert copies.count("whole/") == 2
+
+
+def test_full_snapshot_is_read_as_it_is_sent_and_lets_other_tasks_run(server, monkeypatch):
+    keys = {f"lazy/{number}": bytes(40_000) for number in range(8)}
+    assert send_http(server, "POST", "/v1/apply", commands.write(keys)).status == 200
+    steps, entries, done = [], Cells.entries, asyncio.Event()
+    monkeypatch.setattr(Cells, "entries", lambda cells: (steps.append("k") or one for one in entries(cells)))
+
+    async def send(message):
+        if b"data: " in message.get("body", b""):
+            steps.append("E")
+            asyncio.get_running_loop().call_soon(steps.append, "-")
+            if message["body"].startswith(b"id: "):
+                done.set()
+
+    async def receive():
+        await done.wait()
+        return {"type": "http.disconnect"}
+
+    app = App(server.raft, server.fsm, gateway=server._app.gateway)
+    scope = {"type": "http", "method": "GET", "path": "/v1/watch", "query_string": b"prefix=lazy/"}
+    asyncio.run(asyncio.wait_for(app(scope | {"headers": []}, receive, send), WAIT_TIMEOUT))
+    assert "".join(steps) == "kkkEkk-Ekk-Ek-E-"  # k: a key is read; E: an event is sent; -: others run
 
 
 @pytest.mark.parametrize("max_shared", [0, 1 << 20])

@@ -78,14 +78,14 @@ SESSIONS_AND_GRANTS = Suite(
         (
             "last-item-granted-first",
             "store/semaphores.py",
-            "item = heappop(self.free)",
-            "item = self.free.pop()",
+            "heappop(self.free)",
+            "self.free.pop()",
         ),
         (
             "requeued-item-loses-position",
             "store/semaphores.py",
-            "_replace(attempt=grant.item.attempt + 1)",
-            "_replace(attempt=grant.item.attempt + 1, position=ticket)",
+            "item = grant.item.position,",
+            "item = ticket,",
         ),
         (
             "acked-item-requeued",

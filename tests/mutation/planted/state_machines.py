@@ -121,8 +121,8 @@ KEY_VALUE_STORE = Suite(
         (
             "requeue-keeps-attempt-count",
             "store/semaphores.py",
-            "grant.item._replace(attempt=grant.item.attempt + 1)",
-            "grant.item",
+            "grant.item.content, grant.item.attempt + 1",
+            "grant.item.content, grant.item.attempt",
         ),
         (
             "idle-semaphore-not-deleted",
@@ -263,4 +263,26 @@ DOMAIN_STATE = Suite(
     ),
 )
 
-SUITES = (FSM_REUSE, KEY_VALUE_STORE, OUTCOMES, REPLAY, DOMAIN_STATE)
+LARGE_STATES = Suite(
+    "a large state is copied, sorted and expired in pieces",
+    ("tests/unit/store/test_large_states.py", "tests/integration/server/test_session_expiry.py"),
+    (
+        ("write-changes-a-shared-chunk", "store/table.py", "[True] * len(chunks)", "[False] * len(chunks)"),
+        ("sparse-chunk-is-kept", "store/table.py", "self._merge_if_sparse(position)", "pass"),
+        (
+            "queue-is-sorted-at-once",
+            "store/semaphores.py",
+            "sorted_in_pieces(semaphore.free)",
+            "sorted(semaphore.free)",
+        ),
+        ("oversized-change-is-skipped", "store/changes.py", "= index, 0, 0", "= self._floor, 0, 0"),
+        (
+            "keys-expire-all-at-once",
+            "server/gateway/session_expiry.py",
+            "self._overdue.append((id, keys))",
+            "self._expire(id, keys)",
+        ),
+    ),
+)
+
+SUITES = (FSM_REUSE, KEY_VALUE_STORE, LARGE_STATES, OUTCOMES, REPLAY, DOMAIN_STATE)

@@ -21,9 +21,9 @@ def restored(snapshot):
 def queue_items(fsm):
     """Return the contents of all queue items, whether they are free, granted or backing off."""
     return sorted(
-        item.content
+        content
         for queue in fsm.fsm._capture_semaphores()
-        for item in (*queue.free, *queue.delayed, *(grant.item for _, grant in queue.granted))
+        for _, content, _ in (*queue.free, *queue.delayed, *(grant.item for _, grant in queue.granted))
         if not queue.slots
     )
 
@@ -99,5 +99,5 @@ def test_every_item_of_a_restored_backup_becomes_available_exactly_once(seed, ve
     while delayed := StoreInternals(fsm.fsm).new_delayed_items(StoreCursor())[0]:
         assert version == 2
         generator.append(commands.release(delayed[0][0], delayed[0][1].position))
-    assert sorted(item.content for queue in fsm.fsm._capture_semaphores() for item in queue.free) == items
+    assert sorted(content for queue in fsm.fsm._capture_semaphores() for _, content, _ in queue.free) == items
     assert fsm.fsm.sizes().tickets == 0

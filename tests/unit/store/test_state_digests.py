@@ -353,26 +353,3 @@ def test_dataclass_field_named_digest_gets_no_default():
         size: int
 
     assert digest(File("a", 1)) != digest(File("b", 1))
-
-
-def test_snapshot_and_digest_use_the_captured_order_instead_of_sorting_the_keys():
-    comparisons = []
-
-    class Key(str):
-        def __lt__(self, other):
-            comparisons.append(self)
-            return super().__lt__(other)
-
-    store, sink = Store(), io.BytesIO()
-    store._table.put({Key(n * 7919 % 3001): b"v" for n in range(3000)}, 1, 0)
-    copy = restored(store, Store())
-    comparisons.clear()
-    snapshot, compute = store.snapshot(), capture_digest(store)
-    assert not comparisons
-    store._table.delete("0")
-    comparisons.clear()
-
-    snapshot.persist(sink)
-
-    assert (sink.getvalue(), compute().hex()) == (state_of(copy), digest(copy))
-    assert not comparisons

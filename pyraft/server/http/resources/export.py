@@ -8,18 +8,18 @@ from collections.abc import AsyncGenerator
 from ....store import Store
 from ....store.formats.key_lines import encode_line
 from ....store.internals import StoreInternals
-from ....store.table import Cell
+from ....store.table import Cells
 from ...gateway.gateway import Gateway
 from ..messages import HttpError, Request, Response
 from ..reads import read_store
 
 MAX_EXPORTS = 4
-"""Each export holds a list of its keys, and keeps their values in memory even if they are overwritten."""
+"""Each export keeps its keys and values in memory even if they are overwritten."""
 _CHUNK_BYTES = 64 * 1024
 
 
 async def export_keys(gateway: Gateway, request: Request, name: str) -> Response:
-    def capture(store: Store) -> tuple[int, list[tuple[str, Cell]], dict[int, float | None]]:
+    def capture(store: Store) -> tuple[int, Cells, dict[int, float | None]]:
         _check_capacity(gateway)
         prefix = request.query.get("prefix", "")
         return (
@@ -39,13 +39,13 @@ async def export_keys(gateway: Gateway, request: Request, name: str) -> Response
 
 
 async def _chunks(
-    gateway: Gateway, cells: list[tuple[str, Cell]], ttls: dict[int, float | None]
+    gateway: Gateway, cells: Cells, ttls: dict[int, float | None]
 ) -> AsyncGenerator[bytes, None]:
     _check_capacity(gateway)  # Other exports may have started since the first check.
     gateway.requests.exports += 1
     try:
         chunk = bytearray()
-        for key, cell in cells:
+        for key, cell in cells.items():
             chunk += encode_line(key, cell, ttls.get(cell[2]))
             if len(chunk) >= _CHUNK_BYTES:
                 yield bytes(chunk)

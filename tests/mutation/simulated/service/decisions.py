@@ -70,8 +70,8 @@ MUTANTS = [
     Mutant(
         "decision-requeue-ignores-new-waiter",
         "store/semaphores.py",
-        "._replace(position=index))\n        self._grant_or_delete(name, index)\n",
-        "._replace(position=index))\n",
+        "(index, content, attempt))\n        self._grant_or_delete(name, index)\n",
+        "(index, content, attempt))\n",
         "a consumer may start to wait before the item returns from its backoff",
         workload="service",
     ),

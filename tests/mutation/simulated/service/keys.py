@@ -27,8 +27,8 @@ MUTANTS = [
     Mutant(
         "key-prefix-deleted-unseen-by-watches",
         "store/store.py",
-        "            self._delete(key, log.index)\n        return len(keys)",
-        "            self._table.delete(key)\n        return len(keys)",
+        "((key, None) for key, _ in removed.items()), size)",
+        "(), 0)",
         "a watch receives the keys that delete_prefix removes",
         workload="service",
     ),
