@@ -18,6 +18,7 @@ instead once ``KeyAges`` shows that it is as old as its TTL, which includes earl
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from itertools import takewhile
@@ -30,6 +31,7 @@ from ...raft import Raft
 from ...runtime import Inbox, Runtime, Task
 from ...store import Sessions, extensions
 from ...store.internals import SessionsInternals
+from ...store.table import sorted_in_pieces
 from .key_ages import KeyAges
 from .proposals import AdmissionQueue
 
@@ -41,10 +43,15 @@ _READY_SECONDS = 5.0
 _ADMISSION_POLL_SECONDS = 0.01
 _MAX_KEY_LAG = 0.3
 """Seconds by which keys may age unexpectedly before their expiries are rescheduled."""
+_MAX_EXPIRING_KEYS = 500
+"""The number of keys with an expiry in flight at which further ones wait, because clients queue behind them."""
 
 
 class ListeningClock:
-    """A clock that advances only while this process can receive requests. Guarded by the owner's lock."""
+    """A clock that advances only while this process can receive requests.
+
+    The owner's lock guards it, except that the thread that calls ``tick`` may read it at any time.
+    """
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
@@ -103,6 +110,7 @@ class _ExpiryCompleted(NamedTuple):
     session: int
     future: RaftFuture[bytes]
     had_client: bool
+    keys: int
 
 
 class _Stop:
@@ -144,6 +152,10 @@ class SessionExpiry:
         self._tracked: dict[int, _TrackedSession] = {}
         self._expiring: set[int] = set()
         self._queue: list[tuple[float, int]] = []  # A heap of (earliest possible expiry, session id).
+        self._overdue: deque[tuple[int, int]] = (
+            deque()
+        )  # The (session id, number of keys) that wait to expire.
+        self._expiring_keys = 0
         self._changes = -1  # The value of Sessions.changes at the latest synchronization.
         self._id = raft.status().id
         name = f"pyraft-{self._id}-keeper"
@@ -200,6 +212,7 @@ class SessionExpiry:
                 next_tick = now + TICK_SECONDS
                 if not self._is_paused():
                     self._tick()
+            self._expire_overdue()
 
     def _tick(self) -> None:
         with self._lock:
@@ -221,6 +234,7 @@ class SessionExpiry:
         with self._lock:
             self._term, self._is_ready = term, False
             self._tracked, self._expiring, self._queue = {}, set(), []
+        self._overdue.clear()
         if term:
             self._confirm_state()
 
@@ -263,21 +277,20 @@ class SessionExpiry:
         else:  # New sessions are at the end. Ended ones are dropped when they are due, or once they outnumber the rest.
             new = list(takewhile(lambda id: id not in self._tracked, reversed(list(states))))
             open_sessions = {id: state.ttl for id in new if (state := states.get(id)) is not None}
-        with self._lock:
-            now = self._clock.now()
-            for id in self._tracked.keys() - open_sessions.keys() if is_full else ():
-                del self._tracked[id]
-            for id, ttl in open_sessions.items():
-                # A restore can replace a session with another one that has the same id.
-                if id not in self._tracked or self._tracked[id].ttl != ttl:
-                    tracked = self._tracked[id] = _TrackedSession(ttl, now)
-                    heappush(self._queue, (self._deadline(id, tracked), id))
-            if len(self._queue) > 2 * len(self._tracked):  # Ended sessions would stay for their entire TTL.
-                self._queue = [item for item in self._queue if item[1] in self._tracked]
-                heapify(self._queue)
+        for id in self._tracked.keys() - open_sessions.keys() if is_full else ():
+            del self._tracked[id]
+        for id, ttl in open_sessions.items():
+            # A restore can replace a session with another one that has the same id.
+            if id not in self._tracked or self._tracked[id].ttl != ttl:
+                with self._lock:  # Every request needs the lock, so never hold it for all sessions.
+                    tracked = self._tracked[id] = _TrackedSession(ttl, self._clock.now())
+                heappush(self._queue, (self._deadline(id, tracked), id))
+        if len(self._queue) > 2 * len(self._tracked):  # Ended sessions would stay for their entire TTL.
+            self._queue = [item for item in self._queue if item[1] in self._tracked]
+            heapify(self._queue)
 
     def _deadline(self, id: int, tracked: _TrackedSession) -> float:
-        """Return the time at which a session expires. The caller holds the lock."""
+        """Return the time at which a session expires. Unless the caller holds the lock, it may be too early."""
         if self._ages is None or not self._ages.owns_expiring_keys(id):
             return tracked.expires_at
         remaining = tracked.ttl - self._ages.age(id)
@@ -288,30 +301,28 @@ class SessionExpiry:
         started = self._runtime.now()
         if self._ages is None or started < self._reschedule_at:
             return
-        with self._lock:
-            lead = self._ages.gained + started - self._clock.now()
-            if lead - self._key_lead > _MAX_KEY_LAG:
-                self._key_lead = lead
-                scheduled = sorted({id for _, id in self._queue if id in self._tracked})
-                self._queue = sorted((self._deadline(id, self._tracked[id]), id) for id in scheduled)
-                # A slow rebuild looks like a pause itself, and must not cause the next one right away.
-                self._reschedule_at = started + 20 * (self._runtime.now() - started)
+        lead = self._ages.gained + started - self._clock.now()
+        if lead - self._key_lead > _MAX_KEY_LAG:
+            self._key_lead = lead
+            scheduled = sorted({id for _, id in self._queue if id in self._tracked})
+            self._queue = sorted_in_pieces((self._deadline(id, self._tracked[id]), id) for id in scheduled)
+            # A slow rebuild looks like a pause itself, and must not cause the next one right away.
+            self._reschedule_at = started + 20 * (self._runtime.now() - started)
 
     def _pop_timed_out(self, now: float) -> list[int]:
         """Pop and return the sessions that have been inactive for their entire TTL."""
         timed_out = []
-        with self._lock:
-            while self._queue and self._queue[0][0] <= now:
-                _, id = heappop(self._queue)
-                tracked = self._tracked.get(id)
-                if tracked is None:
-                    continue
-                if not self._sessions.is_open(id):
-                    del self._tracked[id]
-                elif (deadline := self._deadline(id, tracked)) <= now:
-                    timed_out.append(id)
-                else:
-                    heappush(self._queue, (deadline, id))
+        while self._queue and self._queue[0][0] <= now:
+            _, id = heappop(self._queue)
+            tracked = self._tracked.get(id)
+            if tracked is None:
+                continue
+            if not self._sessions.is_open(id):
+                del self._tracked[id]
+            elif (deadline := self._deadline(id, tracked)) <= now:
+                timed_out.append(id)
+            else:
+                heappush(self._queue, (deadline, id))
         return timed_out
 
     def _confirm_leadership(self, timed_out: list[int]) -> None:
@@ -334,13 +345,26 @@ class SessionExpiry:
             return
         is_confirmed = event.future.exception() is None
         for id in event.timed_out:
-            has_client = self._sessions.is_open(id, answered_below=1)
             if not is_confirmed:
                 self._restart_ttl(id)
-            elif (future := self._propose_expiry(id)) is not None:
-                future.add_done_callback(
-                    self._expiry_callback(_ExpiryCompleted(event.term, id, future, has_client))
-                )
+            elif self._ages is not None and (keys := self._ages.expiring_key_count(id)):
+                self._overdue.append((id, keys))
+            else:  # The locks of a dead client must not wait for a mass expiry of keys.
+                self._expire(id, 0)
+
+    def _expire_overdue(self) -> None:
+        while self._overdue and self._expiring_keys < _MAX_EXPIRING_KEYS:
+            # After a restore, an id may belong to another session, which is not tracked yet.
+            if self._is_paused() or self._sessions.epoch != self._epoch:
+                return
+            self._expire(*self._overdue.popleft())
+
+    def _expire(self, id: int, keys: int) -> None:
+        had_client = self._sessions.is_open(id, answered_below=1)
+        if (future := self._propose_expiry(id)) is not None:
+            self._expiring_keys += keys
+            event = _ExpiryCompleted(self._term, id, future, had_client, keys)
+            future.add_done_callback(lambda _: self._inbox.put(event))
 
     def _propose_expiry(self, id: int) -> RaftFuture[bytes] | None:
         """Propose the expiry of a session, unless its client has been active in the meantime.
@@ -365,15 +389,13 @@ class SessionExpiry:
             except RaftError:  # The server is shut down.
                 return None
 
-    def _expiry_callback(self, event: _ExpiryCompleted) -> Callable[[object], None]:
-        return lambda _: self._inbox.put(event)
-
     def _on_expiry_completed(self, event: _ExpiryCompleted) -> None:
         """Resume tracking a session once its expiry has been applied or can no longer be applied.
 
         Tracking resumes even after a successful expiry, because a backup restored in the meantime may have
         brought the session back.
         """
+        self._expiring_keys -= event.keys
         error = event.future.exception()
         is_known = error is None or isinstance(error, NotAppliedError | AbortedByRestoreError)
         if event.term != self._term or not is_known:

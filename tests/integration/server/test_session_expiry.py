@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import io
 
+import pytest
+
 from pyraft import Config, RaftError
 from pyraft.store import Sessions, commands, extensions
 from tests.support.gateways import TTL, followers, scenario
@@ -220,3 +222,44 @@ def test_new_keys_with_a_ttl_expire_without_a_scan_of_the_others_or_a_log_line(m
         assert not any(sim.gateway().store.get(f"new/{number}") for number in range(5))
         assert sim.gateway().store.get("old/0")
         assert [record.args for record in caplog.records if "expired" in record.msg] == [(session,)]
+
+
+def start_mass_expiry(sim, monkeypatch):
+    """Let 30 writes of two keys expire together, with room for four keys in flight."""
+    monkeypatch.setattr("pyraft.server.gateway.session_expiry._MAX_EXPIRING_KEYS", 4)
+    writes = [commands.write({f"a/{n}": b"", f"b/{n}": b""}, bound=True) for n in range(30)]
+    for future in [sim.gateway().apply(write, ttl=1) for write in writes]:
+        sim.wait(future)
+    sim.cluster.leader().fsm_delay = 0.2
+    sim.cluster.run_until(lambda: sim.ends)
+
+
+def test_mass_expiry_of_keys_delays_neither_commands_nor_the_expiry_of_a_client(monkeypatch):
+    with scenario() as sim:
+        session = sim.open_session()
+        start_mass_expiry(sim, monkeypatch)
+        before = len(sim.ends)
+
+        sim.wait(sim.gateway().apply(commands.write({"other": b""})))
+        assert len(sim.ends) <= before + 6
+        sim.cluster.run_until(lambda: session in sim.ends)
+        assert len(sim.ends) < 30
+        sim.cluster.run_until(lambda: len(sim.ends) == 31)
+
+
+@pytest.mark.parametrize(
+    "obstacle",
+    [{"_is_paused": lambda: True}, {"_epoch": -1, "_confirm_state": lambda: None}],
+    ids=["migration", "unconfirmed restore"],
+)
+def test_interrupted_mass_expiry_of_keys_continues_in_a_later_term(monkeypatch, obstacle):
+    with scenario() as sim:
+        first = sim.cluster.leader()
+        start_mass_expiry(sim, monkeypatch)
+        with monkeypatch.context() as patch:
+            for name, value in obstacle.items():
+                patch.setattr(sim.gateway()._sessions._expiry, name, value)
+            sim.cluster.run(10)
+            assert len(sim.ends) <= 2
+        sim.wait(first.raft.leadership_transfer())
+        sim.cluster.run_until(lambda: len(sim.ends) == 30)
