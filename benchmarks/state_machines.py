@@ -1,85 +1,272 @@
-"""Measure the cost of ``Store`` operations without a cluster.
+"""Measure what a client sees while three servers work on a large key-value store. Linux only.
 
-Run: python -m benchmarks.state_machines [KEYS]
-
-Long operations are measured in CPU time, which other processes barely affect. Short ones, such as the
-snapshot copy that blocks commands, report the fastest of several runs.
+Each state is built once and given to three `pyraft serve` processes with default settings as a snapshot. During
+each event, one client per member writes and reads a key every 10 ms. The stall is their slowest call. The memory is
+the most anonymous memory that any member has used during the event, and the CPU time is that of all members.
 """
 
 from __future__ import annotations
 
-import io
-import resource
+import argparse
+import json
+import random
+import re
+import shutil
+import subprocess
 import sys
-from time import perf_counter, process_time
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection, HTTPException
+from pathlib import Path
+from typing import NamedTuple
 
-from pyraft import Log, Sessions, Store
-from pyraft.store import commands
-from pyraft.store.extensions import do, open_session
-from pyraft.testing.conformance.common import captured_bytes
+from pyraft import Client, Config, Configuration, Log, RaftError, Sessions, Store, bootstrap_cluster
+from pyraft.configuration import Server
+from pyraft.logstore import LMDBStore
+from pyraft.snapshots import FileSnapshotStore
+from pyraft.store import commands, extensions
+from pyraft.store.versions import MAX_VERSION, raise_version
+from pyraft.transport import InmemNetwork, InmemTransport
 
-VALUE = b"x" * 100
-BATCH = 64
+from .cluster import free_ports
+from .processes import process_metrics
+from .stores import HOME, pyraft_commands
 
-
-def main(keys: int) -> None:
-    """Fill a store with ``keys`` keys and print the cost of each operation."""
-    store = Store()
-    written = 0
-    spent = 0.0
-    while written < keys:
-        # Multiplying by a prime inserts the keys in a scattered order.
-        numbers = range(written + 1, min(written + BATCH, keys) + 1)
-        logs = [Log(n, 1, data=commands.write({f"key/{n * 7919 % keys}": VALUE})) for n in numbers]
-        before = process_time()
-        store.apply_batch(logs)
-        spent += process_time() - before
-        written += len(logs)
-    print_row("a new key", spent / keys * 1e6, "µs")
-    print_row("a written key", _overwrite_us(store, keys), "µs")
-    print_row("a command of a session", _session_command_us(), "µs")
-    print_row("a page of 1,000 keys", _fastest(lambda: store.page("key/5")) * 1e3, "ms")
-    print_row("commands wait for a snapshot", _fastest(store.snapshot) * 1e3, "ms")
-    before = process_time()
-    state = captured_bytes(store.snapshot())
-    print_row("writing the snapshot, meanwhile", process_time() - before, "s")
-    before = process_time()
-    Store().restore(io.BytesIO(state))
-    print_row("restoring it", process_time() - before, "s")
-    print_row("the snapshot", len(state) / 1e6, "MB")
-    print_row("most memory of the process", resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1e3, "MB")
+_TIMEOUT = 300
+_HISTORY_BYTES = 64 << 20
+_COMMON = "snapshot", "verification", "rebuild"
 
 
-def _overwrite_us(store: Store, keys: int) -> float:
-    logs = [Log(keys + n, 1, data=commands.write({f"key/{n}": VALUE})) for n in range(1, BATCH + 1)]
-    return _fastest(lambda: store.apply_batch(logs), 200) / BATCH * 1e6
+class State(NamedTuple):
+    """The number of keys or items, the size of each value, the events to measure and the TTL of the keys."""
+
+    items: int
+    value_bytes: int
+    events: tuple[str, ...] = _COMMON
+    ttl: float = 0
 
 
-def _session_command_us() -> float:
-    fsm = Sessions(Store())
-    fsm.apply(Log(1, 1, extensions=open_session(10)))
-    batches = []
-    for first in range(1, 200 * BATCH, BATCH):
-        numbers = range(first, first + BATCH)
-        data = commands.write({"a": VALUE})
-        batches.append([Log(n + 1, 1, data=data, extensions=do(1, n, first)) for n in numbers])
-    return _fastest(lambda: fsm.apply_batch(batches.pop(0)), len(batches)) / BATCH * 1e6  # type: ignore[attr-defined]
+STATES = {
+    "keys": State(1_000_000, 100, ("writes", *_COMMON, "watch", "delete_prefix")),
+    "queue": State(1_000_000, 100),
+    "ttl": State(100_000, 100, ttl=86_400),
+    "expiring": State(100_000, 100, ("expiry",), ttl=5),
+    "full-small": State(4_500_000, 100, ("writes", *_COMMON)),
+    "full-large": State(1_070, 1_000_000, ("writes", *_COMMON)),
+}
 
 
-def _fastest(operation: object, times: int = 5) -> float:
-    best = float("inf")
-    for _ in range(times):
-        before = perf_counter()
-        kept = operation()  # type: ignore[operator]
-        best = min(best, perf_counter() - before)
-        del kept  # free the result outside the timed section
-    return best
+def writes(state: State, order: Callable[[Iterator[int]], list[int]]) -> Iterator[dict[str, bytes]]:
+    """Yield the keys of a state, which have random names, in batches. Each key with a TTL has its own."""
+    rng = random.Random(1)
+    value = rng.randbytes(state.value_bytes)
+    numbers = order(rng.getrandbits(128) for _ in range(state.items))
+    step = 1 if state.ttl else 100_000 // len(value) or 1
+    for start in range(0, state.items, step):
+        yield {f"user/{number:032x}": value for number in numbers[start : start + step]}
 
 
-def print_row(label: str, amount: float, unit: str) -> None:
-    """Print one row of the table."""
-    print(f"{label:34}{amount:10.1f} {unit}", flush=True)
+def build(name: str, state: State) -> Sessions:
+    """Return a state machine that holds the state."""
+    fsm = Sessions(Store(recent_bytes=0))
+    fsm.apply(Log(1, 1, extensions=raise_version(MAX_VERSION)))
+    if name == "queue":
+        entries = [commands.enqueue("jobs", bytes(state.value_bytes))] * state.items
+    else:  # Sorted keys give the same snapshot, but sooner.
+        entries = [commands.write(puts, bound=bool(state.ttl)) for puts in writes(state, sorted)]
+    target, extension = (fsm, extensions.do(ttl=state.ttl)) if state.ttl else (fsm.fsm, b"")
+    for index, data in enumerate(entries, 2):
+        target.apply(Log(index, 1, data=data, extensions=extension))
+    return fsm
+
+
+class Cluster:
+    """Three servers. The methods that are named in ``State.events`` cause an event and wait for its end."""
+
+    def __init__(self, folder: Path, addresses: list[str]) -> None:
+        self.folder, self.members, self.clients = folder, addresses[:3], addresses[3:]
+        self.commands = pyraft_commands(folder, self.members, self.clients)
+        self.processes: dict[int, subprocess.Popen[bytes]] = {}
+
+    def seed(self, name: str, state: State) -> int:
+        """Start all members from a snapshot of the state, and return its accounted size."""
+        self.state, fsm = state, build(name, state)
+        members = Configuration(tuple(Server(f"n{n}", address) for n, address in enumerate(self.members)))
+        transport = InmemTransport(InmemNetwork(), "seed")
+        for member in members.servers:
+            snapshots = FileSnapshotStore(self.folder / member.id)
+            with closing(LMDBStore(self.folder / member.id)) as logs:
+                bootstrap_cluster(Config(local_id=member.id), logs, logs, snapshots, transport, members)
+        sink = snapshots.create(1, fsm.store.index, 1, members, 1, transport)
+        fsm.snapshot().persist(sink)
+        sink.close()
+        for id in "n0", "n1":
+            shutil.copytree(snapshots.directory, self.folder / id / "snapshots", dirs_exist_ok=True)
+        for number in range(3):
+            self.start(number)
+        for number in range(3):
+            self.await_reads(number)
+        return fsm.store.sizes().bytes
+
+    def start(self, number: int) -> None:
+        with (self.folder / f"n{number}.log").open("ab") as log:
+            self.processes[number] = subprocess.Popen(self.commands[number], stdout=log, stderr=log)
+
+    def kill(self, number: int) -> None:
+        process = self.processes.pop(number)
+        process.kill()
+        process.wait()
+
+    def close(self) -> None:
+        for number in list(self.processes):
+            self.kill(number)
+
+    def request(
+        self, number: int, method: str, path: str, is_done: Callable[[bytes], object] = bool
+    ) -> bytes:
+        """Repeat a request until it succeeds with a body that ``is_done`` accepts. An election can make it fail."""
+        deadline, body = time.monotonic() + _TIMEOUT, b""
+        while time.monotonic() < deadline and self.processes[number].poll() is None:
+            connection = HTTPConnection(self.clients[number], timeout=_TIMEOUT)
+            with suppress(OSError, HTTPException), closing(connection):
+                connection.request(method, path)
+                response = connection.getresponse()
+                body = response.read()
+                if response.status == 200 and is_done(body):
+                    return body
+            time.sleep(0.1)
+        log = (self.folder / f"n{number}.log").read_text()
+        raise SystemExit(f"{method} {path} failed at n{number}: {body!r:.500}\n{log[-2000:]}")
+
+    def await_reads(self, number: int, is_done: Callable[[bytes], bool] = bool) -> None:
+        """Wait until a member serves a linearizable listing that ``is_done`` accepts."""
+        self.request(number, "GET", "/v1/keys?prefix=user/&limit=1", is_done)
+
+    def leader(self) -> int:
+        status = self.request(0, "GET", "/v1/status", lambda body: json.loads(body)["leader"])
+        return int(json.loads(status)["leader"][1:])
+
+    def term(self) -> int:
+        return int(float(re.findall(rb"\npyraft_term\S* (\S+)", self.request(0, "GET", "/metrics"))[0]))
+
+    def usage(self, metric: str) -> list[float]:
+        return [process_metrics(process.pid)[metric] for process in list(self.processes.values())]
+
+    def writes(self, leader: int) -> None:
+        """Overwrite keys in random order until the change history is full, as in a cluster that has run for long."""
+        items = min(self.state.items, _HISTORY_BYTES // (self.state.value_bytes + 100))
+        with Client(self.clients, timeout=_TIMEOUT, ttl=_TIMEOUT) as client:
+            for puts in writes(self.state._replace(items=items), list):
+                client.write(puts).result()
+
+    def snapshot(self, leader: int) -> None:
+        with ThreadPoolExecutor(3) as pool:
+            list(pool.map(lambda n: self.request(n, "POST", f"/v1/snapshot?timeout={_TIMEOUT}"), range(3)))
+
+    def verification(self, leader: int) -> None:
+        path = f"/v1/verify?timeout={_TIMEOUT}"
+        self.request(leader, "POST", path, lambda body: json.loads(body)["outcome"] == "equal")
+
+    def rebuild(self, leader: int) -> None:
+        """Start the follower that ``measure`` has wiped."""
+        self.start((leader + 1) % 3)
+        self.await_reads((leader + 1) % 3)
+
+    def watch(self, leader: int) -> None:
+        """Receive all keys in another process, so that decoding them does not stall this one's clients."""
+        script = f"import pyraft; next(pyraft.Client({self.clients[leader]!r}, follow=False).watch('user/'))"
+        subprocess.run([sys.executable, "-c", script], check=True, timeout=_TIMEOUT)
+
+    def delete_prefix(self, leader: int) -> None:
+        with Client(self.clients, timeout=_TIMEOUT, ttl=_TIMEOUT) as client:
+            client.delete_prefix("user/").result()
+
+    def expiry(self, leader: int) -> None:
+        """Wait for the keys to expire. They came from one snapshot, so all are due at the same time."""
+        self.await_reads(leader, lambda listing: b"user/" not in listing)
+
+
+def measure(cluster: Cluster, event: str) -> list[str]:
+    """Cause an event while clients use the cluster, and return the figures."""
+    term, done = cluster.term(), threading.Event()
+    leader, stalls, memory, failures = cluster.leader(), [], [], []
+    if event == "rebuild":
+        cluster.kill((leader + 1) % 3)
+        shutil.rmtree(cluster.folder / f"n{(leader + 1) % 3}")
+
+    def probe(client: Client) -> None:
+        while True:
+            for call in lambda: client.put("probe", b""), lambda: client.get("probe"):
+                started = time.monotonic()
+                try:
+                    call().result()
+                except RaftError as error:
+                    failures.append(error)
+                stalls.append(time.monotonic() - started)
+            memory.extend(cluster.usage("rss_anon_bytes"))
+            if done.wait(0.01):
+                return
+
+    with ExitStack() as stack, ThreadPoolExecutor(3) as pool:
+        clients = [
+            stack.enter_context(Client(cluster.clients[n], follow=False, timeout=_TIMEOUT))
+            for n in cluster.processes
+        ]
+        holds = [client.lock(f"{event}/{n}").acquire().result() for n, client in enumerate(clients)]
+        probes = [pool.submit(probe, client) for client in clients]
+        started, cpu = time.monotonic(), sum(cluster.usage("cpu_seconds"))
+        try:
+            getattr(cluster, event)(leader)
+        finally:
+            done.set()
+        seconds, cpu = time.monotonic() - started, sum(cluster.usage("cpu_seconds")) - cpu
+        for one in probes:
+            one.result()
+        lost = sum(hold.is_lost for hold in holds)
+    counts = cluster.term() - term, lost, len(failures)
+    times = f"{seconds:.1f} s", f"{cpu:.1f} s", f"{1000 * max(stalls):.0f} ms"
+    return [*times, *map(str, counts), f"{max(memory) / 2**20:.0f} MiB"]
+
+
+def run(cluster: Cluster, name: str, scale: float) -> None:
+    """Print one row for each event of a state."""
+    state = STATES[name]._replace(items=max(int(STATES[name].items * scale), 1))
+    accounted = cluster.seed(name, state)
+    for event in state.events:
+        print(
+            "|",
+            " | ".join([f"{name}, {accounted >> 20} MiB", event, *measure(cluster, event)]),
+            "|",
+            flush=True,
+        )
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.state_machines", description=__doc__)
+    parser.add_argument("--states", nargs="+", choices=STATES, default=["keys", "queue", "ttl", "expiring"])
+    parser.add_argument("--scale", type=float, default=1.0, help="factor for the number of keys or items")
+    parser.add_argument("--home", type=Path, default=HOME, help="directory for server data")
+    arguments = parser.parse_args()
+    if not 0 < arguments.scale <= 1:
+        parser.error(f"--scale must be above 0 and at most 1, got {arguments.scale}")
+    arguments.home.mkdir(parents=True, exist_ok=True)
+    print(
+        "| State | Event | Duration | CPU time | Worst stall | Elections | Lost sessions | Failed calls | Memory |"
+    )
+    print("|---" * 9 + "|", flush=True)
+    for name in arguments.states:
+        addresses = [f"127.0.0.1:{port}" for port in free_ports(6)]
+        with (
+            tempfile.TemporaryDirectory(dir=arguments.home) as folder,
+            closing(Cluster(Path(folder), addresses)) as cluster,
+        ):
+            run(cluster, name, arguments.scale)
+    return 0
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]) if len(sys.argv) > 1 else 1_000_000)
+    sys.exit(main())

@@ -1,0 +1,26 @@
+"""A smoke test of the benchmark for large stores. It asserts nothing about speed."""
+
+from contextlib import closing
+
+import pytest
+
+from benchmarks.processes import HAS_PROC
+from benchmarks.state_machines import STATES, Cluster, build, run
+from tests.support.ports import free_addresses
+
+
+@pytest.mark.parametrize("name", STATES)
+def test_each_state_has_its_keys_or_items(name):
+    fsm = build(name, STATES[name]._replace(items=3))
+    assert fsm.store.sizes().keys + fsm.store.queue_size("jobs").ready == 3
+    assert len(fsm.open) == (3 if STATES[name].ttl else 0)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not HAS_PROC, reason="the benchmark reads /proc")
+def test_a_tiny_run_reports_each_event(tmp_path, capsys):
+    with closing(Cluster(tmp_path, free_addresses(6))) as cluster:
+        run(cluster, "keys", 0.0001)
+
+    events = [line.split(" | ")[1] for line in capsys.readouterr().out.splitlines()]
+    assert events == list(STATES["keys"].events)
