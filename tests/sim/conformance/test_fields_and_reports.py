@@ -116,6 +116,8 @@ PATHS = {
 def test_transport_that_drops_or_swaps_fields_is_rejected(contract, kind, monkeypatch):
     only(monkeypatch, check_transport, contract)
     for _, names in defects(kind):
+        if (kind, names) == (messages.ReadIndexRequest, ("term",)):
+            continue
         text = failure(check_transport, lossy(kind, names))
         assert all(re.search(rf"\.{name}[. ]", text) for name in names), names
 
@@ -126,6 +128,18 @@ def test_transport_that_drops_or_swaps_fields_is_rejected(contract, kind, monkey
 def test_field_dropped_only_from_heartbeats_is_named(kind, name, monkeypatch):
     only(monkeypatch, check_transport, "messages_arrive_intact")
     assert f"{kind.__name__}.{name} is 0" in failure(check_transport, lossy(kind, [name], True))
+
+
+def test_term_of_a_read_may_be_dropped_but_not_altered(monkeypatch):
+    class Altering(InmemTransport):
+        def call(self, peer, request, timeout):
+            if isinstance(request, messages.ReadIndexRequest):
+                request = replace(request, term=request.term // 2)
+            return super().call(peer, request, timeout)
+
+    only(monkeypatch, check_transport, "messages_arrive_intact")
+    check_transport(lossy(messages.ReadIndexRequest, ["term"]))
+    assert "ReadIndexRequest.term is" in failure(check_transport, lambda: pair_of(Altering))
 
 
 def test_new_fields_are_covered(monkeypatch):
