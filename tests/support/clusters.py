@@ -386,7 +386,8 @@ class Cluster:
 
     def lose_entries(self) -> None:
         """Drop every request that carries entries, so that leaders keep their role but commit nothing."""
-        self.network.drop(when=lambda message: bool(getattr(message, "entries", ())))
+        # A leader gives way if its size probes, which have term 0, are lost too.
+        self.network.drop(when=lambda message: bool(getattr(message, "entries", ())) and message.term > 0)
 
     def describe(self) -> str:
         return ", ".join(

@@ -144,6 +144,7 @@ def entries_after(last):
     """Return a drop rule that matches requests with entries after index ``last``."""
     return lambda message: (
         isinstance(message, AppendEntriesRequest)
+        and message.term > 0  # A leader gives way if its size probes are lost.
         and bool(message.entries)
         and message.entries[-1].index > last
     )
