@@ -242,6 +242,10 @@ class ScriptedPeer:
 
     def receive(self, rpc: IncomingRpc) -> None:
         request = rpc.request
+        if isinstance(request, AppendEntriesRequest) and request.entries and not request.term:
+            # Whether a leader sends a size probe depends on timing, so it must leave no trace.
+            rpc.respond(AppendEntriesResponse(self._header, 0, self.matched, False))
+            return
         with self._lock:
             self.requests.append(request)
             if self.mute:
