@@ -41,7 +41,9 @@ def open_and_close_pipeline(leader, follower):
 
 @every_kind
 @pytest.mark.parametrize("has_tls", [False, True])
-def test_shutdown_of_the_leader_starts_an_election(make, authority, tmp_path, has_tls):
+def test_shutdown_of_the_leader_starts_an_election(make, authority, tmp_path, monkeypatch, has_tls):
+    # On a busy machine, the leader may close its listener long after its pipelines.
+    monkeypatch.setattr(exit_probe, "_TIMEOUT", WAIT_TIMEOUT)
     tls = authority("ours") if has_tls else None
     transports = {id: make(tls=tls) for id in "abc"}
     members = {id: transport.local_address for id, transport in transports.items()}
