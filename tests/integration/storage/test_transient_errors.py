@@ -51,6 +51,7 @@ def test_a_server_whose_directory_was_deleted_is_not_restarted(tmp_path):
     with open_server(tmp_path / "data") as raft:
         raft.wait_for_leader(WAIT_TIMEOUT)
         raft.barrier().result(WAIT_TIMEOUT)
-        shutil.rmtree(tmp_path / "data")
+        # Remove it in one step, so that the server can neither add a file to it nor find a part of it.
+        shutil.rmtree((tmp_path / "data").rename(tmp_path / "deleted"), ignore_errors=True)
         raft.wait_stopped(WAIT_TIMEOUT)
         assert exit_code(raft.failure) == 5
