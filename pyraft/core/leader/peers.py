@@ -75,7 +75,7 @@ class Peers:
         self._leadership = leadership
         self.by_id: dict[str, PeerHandle] = {}
         self._leaving: dict[str, RemovedPeer] = {}
-        self.direct_reads = DirectReads(node, leadership, self.expedite_commit)
+        self.direct_reads = DirectReads(node, leadership, partial(self.expedite_commit, inline=False))
 
     # -- queries --
 
@@ -122,11 +122,11 @@ class Peers:
                 peer.heartbeat.beat_now()
         return unfit
 
-    def expedite_commit(self, server_id: str) -> None:
+    def expedite_commit(self, server_id: str, inline: bool = True) -> None:
         """Send the commit index to a peer now, because a caller on that peer is waiting for it."""
         peer = self.by_id.get(server_id)
         if peer is not None:
-            peer.replicator.expedite_commit(self._leadership.commit_index)
+            peer.replicator.expedite_commit(self._leadership.commit_index, inline)
 
     def announce_commit(self) -> None:
         """Send the commit index now to the peers that have asked for prompt commit notification."""

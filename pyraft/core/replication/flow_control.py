@@ -1,8 +1,8 @@
 """Flow control for replication to one peer.
 
 ``SendWindow`` limits the requests in flight and adapts the response timeout. ``CatchUpThrottle`` keeps a
-lagging peer from slowing down new commands. ``SendToken`` determines whether the replicator thread or
-another one may use the pipeline; only its holder may access the window.
+lagging peer from slowing down new commands. ``SendToken`` determines whether the replicator thread or the
+main thread may use the pipeline; only its holder may access the window.
 """
 
 from __future__ import annotations
@@ -264,7 +264,7 @@ class CatchUpThrottle:
 
 
 class _TokenReleased(NamedTuple):
-    """A wake-up for the replicator: another thread has released the send token."""
+    """A wake-up for the replicator: the main thread has released the send token."""
 
 
 class SendToken:
@@ -272,8 +272,8 @@ class SendToken:
 
     A single command typically finds the peer up to date and the replicator thread asleep. Waking that thread
     would cost as much as sending the message, so the main thread takes the token and sends the command itself
-    (``Replicator.try_send_inline``). So does a thread that expedites the commit index. The token is not a lock:
-    these threads only try to take it and never block.
+    (``Replicator.try_send_inline``). The token is not a lock: the main thread only tries to take it and never
+    blocks.
     """
 
     def __init__(self, inbox: Inbox) -> None:
@@ -291,7 +291,7 @@ class SendToken:
         return True
 
     def release(self) -> None:
-        """Release the token. The replicator thread uses ``park`` instead."""
+        """Release the token. Main thread only."""
         self._free.append(None)
         # No wake-up is lost: the replicator sets the flag and then retries the token, whereas this thread
         # releases the token and then reads the flag. Whichever runs second sees the other's write.

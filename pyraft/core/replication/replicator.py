@@ -123,15 +123,16 @@ class Replicator:
         """Notify the replicator of new entries or a new commit index."""
         self._wakeup.poke()
 
-    def expedite_commit(self, index: int) -> None:
+    def expedite_commit(self, index: int, inline: bool = True) -> None:
         """Send the commit index without waiting for ``commit_timeout``, unless the peer knows of ``index``.
 
         ``index`` must be committed. Never blocks. A thread other than the main thread may overwrite a higher
-        index, so it must repeat the call if the commit index has advanced meanwhile.
+        index, so it must repeat the call if the commit index has advanced meanwhile. A transport thread must
+        pass ``inline=False``, because it may hold a lock that sending needs.
         """
         if index > self._awaited_commit:
             self._awaited_commit = index
-            if index > self._replication.acked_commit and not self._try_send_commit(index):
+            if index > self._replication.acked_commit and not (inline and self._try_send_commit(index)):
                 self._wakeup.poke()
 
     def _try_send_commit(self, index: int) -> bool:

@@ -159,7 +159,7 @@ def test_new_leader_notifies_a_follower_whose_watch_was_already_open(cluster):
 @patches_core
 def test_leader_that_ignores_the_request_still_notifies_after_commit_timeout(cluster, monkeypatch):
     monkeypatch.setattr(Peers, "announce_commit", lambda self: None)
-    monkeypatch.setattr(Peers, "expedite_commit", lambda self, server_id: None)
+    monkeypatch.setattr(Peers, "expedite_commit", lambda self, server_id, inline=True: None)
     watcher = followers(cluster)[0]
     with open_watch(watcher):
         assert applied_after_write(cluster, "a") == []

@@ -613,7 +613,7 @@ def test_awaited_commit_is_sent_inline_once_and_wakes_only_a_long_idle_replicato
     assert replicator._wakeup.is_marked == (wakes_at == inf)
 
 
-@pytest.mark.parametrize("obstacle", ["token", "later entry", "lag", "stall"])
+@pytest.mark.parametrize("obstacle", ["token", "later entry", "lag", "stall", "transport thread"])
 def test_awaited_commit_is_otherwise_left_to_the_replicator(idle, obstacle):
     replicator, stream, _ = idle
     if obstacle == "token":
@@ -622,7 +622,7 @@ def test_awaited_commit_is_otherwise_left_to_the_replicator(idle, obstacle):
         replicator._progress.next = 3
     elif obstacle == "stall":
         replicator._replication.leadership.write_started_at = -inf
-    replicator.expedite_commit(2 if obstacle == "later entry" else 3)
+    replicator.expedite_commit(2 if obstacle == "later entry" else 3, inline=obstacle != "transport thread")
 
     assert not stream.sent and replicator._wakeup.is_marked
 
