@@ -240,10 +240,10 @@ class LeadershipTransfer:
     def _fail(self, reason: str) -> None:
         future = self._future
         assert future is not None
+        self._clear()  # first, or a delayed thread could send TimeoutNow after the caller has seen the failure
         text = f"failed to transfer leadership: {reason}"
         self._node.log.warning("%s", text)
         self._node.notifier.fail([future], lambda: TransferFailedError(text))
-        self._clear()
 
     def _clear(self) -> None:
         self._future = self._target = None
