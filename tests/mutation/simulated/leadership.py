@@ -31,8 +31,8 @@ MUTANTS = [
     Mutant(
         "failed-transfer-blocks-commands",
         "core/leader/transfer.py",
-        "        self._node.notifier.fail([future], lambda: TransferFailedError(text))\n        self._clear()\n",
-        "        self._node.notifier.fail([future], lambda: TransferFailedError(text))\n        self._deadline = inf\n",
+        "        self._clear()  # first,",
+        "        self._deadline = inf  # first,",
         "the leader must accept commands again after a failed leadership transfer",
     ),
     Mutant(
