@@ -31,8 +31,8 @@ MUTANTS = [
     Mutant(
         "failed-transfer-blocks-commands",
         "core/leader/transfer.py",
-        "        self._clear()  # first,",
-        "        self._deadline = inf  # first,",
+        "        assert future is not None\n        self._clear()\n",
+        "        assert future is not None\n        self._deadline = inf\n",
         "the leader must accept commands again after a failed leadership transfer",
     ),
     Mutant(
