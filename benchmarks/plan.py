@@ -232,7 +232,7 @@ def published() -> list[Group]:
         Group("other", [*both, wal], 3, [*READS, *BUSY, *large], seconds=0.7, warm_up=0.1),
         Group("servers-5", [*both, wal], 3, [outstanding(8192)], servers=5, seconds=1.0, warm_up=0.3),
         Group("idle", both, 1, kind="idle"),
-        replace(failover(1), subjects=[*both, wal, PYSYNCOBJ]),
+        failover(2),
         Group("catch-up", both, 1, kind="catch_up", config=no_snapshots, options={"count": 10**6}),
     ]
 

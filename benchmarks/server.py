@@ -71,8 +71,8 @@ class RequestHandler:
         """Start recording when each command reaches each step (see steps.py)."""
         self._recorder = instrument()
 
-    def take_steps(self) -> None:
-        call_one_by_one(self._raft, self._recorder)
+    def take_steps(self, count: int) -> None:
+        call_one_by_one(self._raft, self._recorder, count)
 
     def steps(self) -> Marks:
         return self._recorder.marks

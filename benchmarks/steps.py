@@ -92,9 +92,9 @@ def instrument() -> Recorder:
         recorder.first("committed", commit)
         inner(commits, before, commit)
 
-    def apply(inner: Any, runner: Any, fsm: Any, logs: Sequence[Any], futures: Any) -> None:
+    def apply(inner: Any, runner: Any, fsm: Any, logs: Sequence[Any], *arguments: Any) -> None:
         recorder.first("applied", logs[0].index)
-        inner(runner, fsm, logs, futures)
+        inner(runner, fsm, logs, *arguments)
 
     def deliver(inner: Any, transport: Any, name: str, rpc: Any) -> None:
         if getattr(rpc.request, "entries", ()):
@@ -124,10 +124,10 @@ def instrument() -> Recorder:
     return recorder
 
 
-def call_one_by_one(raft: Any, recorder: Recorder) -> None:
-    """Submit commands on the leader, one at a time."""
+def call_one_by_one(raft: Any, recorder: Recorder, count: int) -> None:
+    """Submit ``count`` commands on the leader, one at a time, after the warm-up."""
     make = commands(0, 128)
-    for _ in range(_WARM_UP + COMMANDS):
+    for _ in range(_WARM_UP + count):
         start = time.monotonic_ns()
         future = raft.apply(make())
         future.result(TIMEOUT)
@@ -152,20 +152,23 @@ def timeline(leader: Marks, followers: list[Marks]) -> list[tuple[str, str, floa
     return sorted(medians, key=lambda row: row[2])
 
 
-def main(subject_name: str) -> None:
+def measure(subject_name: str, folder: Path, count: int) -> list[tuple[str, str, float]]:
+    """Return the ``timeline`` of ``count`` commands on a new cluster in ``folder``."""
     from .cluster import Cluster
 
-    with (
-        tempfile.TemporaryDirectory(dir=_results_dir()) as folder,
-        Cluster(SUBJECTS_BY_NAME[subject_name], Path(folder)) as cluster,
-    ):
+    with Cluster(SUBJECTS_BY_NAME[subject_name], folder) as cluster:
         leader = cluster.leader()
         for server in cluster.servers:
             server.call("watch_steps")
-        leader.call("take_steps")
+        leader.call("take_steps", count=count)
         cluster.check_equal(exactly=False)
         marks = {server.id: _parse_marks(server.call("steps")) for server in cluster.servers}
-    rows = timeline(marks.pop(leader.id), list(marks.values()))
+    return timeline(marks.pop(leader.id), list(marks.values()))
+
+
+def main(subject_name: str) -> None:
+    with tempfile.TemporaryDirectory(dir=_results_dir()) as folder:
+        rows = measure(subject_name, Path(folder), COMMANDS)
     print(f"{subject_name}: one command at a time, medians of {COMMANDS:,}, microseconds since the call")
     for role, step, at in rows:
         print(f"{at:8,.0f}  {'':{0 if role == 'leader' else 14}}{role}: {step}")

@@ -1,15 +1,12 @@
 """Tests for the step-by-step latency breakdown, which patches private methods of the library."""
 
-import subprocess
-import sys
+import pytest
 
-from benchmarks.subjects import CHECKOUT
+from benchmarks import steps
 
 
-def test_patched_methods_exist():
-    # The patches are permanent, so they are applied in a separate process.
-    command = [sys.executable, "-c", "from benchmarks.steps import instrument; instrument()"]
+@pytest.mark.slow
+def test_every_step_of_a_command_is_recorded(tmp_path):
+    rows = steps.measure("pyraft-lmdb-tcp", tmp_path, count=20)
 
-    done = subprocess.run(command, cwd=CHECKOUT, capture_output=True, text=True)
-
-    assert done.returncode == 0, done.stderr
+    assert {step for _, step, _ in rows} == {*steps.LEADER, *steps.FOLLOWER}
