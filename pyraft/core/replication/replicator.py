@@ -320,10 +320,11 @@ class Replicator:
         return replication.alive
 
     def _send_inline(self, request: AppendEntriesRequest, now: float, size: int) -> None:
+        stream = self._stream
+        assert stream is not None
         error = self._send(request, now, size)
         if error is not None:
-            assert self._stream is not None
-            self._inbox.put(PipelineFailed(self._stream, error))
+            self._inbox.put(PipelineFailed(stream, error))
 
     def _process_responses(self, until: float = inf) -> None:
         """Process the responses that arrived at or before ``until``."""
