@@ -52,12 +52,15 @@ class MembershipChecker:
         self._reached = reached
         self.previous_index: dict[int, int] = {}
         self._removed: dict[str, None] = {}  # Servers that were removed and have not been added again.
+        self._forced: dict[
+            int, Configuration
+        ] = {}  # The entries that a recovery may have appended, by index.
 
     def stored(self, server: str, seen: ObservedServer, log: Log, committed: list[Log]) -> list[Server]:
         """Check a configuration entry that ``server`` is storing, and return the voters that it adds.
 
         The previous configuration must be committed, a leader must already have committed an entry of its own
-        term, and at most one voter may change (§4.1).
+        term, and at most one voter may change (§4.1), except in the entry of a disaster recovery.
         """
         for index in range(len(seen.logs) - 1, len(committed) - 1, -1):
             if seen.logs[index].type is LogType.CONFIGURATION:
@@ -78,7 +81,7 @@ class MembershipChecker:
         before = seen.disk.members
         joined = [voter for voter in after.voters if not before.is_voter(voter.id)]
         departed = [voter for voter in before.voters if not after.is_voter(voter.id)]
-        if before.servers and len(joined) + len(departed) > 1:
+        if before.servers and len(joined) + len(departed) > 1 and self._forced.get(log.index) != after:
             changed = ", ".join(voter.id for voter in (*joined, *departed))
             self._on_violation(
                 "I10",
@@ -103,6 +106,7 @@ class MembershipChecker:
     def recovered(self, configuration: Configuration, index: int) -> None:
         """Record that a disaster recovery put ``configuration`` into effect after the entry at ``index``."""
         self.members, self.index = configuration, index
+        self._forced[index + 2] = configuration  # With an on-disk state, it follows a no-op in the log.
 
     def committed(self, leader: str, log: Log) -> None:
         """Record that a leader committed ``log``."""

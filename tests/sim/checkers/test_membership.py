@@ -17,8 +17,9 @@ from pyraft.testing import SimCluster
 from pyraft.testing.checkers.futures import ApiCallKind
 from pyraft.testing.checkers.timing import TimingChecker
 from pyraft.testing.faults.membership import AskAtThaw
+from pyraft.testing.faults.recovering import recover
 from pyraft.testing.harness.calls import call_api
-from pyraft.testing.sim_kv import encode_command
+from pyraft.testing.sim_kv import OnDiskKvFsm, encode_command
 from tests.support.simulated import QUICK, assert_violation
 
 PUT = encode_command("x", ("put", "1"))
@@ -129,6 +130,21 @@ def test_change_of_two_voters_at_once_is_detected(cluster, monkeypatch):
     cluster.leader().raft.add_nonvoter("n8", "n8:1")
 
     assert_violation(cluster, "I10", "changes several voters at once: n8, n9")
+
+
+def test_replicated_entry_of_a_recovery_may_change_several_voters():
+    with SimCluster(3, 1, fsm=OnDiskKvFsm, config=QUICK) as cluster:
+        # The survivor has applied nothing, so it sends its whole log instead of a snapshot.
+        cluster.run_until(lambda: cluster.servers["n1"].raft.last_index)
+        cluster.scheduler.spawn("operator", lambda: recover(cluster))
+        leader, added = cluster.leader(), cluster.servers["n2"]
+        assert len(leader.raft.get_configuration().configuration.voters) == 1
+
+        change = leader.raft.add_voter(added.id, added.address)
+        cluster.run_until(change.done)
+
+        assert change.exception() is None
+        assert not cluster.checker.seen(added.id).got_snapshot
 
 
 def test_configuration_that_is_not_rolled_back_is_detected(cluster, monkeypatch):
