@@ -52,9 +52,7 @@ class MembershipChecker:
         self._reached = reached
         self.previous_index: dict[int, int] = {}
         self._removed: dict[str, None] = {}  # Servers that were removed and have not been added again.
-        self._forced: dict[
-            int, Configuration
-        ] = {}  # The entries that a recovery may have appended, by index.
+        self._forced: dict[int, Configuration] = {}  # What recoveries may have appended, by index.
 
     def stored(self, server: str, seen: ObservedServer, log: Log, committed: list[Log]) -> list[Server]:
         """Check a configuration entry that ``server`` is storing, and return the voters that it adds.
