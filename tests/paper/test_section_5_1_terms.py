@@ -6,6 +6,7 @@ from pyraft.core.rpc_handlers import handle_request
 from pyraft.core.rules.election import HardState
 from pyraft.core.state.node_state import load_hard_state
 from pyraft.errors import CorruptStoreError, StorageError
+from pyraft.log import Log, LogType
 from tests.support.nodes import (
     FailingStore,
     append_request,
@@ -78,3 +79,21 @@ def test_current_term_never_decreases():
         node.state.save_hard_state(HardState(2))
 
     assert node.state.hard_state.term == 3
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        append_request(0),
+        append_request(0, logs=[Log(1, 0, LogType.NOOP)]),
+        vote_request(0, last=(0, 0)),
+        pre_vote_request(0, last=(0, 0)),
+    ],
+    ids=["no entries", "an entry", "vote", "pre-vote"],
+)
+def test_request_for_term_0_leaves_an_empty_server_empty(request_):
+    node = server()
+
+    handle_request(node, request_)
+
+    assert (node.state.hard_state, node.state.log.last.index, node.state.leader) == (HardState(), 0, None)

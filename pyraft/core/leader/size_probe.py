@@ -71,11 +71,12 @@ class SizeProbe:
     def _last_index(self, peer: PeerReplication, packets: int) -> int | None:
         """Send a request for term 0, which every Raft server rejects. Return the peer's last index, or None."""
         node = self._node
-        padding = [Log(1, 0, LogType.NOOP, bytes(packets * _PACKET_BYTES))] if packets else []
+        # Empty servers of Go and of releases before 0.5 accept term 0, but they lack the previous entry.
+        padding = [Log(2, 1, LogType.NOOP, bytes(packets * _PACKET_BYTES))] if packets else []
         timeout = max(packets, 1) * adaptive_timeout(node.config, 2 * peer.round_trip_s)
         try:
             response = ask_peer(
-                node.transport, peer.peer, AppendEntriesRequest(node.header, 0, 0, 0, padding), timeout
+                node.transport, peer.peer, AppendEntriesRequest(node.header, 0, 1, 1, padding), timeout
             )
         except RaftError:
             return None

@@ -199,6 +199,8 @@ def decide_vote(
     """
     if candidate_term < hard_state.term:
         return hard_state
+    if not candidate_term:
+        return hard_state  # This is a probe, which must leave an empty server empty.
     hard_state = hard_state.at_term(candidate_term)
     if configuration.servers and not configuration.is_voter(candidate):
         # Adopt a non-voter's term anyway. Otherwise it would reject every leader as stale (§4.2.3).
