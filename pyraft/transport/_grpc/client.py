@@ -116,6 +116,13 @@ class PeerChannels:
         old, self._control = self._control, _Channel(self._new_channel(self.address))
         old.channel.close()
 
+    def renew_bulk(self) -> None:
+        """Send later entries on a new connection. RPCs in flight continue until it is replaced in turn."""
+        old, self._previous_channels = self._previous_channels, [self._bulk.channel]
+        self._bulk = _Channel(self._new_channel(self.address))
+        for channel in old:
+            channel.close()
+
     def stream(self, method: Method, requests: Iterator[bytes], on_received: Callable[[bytes], Any]) -> Any:
         channel = (self._control if method is HEARTBEATS else self._bulk).channel
         call: Any = channel.stream_stream(method.path, response_deserializer=on_received)
@@ -165,6 +172,7 @@ class GrpcPipeline(AppendPipeline):
         self._on_error = on_error
         self._ended = False
         self._closed = False
+        self._sent = self._answered = 0
         self._failure: TransportError | None = None
         self._outbox: SimpleQueue[bytes | None] = SimpleQueue()
         # The None sentinel ends the iterator. Without it, gRPC's sender thread would block forever.
@@ -181,10 +189,13 @@ class GrpcPipeline(AppendPipeline):
     def send(self, request: AppendEntriesRequest) -> None:
         if self._ended or self._closed:
             raise TransportError(f"{self._label}: the pipeline is {'closed' if self._closed else 'broken'}")
+        self._sent += 1
         self._outbox.put(self._transport.encode_cached(request, self._method.encode_request))
 
     def close(self) -> None:
         self._closed = True
+        if self._method is PIPELINE and self._answered < self._sent and not self._ended:
+            self._connections.renew_bulk()  # It may be dead, whether or not heartbeats pass on the other one.
         self._stop_sending()
         self._call.cancel()
 
@@ -211,6 +222,7 @@ class GrpcPipeline(AppendPipeline):
             self._call.cancel()  # Returning None would fail the RPC without running its callbacks.
             return data
         self._connections.timeouts = 0
+        self._answered += 1
         self._on_reply(response)
         return data
 

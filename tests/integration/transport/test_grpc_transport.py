@@ -554,3 +554,15 @@ def test_importing_transports_does_not_import_grpc():
         [sys.executable, "-c", code], cwd=ROOT, timeout=30, capture_output=True, text=True, check=True
     )
     assert ended.stdout.strip() == "False"
+
+
+def test_entries_leave_the_connection_of_a_pipeline_that_got_no_response(make):
+    server, client = make(), make()
+    server.serve(QueueingHandler())
+    pipeline = client.pipeline(peer_of(server), lambda response: None, lambda error: None)
+    channels = client._connect(peer_of(server))
+    control, bulk = channels._control, channels._bulk
+    pipeline.send(append(1))
+    pipeline.close()
+    assert channels._control is control
+    assert channels._bulk is not bulk
