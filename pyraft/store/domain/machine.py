@@ -346,12 +346,28 @@ def migration_failure(new: Machine, error: Exception) -> UpdateNeededError:
 def _check_caller(holder: Machine, version: int) -> None:
     schema = holder.__pyraft_schema__
     if version < schema.compatible_with:
-        # Never change this text, because sessions store it.
-        raise CommandFailedError(
-            "ClassVersionTooOld",
-            f"the caller uses class version {version}, but the state has version {schema.version}. Nothing was "
-            "changed. Upgrade the caller",
-        )
+        raise _outdated_call(schema, version)
+
+
+def _outdated_call(schema: Schema, version: int) -> CommandFailedError:
+    # Never change this text, because sessions store it.
+    return CommandFailedError(
+        "ClassVersionTooOld",
+        f"the caller uses class version {version}, but the state has version {schema.version}. Nothing was "
+        "changed. Upgrade the caller",
+    )
+
+
+def _cannot_run(holder: Machine, call: Call, reason: str) -> Exception:
+    """Return the error for a call in the log that ``holder`` lacks a command, parameter or type for.
+
+    A call of an older class version may have been checked before the migration that precedes it in the log, so
+    every member rejects it. Any other call shows that this member's code differs from the leader's.
+    """
+    schema = holder.__pyraft_schema__
+    return (
+        _outdated_call(schema, call.version) if call.version < schema.version else UpdateNeededError(reason)
+    )
 
 
 def find_hook(fsm: Any, name: str) -> Any:
@@ -418,7 +434,7 @@ def _run_command(owner: Machine, holder: Machine, call: Call, log: Log) -> Any:
     try:
         arguments = _arguments(holder, call)
     except UnknownTypeError as error:
-        raise UpdateNeededError(f"cannot apply {call.name[:200]!r}: {error}. {TYPE_ADVICE}") from None
+        raise _cannot_run(holder, call, f"cannot apply {call.name[:200]!r}: {error}. {TYPE_ADVICE}") from None
     except ValueError:
         raise command_error("BadCommand") from None
     spec = _find_method(holder, call.name, "command")
@@ -428,10 +444,12 @@ def _run_command(owner: Machine, holder: Machine, call: Call, log: Log) -> Any:
             raise UnknownCallError(call.name)
         return owner._replicated.atomically(partial(spec.run, holder, arguments))
     except UnknownCallError as unknown:
-        raise UpdateNeededError(
+        raise _cannot_run(
+            holder,
+            call,
             f"{type(holder).__name__} has no command {str(unknown)[:200]!r} on this server, but the "
             "log contains it. Upgrade the application on this server, or restore the method if a "
-            "newer version removed it"
+            "newer version removed it",
         ) from None
     except Exception as error:
         # The stored result of a plain call is the same for the original exception, which is much cheaper.

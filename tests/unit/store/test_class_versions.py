@@ -416,3 +416,16 @@ def test_renamed_attribute_is_restored_with_a_warning_and_a_deleted_one_is_not_n
     assert (new.items, renamed_attributes(new)) == ([1], (["items"], ["rows"]))
     assert "class version whose migrate()" in caplog.text
     assert renamed_attributes(replay(new, [], new.snapshot())) is None
+
+
+@pytest.mark.parametrize("place", [None, command(lambda self, item, required: None)])
+def test_compatible_call_that_the_migrated_class_cannot_run_is_rejected(place):
+    class Changed(ShopV2, version=2, previous=Shop, compatible_with=1): ...
+
+    Changed.place = place
+    shop = replay(Changed(), [*LOG[:2], Log(3, data=encode_migration(Changed))])
+    with pytest.raises(CommandFailedError, match="ClassVersionTooOld") as raised:
+        shop.apply(Log(4, data=CALLS[0]))
+
+    assert not shop.is_fatal(raised.value)
+    assert_stops(shop, "has no command", [Log(5, data=CALLS[2])])
