@@ -738,3 +738,16 @@ def test_interrupted_wakeup_does_not_strand_waiters_in_same_loop():
         return await one
 
     assert asyncio.run(asyncio.wait_for(main(), WAIT_TIMEOUT)) == ([1, 2], 1)
+
+
+def test_asyncio_wrap_future_retrieves_the_outcome_through_result():
+    class Converting(RaftFuture):
+        def result(self, timeout=None):
+            return super().result(timeout) + 1
+
+    async def main():
+        future = Converting(ThreadRuntime())
+        future.set_result(1)
+        return await asyncio.wrap_future(future)
+
+    assert asyncio.run(main()) == 2
