@@ -46,7 +46,10 @@ TRIED_MIGRATIONS = 4
 DECIMAL_CONTEXTS = 4
 """The version from which each command starts with the default decimal context."""
 
-MAX_VERSION = 4
+NESTED_UNDO = 5
+"""The version from which ``SqliteFSM`` undoes a ``@command`` that raises inside another command."""
+
+MAX_VERSION = 5
 """The highest cluster version that this code supports."""
 
 LIMIT_NAME = "format"

@@ -22,6 +22,7 @@ FILES = {
     "2e38a56": "signatures.json",
     "3a9a34c": "signatures-3a9a34c.json",
     "f95b1a6c": "signatures-f95b1a6c.json",
+    "25136759": "signatures-25136759.json",
 }
 RELEASES = {commit: json.loads((Path(__file__).parent / file).read_text()) for commit, file in FILES.items()}
 

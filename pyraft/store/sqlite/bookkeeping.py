@@ -123,7 +123,7 @@ class SqliteBookkeeping(Bookkeeping):
 
     def run_command(self, owner: Any, name: str, call: Callable[[], Any]) -> Any:
         if self._writer().is_called_by_command():
-            return call()
+            return self._writer().run_nested(call)
         if self.is_served:
             raise ConfigError(DIRECT_CALL.format(name, name))
         steps = [

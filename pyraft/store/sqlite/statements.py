@@ -17,6 +17,21 @@ def tokens(sql: str) -> list[str]:
     return [token for token in _TOKEN.findall(sql) if token and token != ";"]  # noqa: S105
 
 
+def first_word(sql: str) -> str:
+    """Return the first word of a statement in lowercase, or "" if it is empty."""
+    for match in _TOKEN.finditer(sql):
+        if match[1] and match[1] != ";":
+            return match[1].lower()
+    return ""
+
+
+def is_select(sql: str, verb: str) -> bool:
+    """Return whether a statement whose first word is ``verb`` only returns rows."""
+    if verb == "with":
+        return {"into", "update", "delete"}.isdisjoint(tokens(sql.lower()))
+    return verb in ("select", "values")
+
+
 def quote(name: str) -> str:
     """Return ``name`` as an SQL identifier."""
     return '"' + name.replace('"', '""') + '"'

@@ -12,13 +12,22 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
-from copy import copy
 from functools import partial
+from itertools import islice
 from typing import Any, NoReturn, Self, TypeVar
 
 from ..calls import IN_DISK_QUERY
-from ..versions import SAFE_DROPS
-from .statements import dropped_table, has_deferred_key, has_delete_action, pragma_name, quote
+from ..versions import NESTED_UNDO, SAFE_DROPS
+from .journal import Journal, Statement
+from .statements import (
+    dropped_table,
+    first_word,
+    has_deferred_key,
+    has_delete_action,
+    is_select,
+    pragma_name,
+    quote,
+)
 
 _log = logging.getLogger(__name__)
 
@@ -90,6 +99,7 @@ _PRAGMA_ADVICE = {
     "auto_vacuum": _SHRINK_ADVICE,
     "incremental_vacuum": _SHRINK_ADVICE,
 }
+_UNRECORDED = sys.maxsize
 _READS_ONLY = re.compile(r"\s*(SELECT|PRAGMA(?!.*user_version))\b", re.IGNORECASE)
 
 
@@ -125,14 +135,18 @@ class Writer(sqlite3.Connection):
         """None until a command, or a commit on another thread than the opening one, identifies the thread."""
         self._sql = ""
         self._rejection = ""
+        self._is_denied = False
+        """Whether the rejection comes from the authorizer, which a replay bypasses."""
         self._has_new_virtual_table = False
         self._failure: Exception | None = None
         """A machine-dependent error. It is raised again by every later call, in case the user caught it."""
         self._rollback: Exception | None = None
         """The error with which SQLite rolled the transaction back during the current command."""
-        self._journal: list[tuple[str, Any, bool]] = []
-        """The statements of the open transaction, each with its parameters and whether it failed."""
-        self._cursors: weakref.WeakSet[sqlite3.Cursor] = weakref.WeakSet()
+        self._journal = Journal(self, is_machine_error)
+        self._depth = 0
+        """The number of running commands that another command has called."""
+        self._cursors: weakref.WeakKeyDictionary[_Cursor, None] = weakref.WeakKeyDictionary()
+        """The open cursors. The order of a set would differ between members."""
         self._plain: sqlite3.Connection | None = None
         """A connection that still has the built-in date and time functions."""
 
@@ -145,9 +159,9 @@ class Writer(sqlite3.Connection):
         self.set_authorizer(self._authorize)
         # The authorizer does not see the functions in a column's DEFAULT, so the functions are replaced.
         for name in _VOLATILE_FUNCTIONS:
-            self.create_function(name, -1, partial(self._call_volatile, name))
+            super().create_function(name, -1, partial(self._call_volatile, name))
         for name in _TIME_FUNCTIONS:
-            self.create_function(name, -1, partial(self._call_time, name), deterministic=True)
+            super().create_function(name, -1, partial(self._call_time, name), deterministic=True)
 
     # The interface for SqliteFSM
 
@@ -172,10 +186,9 @@ class Writer(sqlite3.Connection):
         """Call ``command``, and undo its changes if it raises."""
         self._cluster_version = cluster_version
         self._begin()
-        start = len(self._journal)
-        self._run_journaled("SAVEPOINT _pyraft_command")
-        # Otherwise, lastrowid and changes() would show what this connection did before the command.
-        self._run_journaled("REPLACE INTO _pyraft._pyraft_reset (rowid) VALUES (0)")
+        start = len(self._journal.entries)
+        self._run_journaled("SAVEPOINT _pyraft_0")
+        self._reset_counters()
         self._fsm_thread = threading.get_ident()
         self._in_command = True
         try:
@@ -185,9 +198,37 @@ class Writer(sqlite3.Connection):
             self._release_command()
         except BaseException:
             self._end_command()
-            del self._journal[start:]
-            self._undo_command()
+            self._undo_command(start)
             raise
+        return result
+
+    def run_nested(self, command: Callable[[], T]) -> T:
+        """Call ``command`` for the running command, and undo its changes if it raises."""
+        if self._cluster_version < NESTED_UNDO:
+            return command()
+        if (
+            self._journal.running.in_function
+        ):  # SQLite allows no savepoint here, so the caller must be undone too.
+            try:
+                return command()
+            except Exception as error:
+                self._rollback = self._rollback or error
+                raise
+        self._buffer_cursors()
+        start = len(self._journal.entries)
+        self._run_savepoint(f"SAVEPOINT _pyraft_{self._depth + 1}")
+        self._depth += 1
+        try:
+            result = command()
+            self._buffer_cursors()
+            self._release_command()
+        except BaseException:
+            self._close_cursors()
+            self._undo_command(start)
+            self._reset_counters()
+            raise
+        finally:
+            self._depth -= 1
         return result
 
     def run_migration(self, migration: Callable[[], None], cluster_version: int, is_trial: bool) -> None:
@@ -241,11 +282,11 @@ class Writer(sqlite3.Connection):
             else:
                 self.run(f"REPLACE INTO {METADATA} VALUES (?, ?)", (key, value))
         self.run("COMMIT")
-        self._journal.clear()
+        self._journal.entries.clear()
 
     def abandon(self) -> None:
         """Discard the transaction."""
-        self._journal.clear()
+        self._journal.entries.clear()
         self._roll_back()
 
     def dispose(self) -> None:
@@ -278,7 +319,7 @@ class Writer(sqlite3.Connection):
         if (self._in_command or IN_DISK_QUERY.get()) and not self.is_called_by_command():
             self._reject("db in a query or on another thread", "commands are using it. Call reader()")
         cursor = super().cursor(_Cursor)
-        self._cursors.add(cursor)
+        self._cursors[cursor] = None
         return cursor
 
     def execute(self, sql: str, parameters: Any = (), /) -> Any:
@@ -289,6 +330,16 @@ class Writer(sqlite3.Connection):
 
     def executescript(self, script: str, /) -> Any:
         return self.cursor().executescript(script)
+
+    def create_function(self, name: str, narg: int, func: Any, *, deterministic: bool = False) -> None:
+        super().create_function(name, narg, partial(self._journal.call, func), deterministic=deterministic)
+
+    def create_aggregate(self, name: str, n_arg: int, aggregate_class: Any) -> None:
+        super().create_aggregate(name, n_arg, partial(self._journal.new_aggregate, aggregate_class))
+
+    def create_window_function(self, name: str, num_params: int, aggregate_class: Any, /) -> None:
+        factory = aggregate_class and partial(self._journal.new_aggregate, aggregate_class)
+        super().create_window_function(name, num_params, factory)
 
     def commit(self) -> NoReturn:
         self._reject("commit()", _NO_TRANSACTIONS)
@@ -319,7 +370,23 @@ class Writer(sqlite3.Connection):
 
     def _run_journaled(self, sql: str, parameters: Any = ()) -> None:
         self.run(sql, parameters)
-        self._journal.append((sql + _OWN, parameters, False))
+        if not self._in_migration:
+            self._journal.entries.append(Statement(sql + _OWN, parameters))
+
+    def _run_savepoint(self, sql: str) -> None:
+        """Start, undo or end a savepoint. If a command has made that impossible, roll the transaction back."""
+        self._check_usable()
+        try:
+            self._run_journaled(sql)
+        except sqlite3.Error as error:
+            if not is_machine_error(error):
+                self._failure, self._rollback = None, error
+                self._roll_back()
+            raise
+
+    def _reset_counters(self) -> None:
+        """Keep ``lastrowid`` and ``changes()`` from showing the work of an earlier or undone command."""
+        self._run_journaled("REPLACE INTO _pyraft._pyraft_reset (rowid) VALUES (0)")
 
     def _begin(self) -> None:
         self._check_usable()
@@ -336,16 +403,10 @@ class Writer(sqlite3.Connection):
 
     def _release_command(self) -> None:
         """End the command's savepoint."""
-        try:
-            # A savepoint makes a full-text index write its buffered rows. If that fails, it must fail this
-            # command, and not the next one or the commit.
-            self._run_journaled("SAVEPOINT _pyraft_flush")
-            self._run_journaled("RELEASE _pyraft_command")
-        except sqlite3.Error as error:
-            if not is_machine_error(error):
-                self._failure = None
-                self._roll_back()
-            raise
+        # A savepoint makes a full-text index write its buffered rows. If that fails, it must fail this
+        # command, and not the next one or the commit.
+        self._run_savepoint("SAVEPOINT _pyraft_flush")
+        self._run_savepoint(f"RELEASE _pyraft_{self._depth}")
 
     def _roll_back(self) -> None:
         """End the transaction, but keep its journal for a replay."""
@@ -355,35 +416,63 @@ class Writer(sqlite3.Connection):
 
     def _close_cursors(self) -> None:
         """Close the cursors that are still referenced, as by a traceback. They would block later commands."""
-        if self._cursors:
+        if self._depth:  # The calling command still needs its cursors.
+            for cursor in self._unfinished_cursors():
+                sqlite3.Cursor.execute(cursor, "")
+        elif self._cursors:
             for cursor in list(self._cursors):
-                cursor.close()
-            self._cursors.clear()
+                if not cursor._is_running:
+                    cursor.close()
 
-    def _undo_command(self) -> None:
-        self._rollback = None
+    def _buffer_cursors(self, only_writes: bool = False) -> None:
+        """Read the remaining rows of each open cursor into memory.
+
+        An unfinished ``RETURNING`` prevents a savepoint, and would end at another point in a replay. A rollback
+        to a savepoint aborts a ``SELECT`` if the transaction has changed the schema, which depends on the batch.
+        """
         self._check_usable()
+        for cursor in self._unfinished_cursors():
+            if cursor._is_recorded or not only_writes:
+                cursor._buffer()
+
+    def _unfinished_cursors(self) -> list[_Cursor]:
+        return [each for each in self._cursors if each.description and not (each._rows or each._is_running)]
+
+    def _undo_command(self, start: int) -> None:
+        """Return to the command's savepoint, before which the journal had ``start`` entries."""
         if self.in_transaction:
-            self.run("ROLLBACK TO _pyraft_command")
-            self.run("RELEASE _pyraft_command")
-        else:
+            self._rollback = None
+            with suppress(sqlite3.Error):  # It is recorded, and handled below.
+                self._run_savepoint(f"ROLLBACK TO _pyraft_{self._depth}")
+                self._run_savepoint(f"RELEASE _pyraft_{self._depth}")
+        del self._journal.entries[start:]
+        if not (self._in_migration and self._depth):  # A migration has no journal, so it cannot continue.
+            self._rollback = None
+        self._check_usable()
+        if not self.in_transaction:
             self._replay()
 
     def _replay(self) -> None:
         """Repeat the earlier statements of the batch, which ``OR ROLLBACK`` or ``RAISE(ROLLBACK)`` undid."""
         self._begin()
-        with self.trusted() as cursor:
-            for sql, parameters, has_failed in self._journal:
-                try:
-                    cursor.execute(sql, parameters)
-                except sqlite3.Error as error:
-                    if not has_failed or is_machine_error(error) or not self.in_transaction:
-                        raise
+        with self.trusted():
+            try:
+                self._journal.repeat(self._journal.entries)
+            except sqlite3.Error as error:
+                if not is_machine_error(error):  # Members with other batches do not get this error.
+                    error.sqlite_errorcode = sqlite3.SQLITE_INTERNAL
+                    error.add_note("SqliteFSM failed to repeat a transaction that SQLite had rolled back")
+                raise
+        self._rejection = ""
 
-    def _before_statement(self, sql: str) -> None:
+    def _before_statement(self, sql: str) -> bool:
+        """Check a statement of the application, and return whether the journal needs it."""
         if self._has_new_virtual_table and self._in_command:
             self._announce_savepoints()
-        self._sql, self._rejection = sql, ""
+        verb = first_word(str(sql))  # sqlite3 reports a wrong type.
+        if self._in_command and self._cluster_version >= NESTED_UNDO:
+            self._buffer_cursors(only_writes=verb not in ("savepoint", "rollback"))
+        self._sql, self._rejection, self._is_denied = sql, "", False
         if self._in_command:
             self._check_usable()
             if self._enforces_keys and not self._in_migration and (table := dropped_table(sql)) is not None:
@@ -392,6 +481,8 @@ class Writer(sqlite3.Connection):
             if self._fsm_thread not in (None, threading.get_ident()):
                 self._reject("a write outside a command", "it would not be replicated. Send a command")
             self._begin()
+        # A migration is never repeated, and may be large.
+        return self.in_transaction and not self._in_migration and not is_select(sql, verb)
 
     def _announce_savepoints(self) -> None:
         """Make SQLite report later rollbacks to a new virtual table, which it does only after a savepoint.
@@ -404,15 +495,11 @@ class Writer(sqlite3.Connection):
             self.execute("SAVEPOINT new_virtual_table")
             self.execute("RELEASE new_virtual_table")
 
-    def _record(self, sql: str, parameters: Any) -> None:
-        if self.in_transaction and not self._in_migration:  # A migration is never repeated, and may be large.
-            self._journal.append((sql, _frozen(parameters), False))
-
     def _translate(self, error: Exception, start: int) -> Exception:
         """Record the consequences of an error in the application's SQL, and return the error to raise.
 
         Args:
-            start: The length of the journal before the statement.
+            start: The position of the statement in the journal, or ``_UNRECORDED``.
         """
         if self._is_out_of_ids(error, start):
             error = sqlite3.IntegrityError(
@@ -422,20 +509,20 @@ class Writer(sqlite3.Connection):
         elif is_machine_error(error) or isinstance(error, MemoryError):
             self._failure = self._failure or error
             return error
+        # A statement that SQLite has started may have had an effect, as with OR FAIL. One that was denied,
+        # or blocked by an open cursor, has had none and might succeed in a replay.
+        entries, code = self._journal.entries, getattr(error, "sqlite_errorcode", 0) & 0xFF
+        if self._is_denied or code in (0, sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
+            del entries[start:]
+        elif start < len(entries):
+            entries[start] = entries[start]._replace(has_failed=True)
         if self._rejection:
             error, self._rejection = sqlite3.NotSupportedError(self._rejection), ""
-        failed = self._journal[start:]
-        del self._journal[start:]
-        # A statement that SQLite has started may have had an effect, as with OR FAIL. One that was rejected,
-        # or blocked by an open cursor, has had none and might succeed in a replay.
-        code = getattr(error, "sqlite_errorcode", None)
-        if code is not None and code & 0xFF not in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
-            self._journal += [(sql, parameters, True) for sql, parameters, _ in failed]
-        if not self.in_transaction and self._journal:
+        if not self.in_transaction:
             if self._in_command:
                 self._rollback = error  # Any further statement would commit by itself.
-            else:
-                del self._journal[start:]
+            elif entries:
+                del entries[start:]
                 self._replay()
         return error
 
@@ -445,11 +532,11 @@ class Writer(sqlite3.Connection):
         To tell the two apart, this method repeats the transaction without writing to any file, and then rolls
         it back. Only a statement that is out of IDs fails again.
         """
-        failed = self._journal[start:]
+        failed = self._journal.entries[start:]
         if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_FULL or not failed or self._failure:
             return False
         self._roll_back()
-        del self._journal[start:]
+        del self._journal.entries[start:]
         with ExitStack() as undo:
             undo.callback(self.run, "PRAGMA cache_spill = ON")
             self.run("PRAGMA cache_spill = OFF")
@@ -460,7 +547,7 @@ class Writer(sqlite3.Connection):
             self._replay()
             try:
                 if self.run("SELECT 1 FROM sqlite_master WHERE name = 'sqlite_sequence'"):
-                    sqlite3.Cursor(self).execute(*failed[-1][:2]).close()
+                    self._journal.repeat(failed)
             except (sqlite3.Error, MemoryError) as repeated:
                 return getattr(repeated, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL
         return False
@@ -507,7 +594,7 @@ class Writer(sqlite3.Connection):
         if not objection:
             self._has_new_virtual_table |= action == sqlite3.SQLITE_CREATE_VTABLE
             return sqlite3.SQLITE_OK
-        self._rejection = f"SqliteFSM does not allow {objection}"
+        self._rejection, self._is_denied = f"SqliteFSM does not allow {objection}", True
         return sqlite3.SQLITE_DENY
 
     def _objection(self, action: int, first: str, second: str, db: str | None) -> str:
@@ -575,34 +662,30 @@ class _Cursor(sqlite3.Cursor):
     """A cursor that reports its statements and errors to the ``Writer``."""
 
     connection: Writer
+    _is_running = False
+    _is_recorded = False
+    _start = _UNRECORDED
+    """The position of the running statement in the journal."""
+    _rows: Iterator[Any] | None = None
+    """The remaining rows, if they no longer come from SQLite."""
 
     def execute(self, sql: str, parameters: Any = (), /) -> Self:
-        writer = self.connection
-        writer._before_statement(sql)
-        start = len(writer._journal)
-        try:
-            writer._record(sql, parameters)
-            return super().execute(sql, parameters)
-        except Exception as error:
-            raise writer._translate(error, start) from None
+        if is_recorded := self.connection._before_statement(sql):
+            parameters = self._record(sql, parameters)
+        self._rows, self._is_recorded = None, is_recorded
+        return self._run(partial(super().execute, sql, parameters), is_recorded)
 
     def executemany(self, sql: str, parameters: Iterable[Any], /) -> Self:
-        writer = self.connection
-        writer._before_statement(sql)
-        start = len(writer._journal)
+        is_recorded = self.connection._before_statement(sql)
 
-        def recorded() -> Iterator[Any]:
-            nonlocal start
+        def rows() -> Iterator[Any]:
             for row in parameters:
-                start = len(writer._journal)  # The generator may have run statements of its own.
-                writer._record(sql, row)
-                yield row
-                start = sys.maxsize  # An error of the generator does not concern this row.
+                self.connection._check_usable()  # The generator may have lost the transaction.
+                yield self._record(sql, row) if is_recorded else row
+                self._start = _UNRECORDED  # An error of the generator does not concern this row.
 
-        try:
-            return super().executemany(sql, recorded())
-        except Exception as error:
-            raise writer._translate(error, start) from None
+        self._rows = None
+        return self._run(partial(super().executemany, sql, rows()), is_recorded)
 
     def executescript(self, script: str, /) -> Self:
         if self.connection._in_command and not self.connection._in_migration:
@@ -616,41 +699,62 @@ class _Cursor(sqlite3.Cursor):
         return self.execute(statement[:-1])
 
     def fetchone(self) -> Any:
-        return self._fetch(super().fetchone)
+        return next(self._rows, None) if self._rows else self._run(super().fetchone)
 
     def fetchmany(self, size: int | None = None) -> Any:
-        return self._fetch(partial(super().fetchmany, self.arraysize if size is None else size))
+        size = self.arraysize if size is None else size
+        return list(islice(self._rows, size)) if self._rows else self._run(partial(super().fetchmany, size))
 
     def fetchall(self) -> Any:
-        return self._fetch(super().fetchall)
+        return list(self._rows) if self._rows else self._run(super().fetchall)
 
     def __next__(self) -> Any:
-        return self._fetch(super().__next__)
+        return next(self._rows) if self._rows else self._run(super().__next__)
 
-    def _fetch(self, fetch: Callable[[], T]) -> T:
+    def close(self) -> None:
+        super().close()
+        self._rows = None
+        self.connection._cursors.pop(self, None)
+
+    def _record(self, sql: str, parameters: Any) -> Any:
+        journal = self.connection._journal
+        parameters = journal.record(sql, parameters)
+        self._start = len(journal.entries) - 1
+        return parameters
+
+    def _run(self, step: Callable[[], T], is_recorded: bool = False) -> T:
+        """Make a call in which SQLite runs the statement."""
+        running = self.connection._journal.running
+        outer, running.is_recording, self._is_running = running.is_recording, is_recorded, True
         try:
-            return fetch()
-        except (sqlite3.Error, MemoryError) as error:
-            raise self.connection._translate(error, len(self.connection._journal)) from None
+            return step()
+        except StopIteration:
+            raise
+        except Exception as error:
+            raise self.connection._translate(error, self._start) from None
+        finally:
+            running.is_recording, self._is_running, self._start = outer, False, _UNRECORDED
+
+    def _buffer(self) -> None:
+        """Finish the statement. The application gets its rows, and any error, when it reaches them."""
+        rows: list[Any] = []
+        failure = None
+        try:
+            rows.extend(self)
+        except Exception as error:
+            failure = error
+
+        def remaining() -> Iterator[Any]:
+            yield from rows
+            if failure is not None:
+                raise failure
+
+        self._rows = remaining()
 
 
 def _pragma_objection(name: str) -> str:
     advice = _PRAGMA_ADVICE.get(name, "it concerns one member's connection or file. Use configure()")
     return f"PRAGMA {name}: {advice}"
-
-
-def _frozen(parameters: Any) -> Any:
-    """Return a copy of a statement's parameters that later changes by the application do not affect."""
-    if isinstance(parameters, dict):
-        frozen = copy(parameters)  # This keeps the behavior of a defaultdict.
-        for name, value in parameters.items():
-            frozen[name] = _frozen_value(value)
-        return frozen
-    return [_frozen_value(value) for value in parameters]
-
-
-def _frozen_value(value: object) -> object:
-    return bytes(value) if isinstance(value, bytearray | memoryview) else value
 
 
 def _as_word(value: object) -> str:
