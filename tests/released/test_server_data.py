@@ -16,7 +16,7 @@ from tests.released.make_store_data import apply
 from tests.support.ports import free_addresses
 
 
-@pytest.fixture(params=["f95b1a6c"])
+@pytest.fixture(params=["f95b1a6c", "25136759"])
 def root(request, tmp_path, kind):
     """Unpack the files of one kind of server, and return their folder."""
     with tarfile.open(Path(__file__).parent / "data" / "server" / f"{request.param}.tar.xz") as tar:
