@@ -9,17 +9,19 @@ from __future__ import annotations
 
 import sqlite3
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
+from dataclasses import dataclass
 from functools import cached_property, partial
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import Any
 
 _IMMUTABLE = (int, str, float, bytes, type(None))
 _RAISED, _END = object(), object()
 
 
-class Statement(NamedTuple):
+@dataclass(slots=True)
+class Statement:
     """A statement that may have changed the database, even if it failed."""
 
     sql: str
@@ -58,7 +60,7 @@ class Journal:
             parameters = _NamedParameters(parameters)
         else:
             values = [_parameter(value) for value in parameters]
-            if hasattr(parameters, "__getitem__") and not isinstance(parameters, Mapping):
+            if hasattr(parameters, "__getitem__") and not hasattr(parameters, "items"):
                 parameters = values  # sqlite3 rejects any other container.
         self.entries.append(Statement(sql, parameters))
         return parameters

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from itertools import pairwise, takewhile
 
 _TOKEN = re.compile(
@@ -17,19 +18,12 @@ def tokens(sql: str) -> list[str]:
     return [token for token in _TOKEN.findall(sql) if token and token != ";"]  # noqa: S105
 
 
-def first_word(sql: str) -> str:
-    """Return the first word of a statement in lowercase, or "" if it is empty."""
-    for match in _TOKEN.finditer(sql):
-        if match[1] and match[1] != ";":
-            return match[1].lower()
-    return ""
-
-
-def is_select(sql: str, verb: str) -> bool:
-    """Return whether a statement whose first word is ``verb`` only returns rows."""
-    if verb == "with":
-        return {"into", "update", "delete"}.isdisjoint(tokens(sql.lower()))
-    return verb in ("select", "values")
+@lru_cache(maxsize=128)  # As many as sqlite3 keeps compiled.
+def verb_of(sql: str) -> str:
+    """Return the first word of a statement in lowercase, or "select" for any statement that only returns rows."""
+    verb = next((match[1].lower() for match in _TOKEN.finditer(sql) if match[1] not in (None, ";")), "")
+    is_select = verb == "with" and {"into", "update", "delete"}.isdisjoint(tokens(sql.lower()))
+    return "select" if is_select or verb == "values" else verb
 
 
 def quote(name: str) -> str:

@@ -19,15 +19,7 @@ from typing import Any, NoReturn, Self, TypeVar
 from ..calls import IN_DISK_QUERY
 from ..versions import NESTED_UNDO, SAFE_DROPS
 from .journal import Journal, Statement
-from .statements import (
-    dropped_table,
-    first_word,
-    has_deferred_key,
-    has_delete_action,
-    is_select,
-    pragma_name,
-    quote,
-)
+from .statements import dropped_table, has_deferred_key, has_delete_action, pragma_name, quote, verb_of
 
 _log = logging.getLogger(__name__)
 
@@ -143,6 +135,8 @@ class Writer(sqlite3.Connection):
         self._rollback: Exception | None = None
         """The error with which SQLite rolled the transaction back during the current command."""
         self._journal = Journal(self, is_machine_error)
+        self._is_returning = False
+        """Whether a cursor may have an unfinished ``RETURNING`` statement."""
         self._depth = 0
         """The number of running commands that another command has called."""
         self._cursors: weakref.WeakKeyDictionary[_Cursor, None] = weakref.WeakKeyDictionary()
@@ -431,6 +425,7 @@ class Writer(sqlite3.Connection):
         to a savepoint aborts a ``SELECT`` if the transaction has changed the schema, which depends on the batch.
         """
         self._check_usable()
+        self._is_returning = False
         for cursor in self._unfinished_cursors():
             if cursor._is_recorded or not only_writes:
                 cursor._buffer()
@@ -469,9 +464,10 @@ class Writer(sqlite3.Connection):
         """Check a statement of the application, and return whether the journal needs it."""
         if self._has_new_virtual_table and self._in_command:
             self._announce_savepoints()
-        verb = first_word(str(sql))  # sqlite3 reports a wrong type.
-        if self._in_command and self._cluster_version >= NESTED_UNDO:
-            self._buffer_cursors(only_writes=verb not in ("savepoint", "rollback"))
+        verb = verb_of(str(sql))  # sqlite3 reports a wrong type.
+        is_savepoint = verb in ("savepoint", "rollback")
+        if (is_savepoint or self._is_returning) and self._in_command and self._cluster_version >= NESTED_UNDO:
+            self._buffer_cursors(only_writes=not is_savepoint)
         self._sql, self._rejection, self._is_denied = sql, "", False
         if self._in_command:
             self._check_usable()
@@ -482,7 +478,7 @@ class Writer(sqlite3.Connection):
                 self._reject("a write outside a command", "it would not be replicated. Send a command")
             self._begin()
         # A migration is never repeated, and may be large.
-        return self.in_transaction and not self._in_migration and not is_select(sql, verb)
+        return self.in_transaction and not self._in_migration and verb != "select"
 
     def _announce_savepoints(self) -> None:
         """Make SQLite report later rollbacks to a new virtual table, which it does only after a savepoint.
@@ -515,7 +511,7 @@ class Writer(sqlite3.Connection):
         if self._is_denied or code in (0, sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
             del entries[start:]
         elif start < len(entries):
-            entries[start] = entries[start]._replace(has_failed=True)
+            entries[start].has_failed = True
         if self._rejection:
             error, self._rejection = sqlite3.NotSupportedError(self._rejection), ""
         if not self.in_transaction:
@@ -673,7 +669,10 @@ class _Cursor(sqlite3.Cursor):
         if is_recorded := self.connection._before_statement(sql):
             parameters = self._record(sql, parameters)
         self._rows, self._is_recorded = None, is_recorded
-        return self._run(partial(super().execute, sql, parameters), is_recorded)
+        self._run(partial(super().execute, sql, parameters), is_recorded)
+        if is_recorded and self.description:
+            self.connection._is_returning = True
+        return self
 
     def executemany(self, sql: str, parameters: Iterable[Any], /) -> Self:
         is_recorded = self.connection._before_statement(sql)
