@@ -137,6 +137,8 @@ class Writer(sqlite3.Connection):
         self._journal = Journal(self, is_machine_error)
         self._is_returning = False
         """Whether a cursor may have an unfinished ``RETURNING`` statement."""
+        self._unused_savepoint: int | None = None
+        """The position of the entry's savepoint in the journal, until the application uses the connection."""
         self._depth = 0
         """The number of running commands that another command has called."""
         self._cursors: weakref.WeakKeyDictionary[_Cursor, None] = weakref.WeakKeyDictionary()
@@ -181,8 +183,7 @@ class Writer(sqlite3.Connection):
         self._cluster_version = cluster_version
         self._begin()
         start = len(self._journal.entries)
-        self._run_journaled("SAVEPOINT _pyraft_0")
-        self._reset_counters()
+        self._start_command()
         self._fsm_thread = threading.get_ident()
         self._in_command = True
         try:
@@ -208,6 +209,19 @@ class Writer(sqlite3.Connection):
             except Exception as error:
                 self._rollback = self._rollback or error
                 raise
+        if (start := self._unused_savepoint) is None:
+            return self._run_in_savepoint(command)
+        try:  # An entry's own method gets here, and a second savepoint would slow it by a third.
+            result = command()
+            self._check_usable()
+        except BaseException:
+            self._close_cursors()
+            self._undo_command(start)
+            self._start_command()
+            raise
+        return result
+
+    def _run_in_savepoint(self, command: Callable[[], T]) -> T:
         self._buffer_cursors()
         start = len(self._journal.entries)
         self._run_savepoint(f"SAVEPOINT _pyraft_{self._depth + 1}")
@@ -313,7 +327,7 @@ class Writer(sqlite3.Connection):
         if (self._in_command or IN_DISK_QUERY.get()) and not self.is_called_by_command():
             self._reject("db in a query or on another thread", "commands are using it. Call reader()")
         cursor = super().cursor(_Cursor)
-        self._cursors[cursor] = None
+        self._cursors[cursor] = self._unused_savepoint = None
         return cursor
 
     def execute(self, sql: str, parameters: Any = (), /) -> Any:
@@ -390,6 +404,11 @@ class Writer(sqlite3.Connection):
     def _check_usable(self) -> None:
         if error := self._failure or self._rollback:
             raise error
+
+    def _start_command(self) -> None:
+        self._unused_savepoint = None if self._in_migration else len(self._journal.entries)
+        self._run_journaled("SAVEPOINT _pyraft_0")
+        self._reset_counters()
 
     def _end_command(self) -> None:
         self._in_command = False

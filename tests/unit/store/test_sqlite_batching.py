@@ -244,7 +244,7 @@ def values_after(directory, steps, version=NESTED_UNDO):
 @pytest.mark.parametrize("failure", [["raise", None], *(["sql", sql] for sql in FAILURES)], ids=str)
 def test_a_nested_command_that_raises_is_undone_and_its_caller_continues(tmp_path, failure):
     body = [["try", [["call", [["insert", "undone"]]], failure]], ["call", [["insert", "kept"]]]]
-    steps = [["sql", "CREATE TABLE other (a)"], ["select", body], ["returning", body]]
+    steps = [body[0], ["sql", "CREATE TABLE other (a)"], ["select", body], ["returning", body]]
     assert values_after(tmp_path, steps) == ["kept", "kept", "kept", 7, 8, "kept", "kept"]
 
 
