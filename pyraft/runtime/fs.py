@@ -7,7 +7,7 @@ import fcntl
 import os
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -70,6 +70,8 @@ _NETWORK_FILE_SYSTEMS = frozenset(
     }
 )
 """The network file system types, including folders that a host shares with a virtual machine."""
+
+_REWRITE_BYTES = 1024 * 1024
 
 _MOUNTS = Path("/proc/self/mountinfo")
 _ESCAPED = re.compile(r"\\([0-7]{3})")
@@ -143,7 +145,7 @@ def make_directory(path: Path) -> None:
         make_directory(path.parent)
     with suppress(FileExistsError):
         path.mkdir(mode=0o700)
-        sync_directory(path.parent)
+        _sync_new_name(path, path.rmdir)
     if not path.is_dir():
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(path))
 
@@ -155,8 +157,43 @@ def write_durably(path: Path, content: bytes) -> None:
         file.write(content)
         file.flush()
         sync_file(file.fileno())
+    is_new = not path.exists()
     temporary.replace(path)
-    sync_directory(path.parent)
+    if is_new:
+        _sync_new_name(path, path.unlink)
+    else:
+        sync_directory(path.parent)
+
+
+def _sync_new_name(path: Path, remove: Callable[[], None]) -> None:
+    """Make the name ``path`` durable, or else remove it, so that the next attempt does not take it for durable."""
+    try:
+        sync_directory(path.parent)
+    except OSError:
+        with suppress(OSError):
+            remove()
+        raise
+
+
+def adopt_file(fd: int, rewrite_bytes: int) -> None:
+    """Prepare a file for use although its previous writer may have been killed, or may have failed to sync it.
+
+    After a failed sync, Linux keeps the pages in its cache and counts them as clean, so another sync succeeds
+    without writing them. Read the file only after this call, which may discard such pages.
+
+    Args:
+        rewrite_bytes: The length of the part at the start of the file that must be durable as it is then read.
+    """
+    sync_file(fd)
+    if hasattr(os, "posix_fadvise"):
+        # A cached page also remembers its place on the disk, whose allocation may be what has failed.
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+    # The kernel is free to ignore that advice.
+    offset = 0
+    while chunk := os.pread(fd, min(_REWRITE_BYTES, rewrite_bytes - offset), offset):
+        offset += os.pwrite(fd, chunk, offset)
+    if offset:
+        sync_file(fd)
 
 
 def sync_directory(path: Path) -> None:

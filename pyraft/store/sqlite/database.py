@@ -11,12 +11,12 @@ import sqlite3
 import struct
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from ...errors import ConfigError, StorageError
-from ...runtime.fs import sync_file
+from ...runtime.fs import adopt_file, sync_file
 from .files import shared_descriptors
 from .reader import configure_reader, read_only_uri
 from .statements import quote
@@ -38,6 +38,7 @@ _RESTART_WAIT_MS = 250
 _WAL_BYTES_AT_REST = 4 << 20
 
 _WAL_INDEX = struct.Struct("=16xI76xI")
+_WAL_INDEX_HEADER_BYTES = 48
 _WAL_HEADER_BYTES = 32
 _FRAME_HEADER_BYTES = 24
 
@@ -57,6 +58,8 @@ class Database:
     def __init__(self, path: Path, configure: Callable[[sqlite3.Connection], None]) -> None:
         self.path = path
         self._lock = threading.RLock()
+        self._sync_lock = threading.Lock()
+        self._sync_failure: BaseException | None = None
         self._users = 1
         self._views = 0
         self._next_restart = _RESTART_FRAMES
@@ -64,6 +67,7 @@ class Database:
             descriptors = files.enter_context(shared_descriptors(path))
             if not path.exists() or not path.stat().st_size:
                 _create(path, configure)
+            _adopt_wal(descriptors, path)
             self.writer = writer = Writer(str(path))
             connections.callback(writer.dispose)
             if writer.run("PRAGMA journal_mode = WAL") != [("wal",)]:
@@ -87,6 +91,9 @@ class Database:
             connections.callback(self._checkpointer.close)
             self._checkpointer.execute("PRAGMA synchronous = NORMAL")
             self._checkpointer.execute("PRAGMA checkpoint_fullfsync = ON")
+            self._read_only = sqlite3.connect(read_only_uri(path), uri=True, check_same_thread=False)
+            connections.callback(self._read_only.close)
+            self._read_only.execute("PRAGMA schema_version").fetchall()  # This opens the WAL. See close().
             connections.pop_all()
             self._files = files.pop_all()
 
@@ -100,15 +107,18 @@ class Database:
         with self._lock:
             self._users -= 1
             if not self._users:
-                with self._files:
-                    self._checkpointer.close()
+                self._files.close()
 
     def close(self) -> None:
         """Discard the open transaction, and close the files once no other thread uses them."""
-        try:
+        with self._sync_lock, ExitStack() as steps:
+            steps.callback(self.release)
+            # The connection that closes last runs a checkpoint, unless it is read-only.
+            steps.callback(self._read_only.close)
+            steps.callback(self._checkpointer.close)
             self.writer.dispose()
-        finally:
-            self.release()
+            if self._sync_failure is None:
+                self._read_only.close()
 
     def sync(self) -> None:
         """Make all earlier commits durable.
@@ -116,12 +126,30 @@ class Database:
         Flushing the WAL is enough, because SQLite flushes the database file before it reuses the WAL. A
         checkpoint would not be enough: it flushes nothing while a reader holds it back.
         """
-        sync_file(self._wal)
+        with self._syncing():
+            sync_file(self._wal)
 
     def sync_all(self) -> None:
         """Also flush the database file, for a database that was not written by SQLite alone."""
-        sync_file(self._file)
+        with self._syncing():
+            sync_file(self._file)
         self.sync()
+
+    @contextmanager
+    def _syncing(self) -> Iterator[None]:
+        """Run a block that syncs a file, unless such a block has failed.
+
+        The blocks exclude each other, because the kernel may report a failure to only one of two syncs. A
+        commit needs no block: it syncs only the header of an empty WAL, and the next attempt rewrites that.
+        """
+        with self._sync_lock:
+            if self._sync_failure is not None:
+                raise self._sync_failure
+            try:
+                yield
+            except BaseException as error:
+                self._sync_failure = error
+                raise
 
     def limit_wal(self) -> None:
         """Run a checkpoint if the WAL is due for one. Call this method after each commit, on the same thread.
@@ -149,7 +177,8 @@ class Database:
     def _checkpoint(self, mode: str, wait_ms: int = 0) -> bool:
         """Copy the WAL into the database file, and return False if readers prevented the requested mode."""
         self._checkpointer.execute(f"PRAGMA busy_timeout = {wait_ms}").close()
-        [(is_busy, _, _)] = self._checkpointer.execute(f"PRAGMA wal_checkpoint({mode})").fetchall()
+        with self._syncing():
+            [(is_busy, _, _)] = self._checkpointer.execute(f"PRAGMA wal_checkpoint({mode})").fetchall()
         return not is_busy
 
     def _wal_index(self) -> _WalIndex:
@@ -267,6 +296,19 @@ def find_corruption(cursor: sqlite3.Cursor) -> str:
     return next(filter(None, (check(quote(name)) for (name,) in tables)), "")
 
 
+def _adopt_wal(descriptors: ExitStack, path: Path) -> None:
+    """Make a leftover WAL durable, before a checkpoint overwrites the database or the log is compacted."""
+    if not os.path.exists(f"{path}-wal"):
+        return
+    with open(f"{path}-wal", "r+b") as wal:  # SQLite holds no lock on this file.
+        adopt_file(wal.fileno(), os.fstat(wal.fileno()).st_size)
+    adopt_file(_open(descriptors, str(path)), 0)  # Every page in doubt is still in the WAL.
+    # A reader may have kept the WAL's index alive. An invalid header, as a killed writer leaves it, makes SQLite
+    # verify the frames and forget which of them it has copied.
+    with suppress(FileNotFoundError):
+        os.pwrite(_open(descriptors, f"{path}-shm", os.O_RDWR), bytes(_WAL_INDEX_HEADER_BYTES), 0)
+
+
 def _create(path: Path, configure: Callable[[sqlite3.Connection], None]) -> None:
     """Write the first page of a database, which fixes the ``auto_vacuum`` and ``page_size`` of ``configure``."""
     writer = Writer(str(path))
@@ -295,7 +337,7 @@ def _check_configured(writer: Writer) -> None:
         )
 
 
-def _open(files: ExitStack, path: str) -> int:
-    fd = os.open(path, os.O_RDONLY)
+def _open(files: ExitStack, path: str, flags: int = os.O_RDONLY) -> int:
+    fd = os.open(path, flags)
     files.callback(os.close, fd)
     return fd
